@@ -2,7 +2,7 @@
 
 mod epoll;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_api::v1::Flow;
@@ -31,7 +31,28 @@ pub struct Flows {
     maps: Maps,
     settings: SettingsMap,
     sender: broadcast::Sender<FlowRecord>,
-    running: Arc<Mutex<bool>>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// True while a task reads the ring.
+    is_running: bool,
+    /// Number of [`EveryPacket`] values.
+    exact_listeners: usize,
+}
+
+/// While one exists, each packet has a record. Otherwise forwarded packets that look alike share one.
+pub struct EveryPacket(Flows);
+
+impl Drop for EveryPacket {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.exact_listeners -= 1;
+        if let Err(error) = self.0.settings.set_flows_brief(state.exact_listeners == 0) {
+            warn!(%error, "the kernel programs go on recording each packet, although nobody needs that");
+        }
+    }
 }
 
 impl Flows {
@@ -42,8 +63,23 @@ impl Flows {
             maps,
             settings,
             sender: broadcast::Sender::new(FLOWS_WAITING_MAX),
-            running: Arc::default(),
+            state: Arc::default(),
         }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the programs record each packet, until the value is dropped.
+    ///
+    /// # Errors
+    /// The settings cannot be written.
+    pub fn every_packet(&self) -> anyhow::Result<EveryPacket> {
+        let mut state = self.state();
+        self.settings.set_flows_brief(false)?;
+        state.exact_listeners += 1;
+        Ok(EveryPacket(self.clone()))
     }
 
     /// Adds a listener. The first one makes the programs write records.
@@ -51,12 +87,13 @@ impl Flows {
     /// # Errors
     /// The ring cannot be mapped, or the settings cannot be written.
     pub fn listen(&self) -> anyhow::Result<broadcast::Receiver<FlowRecord>> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
         let receiver = self.sender.subscribe();
-        if !*running {
+        if !state.is_running {
             let ring = epoll::wait_for(self.maps.flows()?)?;
+            self.settings.set_flows_brief(state.exact_listeners == 0)?;
             self.settings.set_flows(true)?;
-            *running = true;
+            state.is_running = true;
             tokio::spawn(self.clone().pump(ring));
         }
         Ok(receiver)
@@ -81,7 +118,7 @@ impl Flows {
                 () = self.sender.closed() => {}
             }
             {
-                let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = self.state();
                 if self.sender.receiver_count() == 0 {
                     if let Err(error) = self.settings.set_flows(false) {
                         warn!(
@@ -89,7 +126,7 @@ impl Flows {
                             "cannot turn off flow records in the kernel programs, although nobody reads them"
                         );
                     }
-                    *running = false;
+                    state.is_running = false;
                     return;
                 }
             }
@@ -137,5 +174,29 @@ pub fn flow(record: &FlowRecord, lost: u64) -> Flow {
         destination_identity: record.destination_identity,
         policies: Vec::new(),
         missing: String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::abi::{CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, NodeConfig};
+
+    use super::*;
+    use crate::fixture::Fixture;
+
+    #[tokio::test]
+    async fn records_are_brief_unless_somebody_wants_every_packet() {
+        let fixture = Fixture::new("");
+        let settings = SettingsMap::new(fixture.maps.clone());
+        settings.set_node(NodeConfig::EMPTY).unwrap();
+        let flags = || fixture.maps.config().unwrap().unwrap().flags;
+        let flows = Flows::new(fixture.maps.clone(), settings);
+        let first = flows.every_packet().unwrap();
+        let _records = flows.listen().unwrap();
+        let second = flows.every_packet().unwrap();
+        drop(first);
+        assert_eq!(flags(), CONFIG_FLOWS);
+        drop(second);
+        assert_eq!(flags(), CONFIG_FLOWS | CONFIG_FLOWS_BRIEF);
     }
 }

@@ -1,7 +1,7 @@
 //! Hubble's API: the latest flows of this node with their names, and new ones as they come. Local clients use a Unix
 //! socket. `hubble-relay` and other clients with a certificate use a TCP port.
 //!
-//! While it is enabled, the kernel programs write a record for every packet, so that clients can also read past flows.
+//! While it is enabled, the kernel programs write records all the time, so that clients can also read past flows.
 
 mod disk;
 mod export;
@@ -35,7 +35,7 @@ use tonic_health::ServingStatus;
 use tracing::{error, warn};
 
 use crate::context::Node;
-use crate::flows::Flows;
+use crate::flows::{EveryPacket, Flows};
 use crate::records::Reconciler;
 use crate::root_socket::listen_for_root;
 use crate::state_files::StoredEndpoint;
@@ -126,6 +126,7 @@ pub struct Hubble {
     listener: UnixListener,
     tls: Option<ServerTls>,
     recorder: Recorder,
+    _every_packet: Option<EveryPacket>,
     disk: Disk,
     otlp: Option<Otlp>,
     observer: Arc<Observer>,
@@ -177,6 +178,8 @@ impl Hubble {
                 Some(otlp.context("hubble.otlp")?)
             }
         };
+        let is_exact = observer.config.hubble.repeat_seconds == 0;
+        let every_packet = is_exact.then(|| handles.flows.every_packet()).transpose()?;
         let records = handles.flows.listen()?;
         let recorder = Recorder::new(
             Arc::clone(&observer),
@@ -193,6 +196,7 @@ impl Hubble {
             listener,
             tls,
             recorder,
+            _every_packet: every_packet,
             disk,
             otlp,
             observer,

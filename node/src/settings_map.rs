@@ -4,7 +4,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clustermesh_ebpf::abi::{
-    CONFIG_BALANCE, CONFIG_EGRESS, CONFIG_EGRESS_FAST, CONFIG_FLOWS, CONFIG_POLICY, NodeConfig,
+    CONFIG_BALANCE, CONFIG_EGRESS, CONFIG_EGRESS_FAST, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF,
+    CONFIG_POLICY, NodeConfig,
 };
 use clustermesh_ebpf::{Error, Maps};
 
@@ -21,6 +22,7 @@ struct State {
     /// properties.
     node: Option<NodeConfig>,
     flows: bool,
+    flows_brief: bool,
     policies: bool,
     egress: bool,
     egress_fast: bool,
@@ -58,6 +60,16 @@ impl SettingsMap {
         // After a failure, no task reads the records.
         state.flows = on && written.is_ok();
         written
+    }
+
+    /// Makes packets that look alike share a flow record, or gives each one its own.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn set_flows_brief(&self, on: bool) -> Result<(), Error> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.flows_brief = on;
+        self.write(&state)
     }
 
     /// Makes the programs use the policy maps, or stop. A call before [`Self::set_node`] takes effect with that.
@@ -118,15 +130,15 @@ impl SettingsMap {
         let Some(mut node) = state.node else {
             return Ok(());
         };
-        node.flags &=
-            !(CONFIG_FLOWS | CONFIG_POLICY | CONFIG_EGRESS | CONFIG_EGRESS_FAST | CONFIG_BALANCE);
         for (is_on, flag) in [
             (state.flows, CONFIG_FLOWS),
+            (state.flows && state.flows_brief, CONFIG_FLOWS_BRIEF),
             (state.policies, CONFIG_POLICY),
             (state.egress, CONFIG_EGRESS),
             (state.egress_fast, CONFIG_EGRESS_FAST),
             (state.balance, CONFIG_BALANCE),
         ] {
+            node.flags &= !flag;
             if is_on {
                 node.flags |= flag;
             }

@@ -11,7 +11,7 @@ pub const TUNNEL_MAC_SOURCE: [u8; 6] = [0x02, 0x63, 0x6d, 0, 0, 1];
 /// Destination MAC address inside the tunnel: a VXLAN device at the other end must have it as its own.
 pub const TUNNEL_MAC_DESTINATION: [u8; 6] = [0x02, 0x63, 0x6d, 0, 0, 2];
 
-/// [`NodeConfig::flags`]: write a flow record for every packet.
+/// [`NodeConfig::flags`]: write flow records.
 pub const CONFIG_FLOWS: u32 = 1 << 0;
 /// [`NodeConfig::flags`]: pods of other nodes are reached by direct routing.
 pub const CONFIG_DIRECT: u32 = 1 << 1;
@@ -30,6 +30,9 @@ pub const CONFIG_EGRESS: u32 = 1 << 6;
 pub const CONFIG_BALANCE: u32 = 1 << 7;
 /// [`NodeConfig::flags`]: as an egress gateway, this node translates TCP connections without netfilter where it can.
 pub const CONFIG_EGRESS_FAST: u32 = 1 << 8;
+/// [`NodeConfig::flags`], beside [`CONFIG_FLOWS`]: forwarded packets that look alike share a record, for a third of a second at
+/// most.
+pub const CONFIG_FLOWS_BRIEF: u32 = 1 << 9;
 
 /// `SO_MARK` of the host's probes of paths: they are sent even if they are larger than the path is known to take. Marks
 /// of pods do not leave their namespaces.

@@ -83,6 +83,7 @@ mod mss;
 mod own_device;
 mod parse;
 mod policy;
+mod repeats;
 mod route;
 mod socket_address;
 mod socket_balance;

@@ -22,6 +22,7 @@ use clustermesh_ebpf_abi::{
 use crate::answer::QUOTED_V6_WORDS_MAX;
 use crate::balance::BalanceRoom;
 use crate::policy::Room;
+use crate::repeats::RECORDED_MAX;
 
 /// An `IpcacheKey` without the prefix length, as the trie's key type wants it:
 /// cluster id, zero, address. `Address` has no alignment, so there is no padding.
@@ -163,6 +164,10 @@ pub static NODE_SENT: PerCpuHashMap<u32, SentValue> =
 /// Flow records, while somebody listens.
 #[map]
 pub static FLOWS: RingBuf = RingBuf::with_byte_size(FLOW_RING_BYTES, 0);
+
+/// Fingerprints of the latest flow records; as [`ROOM`].
+#[map]
+pub static RECORDED: PerCpuArray<u64> = PerCpuArray::with_max_entries(RECORDED_MAX, 0);
 
 /// Virtual addresses.
 #[map]

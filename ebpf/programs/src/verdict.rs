@@ -3,14 +3,15 @@
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
-    CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_STRICT, DropReason, FlowRecord, NodeConfig,
-    SentValue, TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
+    CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FlowRecord,
+    NodeConfig, SentValue, TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
 };
 
 use crate::frame::Frame;
 use crate::maps::{CONFIG, DROPS, FLOWS, NODE_SENT, TRAFFIC};
 use crate::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet};
 use crate::policy::Room;
+use crate::repeats::Fingerprint;
 
 /// A program's decision, as a plain number. An enum with contents has undefined bytes where a variant has none, and the
 /// verifier does not let them be moved.
@@ -251,6 +252,14 @@ extern "C" fn record_held(hook: u32, verdict: u32, path_or_reason: u32) -> u32 {
         return 0;
     }
     room.is_held = 0;
+    let is_forwarded = verdict == u32::from(VERDICT_FORWARDED);
+    let fingerprint = Fingerprint::of(room, hook, path_or_reason);
+    let is_brief = CONFIG
+        .get(0)
+        .is_some_and(|config| config.flags & CONFIG_FLOWS_BRIEF != 0);
+    if is_forwarded && is_brief && fingerprint.is_recorded() {
+        return 0;
+    }
     let receiver = room.receiver();
     // A full ring loses records, never packets.
     let Some(mut entry) = FLOWS.reserve::<FlowRecord>(0) else {
@@ -282,5 +291,8 @@ extern "C" fn record_held(hook: u32, verdict: u32, path_or_reason: u32) -> u32 {
     }
     entry.submit(0);
     room.lost = 0;
+    if is_forwarded {
+        fingerprint.note();
+    }
     1
 }

@@ -60,7 +60,7 @@ Settings that may stand above [server], with their defaults:
   upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf
 
   [hubble]                     # flows for `hubble observe`; see docs/observability.md
-  enabled = false              # while it is on, the kernel programs write a record for every packet
+  enabled = false              # while it is on, the agent records all flows of the node
   socket = ""                  # "" = hubble.sock in run_dir
   port = 4244                  # TCP, for hubble-relay and others with a certificate; the same on all nodes; 0 = none
   flows_kept = 16384           # the latest ones, in memory and in state_dir; some 30 bytes each

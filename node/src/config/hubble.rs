@@ -26,7 +26,7 @@ const EXPORT_FILES_MAX: u32 = 1_000;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Hubble {
-    /// Whether flows are recorded all the time. This costs one record for every packet.
+    /// Whether flows are recorded all the time.
     pub enabled: bool,
     /// Path of the Unix socket; empty = [`SOCKET_NAME`] in the run folder.
     pub socket: PathBuf,

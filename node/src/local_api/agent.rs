@@ -255,14 +255,14 @@ impl Agent for AgentService {
     type FlowsStream = Pin<Box<dyn Stream<Item = Result<Flow, Status>> + Send>>;
 
     async fn flows(&self, _: Request<FlowsRequest>) -> Result<Response<Self::FlowsStream>, Status> {
-        let mut records = self
-            .flows
-            .listen()
-            .map_err(|error| Status::internal(format!("{error:#}")))?;
+        let failed = |error: anyhow::Error| Status::internal(format!("{error:#}"));
+        let every_packet = self.flows.every_packet().map_err(failed)?;
+        let mut records = self.flows.listen().map_err(failed)?;
         let (sender, receiver) = mpsc::channel(FLOWS_IN_STREAM_MAX);
         let drain = self.drain.clone();
         let reconciler = Arc::clone(&self.node.reconciler);
         tokio::spawn(async move {
+            let _every_packet = every_packet;
             let mut lost = 0;
             let mut connections = Connections::default();
             loop {

@@ -1,16 +1,19 @@
 //! Flow records.
 
+use std::time::{Duration, Instant};
+
 use aya::maps::RingBuf;
 use clustermesh_ebpf_abi::{
-    Address, CONFIG_FLOWS, DropReason, FORWARDED_MARK_BIT, FlowRecord, HOOK_FROM_NETWORK,
-    IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig, TrafficPath, VERDICT_DROPPED,
-    VERDICT_FORWARDED,
+    Address, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, DropReason, FORWARDED_MARK_BIT, FlowRecord,
+    HOOK_FROM_NETWORK, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig,
+    TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED,
 };
 
 use crate::support::bpf::addr;
 use crate::support::packet::{UDP, datagram, ethernet, tunnelled};
 
 use super::fixture::*;
+use super::policy::segment;
 
 fn record(ring: &mut RingBuf<aya::maps::MapData>) -> Option<[u8; size_of::<FlowRecord>()]> {
     ring.next()
@@ -80,5 +83,38 @@ fn a_record_tells_the_host_from_those_whose_packets_it_hands_on() {
         datapath.run_marked("from_host", &ethernet(&datagram(source, V4)), mark);
         let bytes = record(&mut ring).expect("a record");
         assert_eq!(bytes[40..44], identity.to_ne_bytes(), "{source} {mark}");
+    }
+}
+
+#[test]
+fn packets_that_look_alike_share_a_record_unless_they_are_dropped() {
+    const PACKETS: usize = 200;
+    let datapath = datapath();
+    let mut ring = RingBuf::try_from(datapath.take_map("FLOWS")).expect("a ring buffer");
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_FLOWS | CONFIG_FLOWS_BRIEF,
+        ..config()
+    });
+    let mut records_of = |identity: u32, inner: &dyn Fn(u16) -> Vec<u8>| {
+        for number in (1_000..).take(PACKETS) {
+            let frame = tunnelled("192.168.2.1", "192.168.1.1", identity, &inner(number));
+            datapath.run("from_network", &frame);
+        }
+        std::iter::from_fn(|| record(&mut ring)).count()
+    };
+    let from = |port, flags| segment(("10.2.0.9", port), (V4, 80), flags);
+    // Each CPU, and each few ticks of the kernel, has a record of its own.
+    let few = 1..PACKETS / 2;
+    for flags in [SYN, ACK, RST] {
+        let count = records_of(REMOTE, &|_| from(999, flags));
+        assert!(few.contains(&count), "{count} records with flags {flags}");
+    }
+    assert_eq!(records_of(REMOTE, &|port| from(port, ACK)), PACKETS);
+    let forged = POD;
+    assert_eq!(records_of(forged, &|_| from(999, ACK)), PACKETS);
+    // A connection that goes on is recorded again.
+    let began = Instant::now();
+    while records_of(REMOTE, &|_| from(999, RST)) == 0 {
+        assert!(began.elapsed() < Duration::from_secs(10));
     }
 }
