@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use clustermesh_ebpf::abi::PROBE_MARK;
 use nix::sched::{CloneFlags, setns};
 use socket2::SockRef;
 use tokio::net::TcpSocket;
@@ -111,5 +112,7 @@ pub async fn half_open(address: SocketAddr) -> io::Result<()> {
     // connection.
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
+    // Without the mark, the probe works too, and only shows among the flows.
+    let _ = SockRef::from(&socket).set_mark(PROBE_MARK);
     socket.connect(address).await.map(drop)
 }

@@ -34,8 +34,8 @@ pub const CONFIG_EGRESS_FAST: u32 = 1 << 8;
 /// most.
 pub const CONFIG_FLOWS_BRIEF: u32 = 1 << 9;
 
-/// `SO_MARK` of the host's probes of paths: they are sent even if they are larger than the path is known to take. Marks
-/// of pods do not leave their namespaces.
+/// `SO_MARK` of the agent's probes of paths and ports: they are sent even if they are larger than the path is known to take.
+/// Marks of pods do not leave their namespaces.
 pub const PROBE_MARK: u32 = 0xe01;
 
 /// Bits of a mark that identify packets of the host. Other software sets its own marks in the same 32 bits.

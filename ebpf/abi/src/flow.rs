@@ -17,6 +17,8 @@ pub const HOOK_FROM_WIREGUARD: u8 = 4;
 pub const HOOK_TO_NETWORK: u8 = 5;
 /// [`FlowRecord::hook`]: the pair between host and pods, packet that the host routes to a pod.
 pub const HOOK_TO_PODS: u8 = 6;
+/// [`FlowRecord::hook`]: as [`HOOK_FROM_HOST`], packet of one of the agent's own probes. Users see it as that one.
+pub const HOOK_FROM_PROBE: u8 = 7;
 
 /// [`FlowRecord::verdict`]: delivered or forwarded on `path`.
 pub const VERDICT_FORWARDED: u8 = 0;

@@ -3,8 +3,8 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
-    DropReason, ENDPOINT_HOST, FORWARDED_MARK_BIT, HOOK_FROM_HOST, IDENTITY_REMOTE_NODE,
-    IDENTITY_WORLD, RESERVED_IDENTITY_MAX,
+    DropReason, ENDPOINT_HOST, FORWARDED_MARK_BIT, HOOK_FROM_HOST, HOOK_FROM_PROBE,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, MARK_MASK, PROBE_MARK, RESERVED_IDENTITY_MAX,
 };
 
 use crate::answer::{self, Why};
@@ -21,8 +21,14 @@ use crate::verdict::{Action, Seen, conclude, config};
 #[classifier]
 pub fn from_host(context: TcContext) -> i32 {
     let mut seen = Seen::EMPTY;
-    let outcome = handle(Frame::of(&context), &mut seen);
-    conclude(HOOK_FROM_HOST, &seen, outcome)
+    let frame = Frame::of(&context);
+    let outcome = handle(frame, &mut seen);
+    let hook = if frame.mark() & MARK_MASK == PROBE_MARK {
+        HOOK_FROM_PROBE
+    } else {
+        HOOK_FROM_HOST
+    };
+    conclude(hook, &seen, outcome)
 }
 
 #[inline(always)]

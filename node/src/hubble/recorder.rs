@@ -148,8 +148,12 @@ impl Recorder {
         if record.lost_before > 0 {
             self.lose(record.lost_before.into());
         }
-        let is_reply = self.connections.is_reply(&record);
         let quiet_ns = u64::from(self.observer.config.hubble.repeat_seconds) * SECOND_NS;
+        // Probes would push everything else out of the history.
+        if self.connections.note_probe(&mut record) && quiet_ns != 0 {
+            return;
+        }
+        let is_reply = self.connections.is_reply(&record);
         if self.connections.is_news(&record, quiet_ns) {
             let policies = &self.observer.reconciler.policies;
             policies.audit(&mut record, is_reply);

@@ -273,6 +273,7 @@ impl Agent for AgentService {
                 };
                 match received {
                     Ok(mut record) => {
+                        connections.note_probe(&mut record);
                         let is_reply = connections.is_reply(&record);
                         reconciler.policies.audit(&mut record, is_reply);
                         let mut flow = flow(&record, lost);

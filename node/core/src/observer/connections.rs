@@ -3,14 +3,19 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use clustermesh_ebpf_abi::{Address, FlowRecord, VERDICT_FORWARDED};
+use clustermesh_ebpf_abi::{
+    Address, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_PROBE, VERDICT_FORWARDED,
+};
 
 use super::TcpFlag;
+use crate::decode::PROTOCOL_TCP;
 
 /// Connections that are remembered. Of more, those without packets for longest are forgotten.
 pub const CONNECTIONS_MAX: usize = 32_768;
 /// Kinds of packets that are remembered.
 const SIGHTS_MAX: usize = 65_536;
+/// Probes of the agent that are remembered. Their answers come within a second.
+const PROBES_MAX: usize = 8_192;
 /// UDP has no flags that mark a beginning. A connection that is first seen within this time after the first record may
 /// be older.
 const UNKNOWN_NS: u64 = 2_000_000_000;
@@ -65,6 +70,8 @@ pub struct Connections {
     ways: Recent<Way, bool>,
     /// When something like this was last shown, nanoseconds since the boot.
     shown: Recent<Sight, u64>,
+    /// Connections by which the agent has probed a port.
+    probes: Recent<Way, ()>,
     began_ns: Option<u64>,
 }
 
@@ -73,12 +80,37 @@ impl Default for Connections {
         Self {
             ways: Recent::new(CONNECTIONS_MAX),
             shown: Recent::new(SIGHTS_MAX),
+            probes: Recent::new(PROBES_MAX),
             began_ns: None,
         }
     }
 }
 
 impl Connections {
+    /// Gives a record of the agent's own probes the hook that users see. Returns true if it is a forwarded packet of a probe of a
+    /// TCP port, or of its answer. Each pod has a dozen of those a second.
+    pub fn note_probe(&mut self, record: &mut FlowRecord) -> bool {
+        let is_sent = record.hook == HOOK_FROM_PROBE;
+        if is_sent {
+            record.hook = HOOK_FROM_HOST;
+        }
+        if record.protocol != PROTOCOL_TCP {
+            return false;
+        }
+        let way = Way::of(record);
+        let is_probes = if is_sent {
+            self.probes.insert(way, ());
+            true
+        } else if record.hook == HOOK_FROM_HOST {
+            // Another program has the port now.
+            self.probes.forget(&way);
+            false
+        } else {
+            self.probes.get(&way.back()).is_some()
+        };
+        is_probes && record.verdict == VERDICT_FORWARDED
+    }
+
     /// Whether the packet goes to the side that began; `None` = nobody knows.
     pub fn is_reply(&mut self, record: &FlowRecord) -> Option<bool> {
         let way = Way::of(record);
@@ -184,7 +216,56 @@ impl<K: Eq + Hash + Copy, V: Clone> Recent<K, V> {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_ebpf_abi::{HOOK_FROM_POD, VERDICT_DROPPED, v4_mapped};
+
     use super::*;
+
+    #[test]
+    fn probes_and_their_answers_are_told_from_other_packets_of_the_host() {
+        let (host, pod) = (([10, 1, 0, 1], 40_000_u16), ([10, 1, 0, 4], 80_u16));
+        let record = |hook, verdict| {
+            let (from, to) = match hook {
+                HOOK_FROM_POD => (pod, host),
+                _ => (host, pod),
+            };
+            FlowRecord {
+                time_ns: 1,
+                source: v4_mapped(from.0),
+                destination: v4_mapped(to.0),
+                source_identity: 1,
+                path_or_reason: 0,
+                flags_or_type: 0,
+                lost_before: 0,
+                length_bytes: 60,
+                source_port_be: from.1.to_be_bytes(),
+                destination_port_be: to.1.to_be_bytes(),
+                protocol: PROTOCOL_TCP,
+                hook,
+                verdict,
+                policy_direction: 0,
+                destination_identity: 2,
+            }
+        };
+        let mut connections = Connections::default();
+        for (place, (hook, verdict, expected)) in [
+            (HOOK_FROM_POD, VERDICT_FORWARDED, false),
+            (HOOK_FROM_PROBE, VERDICT_FORWARDED, true),
+            (HOOK_FROM_POD, VERDICT_FORWARDED, true),
+            // An operator must see that a policy keeps a pod from being ready.
+            (HOOK_FROM_PROBE, VERDICT_DROPPED, false),
+            (HOOK_FROM_POD, VERDICT_DROPPED, false),
+            // The kubelet gets the same port.
+            (HOOK_FROM_HOST, VERDICT_FORWARDED, false),
+            (HOOK_FROM_POD, VERDICT_FORWARDED, false),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let mut record = record(hook, verdict);
+            assert_eq!(connections.note_probe(&mut record), expected, "{place}");
+            assert_ne!(record.hook, HOOK_FROM_PROBE);
+        }
+    }
 
     #[test]
     fn what_is_used_stays_and_the_rest_makes_room() {
