@@ -2,6 +2,8 @@
 //!
 //! Keys and values lie in a map of this CPU: on the stack there is no room for them beside the programs' own.
 
+use core::ptr::null_mut;
+
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
     CONNECTION_ASKED, CONNECTION_DATAGRAM, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_KEPT,
@@ -30,6 +32,8 @@ const ICMP_BYTES: u32 = 8;
 const UNKNOWN: u32 = 1 << 31;
 /// New connections are refused for so long after an open one has found no room.
 const REFUSED_SECONDS: u32 = 2;
+/// The kernel's answer if a map is full (`-E2BIG`). Other errors, such as a lack of memory, pass in a moment.
+const MAP_IS_FULL: i32 = -7;
 
 /// A `ConnectionKey`, written by words.
 #[repr(C)]
@@ -53,6 +57,19 @@ pub struct Connection {
     reserved: [u8; 3],
     /// On this CPU; see [`Self::is_refused`].
     refused_until_seconds: u32,
+    /// When the packet came. The clock is slow to read.
+    now_seconds: u32,
+}
+
+/// Result of looking a connection up, so that noting a packet needs no second look.
+#[derive(Clone, Copy)]
+pub struct Known {
+    /// Flags of the entry; [`UNKNOWN`] if there is none, or one that is too old.
+    pub flags: u32,
+    /// The entry among open TCP connections, or null.
+    kept: *mut ConnectionValue,
+    /// Otherwise the entry among other connections, or null.
+    loose: *mut ConnectionValue,
 }
 
 /// The role of a packet in its connection.
@@ -100,6 +117,7 @@ impl Connection {
         }
         self.key.protocol = u32::from(packet.protocol);
         self.key.ports = 0;
+        self.now_seconds = seconds();
     }
 
     /// Finds the place of a packet that is no later fragment.
@@ -203,20 +221,20 @@ impl Connection {
     /// Whether the packet begins a TCP connection while open ones take all room.
     #[inline(always)]
     pub fn is_refused(&self, place: Place) -> bool {
-        place.is_first && self.is_tcp() && seconds() < self.refused_until_seconds
+        place.is_first && self.is_tcp() && self.now_seconds < self.refused_until_seconds
     }
 
-    /// Notes that a packet passed, so that what answers it passes, too. `known` are the flags of the entry.
+    /// Notes that a packet passed, so that what answers it passes, too.
     #[inline(always)]
-    pub fn note(&mut self, place: Place, outwards: bool, standing: Standing, known: u32) {
+    pub fn note(&mut self, place: Place, outwards: bool, standing: Standing, known: Known) {
         if place.is_error {
             return;
         }
         let asks = standing == Standing::Request;
-        let before = if place.is_first || known & UNKNOWN != 0 {
+        let before = if place.is_first || known.flags & UNKNOWN != 0 {
             CONNECTION_ASKED
         } else {
-            known
+            known.flags
         };
         let mut flags = before & CONNECTION_ENDED;
         if outwards == asks {
@@ -225,44 +243,46 @@ impl Connection {
         if asks {
             flags |= before & CONNECTION_ASKED;
         }
-        if self.is_tcp() {
-            if self.tcp_flags & (TCP_FIN | TCP_RST) != 0 {
-                flags |= CONNECTION_ENDED;
-            }
-            let is_kept = known & (UNKNOWN | CONNECTION_KEPT) == CONNECTION_KEPT;
-            // An answer alone proves little: anybody may ask under a false address.
-            if flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0 && (asks || is_kept) {
-                return self.keep(flags);
-            }
-            if is_kept {
-                let _ = KEPT.remove(self.as_key());
-            }
+        if self.is_tcp() && self.tcp_flags & (TCP_FIN | TCP_RST) != 0 {
+            flags |= CONNECTION_ENDED;
         }
-        self.store(flags);
-    }
-
-    /// Notes an open TCP connection.
-    #[inline(always)]
-    fn keep(&mut self, flags: u32) {
-        let now = seconds();
-        if let Some(value) = KEPT.get_ptr_mut(self.as_key()) {
-            refresh(value, flags | CONNECTION_KEPT, self.value.way, now);
+        let is_open = self.is_tcp() && flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0;
+        if !known.kept.is_null() {
+            if is_open {
+                return self.refresh(known.kept, flags | CONNECTION_KEPT, self.value.way);
+            }
+            let _ = KEPT.remove(self.as_key());
+            return self.store(flags);
+        }
+        // An answer alone proves little: anybody may ask under a false address.
+        if is_open && asks && self.keep(flags) {
             return;
         }
-        self.value.flags = flags | CONNECTION_KEPT;
-        self.value.seen_seconds = now;
-        if KEPT.insert(self.as_key(), &self.value, 0).is_err() {
-            // This one lives on among those that may have to give way, and tries again with its next packet.
-            self.refused_until_seconds = now + REFUSED_SECONDS;
-            self.store(flags);
+        if known.loose.is_null() {
+            self.insert(flags);
+        } else {
+            self.refresh(known.loose, flags, self.value.way);
         }
+    }
+
+    /// Makes an entry among open TCP connections. If that fails, the connection lives on among those that may have to give
+    /// way, and tries again with its next packet.
+    #[inline(always)]
+    fn keep(&mut self, flags: u32) -> bool {
+        self.value.flags = flags | CONNECTION_KEPT;
+        self.value.seen_seconds = self.now_seconds;
+        let kept = KEPT.insert(self.as_key(), &self.value, 0);
+        if kept == Err(MAP_IS_FULL) {
+            self.refused_until_seconds = self.now_seconds + REFUSED_SECONDS;
+        }
+        kept.is_ok()
     }
 
     /// Notes who began a connection of a pod without policies.
     #[inline(always)]
     pub fn note_begin(&mut self, outwards: bool) {
         self.value.flags = if outwards { CONNECTION_FROM_POD } else { 0 };
-        self.value.seen_seconds = seconds();
+        self.value.seen_seconds = self.now_seconds;
         self.value.way = 0;
         // Without memory a first policy has to guess who began the connection.
         let _ = BEGUN.insert(self.as_key(), &self.value, 0);
@@ -280,7 +300,7 @@ impl Connection {
     pub fn has_passed(&mut self, packet: &Packet, outwards: bool) -> bool {
         self.begin(packet, outwards);
         self.set_datagram(packet);
-        self.known() & UNKNOWN == 0
+        self.known(false).flags & UNKNOWN == 0
     }
 
     /// Makes the key that of the whole datagram. The packet is a later fragment of it.
@@ -303,16 +323,28 @@ impl Connection {
         self.key.protocol |= IS_DATAGRAM;
     }
 
-    /// Looks the connection up. Returns the flags of its entry; [`UNKNOWN`] if there is none, or one that is too old.
+    /// Looks the connection up. `is_first`: see [`Place`].
     #[inline(always)]
-    pub fn known(&mut self) -> u32 {
-        let mut found = self.entry();
+    pub fn known(&mut self, is_first: bool) -> Known {
+        let mut known = Known {
+            flags: UNKNOWN,
+            kept: null_mut(),
+            loose: null_mut(),
+        };
+        let mut found = None;
+        if self.is_tcp() {
+            found = KEPT.get_ptr_mut(self.as_key());
+            known.kept = found.unwrap_or(null_mut());
+        }
         if found.is_none() {
+            found = CONNECTIONS.get_ptr_mut(self.as_key());
+            known.loose = found.unwrap_or(null_mut());
+        }
+        if found.is_none() && self.is_tcp() && !is_first {
             found = BEGUN.get_ptr_mut(self.as_key());
         }
-        let (flags, way) = self.state(found);
-        self.value.way = way;
-        flags
+        (known.flags, self.value.way) = self.state(found);
+        known
     }
 
     /// The connection's entry among those of pods under policies.
@@ -337,7 +369,9 @@ impl Connection {
         // SAFETY: the entry may be given to another connection while it is read: the same may happen just after.
         let (flags, seen, way) = unsafe { ((*value).flags, (*value).seen_seconds, (*value).way) };
         let (protocol, kind) = (self.key.protocol as u8, (self.key.protocol >> 8) as u8);
-        let quiet_seconds = seconds().wrapping_sub(seen);
+        // Another CPU may have read the clock after this one, in the next second.
+        let quiet_seconds = self.now_seconds.wrapping_sub(seen).cast_signed().max(0);
+        let quiet_seconds = quiet_seconds.cast_unsigned();
         if quiet_seconds > connection_idle_seconds(protocol, kind, flags) {
             return (UNKNOWN, 0);
         }
@@ -364,16 +398,11 @@ impl Connection {
         } else {
             self.beginner(outwards)
         };
-        let now = seconds();
         if let Some(value) = entry {
-            refresh(value, flags, way, now);
-            return;
+            return self.refresh(value, flags, way);
         }
-        self.value.flags = flags;
-        self.value.seen_seconds = now;
         self.value.way = way;
-        // Without memory the next packet chooses again.
-        let _ = CONNECTIONS.insert(self.as_key(), &self.value, 0);
+        self.insert(flags);
     }
 
     /// Returns as flags who began a connection that has no entry: for a first network policy.
@@ -395,15 +424,36 @@ impl Connection {
 
     #[inline(always)]
     fn store(&mut self, flags: u32) {
-        let now = seconds();
-        if let Some(value) = CONNECTIONS.get_ptr_mut(self.as_key()) {
-            refresh(value, flags, self.value.way, now);
-            return;
+        match CONNECTIONS.get_ptr_mut(self.as_key()) {
+            Some(value) => self.refresh(value, flags, self.value.way),
+            None => self.insert(flags),
         }
+    }
+
+    #[inline(always)]
+    fn insert(&mut self, flags: u32) {
         self.value.flags = flags;
-        self.value.seen_seconds = now;
-        // Without memory the answer is judged as if it were a request.
+        self.value.seen_seconds = self.now_seconds;
+        // Without memory an answer is judged as if it were a request, and the next packet chooses a gateway again.
         let _ = CONNECTIONS.insert(self.as_key(), &self.value, 0);
+    }
+
+    /// Writes what is new of an entry.
+    #[inline(always)]
+    fn refresh(&self, value: *mut ConnectionValue, flags: u32, way: u32) {
+        // SAFETY: the entry is there; whole words. Of two CPUs that write at once either may win. Unchanged words are not written, so
+        // that CPUs do not take the line from each other with every packet.
+        unsafe {
+            if (*value).seen_seconds != self.now_seconds {
+                (*value).seen_seconds = self.now_seconds;
+            }
+            if (*value).flags != flags {
+                (*value).flags = flags;
+            }
+            if (*value).way != way {
+                (*value).way = way;
+            }
+        }
     }
 
     /// The connection as maps know it.
@@ -422,24 +472,6 @@ pub fn standing(known: u32, place: Place, outwards: bool) -> Standing {
         Standing::Answer
     } else {
         Standing::Request
-    }
-}
-
-/// Writes what is new of an entry.
-#[inline(always)]
-fn refresh(value: *mut ConnectionValue, flags: u32, way: u32, now: u32) {
-    // SAFETY: the entry is there; whole words. Of two CPUs that write at once either may win. Unchanged words are not written, so
-    // that CPUs do not take the line from each other with every packet.
-    unsafe {
-        if (*value).seen_seconds != now {
-            (*value).seen_seconds = now;
-        }
-        if (*value).flags != flags {
-            (*value).flags = flags;
-        }
-        if (*value).way != way {
-            (*value).way = way;
-        }
     }
 }
 

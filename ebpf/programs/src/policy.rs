@@ -258,8 +258,8 @@ extern "C" fn judge_held(skb: *mut __sk_buff, own: u32, other: u32, how: u32) ->
         connection.note_begin(outwards);
         return PASSES;
     }
-    let known = connection.known();
-    let standing = connection::standing(known, place, outwards);
+    let known = connection.known(place.is_first);
+    let standing = connection::standing(known.flags, place, outwards);
     if is_judged
         && standing == Standing::Request
         && !keys.allow(packet, own, other, how, place.port)
