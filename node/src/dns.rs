@@ -26,6 +26,7 @@ use crate::context::Node;
 use crate::hubble::Outside;
 use crate::metrics::label;
 use crate::state_files::NodeFacts;
+use crate::ticks;
 
 pub use away::remove;
 
@@ -62,8 +63,7 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
     let mut changes = resolver.node.reconciler.service_changes.subscribe();
     changes.mark_changed();
     let mut listeners = Listeners::default();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut is_stored = true;
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
     loop {
@@ -75,7 +75,7 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
                     listeners.follow(&resolver, &addresses);
                 }
             }
-            _ = looks.tick() => {
+            () = looks.tick() => {
                 listeners.retry(&resolver);
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {

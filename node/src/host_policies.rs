@@ -16,6 +16,7 @@ use crate::netlink;
 use crate::netlink::nft;
 use crate::records::Reconciler;
 use crate::signals::Signals;
+use crate::ticks;
 
 /// Name of the table, of family `inet`.
 const TABLE: &str = "clustermesh_host";
@@ -68,8 +69,7 @@ pub async fn run(node: Node, drain: Drain) {
         ..
     } = node;
     let mut compiled = reconciler.policies.watch();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut latest = Found::from(Wanted::Unknown);
     let mut has_left_out = false;
     let mut written = Wanted::Unknown;
@@ -78,7 +78,7 @@ pub async fn run(node: Node, drain: Drain) {
     compiled.mark_changed();
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             () = drain.draining() => return,
         }
         let has_changed = compiled.has_changed().unwrap_or(false);
@@ -103,7 +103,7 @@ pub async fn run(node: Node, drain: Drain) {
         let fault = kept.err().map(|error| format!("{error:#}"));
         let fault = fault.unwrap_or_default();
         if !fault.is_empty() {
-            looks.reset_after(RETRY_AFTER);
+            looks.next_as_every(RETRY_AFTER);
         }
         if fault != last_fault {
             if fault.is_empty() {

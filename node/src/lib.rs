@@ -28,7 +28,7 @@
 //!   * [`flows`]: flow records.
 //!   * [`dns`]: names of services.
 //! * Shared: [`context`] (what each task gets), [`signals`] (the newest facts about this node), [`settings_map`] (of the
-//!   kernel programs), [`config`], [`state_files`], [`metrics`].
+//!   kernel programs), [`config`], [`state_files`], [`metrics`], [`ticks`] (timers).
 //! * Machines whose kernel takes no programs: [`reduced`].
 //! * The machine: [`netlink`], [`sockets`] (of programs), [`root_socket`], [`echo`], [`privileges`].
 
@@ -73,6 +73,7 @@ pub mod signals;
 pub mod sockets;
 pub mod state_files;
 pub mod strict_mode;
+pub mod ticks;
 pub mod tls_port;
 
 pub use clustermesh_netlink as netlink;

@@ -25,6 +25,7 @@ use crate::host::HOST_DEVICE;
 use crate::netlink;
 use crate::records::Reconciler;
 use crate::state_files::NodeFacts;
+use crate::ticks;
 
 /// Name of the table, of family `inet`.
 const TABLE: &str = "clustermesh";
@@ -69,8 +70,7 @@ pub async fn run(node: Node, drain: Drain) {
     changes.mark_changed();
     let mut members = Arc::default();
     let mut members_after = Instant::now();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut written = Table::default();
     let mut last_fault = String::new();
     let routed = config
@@ -88,7 +88,7 @@ pub async fn run(node: Node, drain: Drain) {
     };
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             Ok(()) = facts.changed() => {}
             () = drain.draining() => return,
         }
@@ -125,7 +125,7 @@ pub async fn run(node: Node, drain: Drain) {
             members_after = Instant::now() + pause.min(MEMBERS_PAUSE_MAX);
         }
         if kept.is_err() {
-            looks.reset_after(RETRY_AFTER);
+            looks.next_as_every(RETRY_AFTER);
         }
         metrics.masquerade_fault.set(kept.is_err().into());
         let fault = kept

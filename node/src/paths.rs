@@ -14,6 +14,7 @@ use tracing::{info, warn};
 use crate::context::Node;
 use crate::mesh_echo::MeshEcho;
 use crate::metrics::node_labels;
+use crate::ticks;
 
 /// Shortest interval at which due probes are sent.
 const TICK: Duration = Duration::from_millis(50);
@@ -89,8 +90,7 @@ pub async fn run(node: Node, paths: Arc<Paths>, drain: Drain) {
         confirm_every_ms: u64::from(seconds) * 1_000,
     };
     let mut changes = prober.node.reconciler.node_changes.subscribe();
-    let mut refreshes = tokio::time::interval(REFRESH_EVERY);
-    refreshes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut send_at = Instant::now();
     loop {
         tokio::select! {
@@ -105,7 +105,7 @@ pub async fn run(node: Node, paths: Arc<Paths>, drain: Drain) {
                 send_at = send_at.min(Instant::now() + TICK);
             }
             Ok(()) = changes.changed() => prober.refresh(),
-            _ = refreshes.tick() => prober.refresh(),
+            () = refreshes.tick() => prober.refresh(),
             () = drain.draining() => return,
         }
         prober.publish();

@@ -24,6 +24,7 @@ use crate::metrics::node_labels;
 use crate::records::Reconciler;
 use crate::signals::Signals;
 use crate::sockets::half_open;
+use crate::ticks;
 
 /// Shortest interval at which due requests are sent: at most 1,000 a second. While all nodes answer, it is longer.
 const TICK: Duration = Duration::from_millis(50);
@@ -77,11 +78,9 @@ pub async fn run(node: Node, drain: Drain) {
         refresh_from: Instant::now(),
         knocked,
     };
-    let mut refreshes = tokio::time::interval(REFRESH_EVERY);
-    let mut ticks = tokio::time::interval(TICK);
-    for interval in [&mut refreshes, &mut ticks] {
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    }
+    let mut refreshes = ticks::every(REFRESH_EVERY);
+    let mut asks = tokio::time::interval(TICK);
+    asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             // Answers that have arrived are handled before timeouts.
@@ -89,14 +88,14 @@ pub async fn run(node: Node, drain: Drain) {
             () = drain.draining() => break,
             Some(sequence) = echo.answer() => task.take(sequence),
             Some(outcome) = outcomes.recv() => task.note(&outcome),
-            _ = ticks.tick() => {
+            _ = asks.tick() => {
                 task.ask(&echo);
-                ticks.reset_after(task.pause());
+                asks.reset_after(task.pause());
             }
             Ok(()) = changes.changed() => task.refresh(),
             // A change that comes earlier is read after a later tick.
             Ok(()) = applied.changed(), if Instant::now() >= task.refresh_from => task.refresh(),
-            _ = refreshes.tick() => task.refresh(),
+            () = refreshes.tick() => task.refresh(),
         }
     }
     task.store();

@@ -17,6 +17,7 @@ use tracing::{info, warn};
 use crate::context::Node;
 use crate::mesh_echo::leads_into_the_mesh;
 use crate::sockets::half_open;
+use crate::ticks;
 
 /// Interval at which the programs' notes are read.
 const READ_EVERY: Duration = Duration::from_millis(100);
@@ -49,17 +50,14 @@ pub async fn run(node: Node, drain: Drain) {
         started: Instant::now(),
         looked,
     };
-    let [mut reads, mut keeps] = [READ_EVERY, KEEP_EVERY].map(tokio::time::interval);
-    for interval in [&mut reads, &mut keeps] {
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    }
+    let [mut reads, mut keeps] = [READ_EVERY, KEEP_EVERY].map(ticks::every);
     let mut is_told = false;
     loop {
         tokio::select! {
             () = drain.draining() => return,
             Some((backend, refused)) = outcomes.recv() => task.note(backend, refused),
-            _ = keeps.tick() => task.keep(),
-            _ = reads.tick() => {
+            () = keeps.tick() => task.keep(),
+            () = reads.tick() => {
                 if let Err(error) = task.read() && !std::mem::replace(&mut is_told, true) {
                     warn!(
                         %error,
@@ -69,7 +67,7 @@ pub async fn run(node: Node, drain: Drain) {
                 }
                 task.look();
                 if task.core.suspects().is_empty() {
-                    reads.reset_after(IDLE_READ_EVERY);
+                    reads.next_as_every(IDLE_READ_EVERY);
                 }
             }
         }

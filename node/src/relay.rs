@@ -30,6 +30,7 @@ use tracing::{error, info, warn};
 
 use crate::context::Node;
 use crate::encryption::{Encryption, RelayablePeer};
+use crate::ticks;
 
 use ends::{Ends, Place};
 use link::Link;
@@ -137,11 +138,10 @@ async fn follow(node: &Node, encryption: Arc<Encryption>, tls: &ClientTls, drain
         begun: Instant::now(),
         last_fault: String::new(),
     };
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             () = drain.draining() => return,
         }
         let relayed = tokio::task::block_in_place(|| follower.look(&config.cluster));

@@ -35,6 +35,7 @@ use crate::reachability;
 use crate::readiness::{AddressReadiness, Prober, port_readiness};
 use crate::records::Applied;
 use crate::state_files::NodeFacts;
+use crate::ticks;
 use beats::Beats;
 use claims::Claims;
 
@@ -295,16 +296,12 @@ async fn talk(
     applied.mark_changed();
     let mut applied_waits = false;
     let mut next_report = Instant::now();
-    let mut beats = tokio::time::interval(beat);
-    beats.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut retries = tokio::time::interval(CLAIMS_RETRIED_EVERY);
-    retries.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut flow_reports = tokio::time::interval(FLOWS_REPORTED_EVERY);
-    flow_reports.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut beats = ticks::every(beat);
+    let mut retries = ticks::every(CLAIMS_RETRIED_EVERY);
+    let mut flow_reports = ticks::every(FLOWS_REPORTED_EVERY);
     // The server counts a report for the present minute. Flows from the time without a session do not belong there.
     drop(handles.flows.as_ref().and_then(Summary::take));
-    let mut leases = tokio::time::interval(LEASE_ASKED_EVERY);
-    leases.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut leases = ticks::every(LEASE_ASKED_EVERY);
     loop {
         tokio::select! {
             response = responses.next() => {
@@ -333,8 +330,8 @@ async fn talk(
                 info!("the underlay has changed; reconnecting to the server to report it");
                 return Ok(());
             }
-            _ = beats.tick() => sender.send(Request::Heartbeat(Heartbeat::default())).await?,
-            _ = leases.tick() => {
+            () = beats.tick() => sender.send(Request::Heartbeat(Heartbeat::default())).await?,
+            () = leases.tick() => {
                 if node.reconciler.egress.needs_lease() {
                     let now = Instant::now().into_std();
                     match sent.send(now) {
@@ -352,7 +349,7 @@ async fn talk(
                     sender.send(request).await?;
                 }
             }
-            _ = retries.tick() => {
+            () = retries.tick() => {
                 claims.forget_refused();
                 let present = endpoints.borrow().clone();
                 for request in claims.update(&present) {
@@ -363,7 +360,7 @@ async fn talk(
                     sender.send(report).await?;
                 }
             }
-            _ = flow_reports.tick() => {
+            () = flow_reports.tick() => {
                 if let Some(report) = handles.flows.as_ref().and_then(Summary::take) {
                     sender.send(Request::ReportFlows(report)).await?;
                 }

@@ -17,6 +17,7 @@ use crate::context::Node;
 use crate::metrics::label;
 use crate::records::{RETRY_AFTER, write};
 use crate::state_files::{NodeFacts, StateError};
+use crate::ticks;
 
 /// Changes of records within this time are handled together.
 const GATHER: Duration = Duration::from_millis(200);
@@ -197,12 +198,11 @@ pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
         ..
     } = &guard.node;
     let mut changes = reconciler.mesh_changes.subscribe();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut last_fault = String::new();
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             Ok(()) = changes.changed() => tokio::time::sleep(GATHER).await,
             () = drain.draining() => return,
         }

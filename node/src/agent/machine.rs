@@ -29,6 +29,7 @@ use crate::host::{self, HostPair, TunnelGuard, Underlay, Warnings};
 use crate::netlink::{self, Route, Table};
 use crate::records::{Follower, RETRY_AFTER, read_tables};
 use crate::state_files::NodeFacts;
+use crate::ticks;
 
 /// Interval at which the machine's network is checked, even if the kernel reports no change.
 const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
@@ -137,8 +138,7 @@ impl Machine {
         let mut policies = self.node.reconciler.policies.watch();
         let is_reduced = self.is_reduced();
         let heartbeat = self.heartbeats.watch("the main loop");
-        let mut beats = tokio::time::interval(BEAT_EVERY);
-        beats.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut beats = ticks::every(BEAT_EVERY);
         if self.facts.is_none() {
             facts.mark_changed();
         }
@@ -150,7 +150,7 @@ impl Machine {
         loop {
             tokio::select! {
                 signal = &mut stop => return signal.context("signals"),
-                _ = beats.tick() => {
+                () = beats.tick() => {
                     heartbeat.beat();
                     // While maps are being filled, programs of this build would know too little.
                     let is_due = self.left_over_until.is_some_and(|until| Instant::now() >= until);

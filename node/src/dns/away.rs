@@ -18,6 +18,7 @@ use super::router_addresses;
 use crate::context::Node;
 use crate::host::HOST_DEVICE;
 use crate::netlink;
+use crate::ticks;
 
 /// Name of the table, of family `inet`.
 const TABLE: &str = "clustermesh_names";
@@ -45,8 +46,7 @@ pub(super) async fn run(node: Node, drain: Drain) {
     let port = node.config.dns.port;
     let policies = &node.reconciler.policies;
     let mut compiled = policies.watch();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut asking = JoinSet::new();
     let mut ask_from = Instant::now();
     // Rules of an earlier run stay until it is known who answers.
@@ -55,7 +55,7 @@ pub(super) async fn run(node: Node, drain: Drain) {
     let mut last_fault = String::new();
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             // A pod may have got limits.
             Ok(()) = compiled.changed() => {}
             Some(Ok(found)) = asking.join_next() => others = Some(found),
@@ -77,7 +77,7 @@ pub(super) async fn run(node: Node, drain: Drain) {
         let fault = kept.err().map(|error| format!("{error:#}"));
         let fault = fault.unwrap_or_default();
         if !fault.is_empty() {
-            looks.reset_after(RETRY_AFTER);
+            looks.next_as_every(RETRY_AFTER);
         }
         if fault != last_fault {
             if fault.is_empty() {

@@ -9,6 +9,7 @@ use tracing::warn;
 
 use crate::netlink::{self, NetlinkError};
 use crate::records::Reconciler;
+use crate::ticks;
 
 /// Interval at which the devices are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -16,12 +17,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Follows them. Does not end.
 pub(super) async fn follow(reconciler: Arc<Reconciler>, netlink: Handle) {
     let mut duties = reconciler.egress.duty.subscribe();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut told = false;
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             Ok(()) = duties.changed() => {}
         }
         let mut is_news = false;

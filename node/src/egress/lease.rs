@@ -8,6 +8,7 @@ use clustermesh_process::Drain;
 use tracing::{info, warn};
 
 use crate::context::Node;
+use crate::ticks;
 
 /// Interval at which the lease is judged.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -37,11 +38,10 @@ pub async fn run(node: Node, drain: Drain) {
     let interval_ms = config.node_probe_interval_ms;
     let (mut lease, mut silence) = (Lease::default(), Silence::default());
     let mut needed_since_ms = None;
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             () = drain.draining() => return,
         }
         let now_ms = ms(Instant::now());
@@ -52,7 +52,7 @@ pub async fn run(node: Node, drain: Drain) {
         }
         if !reconciler.egress.needs_lease() {
             needed_since_ms = None;
-            looks.reset_after(IDLE_LOOK_EVERY);
+            looks.next_as_every(IDLE_LOOK_EVERY);
             continue;
         }
         // Before, the session asked the server less often.

@@ -26,6 +26,7 @@ use crate::context::Node;
 use crate::hubble::{Export, Lines};
 use crate::metrics::Labels;
 use crate::netlink::{Translation, Translations, translations};
+use crate::ticks;
 
 /// Interval at which the kernel's messages are read.
 const READ_EVERY: Duration = Duration::from_millis(100);
@@ -110,8 +111,7 @@ async fn follow(node: &Node) -> anyhow::Result<()> {
     let mut read_at = Instant::now();
     let mut has_missed = false;
     let mut limits = Limits::default();
-    let mut reads = tokio::time::interval(READ_EVERY);
-    reads.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut reads = ticks::every(READ_EVERY);
     let duty = &node.reconciler.egress.duty;
     while duty.borrow().as_ref().is_some_and(|duty| duty.is_gateway) {
         reads.tick().await;

@@ -21,6 +21,7 @@ use crate::mesh_echo::MeshEcho;
 use crate::records::Reconciler;
 use crate::signals::Signals;
 use crate::state_files::StoredEndpoint;
+use crate::ticks;
 
 /// Interval at which due requests are sent.
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -51,20 +52,18 @@ pub async fn run(node: Node, endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>
         started: Instant::now(),
         has_targets: false,
     };
-    let mut refreshes = tokio::time::interval(REFRESH_EVERY);
-    let mut ticks = tokio::time::interval(TICK);
-    for interval in [&mut refreshes, &mut ticks] {
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    }
+    let mut refreshes = ticks::every(REFRESH_EVERY);
+    let mut asks = tokio::time::interval(TICK);
+    asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             // Answers that have arrived are handled before timeouts.
             biased;
             () = drain.draining() => return,
             Some(sequence) = echo.answer() => task.take(sequence),
-            _ = ticks.tick(), if task.has_targets => task.ask(&echo),
+            _ = asks.tick(), if task.has_targets => task.ask(&echo),
             Ok(()) = gone.changed() => task.reconciler.egress.ask_for_sweep(),
-            _ = refreshes.tick() => task.refresh(),
+            () = refreshes.tick() => task.refresh(),
         }
     }
 }

@@ -16,6 +16,7 @@ use super::devices::{OpenDevice, SILENT_MAX, name_of};
 use super::handles::Handles;
 use super::warnings::{self, Kind, Warnings};
 use super::{link, peers};
+use crate::ticks;
 
 /// Interval of rounds when no record changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -28,8 +29,7 @@ const GATHER: Duration = Duration::from_millis(10);
 pub async fn run(handles: Handles, drain: Drain) {
     let mut changes = handles.node.reconciler.node_changes.subscribe();
     let mut underlay = handles.node.signals.underlay.subscribe();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     let mut task = Task {
         change: KeyChange::new(handles.clone()),
         handles,
@@ -41,7 +41,7 @@ pub async fn run(handles: Handles, drain: Drain) {
     };
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             Ok(()) = changes.changed() => tokio::time::sleep(GATHER).await,
             Ok(()) = underlay.changed() => {}
             () = drain.draining() => return,

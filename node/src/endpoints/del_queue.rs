@@ -11,6 +11,7 @@ use clustermesh_process::Drain;
 use tracing::{info, warn};
 
 use super::{Endpoints, interface_name};
+use crate::ticks;
 
 /// Limit of files that one round reads.
 const QUEUED_MAX: usize = 100_000;
@@ -94,11 +95,10 @@ impl DelQueue {
 
 /// Handles queued DELs until the drain.
 pub async fn run(queue: Arc<DelQueue>, endpoints: Arc<Endpoints>, drain: Drain) {
-    let mut rounds = tokio::time::interval(WORKED_OFF_EVERY);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut rounds = ticks::every(WORKED_OFF_EVERY);
     loop {
         tokio::select! {
-            _ = rounds.tick() => queue.work_off(&endpoints).await,
+            () = rounds.tick() => queue.work_off(&endpoints).await,
             () = drain.draining() => return,
         }
     }

@@ -12,6 +12,7 @@ use tracing::{debug, warn};
 
 use super::PolicyKeeper;
 use crate::context::Node;
+use crate::ticks;
 
 /// Interval of looks at all connections.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -20,11 +21,10 @@ const GONE_SECONDS: u32 = 120;
 
 /// Removes ended connections until the drain.
 pub async fn tend_connections(node: Node, drain: Drain) {
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(LOOK_EVERY);
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             () = drain.draining() => return,
         }
         let keeper = Arc::clone(&node.reconciler.policies);

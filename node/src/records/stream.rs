@@ -21,6 +21,7 @@ use super::workloads::Workloads;
 use crate::endpoints::Endpoints;
 use crate::metrics::{Metrics, label};
 use crate::state_files::StateFiles;
+use crate::ticks;
 
 /// Limit of messages that are handled before the maps are written.
 const MESSAGES_PER_ROUND_MAX: usize = 256;
@@ -175,8 +176,7 @@ impl Follower {
         let mut stream = tokio::time::timeout(ANSWER_WAIT, watch)
             .await
             .context("the server does not answer the request for records")??;
-        let mut beats = tokio::time::interval(BEAT_EVERY);
-        beats.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
         let mut store_due: Option<tokio::time::Instant> = None;
         let mut workloads = self.sinks.reconciler.workload_changes.subscribe();
@@ -188,7 +188,7 @@ impl Follower {
             let first = tokio::select! {
                 message = stream.next() => Some(message?.context("the server ended the stream")?),
                 () = tokio::time::sleep(RETRY_AFTER), if retry => None,
-                _ = beats.tick(), if !retry => {
+                () = beats.tick(), if !retry => {
                     self.heartbeat.beat();
                     if !self.has_missed() {
                         continue;

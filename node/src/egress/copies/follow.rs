@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::context::Node;
 use crate::metrics::Metrics;
 use crate::records::Reconciler;
+use crate::ticks;
 
 /// Limit of gateways that are followed.
 const GATEWAYS_MAX: usize = 16;
@@ -51,11 +52,10 @@ pub async fn run(node: Node, drain: Drain) {
         }
     };
     let mut tasks: BTreeMap<String, (Gateway, JoinHandle<()>)> = BTreeMap::new();
-    let mut looks = tokio::time::interval(TOLD_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut looks = ticks::every(TOLD_EVERY);
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            () = looks.tick() => {}
             () = drain.draining() => break,
         }
         let wanted = gateways(&config, &reconciler);
