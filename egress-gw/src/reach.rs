@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use tokio::net::TcpSocket;
+use clustermesh_process::dial;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -115,11 +115,8 @@ async fn answering(duty: &Duty) -> BTreeSet<Check> {
 /// Whether a port answers. A refused connection counts, too, because it shows that the address is reached.
 async fn answers(own: Option<IpAddr>, to: SocketAddr) -> bool {
     let connection = async {
-        let socket = if to.is_ipv4() {
-            TcpSocket::new_v4()?
-        } else {
-            TcpSocket::new_v6()?
-        };
+        // A machine that a policy selects must not check its own way out through another gateway.
+        let socket = dial::socket_for(to)?;
         if let Some(own) = own {
             socket.bind((own, 0).into())?;
         }

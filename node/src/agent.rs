@@ -24,6 +24,7 @@
 //! | names | `dns` | services, other nodes | answers to pods; the netfilter table `clustermesh_names` |
 //! | policies for this node | `host_policies` | policies, nodes | the netfilter table `clustermesh_host` |
 //! | gateways in use | `egress::probes` | egress policies, pods | the model: which gateways are silent; connections through them |
+//! | a machine's own way out | `egress::own` | egress policies that select the machine | the netfilter table `clustermesh_own_egress`, a route |
 //! | log of outgoing connections | `egress::log` | tracked connections | the log of egress gateways |
 //! | right to shared addresses | `egress::lease` | answers of servers and nodes | whether this gateway may have them |
 //! | copies of connections | `egress::copies` | egress policies, tracked connections | those that the next gateway continues |
@@ -54,7 +55,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clustermesh_process::{
-    AdminPages, AdminServer, DrainEnd, HealthCheck, Heartbeats, Startup, drain,
+    AdminPages, AdminServer, DrainEnd, HealthCheck, Heartbeats, Startup, dial, drain,
     install_crypto_provider, notify_ready, notify_stopping,
 };
 use prometheus_client::registry::Registry;
@@ -63,12 +64,14 @@ use tracing::{info, warn};
 use crate::config::Config;
 use crate::local_api::LocalApi;
 use crate::state_files::StateFiles;
-use crate::{privileges, reduced};
+use crate::{egress, privileges, reduced};
 use handles::{Handles, Kernel};
 use machine::Machine;
 
 /// A loop that shows no sign of life for this long is stuck.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Time for which the start of a machine waits for its egress policies.
+const OWN_EGRESS_WAIT: Duration = Duration::from_secs(10);
 /// Time limit for all tasks to end.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -83,6 +86,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         privileges::require()?;
     }
     install_crypto_provider();
+    if config.machine.is_some() {
+        dial::mark_connections(egress::CONTROL_MARK);
+    }
     let config = Arc::new(config);
     let files = Arc::new(StateFiles::open(&config.state_dir)?);
     let kernel = Kernel::open(&config).await?;
@@ -104,7 +110,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     tokio::spawn(admin.serve(DrainEnd::of(&ending)));
     let workloads = Arc::clone(&handles.workloads);
+    let mut has_own_egress = handles.node.signals.has_own_egress.subscribe();
     tasks::start(handles, api, &ending)?;
+    if config.machine.is_some() {
+        // Units that wait for this one must not leave under the machine's own address. The task logs what fails.
+        let kept = has_own_egress.wait_for(|is_kept| *is_kept);
+        let _ = tokio::time::timeout(OWN_EGRESS_WAIT, kept).await;
+    }
     // Units that wait for this one want to call the plugin. From here on ADD and DEL get answers, even without a
     // server. `/readyz` says whether the records are in the kernel.
     if let Err(error) = notify_ready() {

@@ -8,8 +8,8 @@ mod away;
 mod forward;
 mod listen;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use clustermesh_process::permits::{Permit, Permits};
 use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
+use crate::config::dns::Dns;
 use crate::context::Node;
 use crate::hubble::Outside;
 use crate::metrics::label;
@@ -36,6 +37,11 @@ const PENDING_MAX: usize = 1_024;
 const PENDING_OF_ONE_MAX: usize = 128;
 /// Interval at which a taken port is tried again. New names are stored at most this often.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The resolvers that `systemd-resolved` asks.
+const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
+/// The address at which it listens.
+const RESOLVED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 /// The state that all listeners share.
 struct Resolver {
@@ -111,6 +117,18 @@ fn router_addresses(facts: &NodeFacts) -> Vec<IpAddr> {
 /// Returns whether this machine's programs ask this node for names, and another resolver if nobody listens here.
 pub fn machine_has_others(facts: &NodeFacts) -> bool {
     forward::has_others(Path::new(forward::RESOLV_CONF), &router_addresses(facts))
+}
+
+/// Returns the resolvers that this machine asks, by itself or through this agent or `systemd-resolved`. Returns `None` if another
+/// program of the machine asks for it, such as dnsmasq.
+#[must_use]
+pub fn machines_resolvers(config: &Dns) -> Option<BTreeSet<IpAddr>> {
+    let of_file = |path| forward::upstreams(&Dns::default(), Path::new(path), &[]);
+    let of_files = [forward::RESOLV_CONF, RESOLVED_CONF].into_iter();
+    let configured = config.upstreams.iter().map(|at| at.address());
+    let all = of_files.flat_map(of_file).chain(configured);
+    let known = |ip: IpAddr| (!ip.is_loopback() || ip == RESOLVED_ADDRESS).then_some(ip);
+    all.map(|at| known(at.ip())).collect()
 }
 
 /// The service as if it had no virtual addresses. On a machine without kernel programs these lead nowhere.

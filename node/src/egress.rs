@@ -12,6 +12,7 @@ pub mod log;
 mod machine;
 mod metrics;
 mod outwards;
+pub mod own;
 mod probes;
 mod shares;
 
@@ -51,6 +52,7 @@ pub use copies::{run_copies, run_sources};
 pub use lease::run as run_lease;
 pub use machine::run;
 pub use metrics::EgressMetrics;
+pub use own::CONTROL_MARK;
 pub use probes::run as run_probes;
 
 /// After a change, connections through gateways no longer in use are checked this many times.
@@ -78,6 +80,8 @@ pub struct EgressKeeper {
     duty: watch::Sender<Option<Duty>>,
     /// Connections of other gateways whose addresses this one may have next.
     copies: Copies,
+    /// Notifies tasks after the entries have changed.
+    written: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -176,6 +180,7 @@ impl EgressKeeper {
             inner: Mutex::new(Inner { entries, ..inner }),
             duty: watch::Sender::new(None),
             copies: Copies::default(),
+            written: watch::Sender::new(()),
         };
         keeper.tell(&keeper.lock());
         Ok(keeper)
@@ -288,6 +293,7 @@ impl EgressKeeper {
         write(&maps.egress, &old)?;
         inner.selected = wanted.keys().map(|key| key.identity).collect();
         inner.entries = wanted;
+        self.written.send_replace(());
         Ok(())
     }
 

@@ -21,7 +21,7 @@ pub const MISSING: [&str; 5] = [
     "virtual addresses of services: use their names, with the ports of the backends",
     "network policies on this machine: while one selects it, it exchanges nothing with pods",
     "flows of this machine",
-    "egress gateways for this machine",
+    "egress gateways: while a policy selects this machine, it does not reach that policy's destinations",
     "connections with other machines in reduced mode, if one of the two has a kernel older than Linux 5.16",
 ];
 

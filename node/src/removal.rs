@@ -49,6 +49,7 @@ pub async fn uninstall(config: &Config) -> anyhow::Result<()> {
     dns::remove().await?;
     host::remove_tunnel_guard().await?;
     egress::remove().await?;
+    egress::own::remove(&handle).await?;
     // Another gateway may take these addresses next.
     for ip in files.egress()?.taken {
         netlink::drop_floating(&handle, ip).await?;

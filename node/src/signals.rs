@@ -36,6 +36,8 @@ pub struct Signals {
     pub registered: watch::Sender<HashSet<Attachment>>,
     /// Why the kernel takes no programs from the agent; `None` = it does. Written once, at the start.
     pub reduced: watch::Sender<Option<String>>,
+    /// True once a machine has tried to put its last known egress policies into force for its own programs.
+    pub has_own_egress: watch::Sender<bool>,
     /// True while programs of an earlier map layout continue with their maps. The main loop writes it.
     pub is_taking_over: watch::Sender<bool>,
     /// Notifies tasks when a WireGuard device was added or removed. The task that keeps the devices sends it.
@@ -70,6 +72,7 @@ impl Signals {
             gone_nodes: watch::Sender::new(DeadNodes::default()),
             registered: watch::Sender::new(HashSet::new()),
             reduced: watch::Sender::new(None),
+            has_own_egress: watch::Sender::new(false),
             is_taking_over: watch::Sender::new(false),
             wireguard_changes: watch::Sender::new(()),
             unguarded: watch::Sender::new(Vec::new()),

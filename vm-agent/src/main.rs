@@ -18,8 +18,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use clustermesh_client::{Client, enrolment};
 use clustermesh_node::config::Config;
+use clustermesh_node::egress::CONTROL_MARK;
 use clustermesh_node::{agent, command, servers};
-use clustermesh_process::{install_crypto_provider, logging};
+use clustermesh_process::{dial, install_crypto_provider, logging};
 
 use settings::CONFIG_FILE;
 
@@ -78,6 +79,8 @@ fn main() -> ExitCode {
         Err(error) => return failed(&error.into()),
     };
     install_crypto_provider();
+    // Also `leave` and `doctor` must reach the server while all egress gateways are dead.
+    dial::mark_connections(CONTROL_MARK);
     if let Command::Join(join) = &arguments.command {
         return match runtime.block_on(join::run(join, &arguments.config)) {
             Ok(()) => ExitCode::SUCCESS,

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use clustermesh_process::ClientTls;
+use clustermesh_process::{ClientTls, dial};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -223,7 +223,7 @@ impl Connector {
     }
 
     async fn connect_to(&self, endpoint: &Endpoint) -> io::Result<Stream> {
-        let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+        let stream = dial::connect((endpoint.host.as_str(), endpoint.port)).await?;
         stream.set_nodelay(true)?;
         match (&endpoint.tls_name, &self.tls) {
             (Some(name), Some(tls)) => {

@@ -177,7 +177,12 @@ async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, Cli
     let failed = |error: io::Error| {
         ClientError::Connect(format!("{}: {}", asking.url, crate::error::chain(&error)))
     };
-    let stream = match timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await {
+    let stream = match timeout(
+        CONNECT_TIMEOUT,
+        clustermesh_process::dial::connect((host, port)),
+    )
+    .await
+    {
         Ok(connected) => connected.map_err(failed)?,
         Err(_) => return Err(late(asking, CONNECT_TIMEOUT)),
     };

@@ -6,6 +6,8 @@
 //! outside ─▶ gateway's host, translated back ─▶ from_host ─▶ tunnel ─▶ from_network: from a gateway of this pod? ─▶ pod
 //! ```
 //!
+//! Netfilter of a selected machine routes its programs' packets to `from_host`, under the machine's address in the mesh.
+//!
 //! A fast gateway translates most TCP connections without netfilter ([`crate::balance::outwards`]).
 //!
 //! A connection keeps its gateway: see [`flow`]. These packets always take the tunnel. Routed as they are, any router on the way
@@ -20,7 +22,7 @@ use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     CONFIG_EGRESS, EGRESS_ADDRESS_MASK, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_GROUP_MASK,
     EGRESS_MARK_BIT, EGRESS_OPEN, EGRESS_OTHERS, EGRESS_SERVED, ENDPOINT_HOST, IDENTITY_WORLD,
-    NODE_GATEWAY, NODE_INDEX_LOCAL, NodeConfig, NodeValue,
+    NODE_GATEWAY, NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
 };
 
 use crate::frame::Frame;
@@ -121,7 +123,8 @@ pub fn arrived(frame: Frame, config: &NodeConfig, packet: &Packet, identity: u32
     }
 }
 
-/// True if the packet is the answer of an outside address to a pod of this node, by way of one of its gateways.
+/// True if the packet is the answer of an outside address to a pod of this node, by way of one of its gateways. A machine that is
+/// itself a workload counts as a pod.
 #[inline(always)]
 pub fn is_answer(config: &NodeConfig, sender: &NodeValue, seen: &Seen) -> bool {
     if sender.flags & NODE_GATEWAY == 0 || seen.identity != IDENTITY_WORLD {
@@ -129,7 +132,7 @@ pub fn is_answer(config: &NodeConfig, sender: &NodeValue, seen: &Seen) -> bool {
     }
     match endpoint(&seen.packet.destination) {
         // Routers on the way send errors under their own addresses. The pod's kernel checks what they quote.
-        Some(pod) if pod.flags & ENDPOINT_HOST == 0 => {
+        Some(pod) if pod.flags & ENDPOINT_HOST == 0 || pod.identity > RESERVED_IDENTITY_MAX => {
             matches!(seen.packet.protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
                 || Entry::find(config, pod.identity, &seen.packet.source).is_there()
         }

@@ -4,7 +4,7 @@ use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     CONFIG_DIRECT, DropReason, EGRESS_FROM_OUTSIDE, ENDPOINT_HOST, EndpointValue, IDENTITY_HOST,
     IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheValue, NODE_INDEX_LOCAL, NodeConfig,
-    TrafficPath,
+    RESERVED_IDENTITY_MAX, TrafficPath,
 };
 
 use crate::deliver::{ToNode, to_endpoint, to_node};
@@ -146,7 +146,10 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
                 return done(seen, outcome);
             }
             None if own_cidr => return Next::UnknownPod,
-            None if sender != Sender::Pod => return Next::Elsewhere,
+            // Of all hosts, only a machine that is a workload has an identity that policies can select.
+            None if sender == Sender::HandedOn || seen.identity <= RESERVED_IDENTITY_MAX => {
+                return Next::Elsewhere;
+            }
             None => {}
         }
         let entry = Entry::find(config, seen.identity, &packet.destination);

@@ -2,6 +2,7 @@
 //! appear.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
+mod machines;
 mod ways;
 
 use std::collections::BTreeSet;

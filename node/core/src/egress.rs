@@ -27,6 +27,7 @@ use crate::tables;
 mod known;
 mod lease;
 mod next;
+pub mod own;
 mod selected;
 
 pub use known::{KnownAddresses, KnownEgress, KnownEntry};

@@ -3,7 +3,6 @@
 
 mod put;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -39,6 +38,10 @@ const NESTED: u16 = 0x8000;
 /// Attributes that name a connection: who speaks with whom as it began, its number, and its zone.
 const TUPLE: u16 = 1;
 const NAMES: [u16; 3] = [TUPLE, 12, 18];
+/// Attributes with a connection's status and mark, and the bit of the status that says that it was answered.
+const STATUS: u16 = 3;
+const MARK: u16 = 8;
+const STATUS_ANSWERED: u32 = 1 << 1;
 /// Limit of messages that wait for this process. The kernel drops further ones, and reports that.
 const QUEUE_BYTES: usize = 4 << 20;
 /// Limit of messages that one call reads.
@@ -63,6 +66,21 @@ pub struct Translation {
     pub seen_as: SocketAddr,
     /// Bytes in both directions; 0 if the kernel does not count them.
     pub bytes: u64,
+}
+
+/// A connection that the kernel tracks, translated or not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tracked {
+    /// IP protocol number.
+    pub protocol: u8,
+    /// The receiver.
+    pub to: SocketAddr,
+    /// The address that the receiver sees, if that is not the sender's own.
+    pub seen_as: Option<IpAddr>,
+    /// The connection's mark.
+    pub mark: u32,
+    /// True if the receiver has sent something.
+    pub is_answered: bool,
 }
 
 /// The kernel's notices of connections that begin and end from now on.
@@ -128,18 +146,17 @@ pub fn translations() -> Result<Vec<Translation>, NetlinkError> {
     Ok(found)
 }
 
-/// Makes the kernel forget the connections whose receivers see one of these addresses. It translates their next packets anew.
+/// Makes the kernel forget the connections that `is_over` chooses. It translates their next packets anew.
 ///
 /// # Errors
 /// The kernel refused it.
-pub fn forget_translations(seen_as: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
+pub fn forget_connections(is_over: impl Fn(&Tracked) -> bool) -> Result<(), NetlinkError> {
     let forget = || -> io::Result<()> {
         let socket = open()?;
         let mut requests = Vec::new();
         let question = request(MESSAGE_GET, DUMP, &[0; NETFILTER_BYTES]);
-        ask(&socket, &question, &mut |message, is_over| {
-            let found = translation(message, is_over);
-            if found.is_some_and(|found| seen_as.contains(&found.seen_as.ip())) {
+        ask(&socket, &question, &mut |message, _| {
+            if tracked(message).is_some_and(|found| is_over(&found)) {
                 requests.push(request(MESSAGE_DELETE, ACKNOWLEDGE, &name(message)));
             }
         })?;
@@ -261,6 +278,20 @@ impl<'a> Attributes<'a> {
     }
 }
 
+fn tracked(message: &[u8]) -> Option<Tracked> {
+    let all = Attributes(message.get(NETFILTER_BYTES..)?);
+    let (from, to, protocol) = tuple(all.get(TUPLE)?)?;
+    let (_, seen_as, _) = tuple(all.get(2)?)?;
+    let word = |kind| number(all.get(kind), u32::from_be_bytes).unwrap_or_default();
+    Some(Tracked {
+        protocol,
+        to,
+        seen_as: Some(seen_as.ip()).filter(|ip| *ip != from.ip()),
+        mark: word(MARK),
+        is_answered: word(STATUS) & STATUS_ANSWERED != 0,
+    })
+}
+
 /// Returns `None` for a connection that leaves without translation.
 fn translation(message: &[u8], is_over: bool) -> Option<Translation> {
     let all = Attributes(message.get(NETFILTER_BYTES..)?);
@@ -318,7 +349,7 @@ mod tests {
         for length in 0..64_u8 {
             let bytes: Vec<u8> = (0..length).map(|byte| byte.wrapping_mul(37)).collect();
             let _ = read_all(&bytes, &mut |_, _| {});
-            let _ = (translation(&bytes, false), name(&bytes));
+            let _ = (translation(&bytes, false), tracked(&bytes), name(&bytes));
         }
     }
 
@@ -357,7 +388,9 @@ mod tests {
                 assert_eq!(one.seen_as.ip(), "198.51.100.7".parse::<IpAddr>().unwrap());
                 assert!(!one.is_over);
             }
-            let forget = |ip: &str| forget_translations(&[ip.parse().unwrap()].into()).unwrap();
+            let forget = |ip: &str| {
+                forget_connections(|found| found.seen_as == ip.parse().ok()).unwrap();
+            };
             forget("198.51.100.8");
             assert_eq!(translations().unwrap().len(), 1);
             forget("198.51.100.7");

@@ -12,6 +12,7 @@ use rtnetlink::packet_route::address::{
 use tracing::warn;
 
 use super::NetlinkError;
+use super::Table;
 use super::announce::{announce, holder};
 use super::link::{Link, link_by_index};
 use super::route::default_devices;
@@ -95,7 +96,9 @@ async fn device(handle: &Handle, ip: IpAddr, held: &[HeldAddress]) -> Result<u32
             let none = || {
                 std::io::Error::other("no device is in its network, and no default route leads out")
             };
-            let first = devices.first().map(|(index, _)| *index);
+            // The route of that table leads into the mesh.
+            let leads_out = |(_, table): &&(u32, u8)| *table != Table::Egress.number();
+            let first = devices.iter().find(leads_out).map(|(index, _)| *index);
             first.ok_or_else(|| NetlinkError::other(action(), none()))?
         }
     })

@@ -21,7 +21,7 @@ use std::io;
 
 pub use changes::changes;
 pub use conntrack::{
-    Translation, Translations, forget_translations, put_translations, translations,
+    Tracked, Translation, Translations, forget_connections, put_translations, translations,
 };
 pub use floating::{
     HeldAddress, drop_address, drop_floating, held_addresses, other_holder, take_floating,
@@ -41,8 +41,8 @@ pub use route::{
     delete_route, keep_advertised_routes, put_route, refuse_without_route, routes_of,
 };
 pub use rule::{
-    choose_by_source, set_first_table, set_sealed_table, set_silent, set_sizes_table,
-    set_unreachable,
+    choose_by_source, set_egress_table, set_first_table, set_sealed_table, set_silent,
+    set_sizes_table, set_unreachable,
 };
 pub use sizes::{follow_routes, limit_sizes};
 pub use sysctl::{

@@ -57,6 +57,8 @@ pub enum Table {
     Sizes,
     /// Ways into WireGuard for tunnel packets, on machines without kernel programs.
     Sealed,
+    /// The way of a machine's own packets to their egress gateway.
+    Egress,
     /// Table of a pod's further interface, beside the one with the default route: [`Table::of_interface`].
     Interface(u8),
 }
@@ -84,6 +86,7 @@ impl Table {
             Self::First => 88,
             Self::Sizes => 89,
             Self::Sealed => 90,
+            Self::Egress => 91,
             Self::Interface(number) => number,
         }
     }

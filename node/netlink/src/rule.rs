@@ -38,6 +38,20 @@ pub async fn set_sizes_table(
     set_table(handle, Table::Sizes, SIZES_PRIORITY, selector).await
 }
 
+/// Adds or removes the rule for [`Table::Egress`]. It applies to packets with a mark, which is given with its mask.
+///
+/// # Errors
+/// The kernel refused it, or has no rules (`EOPNOTSUPP`).
+pub async fn set_egress_table(
+    handle: &Handle,
+    mark: Option<(u32, u32)>,
+) -> Result<(), NetlinkError> {
+    let selector =
+        mark.map(|(mark, mask)| [RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
+    let selector = selector.as_ref().map(<[_; 2]>::as_slice);
+    set_table(handle, Table::Egress, PRIORITY, selector).await
+}
+
 /// Adds or removes the rule for [`Table::Sealed`]. It applies to tunnel packets, which go to this UDP port.
 ///
 /// # Errors

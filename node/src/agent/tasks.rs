@@ -137,6 +137,10 @@ fn start_egress(handles: &Handles, drain: &Drain) -> anyhow::Result<()> {
     tokio::spawn(egress::run_sources(node.clone(), drain.clone()));
     tokio::spawn(egress::run_copies(node.clone(), drain.clone()));
     let netlink = netlink::connect()?;
+    if node.config.machine.is_some() {
+        let (own, netlink) = (handles.endpoints.watch(), netlink.clone());
+        tokio::spawn(egress::own::run(node.clone(), own, netlink, drain.clone()));
+    }
     tokio::spawn(egress::run(node.clone(), netlink, drain.clone()));
     Ok(())
 }

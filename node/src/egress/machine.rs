@@ -221,7 +221,11 @@ impl clustermesh_egress_gw::Machine for Machine {
         if left_over.is_empty() {
             return;
         }
-        let forgotten = tokio::task::block_in_place(|| netlink::forget_translations(&left_over));
+        let forgotten = tokio::task::block_in_place(|| {
+            netlink::forget_connections(|found| {
+                found.seen_as.is_some_and(|ip| left_over.contains(&ip))
+            })
+        });
         if let Err(error) = forgotten {
             warn!(%error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up");
         }

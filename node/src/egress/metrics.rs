@@ -14,6 +14,8 @@ pub struct EgressMetrics {
     pub fault: Gauge,
     /// 1 while this node may not have addresses that gateways share.
     pub fenced: Gauge,
+    /// 1 while this machine cannot send its own connections to their gateways.
+    pub own_fault: Gauge,
     /// Connections that this node has copied from other gateways.
     pub copies: Gauge,
     /// Connections for which the next gateways find no room.
@@ -56,6 +58,11 @@ impl EgressMetrics {
                 "fenced",
                 "1 while this node, cut off from servers and most other nodes, may not have addresses that egress gateways share",
                 &metrics.fenced,
+            ),
+            (
+                "own_fault",
+                "1 while this machine cannot send the connections of its own programs to their egress gateways",
+                &metrics.own_fault,
             ),
             (
                 "copies",

@@ -12,7 +12,8 @@ use crate::state_files::StoredEndpoint;
 const CONTAINER_ID: &str = "machine";
 
 /// Returns whether the endpoint is the machine itself.
-pub(super) fn is_machine(endpoint: &StoredEndpoint) -> bool {
+#[must_use]
+pub fn is_machine(endpoint: &StoredEndpoint) -> bool {
     endpoint.attachment.container_id == CONTAINER_ID
 }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use clustermesh_process::ClientTls;
+use clustermesh_process::{ClientTls, dial};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -120,7 +120,7 @@ impl Link {
     async fn connect(&self, tls: &ClientTls, name: &str) -> Result<TlsStream<TcpStream>, String> {
         let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
         let opened = async {
-            let stream = TcpStream::connect(self.address.as_str()).await?;
+            let stream = dial::connect(self.address.as_str()).await?;
             stream.set_nodelay(true)?;
             TlsConnector::from(tls.config()).connect(name, stream).await
         };

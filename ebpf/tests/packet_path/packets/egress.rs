@@ -2,9 +2,10 @@
 
 use clustermesh_ebpf_abi::{
     CONFIG_DIRECT, CONFIG_EGRESS, CONFIG_POLICY, DIRECTION_EGRESS, DropReason, EGRESS_EXCEPTION,
-    EGRESS_GROUP_SHIFT, EGRESS_MARK_BIT, EGRESS_OPEN, EGRESS_OTHERS, EGRESS_SERVED, EgressValue,
-    IDENTITY_ANY, IDENTITY_WORLD, NODE_DIRECT, NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_PRESENT,
-    NodeConfig, POLICED_EGRESS, POLICED_INGRESS, POLICY_PORT_BITS, PolicyKey, TrafficPath,
+    EGRESS_GROUP_SHIFT, EGRESS_MARK_BIT, EGRESS_OPEN, EGRESS_OTHERS, EGRESS_SERVED, ENDPOINT_HOST,
+    EgressValue, EndpointValue, FORWARDED_MARK_BIT, IDENTITY_ANY, IDENTITY_WORLD, NODE_DIRECT,
+    NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_PRESENT, NodeConfig, POLICED_EGRESS, POLICED_INGRESS,
+    POLICY_PORT_BITS, PolicyKey, TrafficPath,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -291,6 +292,35 @@ fn answers_from_outside_come_in_from_gateways_only() {
     let gateway = node("192.168.2.1", 2, NODE_PRESENT | NODE_GATEWAY | NODE_DIRECT);
     datapath.set_node(2, &gateway);
     dropped(&datapath, "from_network", &answer, forged);
+}
+
+#[test]
+fn a_machine_that_is_a_workload_has_gateways_as_a_pod_has() {
+    const MACHINE: u32 = POD + 7;
+    const OWN: &str = "10.1.0.1";
+    let datapath = selected(MACHINE, 2, EGRESS_OPEN);
+    datapath.set_node(2, &node("192.168.2.1", 2, NODE_PRESENT | NODE_GATEWAY));
+    let inner = datagram(OWN, SERVERS[0]);
+    let (request, answer) = (ethernet(&inner), datagram(SERVERS[0], OWN));
+    let answer = tunnelled("192.168.2.1", "192.168.1.1", IDENTITY_WORLD, &answer);
+    // The host of a node that runs pods has none.
+    dropped(&datapath, "from_host", &request, DropReason::NoRoute);
+    let forged = DropReason::TunnelForgedSource;
+    dropped(&datapath, "from_network", &answer, forged);
+    let machine = EndpointValue {
+        ifindex: LOOPBACK,
+        identity: MACHINE,
+        pod_mac: HOST_MAC,
+        host_mac: HOST_MAC,
+        flags: ENDPOINT_HOST,
+    };
+    datapath.set_endpoint(addr(OWN), &machine);
+    let out = forwarded(&datapath, "from_host", &request, TrafficPath::TunnelOut);
+    assert_tunnelled(&out.packet, "192.168.1.1", "192.168.2.1", MACHINE, &inner);
+    forwarded(&datapath, "from_network", &answer, TrafficPath::ToHost);
+    // Containers on the machine are not the machine.
+    let handed_on = datapath.run_marked("from_host", &request, FORWARDED_MARK_BIT);
+    assert_eq!(handed_on.verdict, DROP);
 }
 
 #[test]

@@ -207,11 +207,7 @@ impl View<'_> {
     fn travel_outside(&self, from: &Side, to: &Side) -> Step {
         let step = |verdict, text: String| Step::new(Stage::Travel, from, verdict, text);
         let all = self.model.egress_policies();
-        // A machine sends by its own routes, also where it is a workload.
-        let found = (from.kind == Kind::Pod)
-            .then(|| self.egress(all, from, to))
-            .flatten();
-        let Some((_, value)) = found else {
+        let Some((_, value)) = self.egress(all, from, to) else {
             let text = "by this node's own routes".to_owned();
             return step(Verdict::Allowed, text).by(Path::Host);
         };

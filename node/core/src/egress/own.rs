@@ -1,0 +1,304 @@
+//! Egress policies for the programs of a machine that is itself a workload, as input of `nft`.
+//!
+//! These programs send by the machine's own routes, which the kernel programs do not see. So netfilter takes the connections
+//! that a policy means, gives them the machine's address in the mesh, and routes them to the kernel programs. From there they
+//! go on like a pod's.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::{
+    EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_OPEN,
+    EGRESS_OTHERS, EGRESS_SERVED, EgressKey, EgressValue, MARK_MASK, NODE_INDEX_LOCAL,
+    V4_MAPPED_BITS,
+};
+use ipnetwork::IpNetwork;
+
+use crate::tables;
+
+/// Name of the table, of family `inet`.
+pub const TABLE: &str = "clustermesh_own_egress";
+/// Mark of connections and packets that go to a gateway, within [`MARK_MASK`].
+pub const TO_GATEWAY_MARK: u32 = 0x9d7;
+/// Largest packet to a gateway, bytes. Every path takes it, also in the tunnel and encrypted.
+pub const PACKET_BYTES_MAX: u32 = 1_280;
+/// Mark of connections that leave here under a given address, beside the number of the address.
+const LEAVES_HERE_MARK: u32 = 0xb00;
+/// Bytes of the headers of IPv6 and TCP.
+const HEADERS_BYTES: u32 = 60;
+/// Before the rules of others (100), because a connection is translated only once.
+const TRANSLATION_PRIORITY: i32 = 90;
+/// After all translations.
+const GUARD_PRIORITY: i32 = 120;
+
+/// The way of new connections to a destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Way {
+    /// As if there were no policy.
+    Plain,
+    /// The machine is the gateway itself. This is the number of the addresses that the policy gives it.
+    Under(u8),
+    /// To the kernel programs. They know the gateway, and drop the packets while there is none.
+    Gateway,
+}
+
+impl Way {
+    /// The mark of its connections.
+    fn mark(self) -> Option<u32> {
+        match self {
+            Self::Plain => None,
+            Self::Under(number) => Some(LEAVES_HERE_MARK | u32::from(number)),
+            Self::Gateway => Some(TO_GATEWAY_MARK),
+        }
+    }
+
+    fn of(value: &EgressValue) -> Self {
+        const SERVES: u32 = EGRESS_OPEN | EGRESS_SERVED;
+        if value.flags & (EGRESS_EXCEPTION | EGRESS_OTHERS) != 0 {
+            return Self::Plain;
+        }
+        if value.node_index != NODE_INDEX_LOCAL || value.flags & SERVES != SERVES {
+            return Self::Gateway;
+        }
+        match u8::try_from((value.flags & EGRESS_ADDRESS_MASK) >> EGRESS_ADDRESS_SHIFT) {
+            Ok(0) | Err(_) => Self::Plain,
+            Ok(number) => Self::Under(number),
+        }
+    }
+}
+
+/// The ways of one identity, the most specific destination first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ways(Vec<(IpNetwork, Way)>);
+
+/// A machine, and the traffic that no policy means.
+#[derive(Clone, Copy, Debug)]
+pub struct Machine<'a> {
+    /// The device that leads to the kernel programs; `None` = the kernel takes no programs.
+    pub device: Option<&'a str>,
+    /// Its addresses in the mesh.
+    pub addresses: &'a [IpAddr],
+    /// Its addresses as a gateway, with their numbers.
+    pub numbers: &'a BTreeMap<Vec<IpAddr>, u8>,
+    /// Addresses of the other nodes.
+    pub nodes: &'a BTreeSet<IpNetwork>,
+    /// The resolvers that it asks; `None` = unknown. Without them it might not find its server.
+    pub resolvers: Option<&'a BTreeSet<IpAddr>>,
+    /// Marks of the agent's own packets.
+    pub own_marks: &'a [u32],
+}
+
+impl Ways {
+    /// Takes the ways of an identity from the entries of the kernel's map.
+    pub fn of<'a>(
+        identity: u32,
+        entries: impl IntoIterator<Item = (&'a EgressKey, &'a EgressValue)>,
+    ) -> Self {
+        let own = entries.into_iter();
+        let own = own.filter(|(key, _)| key.identity == identity);
+        let ways = own.filter_map(|(key, value)| Some((network(key)?, Way::of(value))));
+        let mut ways: Vec<_> = ways.collect();
+        ways.sort_unstable_by_key(|(to, way)| (to.is_ipv6(), Reverse(to.prefix()), *way, *to));
+        Self(ways)
+    }
+
+    /// True if no connection takes another way because of a policy.
+    #[must_use]
+    pub fn are_plain(&self) -> bool {
+        self.0.iter().all(|(_, way)| *way == Way::Plain)
+    }
+
+    /// True if new connections to the address go to a gateway.
+    #[must_use]
+    pub fn lead_to_gateway(&self, address: IpAddr) -> bool {
+        let found = self.0.iter().find(|(to, _)| to.contains(address));
+        found.is_some_and(|(_, way)| *way == Way::Gateway)
+    }
+
+    /// Returns the input that replaces the table, in one step.
+    #[must_use]
+    pub fn table(&self, machine: &Machine<'_>) -> String {
+        let (exempt, choices) = (exempt(machine), self.choices());
+        let is_marked = format!("mark & {MARK_MASK:#x} == {TO_GATEWAY_MARK:#x}");
+        let (mark, unmark) = (set("meta", TO_GATEWAY_MARK), set("meta", 0));
+        let (ways, translations) = (self.chains(machine), translations(machine));
+        let device = machine.device.unwrap_or("lo");
+        let segment_bytes = PACKET_BYTES_MAX - HEADERS_BYTES;
+        // The kernel takes any packet of a connection that is older than its tracking for a new one. Only a SYN proves that the
+        // machine has begun it. The kernel programs route the tunnel's packet by the mark of the inner one, so it must not stay.
+        format!(
+            "add table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n\
+             {ways}chain choose {{\nct status confirmed return\n\
+             ct state new meta l4proto tcp tcp flags & (syn | ack) != syn return\n{exempt}{choices}}}\n\
+             chain sent {{\ntype route hook output priority mangle;\n\
+             ct state new,invalid jump choose\nct direction original ct {is_marked} {mark}\n}}\n\
+             chain translated {{\ntype nat hook postrouting priority {TRANSLATION_PRIORITY};\n{translations}}}\n\
+             chain guard {{\ntype filter hook postrouting priority {GUARD_PRIORITY};\n\
+             meta {is_marked} oifname != \"{device}\" counter drop\nmeta {is_marked} {unmark}\n}}\n\
+             chain answered {{\ntype filter hook input priority mangle;\n\
+             ct {is_marked} tcp flags & syn == syn tcp option maxseg size set {segment_bytes}\n}}\n}}\n"
+        )
+    }
+
+    /// One chain for each way that is not plain. Netfilter translates no packet that fits no connection, so these are dropped.
+    fn chains(&self, machine: &Machine<'_>) -> String {
+        let marks: BTreeSet<u32> = self.0.iter().filter_map(|(_, way)| way.mark()).collect();
+        let chain = |mark| {
+            let action = match machine.device {
+                None if mark == TO_GATEWAY_MARK => "counter drop".to_owned(),
+                _ => set("ct", mark),
+            };
+            format!("chain way_{mark:x} {{\nct state invalid drop\n{action}\n}}\n")
+        };
+        marks.into_iter().map(chain).collect()
+    }
+
+    /// One rule for all destinations of a family, length and way.
+    fn choices(&self) -> String {
+        let alike = |(a, of_a): &(IpNetwork, Way), (b, of_b): &(IpNetwork, Way)| {
+            (a.is_ipv4(), a.prefix(), of_a) == (b.is_ipv4(), b.prefix(), of_b)
+        };
+        let mut rules = String::new();
+        for group in self.0.chunk_by(alike) {
+            let Some((first, way)) = group.first() else {
+                continue;
+            };
+            let verdict = match way.mark() {
+                Some(mark) => format!("goto way_{mark:x}"),
+                None => "return".to_owned(),
+            };
+            let (family, to) = (family(first.ip()), list(group.iter().map(|(to, _)| to)));
+            rules += &format!("{family} daddr {{ {to} }} {verdict}\n");
+        }
+        rules
+    }
+}
+
+/// The destination of an entry.
+fn network(key: &EgressKey) -> Option<IpNetwork> {
+    let address = tables::ip(&key.address);
+    let mut bits = key.prefix_len_bits.checked_sub(EGRESS_BASE_BITS)?;
+    if address.is_ipv4() {
+        bits = bits.checked_sub(V4_MAPPED_BITS)?;
+    }
+    IpNetwork::new(address, u8::try_from(bits).ok()?).ok()
+}
+
+/// Rules for what keeps the machine in its network and in the mesh.
+fn exempt(machine: &Machine<'_>) -> String {
+    let marks = list(machine.own_marks.iter().map(|mark| format!("{mark:#x}")));
+    // The ports are those of DHCP's clients.
+    let mut rules = format!(
+        "oifname \"cm_*\" return\nfib daddr type != unicast return\nudp sport {{ 68, 546 }} return\n\
+         meta mark & {MARK_MASK:#x} == {{ {marks} }} return\n"
+    );
+    for name in ["ip", "ip6"] {
+        let nodes = machine.nodes.iter();
+        let nodes = list(nodes.filter(|node| family(node.ip()) == name));
+        if !nodes.is_empty() {
+            rules += &format!("{name} daddr {{ {nodes} }} return\n");
+        }
+    }
+    // The second port is that of DNS over TLS.
+    let query = "meta l4proto { tcp, udp } th dport { 53, 853 } return\n";
+    let Some(resolvers) = machine.resolvers else {
+        return rules + query;
+    };
+    for resolver in resolvers {
+        rules += &format!("{} daddr {resolver} {query}", family(*resolver));
+    }
+    rules
+}
+
+/// Rules that give marked connections their address. Those of a family without one are dropped.
+fn translations(machine: &Machine<'_>) -> String {
+    let given = machine.numbers.iter();
+    let given =
+        given.map(|(addresses, number)| (&addresses[..], LEAVES_HERE_MARK | u32::from(*number)));
+    let mut rules = String::new();
+    for (addresses, mark) in given.chain([(machine.addresses, TO_GATEWAY_MARK)]) {
+        let is_marked = format!("ct mark & {MARK_MASK:#x} == {mark:#x}");
+        for address in addresses {
+            rules += &match address {
+                IpAddr::V4(ip) => format!("meta nfproto ipv4 {is_marked} snat ip to {ip}\n"),
+                IpAddr::V6(ip) => format!("meta nfproto ipv6 {is_marked} snat ip6 to {ip}\n"),
+            };
+        }
+        rules += &format!("{is_marked} drop\n");
+    }
+    rules
+}
+
+/// The statement that sets our bits of the mark of a packet (`meta`) or connection (`ct`).
+fn set(whose: &str, mark: u32) -> String {
+    format!(
+        "{whose} mark set {whose} mark & {:#x} | {mark:#x}",
+        !MARK_MASK
+    )
+}
+
+const fn family(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "ip" } else { "ip6" }
+}
+
+fn list(items: impl Iterator<Item = impl ToString>) -> String {
+    let texts: Vec<String> = items.map(|item| item.to_string()).collect();
+    texts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::super::{Compiled, Range};
+    use super::*;
+
+    const OWN: u32 = 70_000;
+
+    fn entry() -> impl Strategy<Value = (EgressKey, EgressValue)> {
+        let flags = prop::sample::select(vec![
+            0,
+            EGRESS_EXCEPTION,
+            EGRESS_OPEN,
+            EGRESS_OTHERS | EGRESS_SERVED,
+            EGRESS_OPEN | EGRESS_SERVED,
+        ]);
+        let parts = (address(), 0..=8_u8, OWN..=OWN + 1, flags, any::<bool>());
+        parts.prop_map(|(address, bits, identity, flags, is_here)| {
+            let range = Range::of(IpNetwork::new(address, bits + 1).unwrap());
+            let node_index = if is_here { NODE_INDEX_LOCAL } else { 7 };
+            (range.key(identity), EgressValue { node_index, flags })
+        })
+    }
+
+    fn address() -> impl Strategy<Value = IpAddr> {
+        (128..=255_u8, any::<bool>()).prop_map(|(first, is_v4)| match is_v4 {
+            true => IpAddr::from([first, 0, 0, 1]),
+            false => IpAddr::from([u16::from(first) << 8, 0, 0, 0, 0, 0, 0, 1]),
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(31),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn netfilter_chooses_as_the_kernel_programs_do(
+            entries in prop::collection::hash_map(entry().prop_map(|(key, _)| key), entry().prop_map(|(_, value)| value), 0..20),
+            to in address(),
+        ) {
+            let ways = Ways::of(OWN, &entries);
+            let compiled = Compiled { entries, ..Compiled::default() };
+            let expected = compiled.find(OWN, to).is_some_and(|(_, value)| {
+                let is_meant = value.flags & (EGRESS_EXCEPTION | EGRESS_OTHERS) == 0;
+                let serves = value.flags == EGRESS_OPEN | EGRESS_SERVED;
+                is_meant && !(serves && value.node_index == NODE_INDEX_LOCAL)
+            });
+            prop_assert_eq!(ways.lead_to_gateway(to), expected);
+        }
+    }
+}
