@@ -132,6 +132,18 @@ impl EchoSocket {
         Ok(Self { fd, v6 })
     }
 
+    /// Makes all further requests leave by one device, whatever the routes say. Answers may come by any.
+    ///
+    /// # Errors
+    /// There is no such device.
+    pub fn leave_by(&self, device: u32) -> io::Result<()> {
+        let (level, name) = match self.v6 {
+            true => (libc::IPPROTO_IPV6, libc::IPV6_UNICAST_IF),
+            false => (libc::IPPROTO_IP, libc::IP_UNICAST_IF),
+        };
+        set_option(self.fd.get_ref(), level, name, &device.to_be())
+    }
+
     /// Sends a request of `size_bytes`, IP header included.
     ///
     /// # Errors

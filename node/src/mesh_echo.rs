@@ -1,17 +1,24 @@
 //! Echo requests to other nodes and their pods, on the path of pods' packets: through tunnel and WireGuard.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::PROBE_MARK;
 use ipnetwork::IpNetwork;
+use nix::net::if_::if_nametoindex;
 
 use crate::echo::{Asker, EchoSocket};
+use crate::host::HOST_DEVICE;
 
 /// Size of a small request, bytes: every path takes it.
 pub const SMALL_BYTES: u16 = 128;
 /// Any port will do, because nothing is sent.
 const DISCARD_PORT: u16 = 9;
+/// Time for which a route that was found is not looked for again. Looking costs as much as sending.
+const ROUTE_KNOWN_FOR: Duration = Duration::from_secs(10);
 
 /// Sockets for echo requests of both families.
 #[derive(Debug)]
@@ -19,6 +26,15 @@ pub struct MeshEcho {
     v4: Option<EchoSocket>,
     v6: Option<EchoSocket>,
     asker: Asker,
+    routed: Mutex<Routed>,
+}
+
+/// Addresses whose routes were found lately: at most one for each request in that time.
+#[derive(Debug, Default)]
+struct Routed {
+    since: Option<Instant>,
+    /// `None` if the sockets are not tied to the device of these routes.
+    addresses: Option<HashSet<IpAddr>>,
 }
 
 impl MeshEcho {
@@ -32,6 +48,7 @@ impl MeshEcho {
             v4: open(false),
             v6: open(true),
             asker: Asker::random(),
+            routed: Mutex::default(),
         }
     }
 
@@ -42,6 +59,7 @@ impl MeshEcho {
             v4: None,
             v6: None,
             asker: Asker::random(),
+            routed: Mutex::default(),
         }
     }
 
@@ -72,9 +90,29 @@ impl MeshEcho {
     ///
     /// A failed send counts as a missing answer: connections would fail in the same way.
     pub fn ask(&self, to: IpAddr, sequence: u16, own: [Option<IpNetwork>; 2]) {
-        if self.socket(to).is_some() && leads_into_the_mesh(to, own) {
+        if self.socket(to).is_some() && self.has_route(to, own) {
             self.send(to, SMALL_BYTES, sequence);
         }
+    }
+
+    fn has_route(&self, to: IpAddr, own: [Option<IpNetwork>; 2]) -> bool {
+        let mut routed = self.routed.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_recent = |since: Instant| since.elapsed() < ROUTE_KNOWN_FOR;
+        if !routed.since.is_some_and(is_recent) {
+            routed.since = Some(Instant::now());
+            routed.addresses = self.tie_to_device().ok().map(|()| HashSet::new());
+        }
+        let Some(addresses) = &mut routed.addresses else {
+            return leads_into_the_mesh(to, own);
+        };
+        addresses.contains(&to) || (leads_into_the_mesh(to, own) && addresses.insert(to))
+    }
+
+    /// From now on no request leaves in clear, also if its route has gone since it was found.
+    fn tie_to_device(&self) -> io::Result<()> {
+        let device = if_nametoindex(HOST_DEVICE)?;
+        let mut sockets = self.v4.iter().chain(&self.v6);
+        sockets.try_for_each(|socket| socket.leave_by(device))
     }
 }
 

@@ -420,6 +420,7 @@ impl Reachability {
             self.has_news |= node.judge(now_ms, self.interval_ms, self.patience);
             node.hurry(now_ms, self.interval_ms);
         }
+        self.gather(now_ms);
         let due = self.due(now_ms);
         let mut probes = Vec::with_capacity(due.len());
         for name in due {
@@ -462,6 +463,21 @@ impl Reachability {
             pause_ms = pause_ms.min(node.due_ms.saturating_sub(now_ms));
         }
         pause_ms.max(PAUSE_MS_MIN)
+    }
+
+    /// Asks living nodes a little early if another one is due. From then on they are asked together, and the process wakes up
+    /// once for all of them. Requests to many nodes stay spread.
+    fn gather(&mut self, now_ms: u64) {
+        let is_calm = |node: &Node| node.life == Life::Alive && node.unanswered.is_empty();
+        let is_due = |node: &Node| is_calm(node) && node.is_needed && node.due_ms <= now_ms;
+        if self.nodes.len() > PROBES_PER_POLL_MAX || !self.nodes.values().any(is_due) {
+            return;
+        }
+        for node in self.nodes.values_mut() {
+            if is_calm(node) && node.due_ms <= now_ms + self.interval_ms / 2 {
+                node.due_ms = node.due_ms.min(now_ms);
+            }
+        }
     }
 
     /// The nodes to ask now. If more are due than can be asked, those that are needed do not wait for the others.

@@ -107,6 +107,26 @@ fn a_node_that_falls_silent_is_dead_within_one_and_a_half_seconds_and_the_others
 }
 
 #[test]
+fn nodes_that_came_one_by_one_are_asked_together_and_no_more_often() {
+    const NODES: u16 = 20;
+    const INTERVALS: usize = 10;
+    let mut world = World::new(0, 0);
+    for last in 1..=NODES {
+        let targets = (1..=last).map(|number| target(number, true));
+        world.core.set_targets(targets, world.now_ms);
+        world.run(350, |_, _| true);
+    }
+    world.run(2_000, |_, _| true);
+    let mut bursts = Vec::new();
+    for _ in 0..INTERVALS as u64 * INTERVAL_MS / TICK_MS {
+        let before = world.sent;
+        world.tick(|_, _| true);
+        bursts.extend(Some(world.sent - before).filter(|sent| *sent != 0));
+    }
+    assert_eq!(bursts, [usize::from(NODES); INTERVALS]);
+}
+
+#[test]
 fn a_node_that_dies_soon_after_it_has_joined_is_missed_as_soon_as_any() {
     let mut world = World::new(0, 0);
     // Nobody needs it yet, and it hears the others half a second later than they hear of it.
