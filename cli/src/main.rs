@@ -26,6 +26,7 @@ mod status;
 mod sysdump;
 mod troubleshoot;
 mod ui;
+mod unenforced;
 mod vm;
 
 use std::process::ExitCode;

@@ -18,6 +18,7 @@ use crate::{
     output::{self, NONE, Table},
     replicas::{self, Replica},
     silence::Silence,
+    unenforced,
 };
 
 /// The server ends the wait itself. This long after the limit, the command no longer waits for that.
@@ -44,10 +45,21 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         wait(&client, args.timeout).await?;
     }
     let seen = Overview::ask(global, &client).await?;
+    let unenforced = match &seen.status {
+        Some(status) if seen.quorum => unenforced::ask(&client, &status.cluster).await,
+        _ => None,
+    };
     match global.output {
-        Output::Json => output::json(&seen.to_json())?,
+        Output::Json => {
+            let mut value = seen.to_json();
+            if let (Some(value), Some(policies)) = (value.as_object_mut(), unenforced) {
+                value.insert("partlyEnforcedPolicies".to_owned(), json!(policies));
+            }
+            output::json(&value)?;
+        }
         Output::Table => {
-            let cluster = seen.status.as_ref().map_or_else(String::new, to_text);
+            let mut cluster = seen.status.as_ref().map_or_else(String::new, to_text);
+            cluster += &unenforced::to_text(&unenforced.unwrap_or_default());
             let replicas = indent(&replicas::table(&seen.replicas).render());
             let gap = if cluster.is_empty() { "" } else { "\n" };
             let remark = if seen.quorum { "" } else { NO_QUORUM };

@@ -270,6 +270,17 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
         .await
         .unwrap();
     assert!(reaches(&web, &allowed, ANSWERED_MS).await, "another agent");
+
+    // Without a proxy, a rule about HTTP closes its port. The status says why.
+    let port = "protocol: TCP}]";
+    let by_http =
+        NAMES_POLICY.replace(port, &format!("{port}, rules: {{http: [{{method: GET}}]}}"));
+    let cluster = lab.cluster(0);
+    cluster.apply(&by_http).await.unwrap();
+    let status = cluster.run_cli(&["status", "--wait"]).await.unwrap();
+    let named = "shop/api: spec.egress[0].toPorts[0].rules";
+    assert!(status.contains(named), "{status}");
+    assert!(!reaches(&web, &allowed, DROPPED_MS).await);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 

@@ -1,0 +1,53 @@
+//! For `status`: the rules of policies that the mesh cannot enforce, and by which it therefore allows nothing.
+
+use std::time::Duration;
+
+use clustermesh_client::Client;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::get::{self, GetKind};
+use crate::output;
+
+/// Policies that the text names.
+const SHOWN_MAX: usize = 10;
+/// Time limit for reading the policies. `status` must also answer while the store is in trouble.
+const READ_WITHIN: Duration = Duration::from_secs(3);
+
+/// A policy with such rules. The JSON field names are an interface.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Unenforced {
+    /// Empty: it is for all.
+    namespace: String,
+    name: String,
+    not_enforced: Vec<String>,
+}
+
+/// Reads those of the cluster `own`; `None` if the asker may not read policies, or the store does not answer.
+pub async fn ask(client: &Client, own: &str) -> Option<Vec<Unenforced>> {
+    let records = get::records(client, GetKind::CiliumNetworkPolicies, own);
+    let (rows, _) = timeout(READ_WITHIN, records).await.ok()?.ok()?;
+    let mut policies: Vec<Unenforced> = serde_json::from_value(rows).ok()?;
+    policies.retain(|policy| !policy.not_enforced.is_empty());
+    Some(policies)
+}
+
+pub fn to_text(policies: &[Unenforced]) -> String {
+    if policies.is_empty() {
+        return String::new();
+    }
+    let mut text =
+        "\nRules that are not enforced; traffic that only they allow is dropped\n".to_owned();
+    for policy in policies.iter().take(SHOWN_MAX) {
+        let separator = if policy.namespace.is_empty() { "" } else { "/" };
+        let fields = policy.not_enforced.join(", ");
+        let line = format!("{}{separator}{}: {fields}", policy.namespace, policy.name);
+        text += &format!("  {}\n", output::printable(&line));
+    }
+    if policies.len() > SHOWN_MAX {
+        let more = policies.len() - SHOWN_MAX;
+        text += &format!("  {more} more policies: see `clustermesh get cnp`\n");
+    }
+    text
+}
