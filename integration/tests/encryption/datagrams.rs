@@ -202,11 +202,16 @@ async fn packets_that_come_late_and_in_disorder_are_taken_and_none_is_taken_twic
     .await
     .unwrap();
     let before = delivered(&pair, 1, target).await.unwrap();
-    let mut ping = command_in(&pair.netns(0), None, Path::new("ping"));
     let to = tunnel.address(1, Version::V4);
-    ping.args(["-n", "-c", "20", "-i", "0.01", "-W", "1", &to]);
-    assert!(run(&mut ping).await.is_err(), "nothing arrives yet");
-    says("collected").await.unwrap();
+    // A device that has to wait for the processor sends several requests in one call. The repeater does not take those.
+    eventually("collected", || async {
+        let mut ping = command_in(&pair.netns(0), None, Path::new("ping"));
+        ping.args(["-n", "-c", "20", "-i", "0.01", "-W", "1", &to]);
+        assert!(run(&mut ping).await.is_err(), "nothing arrives yet");
+        Ok(std::fs::read_to_string(&log)?.contains("collected"))
+    })
+    .await
+    .unwrap();
     nft("delete table inet cut").await.unwrap();
     assert_eq!(delivered(&pair, 1, target).await.unwrap(), before);
     let replayed = counter(target, "replayed").await.unwrap();
