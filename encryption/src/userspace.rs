@@ -19,15 +19,15 @@
 //! session's replay window.
 //!
 //! **Super-packets have 45 segments at most** (`gso_max_segs`). The kernel's usual 64 KiB do not fit one call once they
-//! are sealed; the limit is worth 19 %. Redirected packets do not heed the device's limit, so pods get the same one.
-//! The kernel programs make sure that the kernel does not cut longer ones.
+//! are sealed; the limit is worth 19 %. Redirected packets do not heed the device's limit, so pods and the host's
+//! device towards them get the same one. Up to Linux 6.18, the kernel programs also keep the kernel from cutting longer ones.
 //!
 //! **Tunnel packets pass in one piece** with `TUN_F_UDP_TUNNEL_GSO` (Linux 6.17). Each segment gets the outer headers,
 //! and on receive TCP is joined within them. Without it the kernel cuts before the device. One TCP stream from pod to
 //! pod carries 0.70 Gbit/s cut by the kernel, 1.75 in one piece, and 2.04 with the pods' limit. These are medians of
 //! four interleaved rounds on a busy machine. From host to host through the bare device it is 1.9. For a device without
 //! a link header, Linux 6.17 and 6.18 check the place of the outer UDP header as if there were one. So we pass a larger
-//! number. If another kernel refuses that number, the device stops joining within tunnels.
+//! number first, and the true one once a kernel has refused that. If it refuses both, the device stops joining within tunnels.
 //!
 //! **Where the time goes.** Sealing and opening take half of the time on each side, the kernel's copies most of the rest, our own
 //! copy 1 %. Reading the TUN device piecewise to spare that copy is not worth it.

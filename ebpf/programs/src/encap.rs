@@ -327,7 +327,8 @@ pub fn decapsulate(
 /// Makes the kernel count an offloaded packet's segments anew where it needs their number.
 ///
 /// A WireGuard device states how many segments it takes at most. The kernel splits a packet with more, which costs far
-/// more than it helps. Packets sent by routes keep to that number; redirected ones do not.
+/// more than it helps. Packets sent by routes keep to that number; redirected ones do not. This helps up to Linux 6.18:
+/// later ones count before they compare.
 #[inline(always)]
 pub fn forget_segments(frame: Frame) {
     if frame.segment_bytes() != 0 {

@@ -97,6 +97,8 @@ pub struct Merger {
     pieces: Vec<Piece>,
     open: Vec<usize>,
     joins: Joins,
+    /// True once the device has refused a header that counts a link header which it does not have.
+    is_exact: bool,
 }
 
 impl Merger {
@@ -108,7 +110,16 @@ impl Merger {
             pieces: Vec::with_capacity(BATCH_PACKETS_MAX),
             open: Vec::with_capacity(OPEN_FLOWS_MAX),
             joins,
+            is_exact: false,
         }
+    }
+
+    /// The device refused super-packet `index`. Returns true if [`Self::complete`] gives it another header from now on.
+    pub fn try_another_header(&mut self, index: usize) -> bool {
+        let group = self.groups.get(index).filter(|group| group.pieces > 1);
+        let shape = group.and_then(|group| group.joinable);
+        shape.is_some_and(|shape| shape.outer.is_some())
+            && !std::mem::replace(&mut self.is_exact, true)
     }
 
     /// The device refused super-packet `index`. If it was a tunnel's or a UDP one, that kind is not joined any more, because
@@ -340,9 +351,10 @@ impl Merger {
             } else {
                 GSO_UDP_TUNNEL_IPV4
             };
-            // The kernel refuses a smaller number than behind an Ethernet header, though this device has none (6.17 to 6.18
-            // at least). The number is only a hint; later users of the packet check for themselves.
-            outer_transport = length16(transport + ETHERNET_BYTES);
+            // Linux 6.17 and 6.18 refuse a smaller number than behind an Ethernet header, though this device has none. They take
+            // it as a hint only. Linux 7.3 refuses any but the true one.
+            let link_bytes = if self.is_exact { 0 } else { ETHERNET_BYTES };
+            outer_transport = length16(transport + link_bytes);
         }
         let length = group.total_len - shape.network;
         let header = shape.network..shape.transport;

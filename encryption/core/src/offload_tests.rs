@@ -439,6 +439,46 @@ fn what_the_device_refuses_is_not_joined_again() {
 }
 
 #[test]
+fn a_tunnels_packet_that_is_refused_gets_the_true_place_of_its_outer_header_once() {
+    for (outer, expected) in [
+        (Some(false), [34, 20]),
+        (Some(true), [54, 40]),
+        (None, [0, 0]),
+    ] {
+        let packets = split(&super_packet(Shape {
+            outer,
+            is_v6: false,
+            is_tcp: true,
+            options: 0,
+            payload: 3_000,
+            size: 1_000,
+            flags: 0x10,
+            class: 0,
+            sequence: 1,
+            id: 1,
+            port: 1,
+        }));
+        let mut buffer = packets.concat();
+        let mut merger = Merger::new(Joins {
+            udp: true,
+            tunnels: true,
+        });
+        let mut at = 0;
+        for packet in &packets {
+            merger.push(&buffer, at..at + packet.len());
+            at += packet.len();
+        }
+        let first = merger.complete(0, &mut buffer);
+        let completed = buffer.clone();
+        assert_eq!(merger.try_another_header(0), outer.is_some());
+        let second = merger.complete(0, &mut buffer);
+        assert_eq!([first.outer_transport, second.outer_transport], expected);
+        assert_eq!(buffer, completed);
+        assert!(!merger.try_another_header(0));
+    }
+}
+
+#[test]
 fn no_more_datagrams_are_joined_than_every_kernel_takes() {
     let packets = split(&super_packet(Shape {
         outer: None,

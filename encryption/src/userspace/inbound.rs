@@ -364,10 +364,16 @@ impl Inbound {
             None => self.receiver.buffer(),
         };
         for index in 0..self.merger.len() {
-            let header = self.merger.complete(index, buffer).to_bytes();
-            let written = self
-                .writer
-                .write(queue, &header, buffer, self.merger.pieces(index));
+            let mut write = |merger: &Merger| {
+                let header = merger.complete(index, buffer).to_bytes();
+                self.writer
+                    .write(queue, &header, buffer, merger.pieces(index))
+            };
+            let mut written = write(&self.merger);
+            let is_refused = |error: &std::io::Error| error.raw_os_error() == Some(libc::EINVAL);
+            if written.as_ref().is_err_and(is_refused) && self.merger.try_another_header(index) {
+                written = write(&self.merger);
+            }
             if let Err(error) = written {
                 match error.raw_os_error().map(Errno::from_raw) {
                     // The device was removed.

@@ -4,6 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use clustermesh_client::Client;
 use clustermesh_ebpf::{AttachMode, Datapath, Takeover};
+use clustermesh_encryption::link::set_segments_max;
+use clustermesh_encryption::userspace::udp::segments_per_call;
 use clustermesh_process::tls::CertificateEnds;
 use prometheus_client::registry::Registry;
 use rtnetlink::Handle;
@@ -189,7 +191,21 @@ impl Handles {
         if self.is_reduced() {
             host::ensure_tunnel_device(&self.netlink, self.node.config.tunnel_port).await
         } else {
-            host::ensure_pair(&self.netlink, self.node.config.machine.is_none()).await
+            let pair = host::ensure_pair(&self.netlink, self.node.config.machine.is_none()).await?;
+            self.limit_segments();
+            Ok(pair)
+        }
+    }
+
+    /// Keeps the host's packets into the mesh as short as the WireGuard device takes them in one piece, as those of pods are.
+    fn limit_segments(&self) {
+        let mtu = self.node.signals.underlay.borrow().wireguard_mtu;
+        let segments = match self.node.config.encryption.is_on() {
+            true => segments_per_call(usize::try_from(mtu).unwrap_or(usize::MAX)),
+            false => u16::MAX.into(),
+        };
+        if let Err(error) = set_segments_max(host::HOST_DEVICE, segments) {
+            warn!(%error, "cannot limit the segments of the host's packets; its encrypted connections may be slower");
         }
     }
 

@@ -19,8 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const ROOM_BYTES: usize = 70_000;
 /// Largest packet of the device: an underlay of 1,500 less WireGuard's headers over IPv6.
 const MTU: u32 = 1420;
-/// Segments that the device says it takes at best: fewer than any long packet has.
-const SEGMENTS: u32 = 2;
+/// The last kernel that is known to let a redirected packet exceed the segments that its device takes.
+const LENIENT_KERNEL_MAX: (u32, u32) = (6, 18);
 
 // linux/if_tun.h
 const TUNSETIFF: libc::Ioctl = 0x4004_54ca;
@@ -61,8 +61,9 @@ impl Wireguard {
             Offloads::Tunnel => TUNNEL_HEADER_BYTES as usize,
         };
         let file = inside(namespace, || open(offloads))?;
+        let segments = segments_max();
         ip(&format!(
-            "-n {namespace} link set wg0 mtu {MTU} gso_max_segs {SEGMENTS} up"
+            "-n {namespace} link set wg0 mtu {MTU} gso_max_segs {segments} up"
         ));
         Some(Self { file, header_bytes })
     }
@@ -106,6 +107,21 @@ impl Wireguard {
     }
 }
 
+/// Segments that the device says it takes at best. It is fewer than any long packet has, if the programs can make the
+/// kernel overlook that. Otherwise it is what our own device says.
+fn segments_max() -> u32 {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a release");
+    let mut numbers = release
+        .split(['.', '-'])
+        .map(|number| number.trim().parse());
+    let mut number = || numbers.next().and_then(Result::ok).expect("a number");
+    if (number(), number()) <= LENIENT_KERNEL_MAX {
+        2
+    } else {
+        45
+    }
+}
+
 fn open(offloads: Offloads) -> Option<File> {
     let file = OpenOptions::new()
         .read(true)
@@ -143,9 +159,9 @@ fn open(offloads: Offloads) -> Option<File> {
     is_set.then_some(file)
 }
 
-/// The kernel wants the place of the outer UDP header as if an Ethernet header stood before it, also for a device that
+/// Some kernels want the place of the outer UDP header as if an Ethernet header stood before it, also for a device that
 /// has none.
-fn as_received(mut message: Vec<u8>, header_bytes: usize) -> Vec<u8> {
+fn behind_ethernet(mut message: Vec<u8>, header_bytes: usize) -> Vec<u8> {
     const TUNNEL_BITS: u8 = 0x60;
     const GSO_TYPE: usize = 1;
     const OUTER_TRANSPORT: usize = 20;
@@ -175,11 +191,14 @@ impl Link {
                         continue;
                     };
                     longest = longest.max(message.len() - from.header_bytes);
-                    let message = as_received(message, to.header_bytes);
-                    (&to.file).write_all(&message).unwrap_or_else(|error| {
-                        let head = &message[..message.len().min(120)];
-                        panic!("write of {head:x?}: {error}")
-                    });
+                    let write = |message: &[u8]| (&to.file).write_all(message);
+                    let shifted = behind_ethernet(message.clone(), to.header_bytes);
+                    write(&shifted)
+                        .or_else(|_| write(&message))
+                        .unwrap_or_else(|error| {
+                            let head = &message[..message.len().min(120)];
+                            panic!("write of {head:x?}: {error}")
+                        });
                 }
                 longest
             })
