@@ -211,7 +211,12 @@ fn congestion_is_told_through_the_tunnel_and_the_class_of_packets_is_not_told_ou
         assert!(counted(machines, 0, "handshakes") > 0, "{endpoint}");
         assert_eq!(counted(machines, 1, "marked"), 0, "{endpoint}");
 
-        let congested = format!("add rule inet marks wire iifname wire0 {ip} ecn set ce");
+        // Linux 7.3 ignores `ip6 ecn set`, which writes a single byte of the header.
+        let mark = match ip {
+            "ip" => "ip ecn set ce",
+            _ => "meta nfproto ipv6 @nh,0,16 set @nh,0,16 | 0x30",
+        };
+        let congested = format!("add rule inet marks wire iifname wire0 {mark}");
         nft(machines, 1, &congested);
         // RFC 6040, 4.2: a packet whose sender does not understand the mark is dropped, as the congested router would
         // have done.
