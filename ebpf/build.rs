@@ -131,11 +131,32 @@ fn build() -> Result<(), BuildError> {
     let object = out_dir.join("clustermesh-bpf.o");
     std::fs::copy(&built, &object)
         .map_err(|error| BuildError(format!("cannot copy {}: {error}", built.display())))?;
+    strip(&object, &toolchain);
     println!(
         "cargo::rustc-env=CLUSTERMESH_BPF_OBJECT={}",
         object.display()
     );
     Ok(())
+}
+
+/// Removes DWARF, which is three quarters of the object. Only the linker needs it, to make BTF. Without LLVM's tool it stays.
+fn strip(object: &Path, toolchain: &Toolchain) {
+    let of_compiler = toolchain.rustc.as_ref().and_then(|rustc| {
+        let said = Command::new(rustc).arg("-vV").output().ok()?;
+        let said = String::from_utf8(said.stdout).ok()?;
+        let (major, _) = said.split_once("LLVM version: ")?.1.split_once('.')?;
+        Some(format!("llvm-strip-{major}"))
+    });
+    let mut tools = of_compiler.into_iter().chain(["llvm-strip".to_owned()]);
+    let strips = |tool: String| {
+        let status = Command::new(tool).arg("--strip-debug").arg(object).status();
+        status.is_ok_and(|status| status.success())
+    };
+    if !tools.any(strips) {
+        println!(
+            "cargo::warning=kernel programs: without llvm-strip they take 3 MB more in every agent"
+        );
+    }
 }
 
 fn variable(name: &str) -> Result<OsString, BuildError> {
