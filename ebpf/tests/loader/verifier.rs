@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use aya::programs::loaded_programs;
-use clustermesh_ebpf::Datapath;
+use clustermesh_ebpf::{Datapath, Features};
 
 use crate::node::in_node;
 
@@ -25,6 +25,12 @@ fn every_program_is_verified_in_few_steps() {
                 Some((name, program.verified_instruction_count()?))
             })
             .collect();
+        if walked.is_empty() && !Features::probe().closed_vxlan {
+            eprintln!(
+                "NOT TESTED: the programs load, but kernels before 5.16 do not count the steps"
+            );
+            return;
+        }
         // Of the sixteen, both getpeername programs have the same 15 letters.
         assert_eq!(walked.len(), 15, "{walked:?}");
         for (name, count) in &walked {
