@@ -1,5 +1,6 @@
 //! `make demo-kube`: two real Kubernetes clusters on the machines of a lab, joined by the product.
 
+mod bandwidth;
 pub mod cluster;
 pub mod conformance;
 pub mod control_plane;
@@ -57,7 +58,7 @@ pub struct Scene {
 }
 
 /// All rows, in the order in which they are checked.
-const ROWS: [(&str, &str); 16] = [
+const ROWS: [(&str, &str); 17] = [
     (
         "up",
         "two Kubernetes clusters of two nodes, each kept in a clustermesh-server",
@@ -77,6 +78,10 @@ const ROWS: [(&str, &str); 16] = [
     (
         "attach",
         "Deployments up: pods attached through the CNI plugin",
+    ),
+    (
+        "bandwidth",
+        "a pod with the annotation `kubernetes.io/ingress-bandwidth` is limited",
     ),
     (
         "services",
@@ -190,6 +195,7 @@ impl Scene {
             "connect" => rows::connect(self).await,
             "declare" => rows::declare(self).await,
             "attach" => rows::attach(self).await,
+            "bandwidth" => bandwidth::bandwidth(self).await,
             "services" => rows::services(self).await,
             "service-export" => rows::service_export(self).await,
             "policy" => rows::policy(self).await,

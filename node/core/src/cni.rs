@@ -156,29 +156,36 @@ fn present<'de, D: serde::Deserializer<'de>>(
 }
 
 /// Limits of a container, from its point of view: ingress is what it receives. 0 stands for no limit.
+///
+/// containerd begins these keys with a capital letter, which plugins that are written in Go overlook.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Bandwidth {
     /// Bits per second.
+    #[serde(alias = "IngressRate")]
     pub ingress_rate: u64,
     /// Bits at once.
+    #[serde(alias = "IngressBurst")]
     pub ingress_burst: u64,
     /// Bits per second.
+    #[serde(alias = "EgressRate")]
     pub egress_rate: u64,
     /// Bits at once.
+    #[serde(alias = "EgressBurst")]
     pub egress_burst: u64,
 }
 
-/// An entry of the capability `portMappings`.
+/// An entry of the capability `portMappings`. The keys are spelt as those of [`Bandwidth`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct PortMapping {
-    #[serde(default)]
+    #[serde(alias = "HostPort", default)]
     host_port: u16,
+    #[serde(alias = "ContainerPort")]
     container_port: u16,
-    #[serde(default)]
+    #[serde(alias = "Protocol", default)]
     protocol: String,
-    #[serde(rename = "hostIP", default)]
+    #[serde(rename = "hostIP", alias = "HostIP", default)]
     host_ip: String,
 }
 

@@ -170,6 +170,14 @@ fn the_runtime_says_a_containers_bandwidth() {
         ..Bandwidth::default()
     };
     assert_eq!(limits(json), Ok(Some(expected)));
+    let of_containerd = br#"{"runtimeConfig":{"bandwidth":{"IngressRate":1,"IngressBurst":2,"EgressRate":3,"EgressBurst":4}}}"#;
+    let expected = Bandwidth {
+        ingress_rate: 1,
+        ingress_burst: 2,
+        egress_rate: 3,
+        egress_burst: 4,
+    };
+    assert_eq!(limits(of_containerd), Ok(Some(expected)));
     for nothing in [
         &br#"{"runtimeConfig":null}"#[..],
         br#"{"runtimeConfig":{"bandwidth":null,"portMappings":null}}"#,
@@ -200,7 +208,10 @@ fn the_runtime_says_which_ports_of_the_host_are_a_containers() {
         pod_port,
         address,
     });
-    assert_eq!(ports(list), Ok(expected.into()));
+    assert_eq!(ports(list), Ok(expected.to_vec()));
+    let of_containerd =
+        r#"[{"HostPort":53,"ContainerPort":5353,"Protocol":"udp","HostIP":"192.0.2.1"}]"#;
+    assert_eq!(ports(of_containerd), Ok(expected[..1].to_vec()));
     assert_eq!(ports("null"), Ok(Vec::new()));
     for wrong in [
         r#"[{"hostPort":1,"containerPort":1,"protocol":"sctp"}]"#,
