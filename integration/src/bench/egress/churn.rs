@@ -2,6 +2,8 @@
 //! address than a gateway's.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -19,6 +21,8 @@ use crate::scenario::{NAMESPACE, workload};
 
 const CONNECTIONS: u64 = 1_000_000;
 const PODS: usize = 500;
+/// A node has 251 addresses, and each rests for a minute after its pod has ended.
+const POD_EVERY: Duration = Duration::from_millis(260);
 /// Length of one run of the client, milliseconds.
 const RUN_MILLIS: &str = "2000";
 /// The client shares a processor with the pods that come and go.
@@ -44,11 +48,16 @@ pub(super) async fn churn(lab: &Lab, client: &Pod, progress: &dyn Fn(&str)) -> R
     serve.args(["spin-serve", "--listen", &listen, "--cpu", SERVER_CPU]);
     let log = lab.folder().join("churn.log");
     let server = Process::start_ready("the outside server", &mut serve, &log).await?;
-    let both = tokio::join!(connect(client, progress), come_and_go(home));
+    let are_gone = AtomicBool::new(false);
+    let both = tokio::join!(connect(client, &are_gone, progress), async {
+        let came = come_and_go(home).await;
+        are_gone.store(true, Ordering::Relaxed);
+        came
+    });
     server.stop(Signal::SIGTERM).await?;
     let (made, came) = (both.0?, both.1);
     came?;
-    let (all, wrong) = (seen(home, "all").await?, seen(home, "wrong").await?);
+    let (all, wrong) = (seen(home, "every").await?, seen(home, "wrong").await?);
     ensure!(all >= made, "{made} connections, but {all} packets outside");
     progress(&format!(
         "egress: {made} connections, {wrong} packets under a wrong address"
@@ -68,8 +77,8 @@ async fn watch(home: &Cluster) -> Result<()> {
     let gateways = gateways.join(", ");
     let first = format!("ip daddr {} tcp flags & (syn | ack) == syn", NETWORKS[0]);
     let rules = format!(
-        "table ip watch {{ counter all {{ }}; counter wrong {{ }}; chain arriving {{ \
-         type filter hook prerouting priority 0; {first} counter name all; \
+        "table ip watch {{ counter every {{ }}; counter wrong {{ }}; chain arriving {{ \
+         type filter hook prerouting priority 0; {first} counter name every; \
          {first} ip saddr != {{ {gateways} }} counter name wrong; }}; }}"
     );
     run(command_in(home.router_netns(), None, Path::new("nft")).arg(rules)).await?;
@@ -85,12 +94,12 @@ async fn seen(home: &Cluster, counter: &str) -> Result<u64> {
     packets.with_context(|| format!("nft has no counter {counter}"))
 }
 
-/// Opens connections one after another. Returns how many.
-async fn connect(client: &Pod, progress: &dyn Fn(&str)) -> Result<u64> {
+/// Opens connections one after another, at least until the pods `are_gone`. Returns how many.
+async fn connect(client: &Pod, are_gone: &AtomicBool, progress: &dyn Fn(&str)) -> Result<u64> {
     let to = format!("{}:{BACKEND_PORT}", ADDRESSES[0]);
     let arguments = ["spin-connect", "--to", &to, "--cpu", CLIENT_CPU];
     let (mut made, mut told) = (0, 0);
-    while made < CONNECTIONS {
+    while made < CONNECTIONS || !are_gone.load(Ordering::Relaxed) {
         let report = client
             .traffic(&[&arguments[..], &["--millis", RUN_MILLIS]].concat())
             .await?;
@@ -109,7 +118,10 @@ async fn connect(client: &Pod, progress: &dyn Fn(&str)) -> Result<u64> {
 async fn come_and_go(home: &Cluster) -> Result<()> {
     let to = outside::server(false);
     let probe = ["probe", "--to", &to, "--attempts", "1"];
+    let mut turns = tokio::time::interval(POD_EVERY);
+    turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for number in 0..PODS {
+        turns.tick().await;
         let name = format!("churn-{number}");
         let pod = home.node(0).add_pod(NAMESPACE, &name).await?;
         pod.traffic(&probe).await?;
