@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use nix::sys::signal::Signal;
 
 use super::report::Measured;
 use super::scene::{BACKEND_PORT, NAMESPACE, SERVICE_PORT, Scene};
@@ -47,32 +46,20 @@ async fn answering(client: &Pod) -> Result<Vec<String>> {
     Ok(names)
 }
 
-pub async fn names(scene: &mut Scene) -> Result<Measured> {
-    if scene.sabotaged() {
-        scene
-            .lab
-            .cluster_mut(0)
-            .node_mut(1)
-            .stop_agent(Signal::SIGTERM)
-            .await?;
-    }
-    let result = by_name(scene).await;
-    if scene.sabotaged() {
-        scene.lab.cluster_mut(0).node_mut(1).start_agent().await?;
-    }
-    result
-}
-
-async fn by_name(scene: &Scene) -> Result<Measured> {
+pub async fn names(scene: &Scene) -> Result<Measured> {
     let mut slowest_us: f64 = 0.0;
-    // Without a resolver each connection takes long.
-    let connections = if scene.sabotaged() { 2 } else { CONNECTIONS };
+    // With sabotage, a service that does not exist. Without their agent, pods would still resolve names.
+    let (name, connections) = if scene.sabotaged() {
+        (format!("no-{NAME}"), 2)
+    } else {
+        (NAME.to_owned(), CONNECTIONS)
+    };
     for client in ["client-a", "client-b"] {
-        let report = scene.probe(client, NAME, connections).await?;
+        let report = scene.probe(client, &name, connections).await?;
         let answered = report["by_name"].as_object().map_or(0, |names| names.len());
         ensure!(
             report["failed"] == 0 && answered == 2,
-            "{client} to {NAME}: {report}"
+            "{client} to {name}: {report}"
         );
         slowest_us = slowest_us.max(report["p50_us"].as_f64().unwrap_or(0.0));
     }
