@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clustermesh_encryption_core::key::{PrivateKey, PublicKey};
@@ -20,6 +20,8 @@ use super::{all_answer, counter, end, eventually, two_of_ours};
 
 /// Number of source addresses of a flood.
 const FLOOD_SOURCES: u16 = 1_000;
+/// Time limit for a handshake under the flood.
+const FLOOD_PATIENCE: Duration = Duration::from_secs(300);
 
 /// Sends valid initiations with unknown keys until told to stop. Thousands a second come from a thousand addresses of
 /// 198.18.0.0/16.
@@ -100,11 +102,11 @@ async fn under_a_flood_of_handshakes_packets_pass_and_a_peer_gets_in_by_its_cook
         .await
         .unwrap();
     let echo = tunnel.address(1, Version::V4);
-    eventually("an echo under the flood", || async {
-        Ok(pair.ping(0, &echo, 1).await? == 1)
-    })
-    .await
-    .unwrap();
+    // A device that waits for the processor loses most handshakes, and its peer tries only every five seconds.
+    let begun = Instant::now();
+    while pair.ping(0, &echo, 1).await.unwrap() != 1 {
+        assert!(begun.elapsed() < FLOOD_PATIENCE, "no echo under the flood");
+    }
     // A socket overflows if it is not read for a moment. So one series of three must pass.
     let mut answered = 0;
     for _ in 0..3 {
