@@ -307,10 +307,9 @@ mod tests {
         let served = ControlSocket::serve(dir.path(), NAME, events, shared).unwrap();
         let ask = || {
             let mut stream = UnixStream::connect(served.path()).unwrap();
-            stream.write_all(b"get=1\n\n").unwrap();
-            stream
+            stream.write_all(b"get=1\n\n").map(|()| stream)
         };
-        let mut clients: Vec<UnixStream> = (0..CLIENTS_MAX).map(|_| ask()).collect();
+        let mut clients: Vec<UnixStream> = (0..CLIENTS_MAX).map(|_| ask().unwrap()).collect();
         // The server closes connections past the limit. To the client, that also looks like a device that does not
         // answer.
         let options = ProcessOptions {
@@ -329,7 +328,10 @@ mod tests {
         }
         drop(clients);
         let is_served = || {
-            let mut stream = ask();
+            // The server may send a client away before that has written.
+            let Ok(mut stream) = ask() else {
+                return false;
+            };
             let pause = Duration::from_millis(100);
             stream.set_read_timeout(Some(pause)).unwrap();
             let ended = stream.read(&mut [0]);
