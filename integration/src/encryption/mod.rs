@@ -5,7 +5,7 @@ pub mod device;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::lab::host::{command_in, ip_batch, run, run_unchecked, sh};
 use crate::lab::requirements;
@@ -157,15 +157,15 @@ impl Pair {
     /// When ping cannot be run.
     pub async fn ping(&self, from: usize, to: &str, count: u32) -> Result<u32> {
         let mut command = command_in(&self.netns(from), None, Path::new("ping"));
-        let count = count.to_string();
-        command.args(["-n", "-c", &count, "-i", "0.05", "-W", "10", to]);
+        // Without a deadline, ping waits only one interval for the last answer. With one it sends further requests meanwhile, whose
+        // answers do not count here.
+        let (wanted, seconds) = (count.to_string(), (10 + count / 20).to_string());
+        command.args(["-n", "-c", &wanted, "-i", "0.05", "-w", &seconds, to]);
         let output = run_unchecked(&mut command).await?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        text.split_whitespace()
-            .zip(text.split_whitespace().skip(1))
-            .find(|(_, next)| next.starts_with("received"))
-            .and_then(|(number, _)| number.parse().ok())
-            .with_context(|| format!("ping {to}: {text}"))
+        let text = String::from_utf8_lossy(&output.stdout);
+        anyhow::ensure!(text.contains("received"), "ping {to}: {text}");
+        let is_answered = |number: &u32| text.contains(&format!(" icmp_seq={number} ttl="));
+        Ok((1..=count).filter(is_answered).count().try_into()?)
     }
 
     /// Turns a feature of the underlay on or off, on both sides.

@@ -12,6 +12,7 @@ use crate::agents::{earlier_lab, upgrade_server};
 
 const CONVERGED_SECONDS_MAX: u32 = 60;
 const CONFIG: &str = "cilium/cluster-config/a";
+const SERVICE: &str = "cilium/state/services/v1/a/shop/web";
 const SLICES: &str = "cilium/cache/endpointslices/v1/a/";
 
 fn service() -> String {
@@ -69,6 +70,16 @@ async fn a_peers_backends_stay_while_it_publishes_them_differently_and_programs_
             .traffic(&["probe", "--to", &to, "--attempts", "3"])
             .await?;
         Ok((report["failed"] == 0).then_some(()))
+    })
+    .await
+    .unwrap();
+    // Slices are written at once, service records at most once a second.
+    let own = backend.address(false).unwrap().to_string();
+    until("the service record has the backend, too", || async {
+        let record = a.store()?.get(SERVICE).await?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&record)
+            .contains(&own)
+            .then_some(()))
     })
     .await
     .unwrap();
