@@ -35,8 +35,8 @@ demo-kube: setup-demo #! Two Kubernetes clusters on this machine, joined, a serv
 		--programs "$$(integration/kube/build.sh)" $(if $(OWN_TESTS),--tests "$$(integration/kube/conformance/build.sh)") \
 		$(if $(filter 1,$(KEEP)),--keep)
 
-# With KERNEL=6.12 they run in a virtual machine with that kernel, which has cgroups of version 2 alone. Such a machine may have
-# an emulated processor.
+# With KERNEL=6.12 they run in a virtual machine with that kernel, which has cgroups of version 2 alone. An emulated processor is
+# too slow for Kubernetes' API server. With CGROUP_V2=1 the nodes see version 2 alone on this kernel.
 kube-conformance: IN_VM = $(if $(KERNEL),env CLUSTERMESH_LAB_PATIENCE=10 CLUSTERMESH_KERNELS_SECONDS_MAX=14400 \
 	CLUSTERMESH_KERNELS_MEMORY_MIB=16384 CLUSTERMESH_KERNELS_ENVIRONMENT="CARGO_TARGET_DIR CLUSTERMESH_LAB_PATIENCE IPV6 WITHOUT_KUBE_PROXY" \
 	integration/kernels/run $(KERNEL))
@@ -65,8 +65,7 @@ references: ## Build the programs of others that tests and benchmarks compare ou
 	$(STEP) "building wireguard-go and boringtun" integration/references/build.sh wireguard
 	$(STEP) "building cnitool" integration/references/build.sh cnitool
 
-# The earlier name of the target.
-peers: references
+peers: references ## The earlier name of references
 
 older: setup-demo ## Build programs of earlier commits, from which upgrades are tested
 	$(STEP) "building programs of earlier commits" integration/older/build.sh
@@ -90,7 +89,7 @@ build: setup-demo ## Build all programs (PROFILE=release)
 PRODUCT := clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh
 # What the lab's pods run.
 LAB := clustermesh-lab-traffic
-demo-programs: setup-demo
+demo-programs: setup-demo ## Build only the programs that the demo uses
 	$(call build,the programs,$(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo))
 
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
@@ -121,13 +120,13 @@ test: setup build #! All that CI runs: unit, property and conformance tests, sce
 $(sort $(FOUND)): test-%:
 	$(STEP) "test $*" cargo test --quiet $(WORKSPACE) --test $*
 
-unit-tests:
+unit-tests: ## The tests within the crates
 	$(STEP) "unit tests" cargo test --quiet $(WORKSPACE) --lib --bins
 
-doc-tests:
+doc-tests: ## The examples in their documentation
 	@cargo test --quiet $(WORKSPACE) --doc
 
-mutant-tests:
+mutant-tests: ## The simulation must find planted faults
 	$(STEP) "simulation with planted faults" cargo test --quiet $(MUTANTS)
 
 test-all: test ## As test, then what only repeats proofs: failover in all combinations, more seeds, longer runs
@@ -138,6 +137,7 @@ test-all: test ## As test, then what only repeats proofs: failover in all combin
 	$(STEP) "power cuts" $(MAKE) --no-print-directory power CUTS=1000
 	$(STEP) "random inputs" $(MAKE) --no-print-directory fuzz SECONDS=60
 	$(STEP) "all truth tables of network policies" $(MAKE) --no-print-directory truth
+	$(STEP) "Kubernetes' own tests of network policies" $(MAKE) --no-print-directory kube-conformance POLICY=1
 
 differential: setup build ## Random operations on etcd and on ours, answers compared (SEEDS=n, or SEED=n again)
 	@$(if $(SEED),SEED=$(SEED)) SEEDS=$(or $(SEEDS),50) cargo test $(WORKSPACE) --test differential -- --nocapture
@@ -154,7 +154,7 @@ power: ## Power cuts under the Raft log on a FUSE disk (CUTS=1000 SEED=1)
 	@$(CARGO_TARGET_DIR)/debug/clustermesh-power cuts --cuts $(or $(CUTS),1000) --seed $(or $(SEED),1)
 
 WHOSE ?= ours
-judges: setup build ## The test suites of etcd's clients, against ours (WHOSE=etcd: what etcd itself comes to)
+judges: setup build ## The test suites of etcd's clients, against ours (WHOSE=etcd: against etcd; one group: judged-1, judged-3)
 	@$(MAKE) --no-print-directory -j2 judged-1 judged-3
 
 judged-1 judged-3: judged-%:
