@@ -48,7 +48,7 @@ mount_kernel() {
     umount -R -l /sys
     mount -t sysfs sysfs /sys
     mount -t bpf bpf /sys/fs/bpf
-    if [ "$(wc -l </proc/self/cgroup)" = 1 ]; then
+    if [ "$(wc -l </proc/self/cgroup)" = 1 ] || [ "${CGROUP_V2:-}" = 1 ]; then
         mount -t cgroup2 cgroup2 /sys/fs/cgroup
         # A group with processes of its own passes no controllers on.
         mkdir /sys/fs/cgroup/machine
@@ -123,6 +123,11 @@ run_node() {
     hostname "$name"
     mount_kernel
     mount_disk
+    if ! grep -qsw memory /sys/fs/cgroup/cgroup.controllers && [ -f /sys/fs/cgroup/cgroup.controllers ]; then
+        # The lab's machine has bound its controllers to version 1. Containers get groups of version 2, but no limits.
+        echo 'cgroupsPerQOS: false' >>"$folder/kubelet.yaml"
+        echo '  disable_cgroup = true' >>"$folder/containerd.toml"
+    fi
     keep_running containerd --config "$folder/containerd.toml" &
     wait_for ctr version
     for image in "${images[@]}"; do
