@@ -36,7 +36,7 @@ def port_name(port, protocol):
     return f"serve-{port}-{protocol.lower()}"
 
 
-def world():
+def world(ports):
     pods = [
         {
             "Namespace": name.split("/")[0],
@@ -45,12 +45,12 @@ def world():
             "IP": address(name),
             "Containers": [
                 {"Name": port_name(*port), "Port": port[0], "PortName": port_name(*port), "Protocol": port[1]}
-                for port in PORTS
+                for port in ports
             ],
         }
         for name in names()
     ]
-    probes = [{"Protocol": protocol, "Port": port} for port, protocol in PORTS]
+    probes = [{"Protocol": protocol, "Port": port} for port, protocol in ports]
     namespaces = {namespace: {"ns": namespace} for namespace in NAMESPACES}
     return {"Probes": probes, "Resources": {"Namespaces": namespaces, "Pods": pods}}
 
@@ -217,12 +217,14 @@ def judge(program, policies):
         for made in policies:
             text = with_addresses(json.dumps(made))
             (folder / "policies" / f"{made['metadata']['name']}.yaml").write_text(text)
-        (folder / "world.json").write_text(json.dumps(world()))
         command = [program, "analyze", "--mode", "probe", "--policy-path", folder / "policies"]
         command += ["--probe-path", folder / "world.json"]
-        output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    # One for each port, in their order.
-    tables = [dict(rows(part.split("\n\n")[0])) for part in output.split("Combined:\n")[1 : len(PORTS) + 1]]
+        tables = []
+        # One port at a time: cyclonus gives a number the name of the first port that has it, whatever the protocol.
+        for port in PORTS:
+            (folder / "world.json").write_text(json.dumps(world([port])))
+            output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+            tables.append(dict(rows(output.split("Combined:\n")[1].split("\n\n")[0])))
     marks = {".": "+", "X": "-"}
     return {
         sender: " ".join("".join(marks[table[sender][place]] for table in tables) for place in range(len(names())))
