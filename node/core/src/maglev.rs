@@ -51,7 +51,7 @@ pub fn table(backends: &[BackendValue]) -> MaglevValue {
         })
         .collect();
     // Not by their places, which change for all when one comes.
-    turns.sort_by_key(|(rank, place, _)| (*rank, *place));
+    turns.sort_by_key(|(rank, place, _)| (*rank, backends.get(usize::from(*place))));
     let mut slots = [FREE; MAGLEV_ROOM];
     let mut left = if turns.is_empty() { 0 } else { MAGLEV_SLOTS };
     while left > 0 {
@@ -140,6 +140,14 @@ mod tests {
         let owners = owners(&[backend(1), backend(2), backend(2)]);
         let share = owners.iter().filter(|owner| **owner == backend(2)).count();
         assert!((680..=682).contains(&share), "{share}");
+    }
+
+    #[test]
+    fn backends_with_the_same_wishes_take_turns_in_one_order() {
+        let [first, second] = [2_357, 43_126].map(backend);
+        let ranks = [first, second].map(|backend| rank(&Wishes::of(&backend, 0)));
+        assert_eq!(ranks[0], ranks[1]);
+        assert!(owners(&[first, second]) == owners(&[second, first]));
     }
 
     proptest! {
