@@ -100,6 +100,8 @@ pub struct Reconciler {
     /// Egress policies. Each round brings them into the kernel, too.
     pub egress: EgressKeeper,
     model: Mutex<Option<Model>>,
+    /// Held for a whole round. Otherwise a slow round could publish its results over those of a later one.
+    turn: Mutex<()>,
     /// True if the last round could not complete.
     has_missed: AtomicBool,
     /// State of the kernel. Each message on this channel makes the session report it to the server.
@@ -138,6 +140,7 @@ impl Reconciler {
             policies,
             egress,
             model: Mutex::new(None),
+            turn: Mutex::new(()),
             has_missed: AtomicBool::new(false),
             applied: watch::Sender::new(Applied::default()),
             synced: watch::Sender::new(false),
@@ -168,6 +171,7 @@ impl Reconciler {
     /// tried again; [`Self::has_missed`] then returns true.
     pub fn round(&self) -> bool {
         let started = Instant::now();
+        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let mut guard = self.model();
         let Some(model) = guard.as_mut() else {
             return true;
@@ -344,6 +348,32 @@ mod tests {
     use clustermesh_ebpf::abi::{NODES_MAX, NodeAddressValue, v4_mapped};
 
     use crate::fixture::Fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_round_does_not_overtake_one_that_is_still_publishing() {
+        let fixture = Fixture::new("");
+        let reconciler = &fixture.reconciler;
+        fixture.know_all();
+        assert!(reconciler.round());
+        let known = || fixture.maps.node_addresses.len().unwrap();
+        let before = known();
+        std::thread::scope(|scope| {
+            // A reader keeps the first round from publishing.
+            let reader = reconciler.trusted.borrow();
+            fixture.add_node(2);
+            scope.spawn(|| reconciler.round());
+            while known() == before {
+                std::thread::yield_now();
+            }
+            fixture.add_node(3);
+            scope.spawn(|| reconciler.round());
+            std::thread::park_timeout(std::time::Duration::from_millis(300));
+            let meanwhile = known();
+            drop(reader);
+            assert_eq!(meanwhile, before + 1);
+        });
+        assert_eq!(known(), before + 2);
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_round_of_any_task_has_missed_is_known_until_it_is_made_up_for() {
