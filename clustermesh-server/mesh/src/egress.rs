@@ -65,6 +65,9 @@ pub enum EgressError {
         "the namespace has {MAX_EGRESS_POLICIES_PER_NAMESPACE} egress policies already: name more destinations in fewer of them"
     )]
     Quota,
+    /// The owners of a namespace could otherwise replace the operator's policy, and then delete it.
+    #[error("an operator has applied a policy of this name: choose another name")]
+    OfOperator,
     /// No pool of this name was applied.
     #[error("there is no {KIND_EGRESS_IP_POOL} {0}: apply it first")]
     UnknownPool(String),
@@ -152,7 +155,7 @@ fn plan_policy(
     if !manifest.spec.addresses.is_empty() && clusters.any(|cluster| Some(cluster) != first) {
         return Err(EgressError::Clusters);
     }
-    let planned = gateways(reader, settings, &mut Memo::default(), &manifest.spec)?;
+    let planned = gateways(reader, settings, &mut Memo::default(), &manifest.spec, None)?;
     let stored = reader.get(key);
     let namespace = manifest.namespace();
     let of_namespace = format!("{EGRESS_POLICIES_PREFIX}{namespace}/");
@@ -163,6 +166,13 @@ fn plan_policy(
         return Err(EgressError::Quota);
     }
     let held = stored.and_then(|kv| StoredEgressGatewayPolicy::decode(&kv.value).ok());
+    let is_operators = |held: &StoredEgressGatewayPolicy| held.object.metadata.owner.is_none();
+    if !namespace.is_empty()
+        && manifest.metadata.owner.is_some()
+        && held.as_ref().is_some_and(is_operators)
+    {
+        return Err(EgressError::OfOperator);
+    }
     let held = held.map_or_else(Vec::new, |stored| stored.status.gateways);
     let mut sharing = Sharing::default();
     if !manifest.spec.addresses.is_empty() {
@@ -301,8 +311,9 @@ pub fn plan_gateways(
         sharing.add(&stored.object);
     }
     for (key, mut stored) in policies {
-        // Without a pool, or an address in it, the policy keeps the gateways that it has.
-        let Ok(planned) = gateways(&draft, settings, &mut memo, &stored.object.spec) else {
+        let (spec, held) = (&stored.object.spec, &stored.status.gateways);
+        // Without its pool the policy keeps the gateways that it has.
+        let Ok(planned) = gateways(&draft, settings, &mut memo, spec, Some(held)) else {
             continue;
         };
         let mut planned = holder(
@@ -365,11 +376,15 @@ struct Memo {
 }
 
 /// The nodes that a policy names, in order of preference; one that is named twice has its first place.
+///
+/// `held` are the gateways of a stored policy. With them an empty pool is no error: a node without an address from it keeps the one that
+/// it has, or is left out.
 fn gateways(
     reader: &dyn Reader,
     settings: &ClusterSettings,
     memo: &mut Memo,
     spec: &EgressGatewayPolicySpec,
+    held: Option<&[PlannedGateway]>,
 ) -> Result<Vec<PlannedGateway>, EgressError> {
     let mut planned: Vec<PlannedGateway> = Vec::new();
     for gateway in &spec.gateways {
@@ -388,12 +403,20 @@ fn gateways(
             if planned.len() >= MAX_EGRESS_GATEWAYS || planned.iter().any(is_there) {
                 continue;
             }
-            let addresses = match &pool {
+            let given = match &pool {
                 Some((name, pool)) => memo
                     .holders
                     .get_or_insert_with(|| GatewayAddresses::read(reader, settings))
-                    .give(name, pool, cluster, &node)?,
-                None => gateway.addresses.clone(),
+                    .give(name, pool, cluster, &node),
+                None => Ok(gateway.addresses.clone()),
+            };
+            let addresses = match (given, held) {
+                (Ok(addresses), _) => addresses,
+                (Err(error), None) => return Err(error),
+                (Err(_), Some(held)) => match held.iter().find(|held| is_there(held)) {
+                    Some(held) if !held.addresses.is_empty() => held.addresses.clone(),
+                    _ => continue,
+                },
             };
             planned.push(PlannedGateway {
                 cluster: cluster.to_owned(),

@@ -61,6 +61,21 @@ fn gateways_are_the_named_nodes_that_there_are_in_their_order() {
 }
 
 #[test]
+fn a_policy_from_kubernetes_does_not_replace_an_operators() {
+    let mut lab = Lab::new();
+    let of_operator = policy(&serde_json::json!([{"node": "n1"}]));
+    let mut owned: serde_json::Value = serde_json::from_slice(&of_operator).unwrap();
+    owned["metadata"]["owner"] = "kubernetes".into();
+    let owned = [bytes::Bytes::from(owned.to_string())];
+    lab.apply(&owned);
+    lab.apply(&owned);
+    lab.apply(&[of_operator]);
+    let refused = plan_apply(&lab.reader, &lab.settings, &owned, 0);
+    let text = refused.err().unwrap()[0].to_string();
+    assert!(text.contains("choose another name"), "{text}");
+}
+
+#[test]
 fn the_plan_follows_the_nodes() {
     let mut lab = Lab::new();
     lab.apply(&[policy(&serde_json::json!([{"node": "n1"}, {"node": "n2"}]))]);
@@ -157,6 +172,28 @@ fn gateways_have_addresses_of_their_pool_and_keep_them() {
     let refused = plan_delete(&lab.reader, &lab.settings, &[reference], 0);
     let text = refused.err().unwrap()[0].to_string();
     assert!(text.contains("shop/billing"), "{text}");
+}
+
+#[test]
+fn the_plan_follows_the_nodes_while_their_pool_is_empty() {
+    let mut lab = Lab::new();
+    let egress = serde_json::json!({"matchLabels": {"role": "egress"}});
+    let gateways = serde_json::json!([{"nodeSelector": egress, "pool": "bank"}]);
+    lab.apply(&[pool(&["198.51.100.0/30"]), policy(&gateways)]);
+    let settle = |lab: &mut Lab| {
+        for _ in 0..2 {
+            let plan = plan_gateways(&lab.reader, &lab.settings, &BTreeSet::new());
+            commit(&mut lab.reader, plan);
+        }
+        planned(lab)
+    };
+    for name in ["n1", "n2", "n3", "n4"] {
+        put_node(&mut lab, Tree::State, "c1", name, "egress");
+    }
+    assert_eq!(settle(&mut lab), ["c1/n1", "c1/n2"]);
+    put_node(&mut lab, Tree::State, "c1", "n1", "worker");
+    assert_eq!(settle(&mut lab), ["c1/n2", "c1/n3"]);
+    assert_eq!(addresses(&lab), ["198.51.100.2", "198.51.100.1"]);
 }
 
 #[test]
