@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecked};
 use clustermesh_integration::lab::pod::Pod;
@@ -18,6 +19,8 @@ const DATABASE_PORT: u16 = 5_432;
 const DROPPED_MS: &str = "400";
 /// An answer may take this long, because other tests share the processors.
 const ANSWERED_MS: &str = "6000";
+/// An open connection that a policy forbids stands still for so long.
+const HELD: Duration = Duration::from_secs(4);
 
 /// Only `web` reaches `db`. MODE is replaced by the value of the annotation.
 const POLICY: &str = "\
@@ -284,6 +287,73 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_resolve_names_within_their_limits_while_the_agent_is_away() {
+    let mut lab = lab().await;
+    let _host = outside::open(&lab, lab.cluster(0)).await.unwrap();
+    let names = start_names(&lab).await;
+    let (web, free) = (pod(&lab, 0, "web").await, pod(&lab, 0, "free").await);
+    let cluster = lab.cluster(0);
+    cluster.apply(NAMES_POLICY).await.unwrap();
+    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    let node = cluster.node(0);
+    let mut standby = node.command(&node.binaries().join("clustermesh-node"));
+    let standby = standby
+        .args(["resolver", "--state-dir"])
+        .arg(node.state_folder());
+    let resolver =
+        Process::start("resolver", standby, &node.folder().join("resolver.log")).unwrap();
+    let at = |host: &str| format!("{host}:{PORT}");
+    assert!(reaches(&web, &at("api-1.example.org"), ANSWERED_MS).await);
+    until(
+        "the stand-by resolver knows the pod and the address",
+        || async {
+            let listed = run(node.command(Path::new("nft")).args(["list", "ruleset"])).await?;
+            let rules = String::from_utf8(listed.stdout)?;
+            let stored = std::fs::read_to_string(node.state_folder().join("policy-names.json"))?;
+            let pod = web.address(false).unwrap().to_string();
+            let is_known = rules.contains(":153") && rules.contains(&pod);
+            Ok((is_known && stored.contains(ADDRESSES[0])).then_some(()))
+        },
+    )
+    .await
+    .unwrap();
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.stop_agent(Signal::SIGKILL).await.unwrap();
+
+    let resolves = async |pod: &Pod, name: &str| {
+        let mut lookup = pod.command(Path::new("getent"));
+        let found = run_unchecked(lookup.args(["ahostsv4", name]))
+            .await
+            .unwrap();
+        found.status.success()
+    };
+    assert!(resolves(&web, "other.example.org").await);
+    assert!(
+        !resolves(&web, "api-1.example.net").await,
+        "beyond its limits"
+    );
+    assert!(resolves(&free, "api-1.example.net").await);
+    // Only the agent can allow a new address.
+    assert!(resolves(&web, "api-slow.example.org").await);
+    assert!(!reaches(&web, &at(SLOW), DROPPED_MS).await);
+    // An address that the kernel allows comes without asking anybody.
+    drop(names);
+    assert!(reaches(&web, &at("api-1.example.org"), ANSWERED_MS).await);
+
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.start_agent().await.unwrap();
+    until(
+        "the new address is allowed without another query",
+        || async { Ok(reaches(&web, &at(SLOW), DROPPED_MS).await.then_some(())) },
+    )
+    .await
+    .unwrap();
+    assert!(!reaches(&web, &at(OTHER), DROPPED_MS).await);
+    drop(resolver);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
 /// A policy for what comes to a node itself, and what it sends. It names pods by their labels.
 const HOST_POLICY: &str = "\
 apiVersion: cilium.io/v2
@@ -346,12 +416,22 @@ async fn a_node_takes_and_sends_what_policies_for_it_allow_and_never_loses_its_s
         .unwrap();
     };
     assert_passing([true; 4], "without a policy").await;
+    let stream = ["stream", "--to", &own, "--every-ms", "20"];
+    let allowed = web.start("stream", &stream).await.unwrap();
+    let forbidden = other.start("stream", &stream).await.unwrap();
     cluster.apply(HOST_POLICY).await.unwrap();
     assert_passing([true, false, true, false], "with a policy").await;
+    tokio::time::sleep(HELD).await;
     // The node hears of the next change, although no rule names its server.
     let deleted = ["delete", "ciliumclusterwidenetworkpolicy", "host"];
     cluster.run_cli(&deleted).await.unwrap();
     assert_passing([true; 4], "without it again").await;
+    for (stream, stood_still) in [(allowed, false), (forbidden, true)] {
+        let report = stream.finish().await.unwrap();
+        let longest_ms = report["echo_ms_max"].as_f64().unwrap();
+        let held_ms = HELD.as_secs_f64() * 1e3;
+        assert_eq!(longest_ms > held_ms, stood_still, "{report}");
+    }
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

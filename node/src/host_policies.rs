@@ -24,6 +24,8 @@ const TABLE: &str = "clustermesh_host";
 const POD_DEVICES: &str = "cm_";
 /// Interval of checks that the table still exists. Firewalls that reload their rules may remove it.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Each change starts `nft`. Those that follow within this time are written together.
+const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Most policies that one line of the log names.
 const NAMED_MAX: usize = 20;
@@ -77,11 +79,12 @@ pub async fn run(node: Node, drain: Drain) {
     let mut ignored = None;
     compiled.mark_changed();
     loop {
-        tokio::select! {
-            () = looks.tick() => {}
+        let is_woken = tokio::select! {
+            () = looks.tick() => false,
+            Ok(()) = compiled.changed(), if config.host_firewall && last_fault.is_empty() => true,
             () = drain.draining() => return,
-        }
-        let has_changed = compiled.has_changed().unwrap_or(false);
+        };
+        let has_changed = is_woken || compiled.has_changed().unwrap_or(false);
         compiled.mark_unchanged();
         if has_changed || latest.names_pods || latest.wanted == Wanted::Unknown {
             latest = wanted(&config, &signals, &reconciler);
@@ -115,6 +118,9 @@ pub async fn run(node: Node, drain: Drain) {
                 );
             }
             last_fault = fault;
+        }
+        if is_woken {
+            tokio::time::sleep(REST_AFTER_CHANGE).await;
         }
     }
 }
@@ -359,7 +365,7 @@ mod tests {
         assert!(!text.contains("hook input"), "{text}");
         let (always, judged) = text.split_once("ip6 daddr @nodes_ip6 accept\n").unwrap();
         for part in [
-            "ct state established,related accept",
+            "ct state established ct direction reply accept",
             "tcp dport { 2379 } accept",
             "ip daddr @nodes_ip accept",
             "oifname \"cm_*\" ip daddr 10.1.9.0/24 accept",

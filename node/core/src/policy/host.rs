@@ -52,6 +52,9 @@ const PINGS: [(&str, &str); 2] = [
 ];
 /// TCP port at which nodes try whether one lives that answers no echo requests.
 const KNOCK_PORT: u16 = 9;
+/// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed
+/// policy counts for open connections, too. Those that a helper expects, such as FTP's, belong to an allowed one.
+const ANSWERS: &str = "ct state related accept\nct status expected accept\nct state established ct direction reply accept\n";
 /// Messages without which IPv6 does not work.
 const NEIGHBOURS: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, \
      mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report";
@@ -257,7 +260,7 @@ impl PolicyRecords {
     /// Everything that the node may send whatever policies say. With less, it could lose its servers, and then no changed
     /// policy would reach it.
     fn always_let_out(&self, host: &Host<'_>) -> String {
-        let mut lines = "oifname \"lo\" accept\nct state established,related accept\n".to_owned();
+        let mut lines = format!("oifname \"lo\" accept\n{ANSWERS}");
         lines += &format!("icmpv6 type {{ {NEIGHBOURS} }} accept\n");
         // The own network: IGMP, and programs that share an address (VRRP).
         lines += "ip daddr 224.0.0.0/24 accept\nip6 daddr ff02::/16 accept\n";
@@ -305,8 +308,12 @@ fn listed(ports: &[u16]) -> String {
 
 /// Everything that may come to the node whatever policies say.
 fn always_let_in(host: &Host<'_>) -> String {
-    // Answers, and errors about known connections.
-    let mut lines = "iifname \"lo\" accept\nct state established,related accept\n".to_owned();
+    let mut lines = format!("iifname \"lo\" accept\n{ANSWERS}");
+    if !host.server_ports.is_empty() {
+        // The kernel takes the first packet that it tracks for the beginning. The agent's connection may be older.
+        let ports = listed(host.server_ports);
+        lines += &format!("ct state established tcp sport {{ {ports} }} accept\n");
+    }
     lines += &format!("icmpv6 type {{ {NEIGHBOURS} }} accept\n");
     // Addresses for the node itself (DHCP).
     lines += "udp dport { 68, 546 } accept\n";
