@@ -85,6 +85,12 @@ pub async fn run(global: &GlobalArgs, args: &PolicyArgs) -> Result<()> {
 
 async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
     let given = given(manifests::read(&args.file)?)?;
+    for (name, _) in given.iter().filter(|(_, rules)| is_for_nodes(rules)) {
+        output::note(&format!(
+            "note: policy {} has a nodeSelector; nodes do not record their own connections, so this list lacks what it would drop there",
+            name.name
+        ));
+    }
     let client = connect(global).await?;
     let status = client.mesh_status().await?;
     let nodes = flows::nodes(global, &client, args.agent_port).await?;
@@ -150,6 +156,10 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn is_for_nodes(rules: &Rules) -> bool {
+    matches!(rules, Rules::Cilium(rules) if rules.iter().any(|rule| rule.node_selector.is_some()))
 }
 
 /// Whether a rule allows addresses that only nodes know.
