@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clustermesh_integration::lab::clock::WallClock;
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{run, sh};
-use clustermesh_integration::lab::machine::Machine;
+use clustermesh_integration::lab::machine::{Machine, START};
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
 use clustermesh_integration::scenario::{NAMESPACE, until, until_both_reach, workload};
 use clustermesh_integration::traffic::dial::Outcomes;
@@ -21,9 +21,6 @@ const AGENT: &str = "/usr/local/bin/clustermesh-vm";
 /// Path of the same program in the lab's folder.
 const BUILT: &str = "/lab/clustermesh-vm";
 
-/// Starts the agent as at boot.
-const START: &str = "setsid sh -c 'echo $$ > /run/clustermesh-vm.pid; exec clustermesh-vm run' \
-                     < /dev/null > /var/log/clustermesh-vm.log 2>&1 &";
 /// Leaves what a reboot leaves: files, but no process, runtime folder, device or kernel program.
 const REBOOT: &str = "set -e; pid=$(cat /run/clustermesh-vm.pid); kill -KILL $pid; \
                       for _ in $(seq 200); do [ -e /proc/$pid ] || break; sleep 0.05; done; \

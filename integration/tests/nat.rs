@@ -203,6 +203,7 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
     node.edit_config(|text| format!("{text}\n[relay]\nlisten = \"0.0.0.0:443\"\n{servers}"));
     lab.start().await.unwrap();
     lab.cluster_mut(0).open_enrolment().await.unwrap();
+    lab.cluster_mut(0).serve_machines_on_443().await.unwrap();
     let_machines_encrypt(lab.cluster_mut(0), &servers).await;
     let a = lab.cluster(0);
     a.apply(&workload("web", "web")).await.unwrap();

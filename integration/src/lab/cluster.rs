@@ -266,7 +266,13 @@ impl Cluster {
         &self.binaries
     }
 
-    async fn issue(&self, authority: &str, role: &str, name: &str, more: &[&str]) -> Result<()> {
+    pub(super) async fn issue(
+        &self,
+        authority: &str,
+        role: &str,
+        name: &str,
+        more: &[&str],
+    ) -> Result<()> {
         let out = format!("{authority}/{}", self.name);
         let mut arguments = vec!["issue", role, name, "--cluster", &self.name];
         arguments.extend(["--dir", authority, "--out", &out]);

@@ -13,12 +13,14 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::cluster::Cluster;
-use super::host::{command_in, netns_path, run, run_unchecked, sh};
+use super::host::{command_in, ip_batch, netns_path, run, run_unchecked, sh};
 use super::node::Node;
 use super::process::Process;
 
 /// Port of the servers' `listen_enrolment`.
 const ENROLMENT_PORT: u16 = 2381;
+/// Last part of a second address of a server, which nobody else in the lab has.
+const SECOND_HOST: u8 = 98;
 /// Folder of the lab's own tools on the machine.
 const TOOLS: &str = "/lab";
 
@@ -52,6 +54,10 @@ exec chroot . sleep infinity
 /// Settings for [`Cluster::set_agent_settings`]: machines encrypt everything, and accept nothing in clear.
 pub const ENCRYPTED: &str =
     "[encryption]\nmode = \"all\"\nstrict = true\nprogram = \"/lab/clustermesh-wireguard\"\n";
+
+/// Starts the agent as at boot, on a machine without systemd.
+pub const START: &str = "setsid sh -c 'echo $$ > /run/clustermesh-vm.pid; exec clustermesh-vm run' \
+                     < /dev/null > /var/log/clustermesh-vm.log 2>&1 &";
 
 /// Prints everything that an agent could leave behind: files, devices, addresses, routes, rules, settings, programs,
 /// processes.
@@ -107,6 +113,46 @@ impl Cluster {
                 )
             })?;
         }
+        self.stop_server(Signal::SIGTERM).await?;
+        self.restart_server().await
+    }
+
+    /// Lets machines that join from now on use TCP 443 alone: for enrolment at a second address of the first replica, and for the
+    /// store at its first one. The nodes keep their port, so the replica's firewall leads 443 to it. Restarts the server.
+    ///
+    /// # Errors
+    /// When a command fails, or the replica does not end or get ready.
+    pub async fn serve_machines_on_443(&mut self) -> Result<()> {
+        let replica = self.replica(0);
+        let first = replica.address();
+        let (network, _) = first.rsplit_once('.').context("address of the server")?;
+        let second = format!("{network}.{SECOND_HOST}");
+        let add = format!("address add {second}/24 dev eth0\n");
+        ip_batch(Some(replica.netns()), &add).await?;
+        let rules = format!(
+            "table ip ports {{ chain in {{ type nat hook prerouting priority dstnat; \
+             ip daddr {first} tcp dport 443 redirect to :2379; }}; }}"
+        );
+        run(command_in(replica.netns(), None, Path::new("nft")).arg(rules)).await?;
+        let authority = self.authority()?.display().to_string();
+        let names = [
+            "--force",
+            "--san",
+            first,
+            "--san",
+            "127.0.0.1",
+            "--san",
+            &second,
+        ];
+        self.issue(&authority, "server", replica.certificate(), &names)
+            .await?;
+        replica.edit_config(|config| {
+            let enrolment = format!("{second}:443");
+            let config = config
+                .replace(&format!("0.0.0.0:{ENROLMENT_PORT}"), &enrolment)
+                .replace(&format!("{first}:{ENROLMENT_PORT}"), &enrolment);
+            format!("client_urls = [\"https://{first}:443\"]\n{config}")
+        })?;
         self.stop_server(Signal::SIGTERM).await?;
         self.restart_server().await
     }

@@ -23,7 +23,7 @@ pub enum Ports {
     Kept,
     /// Their ports change, as behind those of providers.
     Changed,
-    /// No datagram passes, only TCP, as in the networks of many companies.
+    /// No datagram passes, only TCP 443, as in the networks of many companies.
     Closed,
 }
 
@@ -36,7 +36,7 @@ impl Ports {
         };
         let closed = match self {
             Self::Kept | Self::Changed => "",
-            Self::Closed => "iifname lan0 meta l4proto udp drop",
+            Self::Closed => "iifname lan0 tcp dport 443 accept; iifname lan0 drop",
         };
         format!(
             "table ip translation {{
