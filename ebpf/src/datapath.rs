@@ -1,5 +1,6 @@
 //! A node's kernel programs and maps, from opening to taking over to removal.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
@@ -11,7 +12,7 @@ use crate::maps::{self, Maps};
 use crate::pins::{self, Pins};
 use crate::programs::{Hook, Programs};
 use crate::sys::bpf;
-use crate::{Error, FlowReader, former_ways};
+use crate::{Error, FlowReader, former_connections};
 
 /// Settings for a node's kernel state.
 #[derive(Clone, Debug)]
@@ -42,19 +43,21 @@ pub enum Takeover {
     },
 }
 
-/// Devices at which packets are checked for the sake of encryption, by interface index.
+/// Devices that need programs only with some settings, by interface index.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct EncryptionDevices<'a> {
+pub struct Devices<'a> {
     /// WireGuard devices: packets that they open are taken.
     pub wireguard: &'a [u32],
     /// Devices that lead off the machine: what leaves is judged. Needed with
     /// [`CONFIG_STRICT`](clustermesh_ebpf_abi::CONFIG_STRICT) and
-    /// [`CONFIG_ENCRYPT_NODES`](clustermesh_ebpf_abi::CONFIG_ENCRYPT_NODES) only.
+    /// [`CONFIG_ENCRYPT_NODES`](clustermesh_ebpf_abi::CONFIG_ENCRYPT_NODES), and on egress gateways.
     pub ways_out: &'a [u32],
+    /// Those of an egress gateway that are none of the underlay: answers from outside are translated back there.
+    pub ways_in: &'a [u32],
     /// `cm_host`: what the host routes to pods is marked if others sent it, and judged with the same settings.
     pub to_pods: Option<u32>,
     /// `cm_host` again, where single packets from outside are balanced: answers of backends are translated back there. Needed
-    /// with [`CONFIG_BALANCE`](clustermesh_ebpf_abi::CONFIG_BALANCE) only.
+    /// with [`CONFIG_BALANCE`](clustermesh_ebpf_abi::CONFIG_BALANCE), and on egress gateways.
     pub from_pods: Option<u32>,
 }
 
@@ -155,7 +158,7 @@ impl Datapath {
 
     /// Makes this object's programs run everywhere: at `cm_net` (the peer of the host's own veth pair), at the devices
     /// of the underlay and at the cgroup. They also run at every pod interface and every device of
-    /// [`set_encryption_devices`](Self::set_encryption_devices) known from before. Programs that are attached already
+    /// [`set_devices`](Self::set_devices) known from before. Programs that are attached already
     /// are switched in place, so that no packet meets a gap. Programs at other devices are detached, and so are those
     /// of another build at hooks that this one does not know. Repeating it is fine.
     ///
@@ -173,7 +176,7 @@ impl Datapath {
         if !self.has_programs() {
             return Ok(());
         }
-        former_ways::carry_over(&self.pins, &self.maps)?;
+        let open = former_connections::carry_over(&self.pins, &self.maps, &HashSet::new())?;
         let before = links::attached(&self.pins)?;
         for (hook, ifindex) in &before {
             if !matches!(hook, Hook::Host | Hook::Network) {
@@ -182,40 +185,47 @@ impl Datapath {
                     Err(Error::InterfaceGone { .. }) => {
                         links::detach(&self.pins, *hook, *ifindex)?;
                     }
-                    // `set_encryption_devices` reports it.
-                    Err(Error::Interface { .. }) if *hook == Hook::NetworkOut => {}
+                    // `set_devices` reports it.
+                    Err(Error::Interface { .. }) if hook.may_be_refused() => {}
                     result => result?,
                 }
             }
         }
         self.attach(Hook::Host, cm_net_ifindex)?;
         for ifindex in underlay_ifindexes {
+            // Without tcx a device has room for one filter of ours.
+            if before.contains(&(Hook::World, *ifindex)) {
+                links::detach(&self.pins, Hook::World, *ifindex)?;
+            }
             self.attach(Hook::Network, *ifindex)?;
         }
         for (hook, ifindex) in before {
             let wanted = match hook {
                 Hook::Host => ifindex == cm_net_ifindex,
                 Hook::Network => underlay_ifindexes.contains(&ifindex),
-                Hook::Pod | Hook::Wireguard | Hook::NetworkOut | Hook::HostOut | Hook::HostIn => {
-                    true
-                }
+                Hook::Pod
+                | Hook::Wireguard
+                | Hook::NetworkOut
+                | Hook::HostOut
+                | Hook::HostIn
+                | Hook::World => true,
             };
             if !wanted {
                 links::detach(&self.pins, hook, ifindex)?;
             }
         }
         links::detach_unknown(&self.pins)?;
-        // Connections may have begun while programs were being switched.
-        former_ways::carry_over(&self.pins, &self.maps)?;
-        former_ways::forget(&self.pins)?;
+        // Connections may have begun or ended while programs were being switched.
+        former_connections::carry_over(&self.pins, &self.maps, &open)?;
+        former_connections::forget(&self.pins)?;
         match (&self.options.cgroup, &self.programs) {
             (Some(cgroup), Some(programs)) => links::attach_cgroup(&self.pins, programs, cgroup),
             _ => links::detach_cgroup(&self.pins),
         }
     }
 
-    /// Attaches the programs that belong to encryption. Call it with all devices after
-    /// [`activate`](Self::activate) and whenever they change, with none where nothing is encrypted. Other devices are
+    /// Attaches the programs that depend on settings. Call it with all devices after
+    /// [`activate`](Self::activate) and whenever they change. Other devices are
     /// let go of, after the new ones are attached. Repeating it is fine. Returns why devices that lead off the machine
     /// could not be guarded; such an error does not keep the others from it.
     ///
@@ -223,16 +233,14 @@ impl Datapath {
     ///
     /// [`Error::InterfaceGone`] for a WireGuard device or `cm_host`; [`Error::Interface`]; [`Error::Pin`]. Changes that
     /// were made before the error stay.
-    pub fn set_encryption_devices(
-        &mut self,
-        devices: &EncryptionDevices<'_>,
-    ) -> Result<Vec<Error>, Error> {
+    pub fn set_devices(&mut self, devices: &Devices<'_>) -> Result<Vec<Error>, Error> {
         let mut unguarded = Vec::new();
         if !self.has_programs() {
             return Ok(unguarded);
         }
         for (hook, wanted) in [
             (Hook::NetworkOut, devices.ways_out),
+            (Hook::World, devices.ways_in),
             (Hook::HostOut, devices.to_pods.as_slice()),
             (Hook::HostIn, devices.from_pods.as_slice()),
             (Hook::Wireguard, devices.wireguard),
@@ -240,8 +248,8 @@ impl Datapath {
             for ifindex in wanted {
                 match self.attach(hook, *ifindex) {
                     // By a device that is gone nothing leaves.
-                    Err(Error::InterfaceGone { .. }) if hook == Hook::NetworkOut => {}
-                    Err(error @ Error::Interface { .. }) if hook == Hook::NetworkOut => {
+                    Err(Error::InterfaceGone { .. }) if hook.may_be_refused() => {}
+                    Err(error @ Error::Interface { .. }) if hook.may_be_refused() => {
                         unguarded.push(error);
                     }
                     result => result?,

@@ -81,9 +81,9 @@ pub enum Error {
     /// There are no programs that could write flow records.
     #[error("there are no flow records: this machine's kernel takes no programs from the agent")]
     NoPrograms,
-    /// The flow ring cannot be mapped.
-    #[error("cannot open the ring of flow records: {0}")]
-    Flows(#[from] Box<aya::maps::MapError>),
+    /// A ring cannot be mapped.
+    #[error("cannot open a ring of records from the kernel: {0}")]
+    Ring(#[from] Box<aya::maps::MapError>),
     /// The interface is not, or no longer, in this network namespace.
     #[error("there is no interface with index {ifindex} in this network namespace")]
     InterfaceGone {

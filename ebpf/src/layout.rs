@@ -1,14 +1,14 @@
 //! Expected types and sizes of all maps of this layout.
 
 use clustermesh_ebpf_abi::{
-    Address, BACKENDS_MAX, BALANCE_IDLE_ENTRIES, BALANCED_MAX, BEGUN_MAX, BLOCKS_MAX, BackendKey,
-    BackendValue, BalancedKey, BalancedValue, BlockKey, BlockValue, CONNECTIONS_MAX, ConnectionKey,
-    ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressKey, EgressValue, EndpointValue,
-    FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX,
-    InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX,
-    MESH_PREFIXES_MAX, MaglevValue, MeshKey, MeshValue, NODES_MAX, NodeAddressValue, NodeConfig,
-    NodeValue, OUTSIDE_MAX, OUTWARDS_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX,
-    PolicedValue, PolicyKey, PolicyValue, SUSPECTS_MAX, SentValue, SocketChoice, TCP_CHOICES_MAX,
+    Address, BACKENDS_MAX, BALANCE_IDLE_ENTRIES, BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue,
+    BlockKey, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue, DROP_REASONS_MAX,
+    EGRESS_ENTRIES_MAX, EgressKey, EgressValue, EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX,
+    FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheKey, IpcacheValue,
+    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MaglevValue, MeshKey,
+    MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
+    OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue,
+    SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
     TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct Spec {
 }
 
 /// Maps for single packets: small where nothing is balanced.
-const FOR_BALANCE: [Spec; 4] = [OUTSIDE, MAGLEV, BALANCED, OUTWARDS];
+const FOR_BALANCE: [Spec; 2] = [OUTSIDE, MAGLEV];
 
 impl Spec {
     const fn of<K, V>(
@@ -78,8 +78,6 @@ impl Spec {
                 CONNECTIONS,
                 KEPT,
                 BEGUN,
-                BALANCED,
-                OUTWARDS,
             ]
             .contains(self)
     }
@@ -158,6 +156,10 @@ pub(crate) const BLOCKS: Spec =
     Spec::of::<BlockKey, BlockValue>("blocks", "BLOCKS", Kind::Trie, BLOCKS_MAX);
 pub(crate) const EGRESS: Spec =
     Spec::of::<EgressKey, EgressValue>("egress", "EGRESS", Kind::Trie, EGRESS_ENTRIES_MAX);
+pub(crate) const SOURCES: Spec =
+    Spec::of::<SourceKey, SourceValue>("sources", "SOURCES", Kind::Hash, SOURCES_MAX);
+pub(crate) const NOTICES: Spec =
+    Spec::of::<(), ()>("notices", "NOTICES", Kind::Ring, NOTICE_RING_BYTES);
 pub(crate) const CONNECTIONS: Spec = Spec::of::<ConnectionKey, ConnectionValue>(
     "connections",
     "CONNECTIONS",
@@ -172,10 +174,6 @@ pub(crate) const OUTSIDE: Spec =
     Spec::of::<FrontendKey, OutsideValue>("outside", "OUTSIDE", Kind::Hash, OUTSIDE_MAX);
 pub(crate) const MAGLEV: Spec =
     Spec::of::<u32, MaglevValue>("maglev", "MAGLEV", Kind::Hash, MAGLEV_TABLES_MAX);
-pub(crate) const BALANCED: Spec =
-    Spec::of::<BalancedKey, BalancedValue>("balanced", "BALANCED", Kind::LruHash, BALANCED_MAX);
-pub(crate) const OUTWARDS: Spec =
-    Spec::of::<BalancedKey, BalancedValue>("outwards", "OUTWARDS", Kind::Hash, OUTWARDS_MAX);
 pub(crate) const DROPS: Spec =
     Spec::of::<u32, u64>("drops", "DROPS", Kind::PerCpuArray, DROP_REASONS_MAX);
 pub(crate) const TRAFFIC: Spec =
@@ -207,13 +205,13 @@ pub(crate) const SPECS: [Spec; 28] = [
     POLICIES,
     BLOCKS,
     EGRESS,
+    SOURCES,
+    NOTICES,
     CONNECTIONS,
     KEPT,
     BEGUN,
     OUTSIDE,
     MAGLEV,
-    BALANCED,
-    OUTWARDS,
     DROPS,
     TRAFFIC,
     NODE_SENT,

@@ -8,23 +8,23 @@
 mod datapath;
 mod error;
 mod features;
-mod flows;
-mod former_ways;
+mod former_connections;
 mod layout;
 mod links;
 mod maps;
 mod pins;
 mod programs;
 mod qdisc;
+mod ring;
 mod sys;
 mod table;
 
 pub use clustermesh_ebpf_abi as abi;
-pub use datapath::{Datapath, EncryptionDevices, Options, Overtaken, Takeover};
+pub use datapath::{Datapath, Devices, Options, Overtaken, Takeover};
 pub use error::Error;
 pub use features::Features;
-pub use flows::FlowReader;
 pub use links::AttachMode;
 pub use maps::Maps;
+pub use ring::{FlowReader, RingReader};
 pub use sys::plain::Plain;
 pub use table::{ArrayTable, Table};

@@ -1,5 +1,6 @@
 //! Typed access to the maps of one layout.
 
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
@@ -7,22 +8,22 @@ use std::sync::Arc;
 
 use aya::maps::MapData;
 use clustermesh_ebpf_abi::{
-    Address, BackendKey, BackendValue, BalancedKey, BalancedValue, BlockKey, BlockValue,
-    ConnectionKey, ConnectionValue, DropReason, EgressKey, EgressValue, EndpointValue, FrontendKey,
-    FrontendValue, InterfaceValue, IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue,
-    NodeAddressValue, NodeConfig, NodeValue, OutsideValue, PolicedValue, PolicyKey, PolicyValue,
-    SentValue, SocketChoice, TrafficPath, TrafficValue, WireTraffic,
+    Address, BackendKey, BackendValue, BlockKey, BlockValue, ConnectionKey, ConnectionValue,
+    DropReason, EgressKey, EgressValue, EndpointValue, FrontendKey, FrontendValue, InterfaceValue,
+    IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
+    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, SentValue, SocketChoice,
+    SourceKey, SourceValue, TrafficPath, TrafficValue, WireTraffic,
 };
 
 use crate::layout::{
-    BACKENDS, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS, INTERFACES,
-    IPCACHE, KEPT, MAGLEV, MESH, NODE_ADDRESSES, NODE_SENT, NODES, OUTSIDE, OUTWARDS, POLICED,
-    POLICIES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
+    BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
+    INTERFACES, IPCACHE, KEPT, MAGLEV, MESH, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE,
+    POLICED, POLICIES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
 };
 use crate::pins::Pins;
 use crate::sys::bpf;
 use crate::sys::plain::Plain;
-use crate::{ArrayTable, Error, FlowReader, Table};
+use crate::{ArrayTable, Error, FlowReader, RingReader, Table};
 
 /// Typed access to the maps of this layout. Clones are the same maps.
 ///
@@ -52,18 +53,20 @@ pub struct Maps {
     pub policies: Table<PolicyKey, PolicyValue>,
     /// Address ranges that policies name.
     pub blocks: Table<BlockKey, BlockValue>,
-    /// Connections of pods that are under network or egress policies.
+    /// The connection table, as far as its entries may give way to others.
     pub connections: Table<ConnectionKey, ConnectionValue>,
-    /// Open TCP connections of the same pods, which do not give way to others.
+    /// Open TCP connections of that table, which do not give way to others.
     pub kept_connections: Table<ConnectionKey, ConnectionValue>,
+    /// TCP connections of pods without policies: who began them.
+    pub(crate) begun: Table<ConnectionKey, ConnectionValue>,
     /// Gateways by which packets for outside networks leave.
     pub egress: Table<EgressKey, EgressValue>,
+    /// Addresses under which the programs of this gateway let connections leave.
+    pub sources: Table<SourceKey, SourceValue>,
     /// Services behind node ports and external addresses, for single packets from outside.
     pub outside: Table<FrontendKey, OutsideValue>,
     /// Maglev tables, which decide the backends of those connections, by the backend list's number.
     pub maglev: Table<u32, MaglevValue>,
-    /// Connections that leave by this node as an egress gateway, as far as the programs translate them.
-    pub outwards: Table<BalancedKey, BalancedValue>,
     /// Service and backend of each connected socket, by the socket's cookie.
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
@@ -74,6 +77,7 @@ pub struct Maps {
     traffic: Option<Arc<OwnedFd>>,
     node_sent: Option<Arc<OwnedFd>>,
     flows: Option<Arc<OwnedFd>>,
+    notices: Option<Arc<OwnedFd>>,
     possible_cpus: usize,
 }
 
@@ -110,10 +114,11 @@ impl Maps {
             blocks: table(pins, &BLOCKS)?,
             connections: table(pins, &CONNECTIONS)?,
             kept_connections: table(pins, &KEPT)?,
+            begun: table(pins, &BEGUN)?,
             egress: table(pins, &EGRESS)?,
+            sources: table(pins, &SOURCES)?,
             outside: table(pins, &OUTSIDE)?,
             maglev: table(pins, &MAGLEV)?,
-            outwards: table(pins, &OUTWARDS)?,
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
             config: array(pins, &CONFIG)?,
@@ -121,6 +126,7 @@ impl Maps {
             traffic: Some(Arc::new(open_checked(&pins.map(&TRAFFIC), &TRAFFIC)?)),
             node_sent: Some(Arc::new(open_checked(&pins.map(&NODE_SENT), &NODE_SENT)?)),
             flows: Some(Arc::new(open_checked(&pins.map(&FLOWS), &FLOWS)?)),
+            notices: Some(Arc::new(open_checked(&pins.map(&NOTICES), &NOTICES)?)),
             possible_cpus,
         })
     }
@@ -144,10 +150,11 @@ impl Maps {
             blocks: table(&BLOCKS),
             connections: table(&CONNECTIONS),
             kept_connections: table(&KEPT),
+            begun: table(&BEGUN),
             egress: table(&EGRESS),
+            sources: table(&SOURCES),
             outside: table(&OUTSIDE),
             maglev: table(&MAGLEV),
-            outwards: table(&OUTWARDS),
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
             config: ArrayTable::in_process(CONFIG.name, CONFIG.entries_max),
@@ -155,6 +162,7 @@ impl Maps {
             traffic: None,
             node_sent: None,
             flows: None,
+            notices: None,
             possible_cpus: 0,
         }
     }
@@ -175,6 +183,30 @@ impl Maps {
     /// [`Error::Map`].
     pub fn set_config(&self, config: &NodeConfig) -> Result<(), Error> {
         self.config.upsert(&[(0, *config)])
+    }
+
+    /// The entries of the connection table that `is_meant` names. One of an open connection replaces what it has left in the other
+    /// map.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`].
+    pub fn connections_where(
+        &self,
+        is_meant: impl Fn(&ConnectionKey) -> bool,
+    ) -> Result<HashMap<ConnectionKey, ConnectionValue>, Error> {
+        let mut all = HashMap::new();
+        // In this order, a connection that moves meanwhile is found: it leaves the first map only after it is in the second.
+        for table in [&self.kept_connections, &self.connections] {
+            for (key, value) in table
+                .entries()?
+                .into_iter()
+                .filter(|(key, _)| is_meant(key))
+            {
+                all.entry(key).or_insert(value);
+            }
+        }
+        Ok(all)
     }
 
     /// Dropped packets for every reason, all CPUs together, since the maps were made.
@@ -269,12 +301,31 @@ impl Maps {
     ///
     /// # Errors
     ///
-    /// [`Error::Flows`] if the ring cannot be mapped; [`Error::Map`] if the process is out of descriptors;
+    /// [`Error::Ring`] if the ring cannot be mapped; [`Error::Map`] if the process is out of descriptors;
     /// [`Error::NoPrograms`].
     pub fn flows(&self) -> Result<FlowReader, Error> {
-        let ring = self.flows.as_ref().ok_or(Error::NoPrograms)?;
-        let fd = ring.try_clone().map_err(|e| open_error(&FLOWS, e))?;
-        FlowReader::new(MapData::from_fd(fd).map_err(|error| Error::Flows(Box::new(error)))?)
+        reader(&FLOWS, self.flows.as_deref())
+    }
+
+    /// A reader of the notices of connections that the programs translate as an egress gateway. Nothing wakes it.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::flows`].
+    pub fn notices(&self) -> Result<RingReader<Notice>, Error> {
+        reader(&NOTICES, self.notices.as_deref())
+    }
+
+    /// The entry of a connection, from whichever map of the table has it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`].
+    pub fn connection(&self, key: &ConnectionKey) -> Result<Option<ConnectionValue>, Error> {
+        match self.kept_connections.get(key)? {
+            None => self.connections.get(key),
+            found => Ok(found),
+        }
     }
 
     /// One value for each CPU; none where there are no programs.
@@ -294,6 +345,12 @@ impl Maps {
             source,
         })
     }
+}
+
+fn reader<T: Plain>(spec: &Spec, ring: Option<&OwnedFd>) -> Result<RingReader<T>, Error> {
+    let fd = ring.ok_or(Error::NoPrograms)?.try_clone();
+    let map = MapData::from_fd(fd.map_err(|e| open_error(spec, e))?);
+    RingReader::new(map.map_err(|error| Error::Ring(Box::new(error)))?)
 }
 
 /// The pinned map at `path`, checked.

@@ -38,10 +38,12 @@ pub(crate) enum Hook {
     HostOut,
     /// The same end, where packets of pods for the host arrive.
     HostIn,
+    /// A device of an egress gateway that leads off the machine and is none of the underlay, where packets arrive.
+    World,
 }
 
 impl Hook {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Pod,
         Self::Host,
         Self::Network,
@@ -49,6 +51,7 @@ impl Hook {
         Self::NetworkOut,
         Self::HostOut,
         Self::HostIn,
+        Self::World,
     ];
 
     /// Name of the program, and in pins.
@@ -61,7 +64,13 @@ impl Hook {
             Self::NetworkOut => "to_network",
             Self::HostOut => "to_pods",
             Self::HostIn => "from_pods",
+            Self::World => "from_world",
         }
+    }
+
+    /// True at devices of others, which may go at any time or take no program. The node works without these.
+    pub(crate) const fn may_be_refused(self) -> bool {
+        matches!(self, Self::NetworkOut | Self::World)
     }
 
     /// True where packets leave the interface.

@@ -1,7 +1,7 @@
 //! The gateway's side of egress policies: a netfilter table that gives pods' packets an address of this machine.
 //!
-//! The kernel programs decide which packets may leave here and mark them (`ebpf/programs/src/egress.rs`). The host routes them
-//! like its own, and this table translates whatever has the mark. So no list of pods is kept, and a new pod waits for nobody.
+//! The kernel programs decide which packets may leave here and mark them (`ebpf/programs/src/egress.rs`). They translate most
+//! of them. The host routes the others like its own, and this table translates whatever has the mark. So no list of pods is kept, and a new pod waits for nobody.
 //!
 //! Until the table is there, the agent tells the programs that this node is no gateway. When somebody takes the table away, it
 //! does so within a second and puts the table back.

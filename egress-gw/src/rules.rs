@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use clustermesh_ebpf_abi::{EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_MARK_BIT};
+use clustermesh_ebpf_abi::{
+    EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_MARK_BIT, HOMEWARDS_MARK,
+};
 
 use crate::shares::Greedy;
 
@@ -83,9 +85,14 @@ pub fn table(table: &Table) -> String {
     }
     // Netfilter translates no packet that fits no connection, such as the end of one that it has forgotten or that another
     // gateway had. It would leave under the pod's own address.
+    //
+    // Answers that the programs have translated back are not tracked. Packets of the pod would seem to answer them, and get no
+    // address either. Fragments are joined before.
     format!(
         "add table inet {TABLE}\nflush table inet {TABLE}\ntable inet {TABLE} {{\n{sets}\
          chain leaving {{\ntype nat hook postrouting priority {PRIORITY};\n{rules}}}\n\
+         chain answers {{\ntype filter hook prerouting priority raw;\n\
+         iifname != \"cm_host\" meta mark {HOMEWARDS_MARK:#x} notrack\n}}\n\
          chain strays {{\ntype filter hook forward priority filter;\n{any} ct state invalid,untracked drop\n{limits}}}\n}}\n"
     )
 }
@@ -130,7 +137,7 @@ mod tests {
             ports: None,
         };
         let rules = |text: &str| -> Vec<String> {
-            let lines = text.lines().filter(|line| line.contains("meta mark"));
+            let lines = text.lines().filter(|line| line.contains("meta mark &"));
             let rules = lines.map(|line| line.strip_prefix(FROM_PODS).unwrap().trim().to_owned());
             rules.collect()
         };
@@ -143,6 +150,9 @@ mod tests {
             "meta mark & 0x1000 == 0x1000 ct state invalid,untracked drop",
         ];
         assert_eq!(any_port[..5], expected);
+        // A pod must not free its packets from tracking by this mark.
+        let answers = format!("iifname != \"cm_host\" meta mark {HOMEWARDS_MARK:#x} notrack");
+        assert!(table(&wanted).lines().any(|line| line == answers));
         // Some ports belong to services.
         wanted.ports = Some(40_000..=50_000);
         let chosen = rules(&table(&wanted));

@@ -2,10 +2,12 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR};
-use clustermesh_integration::lab::machine::{ENCRYPTED, Machine};
+use clustermesh_integration::lab::host::run_unchecked;
+use clustermesh_integration::lab::machine::{ENCRYPTED, Machine, START};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::nothing_in_clear;
@@ -27,6 +29,10 @@ const OTHER_PORT: u16 = 5433;
 const DROPPED_MS: &str = "300";
 /// After this time a revoked machine can reach nobody, and nobody can reach it.
 const CUT_OFF_MAX: Duration = Duration::from_secs(10);
+/// Ends the agent, and gives it a check that passes while a file exists.
+const ADD_CHECK: &str = r#"set -e; pid=$(cat /run/clustermesh-vm.pid); kill $pid
+for _ in $(seq 400); do [ -e /proc/$pid/exe ] || break; sleep 0.05; done
+printf '[machine.check]\ncommand = ["test", "-e", "/run/well"]\ninterval_seconds = 1\n' >> /etc/clustermesh/vm.toml"#;
 
 /// One cluster whose first node runs pods; the others are bare machines.
 async fn lab(clusters: &[&str], machines: usize) -> Lab {
@@ -124,12 +130,28 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
     let address = a.service_address(NAMESPACE, "db", false).await.unwrap();
     let to = format!("{address}:{port}");
     let probe = ["probe", "--to", &to, "--attempts", "50", "--every-ms", "2"];
-    until("both backends answer", || async {
-        let by_name = web.traffic(&probe).await?["by_name"].clone();
-        Ok((by_name["db-0"].is_u64() && by_name["db-1"].is_u64()).then_some(()))
-    })
-    .await
-    .unwrap();
+    let until_machine_serves = async |serves: bool| {
+        let what = format!("the pod answers, and the machine: {serves}");
+        until(&what, || async {
+            let by_name = web.traffic(&probe).await?["by_name"].clone();
+            let count = |name: &str| by_name[name].as_u64().unwrap_or_default();
+            let is_whole = count("db-0") > 0 && count("db-0") + count("db-1") == 50;
+            Ok((is_whole && (count("db-1") > 0) == serves).then_some(()))
+        })
+        .await
+        .unwrap();
+    };
+    until_machine_serves(true).await;
+
+    // It serves only while the check of its owner passes.
+    machine.paste(ADD_CHECK).await.unwrap();
+    machine.paste(START).await.unwrap();
+    for (line, serves) in [("", false), ("touch", true), ("rm", false), ("touch", true)] {
+        if !line.is_empty() {
+            machine.paste(&format!("{line} /run/well")).await.unwrap();
+        }
+        until_machine_serves(serves).await;
+    }
 
     // The machine dies without notice. The client's connections fail only for a moment.
     let dial = web.start("dial", &["dial", "--to", &to]).await.unwrap();
@@ -276,10 +298,17 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
     .await
     .unwrap();
     assert!(is_reached(web, false).await && is_reached(web, true).await);
+    let pings = async |address: IpAddr| {
+        let mut ping = other.command(Path::new("ping"));
+        let ping = ping.args(["-n", "-c", "1", "-w", "2", &address.to_string()]);
+        run_unchecked(ping).await.unwrap().status.success()
+    };
+    assert!(pings(addresses[0]).await && pings(addresses[1]).await);
 
     a.apply(POLICY).await.unwrap();
     a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
     for address in &addresses {
+        assert!(!pings(*address).await, "{address}");
         assert!(reaches(web, *address, DB_PORT).await, "{address}");
         assert!(!reaches(web, *address, OTHER_PORT).await, "{address}");
         assert!(!reaches(other, *address, DB_PORT).await, "{address}");

@@ -473,12 +473,6 @@ impl Config {
         self.state_dir.join(FLOWS_NAME)
     }
 
-    /// Returns whether the kernel programs translate single packets, for services or as a fast egress gateway.
-    #[must_use]
-    pub fn translates_packets(&self) -> bool {
-        self.kube_proxy_replacement || self.egress.fast
-    }
-
     /// Returns the folder of the egress gateway's log.
     #[must_use]
     pub fn egress_log_dir(&self) -> PathBuf {
@@ -526,7 +520,7 @@ impl Config {
                 AttachMode::Clsact => clustermesh_ebpf::AttachMode::Clsact,
             },
             cgroup: (!self.cgroup.as_os_str().is_empty()).then(|| self.cgroup.clone()),
-            balances_packets: self.translates_packets(),
+            balances_packets: self.kube_proxy_replacement,
         }
     }
 }

@@ -23,7 +23,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use clustermesh_api::v1::EgressReport;
 use clustermesh_ebpf::abi::{
-    ConnectionKey, ConnectionValue, EgressKey, EgressValue, way_gateway, way_group,
+    CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EgressKey, EgressValue, way_gateway,
+    way_group,
 };
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_egress_gw::{Duty, Faults, TABLE};
@@ -70,6 +71,8 @@ pub struct Handles {
     pub signals: Arc<Signals>,
     /// Counters.
     pub metrics: Metrics,
+    /// The setting `egress.fast`.
+    pub is_fast: bool,
 }
 
 /// Keeps the egress map in step with the records and the gateways that answer.
@@ -183,7 +186,26 @@ impl EgressKeeper {
             written: watch::Sender::new(()),
         };
         keeper.tell(&keeper.lock());
+        // The connections of an earlier run go on.
+        let was_gateway =
+            keeper.lock().service.is_ready || !keeper.handles.maps.sources.is_empty()?;
+        keeper.set_fast(was_gateway && keeper.may_be_fast())?;
         Ok(keeper)
+    }
+
+    /// Returns whether the kernel programs are to translate connections when this node is a gateway.
+    fn may_be_fast(&self) -> bool {
+        self.handles.is_fast && self.handles.signals.reduced.borrow().is_none()
+    }
+
+    /// Makes the programs look for a gateway's connections, or stop.
+    fn set_fast(&self, is_fast: bool) -> Result<(), Error> {
+        let signal = &self.handles.signals.is_fast_gateway;
+        if *signal.borrow() != is_fast {
+            self.handles.settings.set_egress_fast(is_fast)?;
+            signal.send_replace(is_fast);
+        }
+        Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -370,9 +392,10 @@ impl EgressKeeper {
             inner.left.clone()
         };
         let is_over = |key: &ConnectionKey, value: &ConnectionValue| {
-            let is_tcp = key.protocol == PROTOCOL_TCP && key.kind == 0;
+            let is_tcp = key.protocol == PROTOCOL_TCP && key.kind == CONNECTION_OF_POD;
             let gateway = way_gateway(value.way);
-            value.way != 0
+            key.is_pods()
+                && value.way != 0
                 && (gone.contains(&gateway)
                     || (!is_tcp && left.contains(&(gateway, way_group(value.way)))))
         };
@@ -445,10 +468,15 @@ impl EgressKeeper {
     fn keep_own_connections(&self) {
         // The next round empties the list.
         let addresses = self.shared();
-        match netlink::translations() {
+        match outwards::entries::all_translations(&self.handles.maps) {
             Ok(found) => self.copies.note_own(&addresses, &found),
             Err(error) => {
-                warn!(%error, ?addresses, "connections under shared addresses break, because this gateway is cut off");
+                let error = format!("{error:#}");
+                warn!(
+                    error,
+                    ?addresses,
+                    "connections under shared addresses break, because this gateway is cut off"
+                );
             }
         }
     }

@@ -218,6 +218,7 @@ fn egress_keeper(
         files: Arc::clone(files),
         signals: Arc::clone(signals),
         metrics: metrics.clone(),
+        is_fast: true,
     };
     EgressKeeper::open(handles).unwrap()
 }

@@ -79,17 +79,14 @@ pub async fn run(node: Node, drain: Drain) {
     let dns_port = config.dns.enabled.then_some(config.dns.port);
     let mut services = reconciler.service_changes.subscribe();
     services.mark_changed();
-    let mut ports = config.translates_packets().then_some(SOURCE_PORTS);
-    // The programs of a fast egress gateway have those below.
-    let least_port = if config.egress.fast {
-        OUTWARDS_PORT_END
-    } else {
-        UNPRIVILEGED_FIRST
-    };
+    let mut gateway = signals.is_fast_gateway.subscribe();
+    gateway.mark_changed();
+    let (mut ports, mut least_port) = (None, UNPRIVILEGED_FIRST);
     loop {
         tokio::select! {
             () = looks.tick() => {}
             Ok(()) = facts.changed() => {}
+            Ok(()) = gateway.changed() => gateway.mark_changed(),
             () = drain.draining() => return,
         }
         let begun = Instant::now();
@@ -101,6 +98,17 @@ pub async fn run(node: Node, drain: Drain) {
                 members = members_of(&mesh).into();
                 has_new_members = true;
             }
+        }
+        if gateway.has_changed().unwrap_or(false) {
+            // The programs of an egress gateway have ports below that.
+            let is_gateway = *gateway.borrow_and_update();
+            least_port = if is_gateway {
+                OUTWARDS_PORT_END
+            } else {
+                UNPRIVILEGED_FIRST
+            };
+            ports = (is_gateway || config.kube_proxy_replacement).then_some(SOURCE_PORTS);
+            services.mark_changed();
         }
         if ports.is_some() && services.has_changed().unwrap_or(false) {
             services.mark_unchanged();

@@ -51,6 +51,10 @@ pub struct Signals {
     pub announcements: watch::Sender<()>,
     /// This node's report as an egress gateway, from [`crate::egress`]; `None` = nothing to report.
     pub egress: watch::Sender<Option<EgressReport>>,
+    /// True while this node is an egress gateway whose programs translate connections. From [`crate::egress`].
+    pub is_fast_gateway: watch::Sender<bool>,
+    /// Devices by which such connections may leave, because they have the programs for it. The main loop writes them.
+    pub gateway_devices: watch::Sender<Vec<u32>>,
     /// Ports that translated connections may have, because no service has them; `None` = any. From [`crate::masquerade`].
     pub source_ports: watch::Sender<Option<RangeInclusive<u16>>>,
     /// Addresses on which this node answers names, from the task of [`crate::dns`]; `None` until it has tried to
@@ -79,6 +83,8 @@ impl Signals {
             warnings: watch::Sender::new(Vec::new()),
             announcements: watch::Sender::new(()),
             egress: watch::Sender::new(None),
+            is_fast_gateway: watch::Sender::new(false),
+            gateway_devices: watch::Sender::new(Vec::new()),
             source_ports: watch::Sender::new(None),
             resolvers: watch::Sender::new(None),
         }

@@ -28,7 +28,7 @@ pub const CONFIG_POLICY: u32 = 1 << 5;
 pub const CONFIG_EGRESS: u32 = 1 << 6;
 /// [`NodeConfig::flags`]: the programs give single packets from outside to backends of services.
 pub const CONFIG_BALANCE: u32 = 1 << 7;
-/// [`NodeConfig::flags`]: as an egress gateway, this node translates TCP connections without netfilter where it can.
+/// [`NodeConfig::flags`]: this node is an egress gateway, and translates by the connection table where it can.
 pub const CONFIG_EGRESS_FAST: u32 = 1 << 8;
 /// [`NodeConfig::flags`], beside [`CONFIG_FLOWS`]: forwarded packets that look alike share a record, for a third of a second at
 /// most.
@@ -48,7 +48,7 @@ pub const FORWARDED_MARK_BIT: u32 = 1 << 13;
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;
 /// Ports of the control plane in [`NodeConfig::control_ports_be`].
-pub const CONTROL_PORTS_MAX: usize = 4;
+pub const CONTROL_PORTS_MAX: usize = 6;
 
 /// How many bits of an identity number are local to its cluster.
 ///
@@ -164,6 +164,6 @@ impl NodeConfig {
     };
 }
 
-const _: () = assert!(size_of::<NodeConfig>() == 112 && align_of::<NodeConfig>() == 4);
+const _: () = assert!(size_of::<NodeConfig>() == 116 && align_of::<NodeConfig>() == 4);
 const _: () = assert!(core::mem::offset_of!(NodeConfig, wireguard_ifindexes) == 88);
 const _: () = assert!(core::mem::offset_of!(NodeConfig, control_ports_be) == 104);

@@ -1,14 +1,17 @@
-//! Connections of pods that are under policies: answers to a connection may pass, and it keeps its egress gateway.
+//! The connection table. Network policies, services and egress gateways share it; [`ConnectionKey::kind`] tells their entries apart.
 //!
-//! Every pod has an entry of its own for a connection, seen from its side. Two pods of one node have two entries.
+//! * A pod under network or egress policies has an entry for each connection, seen from its side. By it, answers pass and the
+//!   connection keeps its gateway. Two pods of one node have two entries.
+//! * A connection whose packets are translated has two entries, one for the packets of each side.
+//!
+//! The table has two maps. An open TCP connection moves to the second one, in which no entry gives way to another. So a flood of
+//! new connections cannot cut those that are open. A program may be silent for days, and then its answer must pass.
+//!
 //! The maps outlive their layout: whoever changes one of these types must change its size, too.
-//!
-//! An open TCP connection moves to a map of its own, in which no entry gives way to another one. So a flood of new connections
-//! cannot cut those that are open. A program may be silent for days, and then its answer must pass.
 
-use crate::Address;
+use crate::{Address, frontend_tag};
 
-/// Entries of the connection map; the kernel drops the one that was not used for longest.
+/// Entries of the first map; the kernel drops the one that was not used for longest.
 pub const CONNECTIONS_MAX: u32 = 1 << 18;
 
 /// Entries of the map of open TCP connections. If it is full, new connections are refused.
@@ -20,16 +23,39 @@ pub const BEGUN_MAX: u32 = 1 << 16;
 
 /// [`ConnectionValue::flags`]: the pod sent the first packet; without it, the other side did.
 pub const CONNECTION_FROM_POD: u32 = 1 << 0;
-/// [`ConnectionValue::flags`]: nobody has answered the first packet yet. Programs of earlier releases never set it.
+/// [`ConnectionValue::flags`]: nobody has answered the first packet yet.
 pub const CONNECTION_ASKED: u32 = 1 << 1;
 /// [`ConnectionValue::flags`]: one side has ended the TCP connection.
 pub const CONNECTION_ENDED: u32 = 1 << 2;
 /// [`ConnectionValue::flags`]: the entry is in the map of open TCP connections.
 pub const CONNECTION_KEPT: u32 = 1 << 3;
+/// [`ConnectionValue::flags`]: a pod has reset its connection through this gateway. Its port is free at once.
+pub const CONNECTION_RESET: u32 = 1 << 4;
+/// [`ConnectionValue::flags`]: the connection is the host's stack's. A packet that looks like a client's answers a connection that this
+/// node has begun, or netfilter translates what leaves by this gateway.
+pub const CONNECTION_STACKS: u32 = 1 << 5;
 
+/// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
+pub const CONNECTION_OF_POD: u8 = 0;
 /// [`ConnectionKey::kind`]: a datagram in fragments whose first one passed. In place of ports stands what the fragments
 /// have in common.
 pub const CONNECTION_DATAGRAM: u8 = 1;
+/// [`ConnectionKey::kind`]: what a client sends to a service.
+pub const CONNECTION_OF_CLIENT: u8 = 2;
+/// [`ConnectionKey::kind`]: what a backend answers.
+pub const CONNECTION_OF_BACKEND: u8 = 3;
+/// [`ConnectionKey::kind`]: what a pod sends to the outside by way of this node, its egress gateway.
+pub const CONNECTION_OUTWARDS: u8 = 4;
+/// [`ConnectionKey::kind`]: what the outside answers.
+pub const CONNECTION_HOMEWARDS: u8 = 5;
+/// [`ConnectionKey::kind`]: as [`CONNECTION_DATAGRAM`], of such a connection.
+pub const CONNECTION_PIECES: u8 = 6;
+
+/// The kind of the other entry of a translated connection.
+#[must_use]
+pub const fn connection_other_side(kind: u8) -> u8 {
+    kind ^ 1
+}
 
 /// Seconds without a packet until a TCP connection is forgotten (Linux: `nf_conntrack_tcp_timeout_established`).
 pub const CONNECTION_TCP_IDLE_SECONDS: u32 = 432_000;
@@ -38,6 +64,8 @@ pub const CONNECTION_IDLE_SECONDS: u32 = 120;
 /// The same for a TCP connection that is not open: nobody has answered, or one side has ended it (Linux:
 /// `nf_conntrack_tcp_timeout_syn_sent` and `_time_wait`).
 const TCP_NOT_OPEN_SECONDS: u32 = 120;
+/// The same for a translated connection that has ended: then its port is used again (Linux: `TCP_TIMEWAIT_LEN`).
+const PORT_REST_SECONDS: u32 = 60;
 /// The same for pings, fragments, and datagrams that nobody has answered (Linux: `nf_conntrack_icmp_timeout`,
 /// `ipfrag_time`, `nf_conntrack_udp_timeout`).
 const SHORT_SECONDS: u32 = 30;
@@ -53,8 +81,9 @@ pub const fn connection_idle_seconds(protocol: u8, kind: u8, flags: u32) -> u32 
     const ICMPV6: u8 = 58;
     let is_open = flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0;
     match protocol {
-        _ if kind == CONNECTION_DATAGRAM => SHORT_SECONDS,
+        _ if kind == CONNECTION_DATAGRAM || kind == CONNECTION_PIECES => SHORT_SECONDS,
         TCP if is_open => CONNECTION_TCP_IDLE_SECONDS,
+        TCP if kind != CONNECTION_OF_POD && flags & CONNECTION_ENDED != 0 => PORT_REST_SECONDS,
         TCP => TCP_NOT_OPEN_SECONDS,
         UDP if is_open => CONNECTION_IDLE_SECONDS,
         UDP | ICMP | ICMPV6 => SHORT_SECONDS,
@@ -62,43 +91,107 @@ pub const fn connection_idle_seconds(protocol: u8, kind: u8, flags: u32) -> u32 
     }
 }
 
-/// A connection, seen from the pod. Aligned so that the programs can work on words.
+/// Spreads bits that differ over the whole word (the last steps of MurmurHash3).
+#[must_use]
+#[inline(always)]
+pub const fn mixed(word: u32) -> u32 {
+    let word = (word ^ (word >> 16)).wrapping_mul(0x85eb_ca6b);
+    let word = (word ^ (word >> 13)).wrapping_mul(0xc2b2_ae35);
+    word ^ (word >> 16)
+}
+
+/// [`ConnectionKey::tag`] of a key that is read by words.
+#[must_use]
+#[inline(always)]
+pub const fn connection_tag([a, b, c, d, e, f, g, h, ports, protocol]: [u32; 10]) -> u32 {
+    frontend_tag([a, b, c, d, ports]) ^ mixed(frontend_tag([e, f, g, h, protocol]))
+}
+
+/// A connection, as one side sends. Aligned so that the programs can work on words.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnectionKey {
-    /// The pod's address, mapped.
-    pub pod: Address,
-    /// The other side's address, mapped.
-    pub other: Address,
-    /// The pod's port, big-endian; of an ICMP echo its identifier.
-    pub pod_port_be: [u8; 2],
-    /// The other side's port, big-endian; of an ICMP echo its identifier.
-    pub other_port_be: [u8; 2],
+    /// Sender, mapped.
+    pub source: Address,
+    /// Receiver, mapped.
+    pub destination: Address,
+    /// Sender's port, big-endian; of an ICMP echo its identifier.
+    pub source_port_be: [u8; 2],
+    /// Receiver's port, big-endian; of an ICMP echo its identifier.
+    pub destination_port_be: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
-    /// 0 = a connection, or [`CONNECTION_DATAGRAM`].
+    /// The owner of the entry: [`CONNECTION_OF_POD`] or one of the numbers after it.
     pub kind: u8,
     /// Zero.
     pub reserved: [u8; 2],
 }
 
-/// State of a connection.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConnectionValue {
-    /// `CONNECTION_*` bits.
-    pub flags: u32,
-    /// When the last packet passed, seconds since the machine started.
-    pub seen_seconds: u32,
-    /// Zero. For the address that a service or an egress gateway puts in place of another.
-    pub translated: Address,
-    /// Zero. For the port that belongs to it.
-    pub translated_port_be: [u8; 2],
-    /// Zero.
-    pub reserved: [u8; 2],
-    /// By which egress gateway the connection leaves, see [`crate::connection_way`]; 0 = no egress policy is for it. Programs of
-    /// earlier releases leave it as it is, or 0.
-    pub way: u32,
+impl ConnectionKey {
+    /// Whether the entry belongs to a pod of this node, and not to a connection that is translated.
+    #[must_use]
+    pub const fn is_pods(&self) -> bool {
+        self.kind <= CONNECTION_DATAGRAM
+    }
+
+    /// Short form of the key; see [`ConnectionValue::tag`].
+    #[must_use]
+    pub fn tag(&self) -> u32 {
+        let ([a, b], [c, d]) = (self.source_port_be, self.destination_port_be);
+        let rest = [[a, b, c, d], [self.protocol, self.kind, 0, 0]];
+        let addresses = self
+            .source
+            .as_chunks()
+            .0
+            .iter()
+            .chain(self.destination.as_chunks().0);
+        let mut words = [0; 10];
+        for (word, bytes) in words.iter_mut().zip(addresses.chain(&rest)) {
+            *word = u32::from_ne_bytes(*bytes);
+        }
+        connection_tag(words)
+    }
+
+    /// The key of the other entry of a translated connection. `value` is this one's.
+    #[must_use]
+    pub const fn of_other_side(&self, value: &ConnectionValue) -> Self {
+        Self {
+            source: value.destination,
+            destination: value.source,
+            source_port_be: value.destination_port_be,
+            destination_port_be: value.source_port_be,
+            kind: connection_other_side(self.kind),
+            ..*self
+        }
+    }
 }
 
-const _: () = assert!(size_of::<ConnectionKey>() == 40 && size_of::<ConnectionValue>() == 32);
+/// State of a connection. In entries of pods, the fields before `seen_seconds` are zero.
+#[repr(C, align(4))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionValue {
+    /// [`ConnectionKey::tag`] of the entry's own key. It shows whether the kernel has reused the entry's memory: it is written first
+    /// and read last.
+    pub tag: u32,
+    /// New sender's port, big-endian.
+    pub source_port_be: [u8; 2],
+    /// New receiver's port, big-endian.
+    pub destination_port_be: [u8; 2],
+    /// New sender, mapped.
+    pub source: Address,
+    /// New receiver, mapped.
+    pub destination: Address,
+    /// The device by which the translated packets leave.
+    pub ifindex: u32,
+    /// When the last packet passed, seconds since the machine started.
+    pub seen_seconds: u32,
+    /// The way that the connection takes. For a pod its egress gateway, see [`crate::connection_way`]; 0 = no egress policy is for it. For
+    /// a client the list that its backend is from. On a gateway, the bytes of this side that no [`crate::Notice`] has told.
+    pub way: u32,
+    /// `CONNECTION_*` bits.
+    pub flags: u32,
+}
+
+const _: () = assert!(size_of::<ConnectionKey>() == 40 && size_of::<ConnectionValue>() == 56);
+const _: () = assert!(connection_other_side(CONNECTION_OF_CLIENT) == CONNECTION_OF_BACKEND);
+const _: () = assert!(connection_other_side(CONNECTION_OUTWARDS) == CONNECTION_HOMEWARDS);

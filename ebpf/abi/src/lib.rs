@@ -16,6 +16,7 @@ mod lb;
 mod mesh;
 mod metrics;
 mod node;
+mod outwards;
 mod policy;
 mod stand_in;
 
@@ -30,15 +31,16 @@ pub use lb::*;
 pub use mesh::*;
 pub use metrics::*;
 pub use node::*;
+pub use outwards::*;
 pub use policy::*;
 pub use stand_in::*;
 
 /// Version of every layout in this crate. Pinned names carry it.
 #[cfg(not(feature = "layout-next"))]
-pub const LAYOUT_VERSION: u32 = 5;
+pub const LAYOUT_VERSION: u32 = 6;
 /// Version of the layout that tests of an upgrade build beside the present one.
 #[cfg(feature = "layout-next")]
-pub const LAYOUT_VERSION: u32 = 1_000_005;
+pub const LAYOUT_VERSION: u32 = 1_000_006;
 
 /// A 16-byte address; IPv4 is mapped as `::ffff:a.b.c.d` (RFC 4291, 2.5.5.2).
 pub type Address = [u8; 16];

@@ -17,6 +17,7 @@ use crate::fib;
 use crate::frame::{
     ETHERNET_BYTES, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
 };
+use crate::ip::{IP_OFFSET, V4_SOURCE, V6_SOURCE};
 use crate::maps::{NODE_ADDRESSES, NODES};
 use crate::mesh;
 use crate::parse::{self, Family, Packet, Words};
@@ -82,15 +83,20 @@ pub fn handle(
         payload_bytes: 0,
     };
     seen.hold(config);
-    match kind(frame, config, &mut outer, &mut seen.packet)? {
-        Kind::Tunnel => tunnel(frame, config, wire, &outer, seen),
-        Kind::Direct => direct(frame, config, wire, seen),
-        Kind::Host => to_stack(frame, config, wire, &outer, seen),
+    let decided = match kind(frame, config, &mut outer, &mut seen.packet)? {
+        Kind::Tunnel => tunnel(frame, config, wire, &outer, seen)?,
+        Kind::Host => Action::PASS,
+        Kind::Direct => return direct(frame, config, wire, seen),
         Kind::Other => match wire {
-            Wire::Clear => Ok(Action::PASS),
-            Wire::Encrypted => to_other_address(frame, config, seen),
+            Wire::Clear => return Ok(Action::PASS),
+            Wire::Encrypted => return to_other_address(frame, config, seen),
         },
+    };
+    if decided != Action::PASS {
+        return Ok(decided);
     }
+    // In one place only, because the verifier walks each copy.
+    to_stack(frame, config, wire, &outer, seen)
 }
 
 /// Handles a packet out of WireGuard for an address that is neither a pod's nor the tunnel's end. The host's routes
@@ -107,12 +113,12 @@ fn to_other_address(
     let packet = &mut seen.packet;
     if ethertype == ETHERTYPE_IPV4 {
         let mut ends = [0_u32; 2];
-        frame.load(ETHERNET_BYTES as u32 + 12, &mut ends)?;
+        frame.load(IP_OFFSET + V4_SOURCE, &mut ends)?;
         packet.source = Words::mapped(ends[0]);
         packet.destination = Words::mapped(ends[1]);
     } else {
         let mut ends = [0_u32; 8];
-        frame.load(ETHERNET_BYTES as u32 + 8, &mut ends)?;
+        frame.load(IP_OFFSET + V6_SOURCE, &mut ends)?;
         packet.family = Family::V6;
         packet.source = Words([ends[0], ends[1], ends[2], ends[3]]);
         packet.destination = Words([ends[4], ends[5], ends[6], ends[7]]);
@@ -156,6 +162,7 @@ fn to_stack(
     Ok(Action::PASS)
 }
 
+/// Handles a packet for the tunnel's port. [`Action::PASS`] means that it is not of the mesh.
 #[inline(always)]
 fn tunnel(
     frame: Frame,
@@ -203,7 +210,7 @@ fn inside(
         // Other overlays have the same port (flannel's and that of k3s). Their devices take it from the host's stack. Ours
         // there accepts no identifier, so nothing gets into the mesh by this way.
         return match wire {
-            Wire::Clear => to_stack(frame, config, wire, outer, seen),
+            Wire::Clear => Ok(Action::PASS),
             Wire::Encrypted => Err(DropReason::TunnelFromUnknownNode),
         };
     };
@@ -217,7 +224,7 @@ fn inside(
     let [_, length, flags, vni] = unsafe { *header };
     let vni = vni.swap_bytes();
     if !is_identity(config, vni >> 8) {
-        return to_stack(frame, config, wire, outer, seen);
+        return Ok(Action::PASS);
     }
     wire.check(node)?;
     let length = length.swap_bytes() >> 16;

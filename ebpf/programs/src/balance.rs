@@ -13,11 +13,11 @@
 //!
 //! The host's stack reaches backends that the mesh does not know, and this host itself. For them the first address of
 //! this node's pods, which no pod has, stands for the client, so that their answers leave by `cm_host`. Each connection
-//! has two entries, one for the packets of each side.
+//! has two entries in the connection table, one for the packets of each side: see [`sides`].
 //!
 //! TCP and UDP. Fragments and packets with IP options or extension headers are left to the host's stack.
 //!
-//! A fast egress gateway translates connections of pods in the same way: see [`outwards`].
+//! An egress gateway translates connections of pods in the same way: see [`outwards`].
 //!
 //! Keys and values lie in a map of this CPU, because the programs have no stack to spare. The work is done by functions
 //! with symbols of their own, because the verifier walks such a function once.
@@ -26,42 +26,38 @@ pub mod first;
 mod known;
 pub mod outwards;
 mod read;
+mod sides;
 pub mod spread;
 mod stack;
 
 use core::sync::atomic::{Ordering, compiler_fence};
 
 use aya_ebpf::bindings::{
-    __sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_NOEXIST, TC_ACT_REDIRECT, TC_ACT_SHOT,
-    TC_ACT_UNSPEC,
+    __sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC,
+    bpf_fib_lookup, bpf_redir_neigh,
 };
 use aya_ebpf::helpers::generated::{
     bpf_csum_diff, bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_redirect,
     bpf_redirect_neigh,
 };
 use clustermesh_ebpf_abi::{
-    BALANCED_ANSWER, BALANCED_ANSWERED, BALANCED_ENDED, BALANCED_PORT_FIRST, BALANCED_REQUEST,
-    BALANCED_RESET, BackendKey, CONFIG_BALANCE, FRONTEND_HERE, FRONTEND_STICKY, FrontendKey,
-    NodeConfig, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, balanced_idle_seconds, frontend_tag,
+    BALANCED_PORT_FIRST, BackendKey, CONFIG_BALANCE, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT,
+    DropReason, FRONTEND_HERE, FRONTEND_STICKY, FrontendKey, NodeConfig, OUTSIDE_FOREIGN,
+    OUTSIDE_LOCAL, frontend_tag, mixed,
 };
 
 use self::first::{first_of_pods, is_for_first};
-use self::known::{Key, Translated, Value, note, recall};
-use self::spread::{mixed, part, place};
-use crate::connection::seconds;
+use self::known::{Key, Value, recall};
+use self::spread::place;
 use crate::deliver::PACKET_HOST;
-use crate::frame::{ETHERNET_BYTES, Frame};
-use crate::maps::{BACKENDS, BALANCE_ROOM, BALANCED, CONFIG, FRONTENDS, OUTSIDE};
+use crate::frame::Frame;
+use crate::ip::{IP_OFFSET, V4_CHECKSUM, V4_SOURCE, V6_SOURCE};
+use crate::maps::{BACKENDS, BALANCE_ROOM, CONFIG, FRONTENDS, OUTSIDE};
 use crate::parse::{PROTOCOL_TCP, Words};
 use crate::route::{AddressKey, endpoint, ipcache_in};
-use crate::transport::{
-    TCP_ACK, TCP_CHECKSUM_OFFSET, TCP_FIN, TCP_RST, TCP_SYN, UDP_CHECKSUM_OFFSET,
-};
+use crate::table::{self, seconds};
+use crate::transport::{TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET};
 
-const IP_OFFSET: u32 = ETHERNET_BYTES as u32;
-const V4_CHECKSUM_OFFSET: u32 = IP_OFFSET + 10;
-const V4_ADDRESSES_OFFSET: u32 = IP_OFFSET + 12;
-const V6_ADDRESSES_OFFSET: u32 = IP_OFFSET + 8;
 /// Both ports.
 const PORTS_BYTES: u64 = 4;
 /// Source and destination, mapped.
@@ -69,8 +65,6 @@ const ADDRESSES_BYTES: u32 = 32;
 
 /// Attempts to read a list that user space replaces and deletes meanwhile.
 const LIST_LOOKUPS_MAX: u32 = 2;
-/// Ports that are tried for a new connection.
-const PORT_TRIES_MAX: u32 = 8;
 /// Ports from the first one on.
 const PORTS: u32 = (1 << 16) - BALANCED_PORT_FIRST as u32;
 
@@ -114,7 +108,14 @@ pub struct BalanceRoom {
     /// 0 for UDP.
     tcp_flags: u8,
     is_v6: u8,
-    reserved: [u8; 2],
+    /// Whether it is whole, a fragment or an error: [`outwards::WHOLE`] or one of the numbers after it.
+    piece: u8,
+    reserved: u8,
+    /// The number that the fragments of its datagram share.
+    datagram: u32,
+    /// Its way by the host's routes.
+    route: bpf_fib_lookup,
+    next_hop: bpf_redir_neigh,
 }
 
 /// Takes a packet from a device of the underlay that nothing else of ours has taken: `TC_ACT_*`. Switches flood frames of other
@@ -127,14 +128,10 @@ pub fn from_outside(frame: Frame) -> i32 {
     if frame.packet_type() != PACKET_HOST {
         return TC_ACT_UNSPEC;
     }
-    match outwards::come_back(frame, config) {
+    if config.flags & CONFIG_BALANCE != 0 && lead_in(frame.skb, config.host_ifindex, 0) != 0 {
+        TC_ACT_REDIRECT
+    } else {
         TC_ACT_UNSPEC
-            if config.flags & CONFIG_BALANCE != 0
-                && lead_in(frame.skb, config.host_ifindex, 0) != 0 =>
-        {
-            TC_ACT_REDIRECT
-        }
-        verdict => verdict,
     }
 }
 
@@ -147,7 +144,7 @@ extern "C" fn lead_in(skb: *mut __sk_buff, host_ifindex: u32, is_inside: u32) ->
     let Some(room) = BalanceRoom::here() else {
         return 0;
     };
-    if !room.read(frame, BALANCED_REQUEST)
+    if !room.read(frame, CONNECTION_OF_CLIENT)
         || !room.find_service(is_inside != 0)
         || room.has_backend()
         || room.is_stacks()
@@ -162,10 +159,17 @@ extern "C" fn lead_in(skb: *mut __sk_buff, host_ifindex: u32, is_inside: u32) ->
     1
 }
 
-/// Translates a packet that leaves `cm_host`, if it is for a service. False: it is for one, but cannot be translated.
+/// Translates a packet that leaves `cm_host`, if it is for a service.
+///
+/// # Errors
+/// `NoBackend`, `ConnectionsFull`.
 #[inline(always)]
-pub fn to_backend(frame: Frame) -> bool {
-    translate_in(frame.skb) != 0
+pub fn to_backend(frame: Frame) -> Result<(), DropReason> {
+    match translate_in(frame.skb) {
+        BROKEN => Err(DropReason::NoBackend),
+        REFUSED => Err(DropReason::ConnectionsFull),
+        _ => Ok(()),
+    }
 }
 
 #[unsafe(no_mangle)]
@@ -173,20 +177,31 @@ pub fn to_backend(frame: Frame) -> bool {
 extern "C" fn translate_in(skb: *mut __sk_buff) -> u32 {
     let frame = Frame { skb };
     let (Some(room), Some(config)) = (BalanceRoom::here(), CONFIG.get(0)) else {
-        return 1;
+        return 0;
     };
     let came_in_on = frame.came_in_on();
     let is_inside = came_in_on == config.host_ifindex;
-    if !room.read(frame, BALANCED_REQUEST) || !room.find_service(is_inside) {
-        return 1;
-    }
-    let now = seconds();
-    let is_known = recall(&BALANCED, &room.packet, &mut room.to);
-    let is_settled = is_known && room.is_settled(now) || room.settle(config, came_in_on, now);
-    if !is_settled {
+    if !room.read(frame, CONNECTION_OF_CLIENT) || !room.find_service(is_inside) {
         return 0;
     }
-    u32::from(room.rewrite(frame))
+    let now = seconds();
+    if room.begins() && table::is_full(now) {
+        return REFUSED;
+    }
+    let is_known = recall(&room.packet, &mut room.to);
+    if !is_known || !room.is_settled(now) {
+        if is_known {
+            room.forget_earlier(now);
+        }
+        if !room.settle(config, came_in_on, now) {
+            return BROKEN;
+        }
+    }
+    if room.rewrite(frame) {
+        TRANSLATED
+    } else {
+        BROKEN
+    }
 }
 
 /// Takes a packet that pods send to the host. An answer to a client is translated and sent to the client. A packet for
@@ -220,30 +235,22 @@ pub fn from_stack(frame: Frame) -> bool {
     }
 }
 
-/// Results of [`translate_back`], beside 0 for a packet that answers nobody.
+/// Results of [`translate_in`] and [`translate_back`], beside 0 for a packet that is none of theirs.
 const TRANSLATED: u32 = 1;
 const BROKEN: u32 = 2;
+const REFUSED: u32 = 3;
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn translate_back(skb: *mut __sk_buff, host_ifindex: u32) -> u32 {
-    back(&BALANCED, Frame { skb }, host_ifindex)
-}
-
-/// As [`translate_back`], for the connections of a map.
-#[inline(always)]
-fn back(map: &impl Translated, frame: Frame, host_ifindex: u32) -> u32 {
+    let frame = Frame { skb };
     let Some(room) = BalanceRoom::here() else {
         return 0;
     };
-    if !room.read(frame, BALANCED_ANSWER) || !recall(map, &room.packet, &mut room.to) {
+    if !room.read(frame, CONNECTION_OF_BACKEND) || !recall(&room.packet, &mut room.to) {
         return 0;
     }
-    let now = seconds();
-    let flags = room.to.flags | BALANCED_ANSWERED | room.end();
-    if (now, flags) != (room.to.seen_seconds, room.to.flags) {
-        note(map, &room.packet, now, flags);
-    }
+    room.note_answer(seconds());
     if !room.rewrite(frame) {
         return BROKEN;
     }
@@ -273,16 +280,6 @@ impl BalanceRoom {
     #[inline(always)]
     fn is_tcp(&self) -> bool {
         self.packet.protocol as u8 == PROTOCOL_TCP
-    }
-
-    /// [`BALANCED_ENDED`] for the last packet of one side.
-    #[inline(always)]
-    fn end(&self) -> u32 {
-        if self.tcp_flags & (TCP_FIN | TCP_RST) == 0 {
-            0
-        } else {
-            BALANCED_ENDED
-        }
     }
 
     /// Finds the service that the packet is for. With `is_inside` the client gets backends of all nodes.
@@ -330,41 +327,13 @@ impl BalanceRoom {
     /// have changed: most clients get the same one again.
     #[inline(always)]
     fn is_settled(&mut self, now: u32) -> bool {
-        if self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN {
+        if self.begins() {
             return false;
         }
-        let end = self.end();
-        // The rest is looked at once in a second.
-        if now == self.to.seen_seconds && end == 0 {
+        if self.is_no_news(now) {
             return true;
         }
-        if !self.is_tcp() && self.to.list_id != self.list().0 {
-            return false;
-        }
-        self.expect_answers();
-        if !recall(&BALANCED, &self.answer, &mut self.back) || !self.is_own_answer() {
-            return false;
-        }
-        note(&BALANCED, &self.answer, now, self.back.flags | end);
-        note(&BALANCED, &self.packet, now, 0);
-        true
-    }
-
-    /// Makes the key of what answers the packet once it is translated.
-    #[inline(always)]
-    fn expect_answers(&mut self) {
-        self.answer.source = Words(self.to.destination);
-        self.answer.destination = Words(self.to.source);
-        self.answer.ports = self.to.ports.rotate_right(16);
-        self.answer.protocol = (self.packet.protocol & 0xff) | (u32::from(BALANCED_ANSWER) << 8);
-    }
-
-    /// Whether the entry in `back` leads to the packet's sender.
-    #[inline(always)]
-    fn is_own_answer(&self) -> bool {
-        Words(self.back.destination).equals(&self.packet.source)
-            && Words(self.back.source).equals(&self.packet.destination)
-            && self.back.ports == self.packet.ports.rotate_right(16)
+        (self.is_tcp() || self.to.list_id == self.list().0) && self.note_request(now, self.end())
     }
 
     /// Chooses a backend for a connection, and a port under which it knows the client. False: there is none.
@@ -374,15 +343,12 @@ impl BalanceRoom {
             return false;
         }
         self.choose_source(config);
-        if !self.take_port(&BALANCED, ifindex, now, PORTS) {
+        if !self.take_port(ifindex, now, PORTS) {
             return false;
         }
-        self.to.tag = self.packet.tag();
         self.to.ifindex = 0;
-        self.to.seen_seconds = now;
-        self.to.flags = 0;
         // Without memory the next packet finds the same backend and port.
-        BALANCED.write(&self.packet, &self.to, 0);
+        self.note_first(now);
         true
     }
 
@@ -452,53 +418,6 @@ impl BalanceRoom {
         }
     }
 
-    /// Takes one of the first `ports` that no other connection to the backend has. A client that was here finds its own again.
-    #[inline(always)]
-    fn take_port(&mut self, map: &impl Translated, ifindex: u32, now: u32, ports: u32) -> bool {
-        // The client's port counts here even if the client gets the same backend from all its ports.
-        let hash = mixed(self.hash() ^ self.packet.ports);
-        for attempt in 0..PORT_TRIES_MAX {
-            let port = if attempt == 0 && self.keeps_client != 0 {
-                self.packet.ports & 0xffff
-            } else {
-                let place = part(mixed(hash.wrapping_add(attempt)), ports);
-                u32::from(((u32::from(BALANCED_PORT_FIRST) + place) as u16).to_be())
-            };
-            self.to.ports = (self.to.ports & 0xffff_0000) | port;
-            self.expect_answers();
-            if recall(map, &self.answer, &mut self.back) {
-                if !self.is_own_answer() && !self.is_over(now) {
-                    continue;
-                }
-                // If another CPU does the same now, one of both finds the place taken.
-                map.forget(&self.answer);
-            }
-            self.back = Value {
-                tag: self.answer.tag(),
-                ports: self.packet.ports.rotate_right(16),
-                source: self.packet.destination.0,
-                destination: self.packet.source.0,
-                ifindex,
-                seen_seconds: now,
-                list_id: 0,
-                flags: 0,
-            };
-            if map.write(&self.answer, &self.back, BPF_NOEXIST.into()) {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Whether the connection in `back` is over, or forgotten by both sides.
-    #[inline(always)]
-    fn is_over(&self, now: u32) -> bool {
-        let flags = self.back.flags;
-        let quiet_seconds = now.wrapping_sub(self.back.seen_seconds);
-        flags & BALANCED_RESET != 0
-            || quiet_seconds > balanced_idle_seconds(self.packet.protocol as u8, flags)
-    }
-
     /// Puts the addresses and ports of `to` into the packet, and makes its checksums fit.
     #[inline(always)]
     fn rewrite(&mut self, frame: Frame) -> bool {
@@ -508,6 +427,7 @@ impl BalanceRoom {
             // A datagram without a checksum stays so.
             (UDP_CHECKSUM_OFFSET, u64::from(BPF_F_MARK_MANGLED_0))
         };
+        let has_ports = self.piece != outwards::LATER_PIECE;
         let transport_offset = self.transport_offset;
         let offset = transport_offset + checksum_offset;
         let (before, after) = (&raw mut self.packet.source, &raw mut self.to.source);
@@ -522,19 +442,21 @@ impl BalanceRoom {
                 0,
             );
             let (difference, flags) = (difference as u32, kind | u64::from(BPF_F_PSEUDO_HDR));
-            if bpf_l4_csum_replace(frame.skb, offset, 0, difference.into(), flags) != 0
-                || bpf_l4_csum_replace(
-                    frame.skb,
-                    offset,
-                    ports_before,
-                    ports_after,
-                    kind | PORTS_BYTES,
-                ) != 0
+            if has_ports
+                && (bpf_l4_csum_replace(frame.skb, offset, 0, difference.into(), flags) != 0
+                    || bpf_l4_csum_replace(
+                        frame.skb,
+                        offset,
+                        ports_before,
+                        ports_after,
+                        kind | PORTS_BYTES,
+                    ) != 0)
             {
                 return false;
             }
             if self.is_v6 == 0
-                && bpf_l3_csum_replace(frame.skb, V4_CHECKSUM_OFFSET, 0, difference.into(), 0) != 0
+                && bpf_l3_csum_replace(frame.skb, IP_OFFSET + V4_CHECKSUM, 0, difference.into(), 0)
+                    != 0
             {
                 return false;
             }
@@ -546,13 +468,13 @@ impl BalanceRoom {
         }
         let is_stored = if self.is_v6 == 0 {
             let addresses = [self.to.source[3], self.to.destination[3]];
-            frame.store(V4_ADDRESSES_OFFSET, &addresses)
+            frame.store(IP_OFFSET + V4_SOURCE, &addresses)
         } else {
             // SAFETY: as above.
             let addresses = unsafe { &*after.cast::<[u32; 8]>() };
-            frame.store(V6_ADDRESSES_OFFSET, addresses)
+            frame.store(IP_OFFSET + V6_SOURCE, addresses)
         };
-        is_stored.is_ok() && frame.store(transport_offset, &self.to.ports).is_ok()
+        is_stored.is_ok() && (!has_ports || frame.store(transport_offset, &self.to.ports).is_ok())
     }
 }
 

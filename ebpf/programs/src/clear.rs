@@ -23,6 +23,7 @@ use clustermesh_ebpf_abi::{
 use crate::deliver::{check_key, into_wireguard};
 use crate::encap::forget_segments;
 use crate::frame::{ETHERNET_BYTES, Frame, IPV6_BYTES};
+use crate::ip::{IP_OFFSET, V6_PROTOCOL};
 use crate::maps::{NODE_ADDRESSES, NODES};
 use crate::mesh;
 use crate::mss;
@@ -395,7 +396,7 @@ fn transport_v6(frame: Frame, transport: &mut Transport) -> Found {
     const OFFSET: u32 = (ETHERNET_BYTES + IPV6_BYTES) as u32;
     let mut next_and_limit = [0_u8; 2];
     if frame
-        .load(ETHERNET_BYTES as u32 + 6, &mut next_and_limit)
+        .load(IP_OFFSET + V6_PROTOCOL, &mut next_and_limit)
         .is_err()
     {
         return Found::Nothing;

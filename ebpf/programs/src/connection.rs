@@ -4,7 +4,6 @@
 
 use core::ptr::null_mut;
 
-use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
     CONNECTION_ASKED, CONNECTION_DATAGRAM, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_KEPT,
     ConnectionKey, ConnectionValue, DropReason, EGRESS_FROM_OUTSIDE,
@@ -17,23 +16,17 @@ use crate::parse::{
     Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet,
     Words,
 };
-use crate::transport::{TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
+use crate::table::{self, seconds};
+use crate::transport::{ICMP_BYTES, TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
 
-const NANOSECONDS: u64 = 1_000_000_000;
 const ICMP_ECHO_REPLY: u8 = 0;
 const ICMP_ECHO: u8 = 8;
 const ICMPV6_ECHO: u8 = 128;
 const ICMPV6_ECHO_REPLY: u8 = 129;
 /// In [`Key::protocol`], where a connection has zeros: see `CONNECTION_DATAGRAM`.
 const IS_DATAGRAM: u32 = (CONNECTION_DATAGRAM as u32) << 8;
-/// Bytes of an ICMP error before the packet that it quotes.
-const ICMP_BYTES: u32 = 8;
 /// In place of the flags of an entry: there is none.
 const UNKNOWN: u32 = 1 << 31;
-/// New connections are refused for so long after an open one has found no room.
-const REFUSED_SECONDS: u32 = 2;
-/// The kernel's answer if a map is full (`-E2BIG`). Other errors, such as a lack of memory, pass in a moment.
-const MAP_IS_FULL: i32 = -7;
 
 /// A `ConnectionKey`, written by words.
 #[repr(C)]
@@ -55,8 +48,6 @@ pub struct Connection {
     read: [u32; 11],
     tcp_flags: u8,
     reserved: [u8; 3],
-    /// On this CPU; see [`Self::is_refused`].
-    refused_until_seconds: u32,
     /// When the packet came. The clock is slow to read.
     now_seconds: u32,
 }
@@ -221,7 +212,7 @@ impl Connection {
     /// Whether the packet begins a TCP connection while open ones take all room.
     #[inline(always)]
     pub fn is_refused(&self, place: Place) -> bool {
-        place.is_first && self.is_tcp() && self.now_seconds < self.refused_until_seconds
+        place.is_first && self.is_tcp() && table::is_full(self.now_seconds)
     }
 
     /// Notes that a packet passed, so that what answers it passes, too.
@@ -265,17 +256,12 @@ impl Connection {
         }
     }
 
-    /// Makes an entry among open TCP connections. If that fails, the connection lives on among those that may have to give
-    /// way, and tries again with its next packet.
+    /// See [`table::keep`].
     #[inline(always)]
     fn keep(&mut self, flags: u32) -> bool {
         self.value.flags = flags | CONNECTION_KEPT;
         self.value.seen_seconds = self.now_seconds;
-        let kept = KEPT.insert(self.as_key(), &self.value, 0);
-        if kept == Err(MAP_IS_FULL) {
-            self.refused_until_seconds = self.now_seconds + REFUSED_SECONDS;
-        }
-        kept.is_ok()
+        table::keep(self.as_key(), &self.value)
     }
 
     /// Notes who began a connection of a pod without policies.
@@ -350,14 +336,7 @@ impl Connection {
     /// The connection's entry among those of pods under policies.
     #[inline(always)]
     pub fn entry(&self) -> Option<*mut ConnectionValue> {
-        let mut found = None;
-        if self.is_tcp() {
-            found = KEPT.get_ptr_mut(self.as_key());
-        }
-        if found.is_none() {
-            found = CONNECTIONS.get_ptr_mut(self.as_key());
-        }
-        found
+        table::entry(self.as_key(), self.is_tcp())
     }
 
     /// Flags and way of an entry; [`UNKNOWN`] and 0 if there is none, or one that is too old.
@@ -369,9 +348,7 @@ impl Connection {
         // SAFETY: the entry may be given to another connection while it is read: the same may happen just after.
         let (flags, seen, way) = unsafe { ((*value).flags, (*value).seen_seconds, (*value).way) };
         let (protocol, kind) = (self.key.protocol as u8, (self.key.protocol >> 8) as u8);
-        // Another CPU may have read the clock after this one, in the next second.
-        let quiet_seconds = self.now_seconds.wrapping_sub(seen).cast_signed().max(0);
-        let quiet_seconds = quiet_seconds.cast_unsigned();
+        let quiet_seconds = table::quiet_seconds(seen, self.now_seconds);
         if quiet_seconds > connection_idle_seconds(protocol, kind, flags) {
             return (UNKNOWN, 0);
         }
@@ -473,11 +450,4 @@ pub fn standing(known: u32, place: Place, outwards: bool) -> Standing {
     } else {
         Standing::Request
     }
-}
-
-/// Since the machine started.
-#[inline(always)]
-pub fn seconds() -> u32 {
-    // SAFETY: takes nothing.
-    (unsafe { bpf_ktime_get_ns() } / NANOSECONDS) as u32
 }

@@ -21,10 +21,9 @@ use crate::mss;
 use crate::parse::{Family, PROTOCOL_UDP, Packet, Words};
 use crate::policy::Admitted;
 use crate::stand_in;
+use crate::transport::TCP_LENGTH_OFFSET;
 use crate::verdict::{Action, count_sent, count_wire, is_guarded};
 
-/// Offset in a TCP header of the byte whose upper half is the header's length, in words.
-const TCP_LENGTH_OFFSET: u32 = 12;
 /// `PACKET_HOST`.
 pub const PACKET_HOST: u32 = 0;
 

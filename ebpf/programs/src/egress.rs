@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! pod ─▶ from_pod: an entry for its identity and the destination? ─▶ tunnel to the gateway, or dropped
-//! gateway: from_network: an entry that says so? ─▶ its host, with a mark ─▶ netfilter translates ─▶ outside
-//! outside ─▶ gateway's host, translated back ─▶ from_host ─▶ tunnel ─▶ from_network: from a gateway of this pod? ─▶ pod
+//! gateway: from_network: an entry that says so? ─▶ gets a mark, and is translated ─▶ outside
+//! outside ─▶ gateway: translated back ─▶ from_host ─▶ tunnel ─▶ from_network: from a gateway of this pod? ─▶ pod
 //! ```
 //!
 //! Netfilter of a selected machine routes its programs' packets to `from_host`, under the machine's address in the mesh.
 //!
-//! A fast gateway translates most TCP connections without netfilter ([`crate::balance::outwards`]).
+//! The programs translate TCP and UDP ([`crate::balance::outwards`]). Netfilter of the gateway's host does the rest, by the mark.
 //!
 //! A connection keeps its gateway: see [`flow`]. These packets always take the tunnel. Routed as they are, any router on the way
 //! could send them out by itself.

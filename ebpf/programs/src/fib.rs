@@ -11,7 +11,7 @@ use crate::parse::{Family, Packet, Words};
 /// `AF_INET`.
 pub const AF_INET: u32 = 2;
 /// `AF_INET6`.
-const AF_INET6: u32 = 10;
+pub const AF_INET6: u32 = 10;
 
 /// Asks the host's routes. Returns the kernel's status and the route that it found.
 #[inline(always)]

@@ -6,7 +6,7 @@ use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_NETWORK};
 
 use crate::arrival::{self, Wire};
-use crate::balance;
+use crate::balance::{self, outwards};
 use crate::frame::{ETHERTYPE_SERVICE_VLAN, ETHERTYPE_VLAN, Frame};
 use crate::verdict::{Action, Seen, conclude_held, config};
 
@@ -18,10 +18,14 @@ pub fn from_network(context: TcContext) -> i32 {
     let mut seen = Seen::EMPTY;
     let outcome = handle(frame, &mut seen);
     match conclude_held(HOOK_FROM_NETWORK, &seen, outcome) {
-        // The host's, unless it is for a service.
-        TC_ACT_UNSPEC => balance::from_outside(frame),
+        // The host's, unless it answers a pod or is for a service.
+        TC_ACT_UNSPEC => match outwards::home::come_back(frame) {
+            TC_ACT_UNSPEC => balance::from_outside(frame),
+            verdict => verdict,
+        },
         TC_ACT_REDIRECT => {
-            balance::outwards::leave(frame);
+            // `from_pods` would do the same, after a queue.
+            outwards::leave(frame);
             TC_ACT_REDIRECT
         }
         verdict => verdict,

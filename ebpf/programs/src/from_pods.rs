@@ -1,15 +1,20 @@
-//! Hook: ingress of `cm_host`, that is, what pods send to the host. Attached only where single packets are balanced.
+//! Hook: ingress of `cm_host`, that is, what pods send to the host. Attached only where single packets are translated.
 //! The program sees pods' answers to balanced clients, and their packets to services that the socket balancer has not
-//! translated.
+//! translated. On an egress gateway it sees what is to leave.
 
+use aya_ebpf::bindings::TC_ACT_UNSPEC;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 
-use crate::balance;
+use crate::balance::{self, outwards};
 use crate::frame::Frame;
 
 /// Entry point.
 #[classifier]
 pub fn from_pods(context: TcContext) -> i32 {
-    balance::from_pods(Frame::of(&context))
+    let frame = Frame::of(&context);
+    match balance::from_pods(frame) {
+        TC_ACT_UNSPEC => outwards::leave(frame),
+        verdict => verdict,
+    }
 }

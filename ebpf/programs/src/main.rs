@@ -11,6 +11,7 @@
 //! WireGuard ─▶ from_wireguard: the same questions. from_network drops what such a node sends in clear
 //! host ─▶ to_network ─▶ network: traffic for encrypted nodes goes into WireGuard; strict mode lets no clear text out
 //! underlay ─▶ from_network ─▶ to_pods, and back by from_pods: single packets for services (`balance`)
+//! from_network or from_pods ─▶ outside, and back by from_network or from_world: an egress gateway translates (`balance::outwards`)
 //! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: virtual address to backend, and back
 //! ```
 //!
@@ -77,6 +78,8 @@ mod from_network;
 mod from_pod;
 mod from_pods;
 mod from_wireguard;
+mod from_world;
+mod ip;
 mod maps;
 mod mesh;
 mod mss;
@@ -93,6 +96,7 @@ mod socket_recvmsg;
 mod socket_release;
 mod socket_sendmsg;
 mod stand_in;
+mod table;
 mod to_network;
 mod to_pods;
 mod transport;

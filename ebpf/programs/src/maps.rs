@@ -9,14 +9,15 @@ use aya_ebpf::btf_maps::SkStorage;
 use aya_ebpf::macros::{btf_map, map};
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
 use clustermesh_ebpf_abi::{
-    Address, BACKENDS_MAX, BALANCED_MAX, BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue,
-    BalancedKey, BalancedValue, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue,
-    DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressValue, EndpointValue, FLOW_RING_BYTES,
-    FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue,
-    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MaglevValue, MeshValue,
-    NODES_MAX, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OUTWARDS_MAX, OutsideValue,
-    POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SUSPECTS_MAX, SentValue,
-    SocketChoice, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    Address, BACKENDS_MAX, BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue, BlockValue,
+    CONNECTIONS_MAX, ConnectionKey, ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX,
+    EgressValue, EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue,
+    IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX,
+    MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MaglevValue, MeshValue, NODES_MAX, NOTICE_RING_BYTES,
+    NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OutsideValue, POLICED_MAX,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SOURCES_MAX, SUSPECTS_MAX, SentValue,
+    SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue,
+    UdpSocketChoices,
 };
 
 use crate::answer::QUOTED_V6_WORDS_MAX;
@@ -76,6 +77,15 @@ pub struct EgressData {
 pub static EGRESS: LpmTrie<EgressData, EgressValue> =
     LpmTrie::with_max_entries(EGRESS_ENTRIES_MAX, BPF_F_NO_PREALLOC);
 
+/// Addresses under which connections leave by this node as a gateway.
+#[map]
+pub static SOURCES: HashMap<SourceKey, SourceValue> =
+    HashMap::with_max_entries(SOURCES_MAX, BPF_F_NO_PREALLOC);
+
+/// Notices of these connections, for the log.
+#[map]
+pub static NOTICES: RingBuf = RingBuf::with_byte_size(NOTICE_RING_BYTES, 0);
+
 /// Nodes by index.
 #[map]
 pub static NODES: Array<NodeValue> = Array::with_max_entries(NODES_MAX, 0);
@@ -100,15 +110,19 @@ pub static POLICIES: LpmTrie<[u32; 3], PolicyValue> =
 pub static BLOCKS: LpmTrie<[u32; 5], BlockValue> =
     LpmTrie::with_max_entries(BLOCKS_MAX, BPF_F_NO_PREALLOC);
 
-/// Connections of pods that are under network or egress policies; the programs make the entries.
+/// The connection table, as far as its entries may give way to others; the programs make them.
 #[map]
 pub static CONNECTIONS: LruHashMap<ConnectionKey, ConnectionValue> =
     LruHashMap::with_max_entries(CONNECTIONS_MAX, 0);
 
-/// Open TCP connections of the same pods. They do not give way to others.
+/// Open TCP connections of that table. They do not give way to others.
 #[map]
 pub static KEPT: HashMap<ConnectionKey, ConnectionValue> =
     HashMap::with_max_entries(KEPT_MAX, BPF_F_NO_PREALLOC);
+
+/// The second until which new connections are refused, see [`crate::table::is_full`]; as [`ROOM`].
+#[map]
+pub static FULL_UNTIL: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 
 /// TCP connections of pods without policies: who began them.
 #[map]
@@ -124,17 +138,6 @@ pub static OUTSIDE: HashMap<FrontendKey, OutsideValue> =
 #[map]
 pub static MAGLEV: HashMap<u32, MaglevValue> =
     HashMap::with_max_entries(MAGLEV_TABLES_MAX, BPF_F_NO_PREALLOC);
-
-/// Connections from outside with a backend; the programs make the entries.
-#[map]
-pub static BALANCED: LruHashMap<BalancedKey, BalancedValue> =
-    LruHashMap::with_max_entries(BALANCED_MAX, 0);
-
-/// Connections that leave by this node as their pods' egress gateway, as far as the programs translate them; they make the
-/// entries. None gives way to another one.
-#[map]
-pub static OUTWARDS: HashMap<BalancedKey, BalancedValue> =
-    HashMap::with_max_entries(OUTWARDS_MAX, BPF_F_NO_PREALLOC);
 
 /// Data that is looked up for a packet from outside; as [`ROOM`].
 #[map]

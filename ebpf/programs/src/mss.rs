@@ -8,7 +8,8 @@ use aya_ebpf::helpers::generated::{bpf_l4_csum_replace, bpf_skb_store_bytes};
 use clustermesh_ebpf_abi::{NODE_DIRECT, NodeValue};
 
 use crate::encap::TUNNEL_BYTES;
-use crate::frame::{ETHERNET_BYTES, Frame, IPV4_BYTES, IPV6_BYTES};
+use crate::frame::{Frame, IPV4_BYTES, IPV6_BYTES};
+use crate::ip::{IP_OFFSET, V6_PROTOCOL};
 use crate::parse::{Family, PROTOCOL_TCP, Packet, Words};
 use crate::transport::{TCP_CHECKSUM_OFFSET, TCP_FLAGS_OFFSET, TCP_SYN};
 
@@ -93,18 +94,18 @@ fn device_bytes(node: &NodeValue, path_bytes: u32) -> u32 {
 /// Offset of the TCP header, if there is one.
 #[inline(always)]
 fn transport(frame: Frame, packet: &Packet) -> Option<u32> {
-    const IP: u32 = ETHERNET_BYTES as u32;
     match packet.family {
         Family::V4 => {
             let mut head = [0_u8; 10];
-            frame.load(IP, &mut head).ok()?;
+            frame.load(IP_OFFSET, &mut head).ok()?;
             let is_part = u16::from_be_bytes([head[6], head[7]]) & FRAGMENT_MASK != 0;
-            (head[9] == PROTOCOL_TCP && !is_part).then_some(IP + u32::from(head[0] & 0xf) * 4)
+            (head[9] == PROTOCOL_TCP && !is_part)
+                .then_some(IP_OFFSET + u32::from(head[0] & 0xf) * 4)
         }
         Family::V6 => {
             let mut next = 0_u8;
-            frame.load(IP + 6, &mut next).ok()?;
-            (next == PROTOCOL_TCP).then_some(IP + IPV6_BYTES as u32)
+            frame.load(IP_OFFSET + V6_PROTOCOL, &mut next).ok()?;
+            (next == PROTOCOL_TCP).then_some(IP_OFFSET + IPV6_BYTES as u32)
         }
     }
 }

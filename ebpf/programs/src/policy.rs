@@ -8,16 +8,17 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
-    DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HOST,
-    IDENTITY_WORLD, NodeConfig, POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS, POLICED_HOST,
-    POLICED_INGRESS, POLICY_ALLOW, POLICY_PORT_BITS, all_of_cluster,
+    DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH,
+    IDENTITY_HOST, IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES,
+    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK,
+    RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
 use crate::connection::{self, Connection, Standing};
 use crate::frame::Frame;
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES, ROOM};
 use crate::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
-use crate::route::{AddressKey, endpoint, ipcache_in};
+use crate::route::{AddressKey, endpoint, ipcache, ipcache_in};
 use crate::verdict::Seen;
 
 /// Beside `POLICED_*` bits: the pod is the sender.
@@ -142,7 +143,13 @@ fn sent_to(
 /// `PolicyDenied`, `PolicyFragment`, `Malformed`.
 #[inline(always)]
 pub fn may_enter_machine(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), DropReason> {
-    match machine(config, &seen.packet, &seen.packet.destination) {
+    match machine(
+        frame,
+        config,
+        &seen.packet,
+        &seen.packet.destination,
+        || seen.identity,
+    ) {
         0 => Ok(()),
         own => sent_to(frame, config, seen, own, seen.identity),
     }
@@ -154,24 +161,55 @@ pub fn may_enter_machine(frame: Frame, config: &NodeConfig, seen: &Seen) -> Resu
 /// `PolicyDenied`, `PolicyFragment`, `Malformed`.
 #[inline(always)]
 pub fn machine_may_send(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), DropReason> {
-    match machine(config, &seen.packet, &seen.packet.source) {
+    let receiver = || match frame.mark() & MARK_MASK {
+        // The agent asks pods too, while its server is away.
+        PROBE_MARK => IDENTITY_HEALTH,
+        _ => ipcache(&seen.packet.destination).map_or(IDENTITY_WORLD, |found| found.identity),
+    };
+    match machine(frame, config, &seen.packet, &seen.packet.source, receiver) {
         0 => Ok(()),
         own => sent_by(frame, config, seen, own),
     }
 }
 
-/// Identity of the host, if it is a workload, the packet is one to be judged, and `address` is the host's; else 0. ICMP
-/// passes, because nodes ask each other by it whether they live and what the path takes.
+/// Identity of the host, if it is a workload, the packet is one to be judged, and `address` is the host's; else 0. `other` gives
+/// the identity of the packet's other end.
+///
+/// Of ICMP, only questions between workloads are judged. Nodes ask each other by it whether they live and what the path takes. Another
+/// machine asks as a workload, but at the health address.
 #[inline(always)]
-fn machine(config: &NodeConfig, packet: &Packet, address: &Words) -> u32 {
-    if matches!(packet.protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6) {
-        return 0;
-    }
-    INTERFACES
+fn machine(
+    frame: Frame,
+    config: &NodeConfig,
+    packet: &Packet,
+    address: &Words,
+    other: impl FnOnce() -> u32,
+) -> u32 {
+    let own = INTERFACES
         .get_ptr(config.host_ifindex)
         .filter(|_| is_own_host(config, address))
         // SAFETY: one number, read at once.
-        .map_or(0, |value| unsafe { (*value).identity })
+        .map_or(0, |value| unsafe { (*value).identity });
+    let is_exempt = own != 0
+        && matches!(packet.protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
+        && (!is_question(frame, packet)
+            || other() <= RESERVED_IDENTITY_MAX
+            || endpoint(address).is_some_and(|found| found.identity == IDENTITY_HEALTH));
+    if is_exempt { 0 } else { own }
+}
+
+/// False for ICMP's echo replies and errors. The table lacks the agent's own probes, and the connections that a gateway hands on.
+#[inline(always)]
+fn is_question(frame: Frame, packet: &Packet) -> bool {
+    let mut kind = 0_u8;
+    // A later fragment is of no use without the first one.
+    if packet.later_fragment || frame.load(packet.transport_offset, &mut kind).is_err() {
+        return false;
+    }
+    match packet.protocol {
+        PROTOCOL_ICMP => !matches!(kind, 0 | 3 | 11 | 12),
+        _ => !matches!(kind, 1..=4 | 129),
+    }
 }
 
 /// `POLICED_*` bits of an identity; one flag of the settings spares nodes without policies the question.

@@ -11,10 +11,10 @@ use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_set_retval};
 use aya_ebpf::programs::SockAddrContext;
 use clustermesh_ebpf_abi::{
     BACKENDS_PER_LIST_MAX, BackendKey, CONFIG_BALANCE, FRONTEND_HOST, FRONTEND_STICKY, FrontendKey,
-    FrontendValue, SocketChoice,
+    FrontendValue, SocketChoice, mixed,
 };
 
-use crate::balance::spread::{mixed, place};
+use crate::balance::spread::place;
 use crate::features::{host_network, socket_errors};
 use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE, TCP_CHOICES};
 use crate::socket_address::SocketAddress;

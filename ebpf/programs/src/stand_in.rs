@@ -8,17 +8,11 @@ use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
 use aya_ebpf::helpers::generated::{bpf_l3_csum_replace, bpf_l4_csum_replace};
 use clustermesh_ebpf_abi::{DropReason, NODE_STAND_IN, NodeConfig, NodeValue, stand_in_half};
 
-use crate::frame::{ETHERNET_BYTES, Frame};
+use crate::frame::Frame;
+use crate::ip::{IP_OFFSET, V4_CHECKSUM, V4_DESTINATION, V4_SOURCE};
 use crate::parse::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, Words};
-use crate::transport::{TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET};
+use crate::transport::{ICMP_BYTES, TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET};
 
-const IP_OFFSET: u32 = ETHERNET_BYTES as u32;
-/// Offsets in an IPv4 header.
-const CHECKSUM_OFFSET: u32 = 10;
-const SOURCE_OFFSET: u32 = 12;
-const DESTINATION_OFFSET: u32 = 16;
-/// Bytes of an ICMP error before the packet that it quotes.
-const ICMP_BYTES: u32 = 8;
 /// Types of ICMP errors.
 const UNREACHABLE: u8 = 3;
 const TIME_EXCEEDED: u8 = 11;
@@ -58,7 +52,7 @@ pub fn leave(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(), 
         return Ok(());
     }
     let (real, stand_in) = halves(config);
-    change(frame, SOURCE_OFFSET, real, stand_in)
+    change(frame, V4_SOURCE, real, stand_in)
 }
 
 /// Puts the real address of the receiver into an unpacked packet from such a node.
@@ -71,7 +65,7 @@ pub fn arrive(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(),
         return Ok(());
     }
     let (real, stand_in) = halves(config);
-    change(frame, DESTINATION_OFFSET, stand_in, real)
+    change(frame, V4_DESTINATION, stand_in, real)
 }
 
 /// The real address of the pod that such a node means by `destination`. The packet itself is changed by [`arrive`].
@@ -126,10 +120,10 @@ extern "C" fn replace_half(skb: *mut __sk_buff, offset: u32, from: u32, to: u32)
         // A datagram without a checksum stays so.
         PROTOCOL_UDP => (transport + UDP_CHECKSUM_OFFSET, BPF_F_MARK_MANGLED_0),
         PROTOCOL_ICMP => {
-            let other = if offset == SOURCE_OFFSET {
-                DESTINATION_OFFSET
+            let other = if offset == V4_SOURCE {
+                V4_DESTINATION
             } else {
-                SOURCE_OFFSET
+                V4_SOURCE
             };
             let quoted = transport + ICMP_BYTES;
             let mut icmp_type = 0_u8;
@@ -171,7 +165,7 @@ fn replace(
     let after = turned(before, from, to);
     if after != before {
         let (old, new) = (u64::from(before), u64::from(after));
-        let checksum = header + CHECKSUM_OFFSET;
+        let checksum = header + V4_CHECKSUM;
         // SAFETY: the context is valid.
         if unsafe { bpf_l3_csum_replace(frame.skb, checksum, old, new, ADDRESS_BYTES) } != 0 {
             return Err(DropReason::Malformed);

@@ -2,6 +2,8 @@
 //!
 //! Packets of pods are encrypted before they get here. The program sees the host's own traffic, which goes into
 //! WireGuard if nodes are encrypted too. It also sees packets that took a wrong way; strict mode drops them.
+//!
+//! On an egress gateway it translates the host's errors about answers that were on their way to pods.
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
@@ -9,6 +11,7 @@ use clustermesh_ebpf_abi::{
     CONFIG_ENCRYPT_NODES, CONFIG_STRICT, DropReason, HOOK_TO_NETWORK, MARK_MASK, NodeConfig,
 };
 
+use crate::balance::outwards::errors;
 use crate::clear;
 use crate::frame::Frame;
 use crate::parse;
@@ -18,7 +21,9 @@ use crate::verdict::{Action, Seen, conclude, config};
 #[classifier]
 pub fn to_network(context: TcContext) -> i32 {
     let mut seen = Seen::EMPTY;
-    let outcome = handle(Frame::of(&context), &mut seen);
+    let frame = Frame::of(&context);
+    errors::of_host(frame);
+    let outcome = handle(frame, &mut seen);
     conclude(HOOK_TO_NETWORK, &seen, outcome)
 }
 

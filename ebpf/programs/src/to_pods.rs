@@ -46,10 +46,10 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
     };
     if config.flags & CONFIG_BALANCE != 0
         && frame.came_in_on() != 0
-        && !balance::to_backend(frame)
+        && let Err(reason) = balance::to_backend(frame)
         && parse::addresses(frame, &mut seen.packet)
     {
-        return Err(DropReason::NoBackend);
+        return Err(reason);
     }
     if config.flags & (CONFIG_STRICT | CONFIG_ENCRYPT_NODES) != 0
         && clear::came_from_outside(frame, config)

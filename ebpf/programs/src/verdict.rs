@@ -15,13 +15,15 @@ use crate::repeats::Fingerprint;
 
 /// A program's decision, as a plain number. An enum with contents has undefined bytes where a variant has none, and the
 /// verifier does not let them be moved.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Action(u32);
 
 /// In [`Action`], above the number of a `TrafficPath`.
 const FORWARDED: u32 = 1 << 8;
 /// The same above the number of a `DropReason`.
 const ANSWERED: u32 = 1 << 9;
+/// The same above the number of a `DropReason`, if nothing is sent.
+const REFUSED: u32 = 1 << 10;
 const NUMBER_MASK: u32 = 0xff;
 
 impl Action {
@@ -40,6 +42,14 @@ impl Action {
     #[inline(always)]
     pub const fn answer(reason: DropReason) -> Self {
         Self(ANSWERED | reason as u32)
+    }
+
+    #[inline(always)]
+    const fn of(outcome: Result<Self, DropReason>) -> Self {
+        match outcome {
+            Ok(action) => action,
+            Err(reason) => Self(REFUSED | reason as u32),
+        }
     }
 }
 
@@ -141,7 +151,8 @@ pub fn is_guarded(config: &NodeConfig) -> bool {
 /// Counts, records and translates a program's outcome.
 #[inline(always)]
 pub fn conclude(hook: u8, seen: &Seen, outcome: Result<Action, DropReason>) -> i32 {
-    settle(seen, outcome, |verdict, number| {
+    let bytes = seen.packet.length_bytes;
+    settle(Action::of(outcome), bytes, |verdict, number| {
         record(hook, seen, verdict, number);
     })
 }
@@ -151,36 +162,40 @@ pub fn conclude(hook: u8, seen: &Seen, outcome: Result<Action, DropReason>) -> i
 /// way.
 #[inline(always)]
 pub fn conclude_held(hook: u8, seen: &Seen, outcome: Result<Action, DropReason>) -> i32 {
-    settle(seen, outcome, |verdict, number| {
+    settle_held(hook.into(), Action::of(outcome).0, seen.packet.length_bytes)
+}
+
+/// It has a symbol of its own, so that the verifier walks it once, and not for every outcome.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn settle_held(hook: u32, action: u32, bytes: u32) -> i32 {
+    settle(Action(action), bytes, |verdict, number| {
         if CONFIG
             .get(0)
             .is_some_and(|config| config.flags & CONFIG_FLOWS != 0)
         {
-            record_held(hook.into(), verdict.into(), number);
+            record_held(hook, verdict.into(), number);
         }
     })
 }
 
 #[inline(always)]
-fn settle(seen: &Seen, outcome: Result<Action, DropReason>, record: impl FnOnce(u8, u32)) -> i32 {
-    let (verdict, number, action) = match outcome {
+fn settle(Action(decided): Action, bytes: u32, record: impl FnOnce(u8, u32)) -> i32 {
+    let number = decided & NUMBER_MASK;
+    let (verdict, action) = if decided == Action::PASS.0 {
         // Any other verdict would end the chain: programs and filters of others behind this one would never run.
-        Ok(Action(0)) => return TC_ACT_UNSPEC,
-        Ok(Action(decided)) if decided & FORWARDED != 0 => {
-            let path = decided & NUMBER_MASK;
-            count_traffic(path, seen.packet.length_bytes);
-            (VERDICT_FORWARDED, path, TC_ACT_REDIRECT)
-        }
-        Ok(Action(decided)) if decided & ANSWERED != 0 => {
-            let reason = decided & NUMBER_MASK;
-            count_drop(reason);
-            (VERDICT_DROPPED, reason, TC_ACT_REDIRECT)
-        }
-        Ok(_) => return TC_ACT_SHOT,
-        Err(reason) => {
-            count_drop(reason as u32);
-            (VERDICT_DROPPED, reason as u32, TC_ACT_SHOT)
-        }
+        return TC_ACT_UNSPEC;
+    } else if decided & FORWARDED != 0 {
+        count_traffic(number, bytes);
+        (VERDICT_FORWARDED, TC_ACT_REDIRECT)
+    } else if decided & ANSWERED != 0 {
+        count_drop(number);
+        (VERDICT_DROPPED, TC_ACT_REDIRECT)
+    } else if decided & REFUSED != 0 {
+        count_drop(number);
+        (VERDICT_DROPPED, TC_ACT_SHOT)
+    } else {
+        return TC_ACT_SHOT;
     };
     record(verdict, number);
     action
@@ -224,8 +239,9 @@ fn count_traffic(slot: u32, bytes: u32) {
     }
 }
 
+/// Counts a packet that is dropped for a `DropReason`.
 #[inline(always)]
-fn count_drop(reason: u32) {
+pub fn count_drop(reason: u32) {
     if let Some(value) = DROPS.get_ptr_mut(reason) {
         // SAFETY: as above.
         unsafe { *value += 1 };

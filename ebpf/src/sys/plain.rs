@@ -5,11 +5,11 @@
 )]
 
 use clustermesh_ebpf_abi::{
-    Address, BackendKey, BackendValue, BalancedKey, BalancedValue, BlockKey, BlockValue,
-    ConnectionKey, ConnectionValue, EgressKey, EgressValue, EndpointValue, FlowRecord, FrontendKey,
-    FrontendValue, InterfaceValue, IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue,
-    NodeAddressValue, NodeConfig, NodeValue, OutsideValue, PolicedValue, PolicyKey, PolicyValue,
-    SentValue, SocketChoice, TrafficValue,
+    Address, BackendKey, BackendValue, BlockKey, BlockValue, ConnectionKey, ConnectionValue,
+    EgressKey, EgressValue, EndpointValue, FlowRecord, FrontendKey, FrontendValue, InterfaceValue,
+    IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
+    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, SentValue, SocketChoice,
+    SourceKey, SourceValue, TrafficValue,
 };
 
 /// Plain data: what a map key or value of ours may be.
@@ -31,11 +31,10 @@ plain!(
     u32,
     u64,
     [u32; 4],
+    [u32; 8],
     Address,
     BackendKey,
     BackendValue,
-    BalancedKey,
-    BalancedValue,
     BlockKey,
     BlockValue,
     ConnectionKey,
@@ -55,12 +54,15 @@ plain!(
     NodeAddressValue,
     NodeConfig,
     NodeValue,
+    Notice,
     OutsideValue,
     PolicedValue,
     PolicyKey,
     PolicyValue,
     SocketChoice,
     SentValue,
+    SourceKey,
+    SourceValue,
     TrafficValue,
 );
 

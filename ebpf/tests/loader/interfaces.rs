@@ -10,7 +10,7 @@ use clustermesh_ebpf::abi::{
     IpcacheValue, NODE_ENCRYPTED, NODE_PRESENT, NodeConfig, NodeValue, TUNNEL_PORT,
     VERDICT_DROPPED, v4_mapped,
 };
-use clustermesh_ebpf::{AttachMode, Datapath, EncryptionDevices, Error, Features, Maps};
+use clustermesh_ebpf::{AttachMode, Datapath, Devices, Error, Features, Maps};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -246,17 +246,17 @@ fn set_strict(maps: &Maps) {
     maps.ipcache.upsert(&[(key, value)]).unwrap();
 }
 
-fn ways_out(ways_out: &[u32]) -> EncryptionDevices<'_> {
-    EncryptionDevices {
+fn ways_out(ways_out: &[u32]) -> Devices<'_> {
+    Devices {
         ways_out,
-        ..EncryptionDevices::default()
+        ..Devices::default()
     }
 }
 
-fn wireguard(wireguard: &[u32]) -> EncryptionDevices<'_> {
-    EncryptionDevices {
+fn wireguard(wireguard: &[u32]) -> Devices<'_> {
+    Devices {
         wireguard,
-        ..EncryptionDevices::default()
+        ..Devices::default()
     }
 }
 
@@ -271,8 +271,8 @@ fn the_way_out_is_guarded_in_both_modes_whatever_becomes_of_the_process() {
             set_strict(datapath.maps());
             let maps = datapath.maps().clone();
             datapath.activate(node.cm_net, &[]).unwrap();
-            datapath.set_encryption_devices(&ways_out(&[out])).unwrap();
-            datapath.set_encryption_devices(&ways_out(&[out])).unwrap();
+            datapath.set_devices(&ways_out(&[out])).unwrap();
+            datapath.set_devices(&ways_out(&[out])).unwrap();
             let would_leave = || {
                 let drops = maps.drops().unwrap();
                 let reason = DropReason::ClearWouldLeave;
@@ -290,7 +290,7 @@ fn the_way_out_is_guarded_in_both_modes_whatever_becomes_of_the_process() {
             assert_eq!(received("host_end"), 0, "{mode:?}: nothing left");
 
             let mut datapath = open(node, mode);
-            datapath.set_encryption_devices(&ways_out(&[])).unwrap();
+            datapath.set_devices(&ways_out(&[])).unwrap();
             uplink.send();
             assert_eq!(would_leave(), 3, "{mode:?}");
         });
@@ -308,7 +308,7 @@ fn a_plain_ingress_qdisc_is_named_with_the_remedy_and_the_other_ways_out_are_gua
         let unguarded = |datapath: &mut Datapath, ifindexes: &[u32]| {
             datapath.activate(node.cm_net, &[plain]).unwrap();
             let devices = ways_out(ifindexes);
-            let errors = datapath.set_encryption_devices(&devices).unwrap();
+            let errors = datapath.set_devices(&devices).unwrap();
             let names_remedy = |error: &Error| {
                 error
                     .to_string()
@@ -340,7 +340,7 @@ fn a_plain_ingress_qdisc_is_named_with_the_remedy_and_the_other_ways_out_are_gua
         assert!(filters.contains("from_network"), "{filters}");
 
         tc("qdisc del dev pod clsact");
-        datapath.set_encryption_devices(&ways_out(&[])).unwrap();
+        datapath.set_devices(&ways_out(&[])).unwrap();
     });
 }
 
@@ -352,7 +352,7 @@ fn a_filter_that_only_another_build_knows_is_detached() {
         let mut datapath = open(node, AttachMode::Clsact);
         set_strict(datapath.maps());
         datapath.activate(node.cm_net, &[]).unwrap();
-        datapath.set_encryption_devices(&ways_out(&[out])).unwrap();
+        datapath.set_devices(&ways_out(&[out])).unwrap();
         let before = received("host_end");
         uplink.send_refused();
         assert_eq!(received("host_end"), before);
@@ -377,7 +377,7 @@ fn what_wireguard_opens_is_judged_in_both_modes() {
             datapath.maps().set_config(&CONFIG).unwrap();
             datapath.activate(node.cm_net, &[]).unwrap();
             datapath
-                .set_encryption_devices(&wireguard(&[peer.host_end, second]))
+                .set_devices(&wireguard(&[peer.host_end, second]))
                 .unwrap();
             let pins = || {
                 let dirs = ["links", "filters"].map(|dir| fs::read_dir(node.pins().join(dir)));
@@ -388,14 +388,12 @@ fn what_wireguard_opens_is_judged_in_both_modes() {
                 names
             };
             assert_eq!(pins().len(), 2);
-            datapath
-                .set_encryption_devices(&wireguard(&[peer.host_end]))
-                .unwrap();
+            datapath.set_devices(&wireguard(&[peer.host_end])).unwrap();
             assert_eq!(pins(), [format!("from_wireguard-{}", peer.host_end)]);
             ip("link del host_end");
             datapath.activate(node.cm_net, &[]).unwrap();
             assert!(pins().is_empty(), "{mode:?}: a device that is gone");
-            match datapath.set_encryption_devices(&wireguard(&[99_999])) {
+            match datapath.set_devices(&wireguard(&[99_999])) {
                 Err(Error::InterfaceGone { ifindex: 99_999 }) => {}
                 other => panic!("{mode:?}: {other:?}"),
             }

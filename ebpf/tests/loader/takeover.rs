@@ -3,12 +3,15 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{TcpStream, UdpSocket};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use aya::maps::{Array, HashMap};
 use clustermesh_ebpf::abi::{
-    BALANCE_IDLE_ENTRIES, CONNECTION_KEPT, ConnectionKey, ConnectionValue, EndpointValue,
-    FrontendKey, LAYOUT_VERSION, OutsideValue, v4_mapped, way_gateway,
+    BALANCE_IDLE_ENTRIES, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD,
+    CONNECTION_HOMEWARDS, CONNECTION_KEPT, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT,
+    CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EndpointValue, FrontendKey, LAYOUT_VERSION,
+    OutsideValue, v4_mapped, way_gateway,
 };
 use clustermesh_ebpf::{Datapath, Error, Options, Takeover};
 
@@ -91,10 +94,10 @@ fn a_new_layout_is_filled_beside_the_old_one_and_then_switched_to() {
         let before = datapath.maps().clone();
         let own = v4_mapped([10, 1, 0, 4]);
         let open = ConnectionKey {
-            pod: own,
-            other: v4_mapped([10, 2, 0, 9]),
-            pod_port_be: [0, 80],
-            other_port_be: [0, 99],
+            source: own,
+            destination: v4_mapped([10, 2, 0, 9]),
+            source_port_be: [0, 80],
+            destination_port_be: [0, 99],
             protocol: TCP,
             kind: 0,
             reserved: [0; 2],
@@ -102,10 +105,7 @@ fn a_new_layout_is_filled_beside_the_old_one_and_then_switched_to() {
         let state = ConnectionValue {
             flags: CONNECTION_KEPT,
             seen_seconds: 1,
-            translated: [0; 16],
-            translated_port_be: [0; 2],
-            reserved: [0; 2],
-            way: 0,
+            ..ConnectionValue::default()
         };
         before.kept_connections.upsert(&[(open, state)]).unwrap();
         drop(datapath);
@@ -176,6 +176,67 @@ fn gateways_of_connections_are_taken_over_from_the_map_of_an_earlier_release() {
         let gateways: Vec<u32> = known.iter().map(|(_, of)| way_gateway(of.way)).collect();
         assert_eq!(gateways, [5]);
         assert!(!path.exists());
+    });
+}
+
+#[test]
+fn connections_are_taken_over_from_the_maps_of_layout_5() {
+    // Ten words: two addresses, both ports, then protocol and kind.
+    let key = |from: u32, to: u32, kind: u32| [0, 0, 0, from, 0, 0, 0, to, 0, 6 | (kind << 8)];
+    // Fourteen: tag, ports, two addresses, device, time, list, flags.
+    let to = |from: u32, to: u32, flags: u32| [0, 0, 0, 0, 0, from, 0, 0, 0, to, 2, 100, 0, flags];
+    let pods = |flags: u32| [flags, 100, 0, 0, 0, 0, 0, 77];
+    fn pin<const WORDS: usize>(path: PathBuf, entries: &[([u32; 10], [u32; WORDS])]) {
+        let mut map = HashMap::<_, [u32; 10], [u32; WORDS]>::create(4, 0).unwrap();
+        for (key, value) in entries {
+            map.insert(key, value, 0).unwrap();
+        }
+        map.pin(path).unwrap();
+    }
+    in_node(|node| {
+        drop(node.active());
+        renamed_to_version(node, 5);
+        let path = |name: &str| node.pins().join(format!("{name}_v5"));
+        for name in ["connections", "kept_connections"] {
+            fs::remove_file(path(name)).unwrap();
+        }
+        let open = CONNECTION_FROM_POD | CONNECTION_KEPT;
+        pin(path("kept_connections"), &[(key(1, 9, 0), pods(open))]);
+        let asked = [1, 2].map(|pod| (key(pod, 9, 0), pods(CONNECTION_ASKED)));
+        pin(path("connections"), &asked);
+        let (answered, ended) = (1, 2);
+        let client = [
+            (key(3, 9, 0), to(8, 4, 0)),
+            (key(4, 8, 1), to(9, 3, answered)),
+        ];
+        pin(path("balanced"), &client);
+        pin(
+            path("outwards"),
+            &[(key(5, 8, 1), to(5, 6, answered | ended))],
+        );
+
+        let (mut next, _) = node.open();
+        next.activate(node.cm_net, &[]).unwrap();
+        next.finish_takeover().unwrap();
+        let all = next.maps().connections_where(|_| true).unwrap();
+        let mut found = Vec::new();
+        for (key, value) in all {
+            assert_eq!(value.seen_seconds, 100);
+            assert_eq!(value.tag, if key.is_pods() { 0 } else { key.tag() });
+            let leads_to = value.way + u32::from(value.destination[12]);
+            found.push((key.source[12], key.kind, value.flags, leads_to));
+        }
+        found.sort_unstable();
+        let expected = [
+            (1, CONNECTION_OF_POD, open, 77),
+            (2, CONNECTION_OF_POD, CONNECTION_ASKED, 77),
+            (3, CONNECTION_OF_CLIENT, CONNECTION_KEPT, 4),
+            (4, CONNECTION_OF_BACKEND, CONNECTION_KEPT, 3),
+            (5, CONNECTION_HOMEWARDS, CONNECTION_ENDED, 6),
+        ];
+        assert_eq!(found, expected);
+        assert_eq!(next.maps().kept_connections.len().unwrap(), 3);
+        assert!(!path("balanced").exists());
     });
 }
 

@@ -31,8 +31,9 @@ fn every_program_is_verified_in_few_steps() {
             );
             return;
         }
-        // Of the sixteen, both getpeername programs have the same 15 letters.
-        assert_eq!(walked.len(), 15, "{walked:?}");
+        // Of the seventeen, both getpeername programs have the same 15 letters.
+        assert_eq!(walked.len(), 16, "{walked:?}");
+        println!("{walked:?}");
         for (name, count) in &walked {
             assert!(*count <= WALKED_MAX, "{name}: {count}");
         }

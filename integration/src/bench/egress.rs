@@ -45,7 +45,7 @@ pub async fn run_all(
     // The first three have agents: pods, and two gateways. The kernel connects the others.
     let config = LabConfig {
         agents_per_cluster: 3,
-        fast_egress: std::env::var_os("FAST").is_some(),
+        fast_egress: std::env::var_os("NETFILTER").is_none(),
         ..LabConfig::one_cluster(5)?
     };
     Lab::within(config, async |lab| {

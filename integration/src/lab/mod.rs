@@ -83,7 +83,7 @@ pub struct LabConfig {
     pub encryption: &'static str,
     /// Whether pods of all clusters have the same IPv4 range.
     pub same_pod_range: bool,
-    /// Whether the kernel programs of egress gateways translate TCP in place of netfilter.
+    /// Whether the kernel programs of egress gateways translate in place of netfilter.
     pub fast_egress: bool,
     /// Folder of the binaries under test.
     pub binaries: PathBuf,
@@ -107,7 +107,7 @@ impl LabConfig {
             underlay_v6: false,
             encryption: "",
             same_pod_range: false,
-            fast_egress: false,
+            fast_egress: true,
             binaries: binaries_folder()?,
         })
     }

@@ -115,8 +115,8 @@ upstreams = ["127.0.0.1:{UPSTREAM_DNS_PORT}"]
             },
             pki = pki.display(),
         );
-        if lab.config().fast_egress {
-            config_text.push_str("\n[egress]\nfast = true\n");
+        if !lab.config().fast_egress {
+            config_text.push_str("\n[egress]\nfast = false\n");
         }
         if !lab.config().encryption.is_empty() {
             config_text.push_str(&encryption_section(&folder, lab.config().encryption));

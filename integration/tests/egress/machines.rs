@@ -160,6 +160,11 @@ async fn a_machine_leaves_by_its_gateways_and_keeps_its_server_and_its_clients()
     let itself = itself.replace("::/0", "198.51.100.0/24");
     home.apply(&itself).await.unwrap();
     until_arrives_under(&machine, GIVEN).await;
+    for (order, expected) in [("", "of this one are left"), ("--undo", "gateway again")] {
+        let line = format!("clustermesh-vm egress-drain {order}");
+        let said = machine.paste(&line).await.unwrap();
+        assert!(said.contains(expected), "{said}");
+    }
     let delete = ["delete", "egressgatewaypolicy", "shop/billing"];
     home.run_cli(&delete).await.unwrap();
     until_arrives_as(&machine, own).await;

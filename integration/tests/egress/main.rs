@@ -2,7 +2,9 @@
 //! appear.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
+mod log;
 mod machines;
+mod shared;
 mod ways;
 
 use std::collections::BTreeSet;
@@ -20,6 +22,8 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 use nix::sys::signal::Signal;
 use serde_json::Value;
+
+use crate::log::until_programs_translate;
 
 const CONVERGED_SECONDS_MAX: u32 = 30;
 /// Time between two new connections of a client.
@@ -159,6 +163,7 @@ async fn selected_pods_leave_by_their_gateway_and_by_the_next_one_when_its_machi
     until_arrives_as(&world.billing, n1).await;
     world.apply(&policy(&["a/n2", "a/n3"])).await;
     until_arrives_as(&world.billing, n2).await;
+    until_programs_translate(&world.billing, n2, &[false, true]).await;
     until_arrives_as(&world.other, n1).await;
     // A service with the outside host as its backend does not bypass the gateway.
     let service = format!(
@@ -236,9 +241,25 @@ async fn selected_pods_leave_by_their_gateway_and_by_the_next_one_when_its_machi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_leaves_under_another_address_while_agents_are_away_and_pods_begin() {
-    let mut world = World::open(LabConfig::one_cluster(2).unwrap()).await;
+    nothing_leaves_under_another_address(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_leaves_under_another_address_where_netfilter_translates_all() {
+    nothing_leaves_under_another_address(false).await;
+}
+
+async fn nothing_leaves_under_another_address(fast_egress: bool) {
+    let config = LabConfig {
+        fast_egress,
+        ..LabConfig::one_cluster(2).unwrap()
+    };
+    let mut world = World::open(config).await;
     world.apply(&policy(&["a/n2"])).await;
     until_arrives_as(&world.billing, world.lab.cluster(0).node(1)).await;
+    if fast_egress {
+        until_programs_translate(&world.billing, world.lab.cluster(0).node(1), &[false]).await;
+    }
     let (gateway, _) = world.lab.cluster(0).node(1).underlay_addresses();
     let home = world.lab.cluster(0);
     let strays = outside::strays(&world.lab, home, home.node(1), &world.billing).await;
@@ -292,6 +313,7 @@ async fn a_gateway_of_another_cluster_serves_pods_of_an_encrypted_mesh() {
     a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
     assert_eq!(arrives_as(&world.billing, false).await, BTreeSet::new());
     b.apply(&policy).await.unwrap();
+    until_programs_translate(&world.billing, b.node(1), &[false, true]).await;
     until_arrives_as(&world.billing, b.node(1)).await;
     until_arrives_as(&world.other, a.node(0)).await;
     world.remove().await;
@@ -337,6 +359,7 @@ async fn gateways_serve_pods_that_are_routed_without_a_tunnel() {
     .await;
     world.apply(&policy(&["a/n2"])).await;
     until_arrives_as(&world.billing, world.lab.cluster(0).node(1)).await;
+    until_programs_translate(&world.billing, world.lab.cluster(0).node(1), &[false, true]).await;
     // Clients in the destination networks get answers from the address that they called.
     let address = world.billing.address(false).unwrap();
     let serve = ["serve", "--name", "billing", "--tcp", "7001"];
@@ -385,6 +408,7 @@ async fn connections_stay_where_they_are_translated_and_new_ones_find_the_best_g
     world.apply(&policy(&["a/n2", "a/n3"])).await;
     until_arrives_as(&world.billing, n2).await;
     home.set_line_of(1, false).await.unwrap();
+    until_programs_translate(&world.billing, n3, &[false]).await;
     until_arrives_as(&world.billing, n3).await;
     let to = server(false);
     let stream = ["stream", "--to", &to];
@@ -397,11 +421,16 @@ async fn connections_stay_where_they_are_translated_and_new_ones_find_the_best_g
     n2.run_program(&["egress-drain"]).await.unwrap();
     until_arrives_as(&world.billing, n3).await;
     assert_eq!(state(home, 0).await["state"], "draining");
+    let waited = n2.run_program(&["egress-drain", "--wait-seconds", "1"]);
+    let refusal = format!("{:#}", waited.await.unwrap_err());
+    assert!(refusal.contains("connections are left"), "{refusal}");
     for stream in [through_n2, through_n3] {
         let report = stream.finish().await.unwrap();
         let echoed = report["echoed"].as_u64().unwrap();
         assert!(echoed > 0 && report["broken"] == false, "{report}");
     }
+    let waited = n2.run_program(&["egress-drain", "--wait-seconds", "150"]);
+    assert!(waited.await.unwrap().contains("; 0 of this one are left"));
     n2.run_program(&["egress-drain", "--undo"]).await.unwrap();
     until_arrives_as(&world.billing, n2).await;
     // The gateway answers, but has no route to the outside any more.
@@ -414,13 +443,27 @@ async fn connections_stay_where_they_are_translated_and_new_ones_find_the_best_g
     assert!(found["fault"].as_str().unwrap().contains("no route"));
     ip_batch(netns, &routes("delete").concat()).await.unwrap();
     until_arrives_as(&world.billing, n2).await;
+    // It has routes, but its packets are lost further on. Only a check shows that.
+    let checks = format!("spec:\n  checks: [\"{to}\"]\n");
+    world
+        .apply(&policy(&["a/n2", "a/n3"]).replace("spec:\n", &checks))
+        .await;
+    let lose = format!(
+        "table ip lose {{ chain in {{ type filter hook input priority 0; ip saddr {} tcp dport {PORT} drop; }}; }}",
+        n2.underlay_addresses().0
+    );
+    for (rules, gateway) in [(lose.as_str(), n3), ("delete table ip lose", n2)] {
+        let mut nft = command_in(home.router_netns(), None, Path::new("nft"));
+        run(nft.arg(rules)).await.unwrap();
+        until_arrives_as(&world.billing, gateway).await;
+    }
     world.remove().await;
 }
 
-/// Waits until the pod arrives from this IPv4 address.
+/// Waits until the pod arrives from this address.
 async fn until_arrives_under(pod: &Pod, address: &str) {
     until(&format!("{} arrives as {address}", pod.name()), || async {
-        let seen = arrives_as(pod, false).await;
+        let seen = arrives_as(pod, address.contains(':')).await;
         Ok((seen == BTreeSet::from([address.to_owned()])).then_some(()))
     })
     .await
@@ -440,13 +483,12 @@ async fn addresses_of_a_pool_stay_move_with_their_neighbours_knowledge_and_are_l
     until_arrives_under(&world.billing, OF_POOL).await;
     let gateway = world.lab.cluster_mut(0).node_mut(1);
     gateway.stop_agent(Signal::SIGKILL).await.unwrap();
-    gateway.start_agent().await.unwrap();
+    // The log gets the connections that began without the agent, too.
+    let log = gateway.state_folder().join("egress-log/connections.json");
+    std::fs::write(&log, "").unwrap();
     until_arrives_under(&world.billing, OF_POOL).await;
+    gateway.start_agent().await.unwrap();
     let home = world.lab.cluster(0);
-    let log = home
-        .node(1)
-        .state_folder()
-        .join("egress-log/connections.json");
     until("the log says who had the address", || async {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
         let mut lines = text
@@ -461,6 +503,7 @@ async fn addresses_of_a_pool_stay_move_with_their_neighbours_knowledge_and_are_l
     })
     .await
     .unwrap();
+    until_arrives_under(&world.billing, OF_POOL).await;
     // Another machine takes over the address. Its neighbours still know the first one.
     let given = |node: &str, address: &str| {
         let gateway = format!("a/{node}");
@@ -495,108 +538,5 @@ async fn addresses_of_a_pool_stay_move_with_their_neighbours_knowledge_and_are_l
     world.apply(&cilium).await;
     until_arrives_under(&world.billing, &home.node(1).underlay_addresses().0).await;
     assert!(!arrives_as(&world.other, false).await.is_empty());
-    world.remove().await;
-}
-
-/// Waits until a node has given an address up.
-async fn until_without(node: &Node, address: &str) {
-    let what = format!("{} gives {address} up", node.name());
-    until(&what, || async {
-        let mut command = node.command(Path::new("ip"));
-        let output = run(command.args(["address", "show"])).await?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        Ok((!text.contains(address)).then_some(()))
-    })
-    .await
-    .unwrap();
-}
-
-/// Waits until a node has copies of all connections that gateways have now.
-async fn until_copied(node: &Node) {
-    until("the next gateway asks for connections", || async {
-        let mut command = node.command(Path::new("ss"));
-        let filter = ["-Htn", "state", "established", "( dport = :4246 )"];
-        let output = run(command.args(filter)).await?;
-        Ok((!output.stdout.is_empty()).then_some(()))
-    })
-    .await
-    .unwrap();
-    // It is told each second.
-    tokio::time::sleep(Duration::from_secs(4)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_address_and_its_connections_survive_the_death_of_the_gateway_that_has_it() {
-    const SHARED: &str = "172.30.1.240";
-    let world = World::open(LabConfig::one_cluster(3).unwrap()).await;
-    let home = world.lab.cluster(0);
-    let manifest = policy(&["a/n2", "a/n3"])
-        .replace(NETWORKS[1], "198.51.100.0/24")
-        .replace("spec:\n", &format!("spec:\n  addresses: [{SHARED}]\n"));
-    world.apply(&manifest).await;
-    until_arrives_under(&world.billing, SHARED).await;
-    assert_eq!(state(home, 0).await["node"], "n2");
-    let to = server(false);
-    let stream = ["stream", "--to", &to];
-    let established = world.billing.start("established", &stream).await.unwrap();
-    until_copied(home.node(2)).await;
-    let hasty = dial(&world.billing, false, DROPPED_MS).await;
-    let event_ms = now_ms();
-    home.set_line_of(1, false).await.unwrap();
-    // Its agent goes on, and hears nothing.
-    until_without(home.node(1), SHARED).await;
-    until("the other gateway has the address", || async {
-        Ok((state(home, 0).await["node"] == "n3").then_some(()))
-    })
-    .await
-    .unwrap();
-    until_arrives_under(&world.billing, SHARED).await;
-    let (hasty, addresses) = seen(hasty).await;
-    assert_eq!(addresses, BTreeSet::from([SHARED.to_owned()]));
-    let missed_ms = hasty.last_failure_ms(event_ms).unwrap_or_default();
-    println!("the address is back after {missed_ms} ms");
-    let report = established.finish().await.unwrap();
-    assert!(report["broken"] == false, "{report}");
-    // A gateway that comes back does not take the address away again.
-    let stream = world.billing.start("stream", &stream).await.unwrap();
-    home.set_line_of(1, true).await.unwrap();
-    // By then it may have shared addresses again.
-    tokio::time::sleep(WATCHED * 2).await;
-    until_without(home.node(1), SHARED).await;
-    until_arrives_under(&world.billing, SHARED).await;
-    let report = stream.finish().await.unwrap();
-    assert!(report["broken"] == false, "{report}");
-    assert_eq!(state(home, 0).await["node"], "n3");
-    world.remove().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_fast_gateway_serves_and_logs_pods_like_any_other() {
-    let world = World::open(LabConfig {
-        clusters: vec!["a".to_owned()],
-        fast_egress: true,
-        ..LabConfig::two_by_two().unwrap()
-    })
-    .await;
-    world.apply(&policy(&["a/n2"])).await;
-    let gateway = world.lab.cluster(0).node(1);
-    until_arrives_as(&world.billing, gateway).await;
-    let log = gateway.state_folder().join("egress-log/connections.json");
-    let own = gateway.underlay_addresses().0;
-    // Netfilter chooses others.
-    let ports = 16_384..30_000;
-    until("the log has the programs' connections", || async {
-        let text = std::fs::read_to_string(&log).unwrap_or_default();
-        let mut lines = text
-            .lines()
-            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let is_ours = |line: &Value| {
-            let port = line["port"].as_u64().unwrap_or_default();
-            line["address"] == own.as_str() && ports.contains(&port)
-        };
-        Ok(lines.any(|line| is_ours(&line)).then_some(()))
-    })
-    .await
-    .unwrap();
     world.remove().await;
 }

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clustermesh_integration::lab::LabConfig;
-use clustermesh_integration::lab::host::{ip_batch, run, run_unchecked};
+use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecked};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::scenario::outside::{ADDRESSES, NETWORKS};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::log::until_programs_translate;
 use crate::{World, arrives_as, policy, until_arrives_as, until_arrives_under};
 
 /// An address of which its router says that nobody has it.
@@ -43,6 +45,31 @@ async fn until_echoed(pod: &Pod, v6: bool) {
     .unwrap();
 }
 
+/// The same for a datagram, which the gateway's programs translate. The host joins the pieces of the answer.
+async fn until_datagram_is_echoed(pod: &Pod, router: &str, v6: bool) {
+    const BOTH: &str = "import socket, sys\n\
+        s = socket.socket(socket.AF_INET6 if ':' in sys.argv[1] else socket.AF_INET, socket.SOCK_DGRAM)\n\
+        s.settimeout(2); server = (sys.argv[1], 7007); text = bytes(int(sys.argv[2]))\n";
+    let server = format!(
+        "{BOTH}s.bind(server); got, peer = s.recvfrom(9999)\n\
+         assert 16384 <= peer[1] < 30000; s.sendto(got, peer)"
+    );
+    let client = format!(
+        "{BOTH}import time; time.sleep(0.3); s.sendto(text, server); assert s.recv(9999) == text"
+    );
+    let (address, python) = (ADDRESSES[usize::from(v6)], Path::new("python3"));
+    until(&format!("a datagram comes back from {address}"), || async {
+        let (mut outside, mut inside) = (command_in(router, None, python), pod.command(python));
+        let (_, asked) = tokio::join!(
+            run_unchecked(outside.args(["-c", &server, address, LARGE_BYTES])),
+            run_unchecked(inside.args(["-c", &client, address, LARGE_BYTES])),
+        );
+        Ok(asked?.status.success().then_some(()))
+    })
+    .await
+    .unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_come_by_another_line_in_pieces_or_as_errors() {
     let world = World::open(LabConfig::one_cluster(2).unwrap()).await;
@@ -50,8 +77,10 @@ async fn answers_come_by_another_line_in_pieces_or_as_errors() {
     let (gateway, router) = (home.node(1), home.router_netns());
     world.apply(&policy(&["a/n2"])).await;
     until_arrives_as(&world.billing, gateway).await;
+    until_programs_translate(&world.billing, gateway, &[false, true]).await;
     for v6 in [false, true] {
         until_echoed(&world.billing, v6).await;
+        until_datagram_is_echoed(&world.billing, router, v6).await;
     }
     let unreachable = format!("route add unreachable {NOBODY}\n");
     ip_batch(Some(router), &unreachable).await.unwrap();
@@ -75,6 +104,60 @@ async fn answers_come_by_another_line_in_pieces_or_as_errors() {
     until_echoed(&world.billing, false).await;
     let after = received(gateway, "up2").await;
     assert!(after > before + 10, "{before} packets, then {after}");
+    // A routing rule sends TCP by the second line too, under its address, until its device is gone.
+    let back = format!("route add {OF_SECOND_LINE}/32 dev second\n");
+    ip_batch(Some(router), &back).await.unwrap();
+    let out = format!(
+        "route add {} dev up2 table 77\nrule add ipproto tcp table 77\n",
+        NETWORKS[0]
+    );
+    ip_batch(Some(gateway.netns()), &out).await.unwrap();
+    until_arrives_under(&world.billing, OF_SECOND_LINE).await;
+    until_programs_translate(&world.billing, gateway, &[false]).await;
+    ip_batch(Some(gateway.netns()), "link del up2\n")
+        .await
+        .unwrap();
+    until_arrives_as(&world.billing, gateway).await;
+    until_programs_translate(&world.billing, gateway, &[false]).await;
+    world.remove().await;
+}
+
+async fn until_blocked(pod: &Pod) {
+    until("the IPsec policy blocks the pod's packets", || async {
+        Ok(arrives_as(pod, false).await.is_empty().then_some(()))
+    })
+    .await
+    .unwrap();
+}
+
+/// The programs send past IPsec. A policy that blocks shows whether packets pass it.
+#[tokio::test(flavor = "multi_thread")]
+async fn ipsec_policies_of_a_gateway_apply_to_the_packets_of_pods() {
+    let mut world = World::open(LabConfig::one_cluster(2).unwrap()).await;
+    let gateway = world.lab.cluster(0).node(1);
+    world.apply(&policy(&["a/n2"])).await;
+    until_programs_translate(&world.billing, gateway, &[false]).await;
+    let selector = format!("dst {} proto tcp dir out", NETWORKS[0]);
+    let add = format!("xfrm policy add {selector} action block\n");
+    if let Err(error) = ip_batch(Some(gateway.netns()), &add).await {
+        eprintln!("NOT TESTED: this kernel takes no IPsec policy: {error}");
+        return world.remove().await;
+    }
+    until_blocked(&world.billing).await;
+    let by_gateway = BTreeSet::from([gateway.underlay_addresses().1]);
+    assert_eq!(arrives_as(&world.billing, true).await, by_gateway);
+    let delete = format!("xfrm policy delete {selector}\n");
+    ip_batch(Some(gateway.netns()), &delete).await.unwrap();
+    until_programs_translate(&world.billing, gateway, &[false]).await;
+    // The same holds for an agent that has no records yet.
+    let home = world.lab.cluster_mut(0);
+    home.stop_server(Signal::SIGTERM).await.unwrap();
+    let gateway = home.node_mut(1);
+    gateway.stop_agent(Signal::SIGKILL).await.unwrap();
+    gateway.start_agent().await.unwrap();
+    assert!(!arrives_as(&world.billing, false).await.is_empty());
+    ip_batch(Some(gateway.netns()), &add).await.unwrap();
+    until_blocked(&world.billing).await;
     world.remove().await;
 }
 

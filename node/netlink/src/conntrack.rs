@@ -42,6 +42,7 @@ const NAMES: [u16; 3] = [TUPLE, 12, 18];
 const STATUS: u16 = 3;
 const MARK: u16 = 8;
 const STATUS_ANSWERED: u32 = 1 << 1;
+const EVENTS_SETTING: &str = "/proc/sys/net/netfilter/nf_conntrack_events";
 /// Limit of messages that wait for this process. The kernel drops further ones, and reports that.
 const QUEUE_BYTES: usize = 4 << 20;
 /// Limit of messages that one call reads.
@@ -92,6 +93,8 @@ impl Translations {
     /// # Errors
     /// The kernel tracks no connections, or refuses the request.
     pub fn listen() -> Result<Self, NetlinkError> {
+        // By default the kernel tells no end of a connection that began while nobody listened. All else works without this.
+        let _ = std::fs::write(EVENTS_SETTING, "1");
         let open = || -> io::Result<Self> {
             let mut socket = Socket::new(NETLINK_NETFILTER)?;
             setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES)?;

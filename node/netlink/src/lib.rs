@@ -4,6 +4,7 @@ mod announce;
 mod changes;
 mod conntrack;
 mod floating;
+mod ipsec;
 mod link;
 mod namespace;
 mod netfilter;
@@ -26,6 +27,7 @@ pub use conntrack::{
 pub use floating::{
     HeldAddress, drop_address, drop_floating, held_addresses, other_holder, take_floating,
 };
+pub use ipsec::has_ipsec_policies;
 pub use link::{
     Link, LinkAddress, VethPair, VxlanDevice, add_address, add_dummy_address, addressed, addresses,
     create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,

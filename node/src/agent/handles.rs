@@ -129,7 +129,6 @@ impl Handles {
         signals.reduced.send_replace(kernel.cause);
         let settings = SettingsMap::new(maps.clone());
         settings.set_balance(config.kube_proxy_replacement)?;
-        settings.set_egress_fast(config.egress.fast)?;
         let policies = Arc::new(PolicyKeeper::open(policies::Handles {
             mode: config.policy_mode,
             is_node_judged: config.policies_for_node,
@@ -145,6 +144,7 @@ impl Handles {
             files: Arc::clone(&files),
             signals: Arc::clone(&signals),
             metrics: metrics.clone(),
+            is_fast: config.egress.fast,
         })?;
         let reconciler = Reconciler::new(maps.clone(), metrics.clone(), policies, egress);
         let reconciler = Arc::new(reconciler);

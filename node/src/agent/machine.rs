@@ -2,16 +2,17 @@
 //! node, the underlay and the encryption devices.
 
 mod checks;
+mod devices;
 mod without_programs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clustermesh_api::IdentitySplit as ApiSplit;
+use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, NodeConfig};
-use clustermesh_ebpf::{Datapath, EncryptionDevices};
 use clustermesh_node_core::change::ClusterName;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
@@ -51,6 +52,10 @@ pub(super) struct Machine {
     underlay_next: Option<(Underlay, Instant)>,
     /// Devices by which packets can leave, besides those of the underlay.
     ways_out: Vec<u32>,
+    /// Devices that have an address. Only an egress gateway asks.
+    addressed: BTreeSet<u32>,
+    /// True if the devices were last given the programs of an egress gateway.
+    has_gateway_programs: bool,
     /// Faults of the host's network that could not be repaired and are already logged.
     faults: Vec<String>,
     /// Pods whose interfaces are gone.
@@ -99,6 +104,8 @@ impl Machine {
             underlay,
             underlay_next: None,
             ways_out: Vec::new(),
+            addressed: BTreeSet::new(),
+            has_gateway_programs: false,
             faults: Vec::new(),
             vanished: Vanished::default(),
             has_sizes: true,
@@ -134,6 +141,7 @@ impl Machine {
         let mut trusted = self.node.reconciler.trusted.subscribe();
         let mut nodes = self.node.reconciler.node_changes.subscribe();
         let mut wireguard = self.node.signals.wireguard_changes.subscribe();
+        let mut gateway = self.node.signals.is_fast_gateway.subscribe();
         let mut endpoints = self.handles.endpoints.watch();
         let mut policies = self.node.reconciler.policies.watch();
         let is_reduced = self.is_reduced();
@@ -168,6 +176,7 @@ impl Machine {
                 }
                 Ok(()) = network.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
                 Ok(()) = nodes.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
+                Ok(()) = gateway.changed() => check_at = checked,
                 // Routes name this machine's identity.
                 Ok(()) = endpoints.changed(), if is_reduced => {
                     check_at = check_at.min(checked + NETWORK_CHECKED_APART);
@@ -501,53 +510,15 @@ impl Machine {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn activate(&self) -> anyhow::Result<()> {
+    async fn activate(&mut self) -> anyhow::Result<()> {
         self.lock_datapath()
             .activate(self.pair.net_ifindex, &self.underlay.devices)
             .context("attach the kernel programs")?;
         if self.node.config.routing == Routing::Direct {
             self.underlay.ask_by_own_addresses()?;
         }
-        self.attach_encryption()?;
+        self.attach_to_devices()?;
         self.handles.endpoints.attach_all().await?;
-        Ok(())
-    }
-
-    fn is_guarded(&self) -> bool {
-        let settings = &self.node.config.encryption;
-        settings.strict || settings.nodes
-    }
-
-    fn attach_encryption(&self) -> anyhow::Result<()> {
-        let devices = self.handles.encryption.as_ref();
-        let wireguard = devices.map_or_else(|| self.left_over.clone(), |e| e.ifindexes());
-        let is_guarded = self.is_guarded();
-        let mut ways_out = Vec::new();
-        if is_guarded {
-            ways_out.extend(self.underlay.devices.iter().chain(&self.ways_out));
-            ways_out.sort_unstable();
-            ways_out.dedup();
-        }
-        let devices = EncryptionDevices {
-            wireguard: &wireguard,
-            ways_out: &ways_out,
-            to_pods: Some(self.pair.host_ifindex),
-            from_pods: self
-                .node
-                .config
-                .kube_proxy_replacement
-                .then_some(self.pair.host_ifindex),
-        };
-        let unguarded = self
-            .lock_datapath()
-            .set_encryption_devices(&devices)
-            .context("attach the kernel programs of encryption")?;
-        let mut reasons: Vec<String> = unguarded.iter().map(ToString::to_string).collect();
-        if is_guarded {
-            let overtaken = self.lock_datapath().overtaken()?;
-            reasons.extend(host::programs_before_ours(&overtaken));
-        }
-        self.node.signals.unguarded.send_replace(reasons);
         Ok(())
     }
 

@@ -24,7 +24,7 @@ pub struct Egress {
     pub hook: PathBuf,
     /// TCP port on which a gateway tells the next ones of its connections; 0 = none.
     pub copies_port: u16,
-    /// True if the kernel programs translate TCP connections in place of netfilter, where they can.
+    /// True if the kernel programs translate TCP and UDP in place of netfilter, where they can.
     pub fast: bool,
 }
 
@@ -35,7 +35,7 @@ impl Default for Egress {
             log_files: 10,
             hook: PathBuf::new(),
             copies_port: COPIES_PORT,
-            fast: false,
+            fast: true,
         }
     }
 }

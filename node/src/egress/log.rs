@@ -10,8 +10,9 @@ use anyhow::Context as _;
 use clustermesh_api::records::Timestamp;
 use clustermesh_ebpf::abi::{
     EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_SERVED, ENDPOINT_HOST, EgressKey, EgressValue,
+    Notice,
 };
-use clustermesh_ebpf::{Error, Maps};
+use clustermesh_ebpf::{Error, Maps, RingReader};
 use clustermesh_egress_gw::shares::{Shares, Way, scarce_from};
 use clustermesh_node_core::egress::deciding;
 use clustermesh_node_core::tables::{address, host_key};
@@ -20,7 +21,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tracing::warn;
 
-use super::outwards::{Watched, connections};
+use super::outwards::entries::{all_translations, seconds};
+use super::outwards::watched::{Event, Watched};
 use super::shares::Limits;
 use crate::context::Node;
 use crate::hubble::{Export, Lines};
@@ -32,8 +34,10 @@ use crate::ticks;
 const READ_EVERY: Duration = Duration::from_millis(100);
 /// Pause between readings of all connections, after the kernel has dropped messages.
 const READ_ANEW_AFTER: Duration = Duration::from_secs(10);
-/// Interval at which the connections of the kernel programs are read.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval at which the connection table is searched for ends of which no notice tells.
+const SWEEP_EVERY: Duration = Duration::from_secs(10);
+/// Limit of the programs' notices that are read at once. Their ring holds no more.
+const NOTICES_MAX: usize = 20_000;
 /// Pause before the log continues after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Limit of open connections that are remembered. For others only the beginning is sure to be logged.
@@ -87,68 +91,134 @@ pub async fn run(node: Node, drain: Drain) {
 
 /// Logs the kernel's messages until this node is no longer a gateway.
 async fn follow(node: &Node) -> anyhow::Result<()> {
-    let listener = Translations::listen()?;
-    let mut book = Book::new(node);
     let settings = &node.config.egress;
-    let folder = node.config.egress_log_dir();
     let export = Export {
-        path: folder.join(FILE_NAME),
+        path: node.config.egress_log_dir().join(FILE_NAME),
         bytes_max: u64::from(settings.log_mb) * 1_000_000,
         files_max: settings.log_files,
     };
-    let mut lines = None;
-    if settings.log_mb > 0 {
-        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        lines = Some(Lines::open(&export)?);
-    }
-    let mut watched = Watched::default();
-    let mut looked = Instant::now();
-    // An earlier run has logged the connections that are open already.
-    tokio::task::block_in_place(|| -> anyhow::Result<()> {
-        watched.follow(connections(&node.maps)?);
-        book.read_anew(&watched)
-    })?;
-    let mut read_at = Instant::now();
-    let mut has_missed = false;
+    let mut log = tokio::task::block_in_place(|| Log::open(node, &export))?;
     let mut limits = Limits::default();
     let mut reads = ticks::every(READ_EVERY);
     let duty = &node.reconciler.egress.duty;
     while duty.borrow().as_ref().is_some_and(|duty| duty.is_gateway) {
         reads.tick().await;
-        tokio::task::block_in_place(|| -> anyhow::Result<()> {
-            let (mut found, is_incomplete) = listener.read()?;
-            if is_incomplete {
-                node.metrics.egress.log_gaps.inc();
-                has_missed = true;
-            }
-            if settings.fast && looked.elapsed() >= LOOK_EVERY {
-                looked = Instant::now();
-                found.extend(watched.follow(connections(&node.maps)?));
-            }
-            let is_news = !found.is_empty();
-            let time = now();
-            for found in found {
-                if let (Some(owner), Some(lines)) = (book.note(&found)?, &mut lines) {
-                    lines.add(&line(&found, &owner, &time)?)?;
-                }
-            }
-            if let Some(lines) = &mut lines
-                && is_news
-            {
-                lines.flush()?;
-            }
-            if has_missed && read_at.elapsed() >= READ_ANEW_AFTER {
-                book.read_anew(&watched)?;
-                (read_at, has_missed) = (Instant::now(), false);
-            }
-            Ok(())
-        })?;
-        let ports = book.ports();
+        tokio::task::block_in_place(|| log.read())?;
+        let ports = log.book.ports();
         limits
-            .follow(&book.shares, ports, &node.metrics.egress)
+            .follow(&log.book.shares, ports, &node.metrics.egress)
             .await;
     }
     Ok(())
+}
+
+/// The file, and where its lines come from.
+struct Log<'a> {
+    node: &'a Node,
+    netfilter: Translations,
+    /// `None` where the programs translate nothing.
+    programs: Option<RingReader<Notice>>,
+    watched: Watched,
+    swept: Instant,
+    book: Book<'a>,
+    /// `None` = no file is wanted.
+    lines: Option<Lines<'a>>,
+    /// When all of netfilter's connections were last read, and whether messages were dropped since.
+    read_at: Instant,
+    has_missed: bool,
+}
+
+impl<'a> Log<'a> {
+    /// Begins with what has happened while no agent ran.
+    fn open(node: &'a Node, export: &'a Export) -> anyhow::Result<Self> {
+        let mut lines = None;
+        if export.bytes_max > 0 {
+            let folder = node.config.egress_log_dir();
+            std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+            lines = Some(Lines::open(export)?);
+        }
+        let is_fast = node.reconciler.egress.may_be_fast();
+        let mut log = Self {
+            node,
+            netfilter: Translations::listen()?,
+            programs: is_fast.then(|| node.maps.notices()).transpose()?,
+            watched: Watched::default(),
+            swept: Instant::now(),
+            book: Book::new(node),
+            lines,
+            read_at: Instant::now(),
+            has_missed: false,
+        };
+        log.read()?;
+        if is_fast {
+            log.watched.add_earlier(&node.maps)?;
+        }
+        log.read_anew()?;
+        Ok(log)
+    }
+
+    fn read(&mut self) -> anyhow::Result<()> {
+        let (found, is_incomplete) = self.netfilter.read()?;
+        if is_incomplete {
+            self.node.metrics.egress.log_gaps.inc();
+            self.has_missed = true;
+        }
+        let now = seconds();
+        let fresh = |found| Event {
+            found,
+            seconds: now,
+        };
+        let mut events: Vec<Event> = found.into_iter().map(fresh).collect();
+        let of_netfilter = events.len();
+        if let Some(programs) = &mut self.programs {
+            for notice in std::iter::from_fn(|| programs.next_record()).take(NOTICES_MAX) {
+                self.watched.note(&notice, &mut events);
+            }
+        }
+        if self.swept.elapsed() >= SWEEP_EVERY {
+            self.watched.sweep(&self.node.maps, now, &mut events)?;
+            self.swept = Instant::now();
+        }
+        self.book.forget_strangers();
+        let mut time = (0, time_before(0));
+        for (place, Event { found, seconds }) in events.iter().enumerate() {
+            // The programs tell only of pods' connections, also if the pod is gone by now.
+            let owner = self.book.note(found)?;
+            let owner = owner.or_else(|| (place >= of_netfilter).then(Arc::default));
+            if let (Some(owner), Some(lines)) = (owner, &mut self.lines) {
+                // Notices may have waited for the agent. They say the second only.
+                let age = now.saturating_sub(*seconds).saturating_sub(1);
+                if age != time.0 {
+                    time = (age, time_before(age));
+                }
+                let event = if found.is_over { "end" } else { "begin" };
+                lines.add(&line(event, found, &owner, &time.1)?)?;
+            }
+        }
+        if let Some(lines) = &mut self.lines
+            && !events.is_empty()
+        {
+            lines.flush()?;
+        }
+        if self.has_missed && self.read_at.elapsed() >= READ_ANEW_AFTER {
+            self.read_anew()?;
+        }
+        Ok(())
+    }
+
+    /// Logs connections whose beginning this run has not seen.
+    fn read_anew(&mut self) -> anyhow::Result<()> {
+        let unknown = self.book.read_anew(&self.watched)?;
+        (self.read_at, self.has_missed) = (Instant::now(), false);
+        let Some(lines) = &mut self.lines else {
+            return Ok(());
+        };
+        let time = time_before(0);
+        for (found, owner) in &unknown {
+            lines.add(&line("found", found, owner, &time)?)?;
+        }
+        Ok(lines.flush()?)
+    }
 }
 
 /// Returns how many open connections this node translates as a gateway.
@@ -157,7 +227,7 @@ async fn follow(node: &Node) -> anyhow::Result<()> {
 /// The kernel does not say.
 pub fn open_connections(maps: &Maps) -> anyhow::Result<u64> {
     let mut count = 0;
-    for found in translations()?.into_iter().chain(connections(maps)?) {
+    for found in all_translations(maps)? {
         if !found.is_closing && served_identity(maps, &found)?.is_some() {
             count += 1;
         }
@@ -198,7 +268,7 @@ fn entry(maps: &Maps, found: &Translation) -> Result<Option<(u32, EgressValue)>,
 }
 
 /// The pod and the policy behind a connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Owner {
     policy: String,
     /// Namespace, labels and, if it is known, name of the pod.
@@ -235,14 +305,27 @@ impl<'a> Book<'a> {
     }
 
     /// Starts again with the connections that the kernel has now. One whose end was missed would hold its port for ever,
-    /// and pods would be kept from ports that are free.
-    fn read_anew(&mut self, of_programs: &Watched) -> anyhow::Result<()> {
-        *self = Self::new(self.node);
+    /// and pods would be kept from ports that are free. Returns those that were not known.
+    fn read_anew(
+        &mut self,
+        of_programs: &Watched,
+    ) -> anyhow::Result<Vec<(Translation, Arc<Owner>)>> {
+        let before = std::mem::replace(self, Self::new(self.node)).open;
+        let mut unknown = Vec::new();
         for found in translations()?.iter().chain(of_programs.open()) {
-            self.note(found)?;
+            if let Some(owner) = self.note(found)?
+                && !before.contains_key(&(found.protocol, found.from, found.to))
+            {
+                unknown.push((*found, owner));
+            }
         }
         self.counts_new = true;
-        Ok(())
+        Ok(unknown)
+    }
+
+    /// A policy may have come for ends that had none. Their next connection belongs in the log.
+    fn forget_strangers(&mut self) {
+        self.known.retain(|_, owner| owner.is_some());
     }
 
     /// Notes that a connection has begun or ended, and returns whose it is; `None` if it belongs to no policy.
@@ -359,9 +442,10 @@ fn labels((policy, address): &(String, IpAddr)) -> Labels {
     ]
 }
 
-/// The present time, as lines have it.
-fn now() -> String {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
+/// The time so many seconds ago, as lines have it.
+fn time_before(seconds: u32) -> String {
+    let since_1970 =
+        SystemTime::now().duration_since(UNIX_EPOCH + Duration::from_secs(seconds.into()));
     let unix_ms = i64::try_from(since_1970.unwrap_or_default().as_millis());
     Timestamp::from_unix_ms(unix_ms.unwrap_or(i64::MAX)).0
 }
@@ -384,10 +468,15 @@ struct Line<'a> {
     bytes: u64,
 }
 
-fn line(found: &Translation, owner: &Owner, time: &str) -> serde_json::Result<String> {
+fn line(
+    event: &'static str,
+    found: &Translation,
+    owner: &Owner,
+    time: &str,
+) -> serde_json::Result<String> {
     serde_json::to_string(&Line {
         time,
-        event: if found.is_over { "end" } else { "begin" },
+        event,
         protocol: found.protocol,
         address: found.seen_as.ip(),
         port: found.seen_as.port(),
@@ -453,7 +542,7 @@ mod tests {
         let mut book = Book::new(&fixture.node);
         let mut line_of = |found: &Translation| -> Option<Value> {
             let owner = book.note(found).unwrap()?;
-            let line = line(found, &owner, "2026-01-01T00:00:00Z").unwrap();
+            let line = line("begin", found, &owner, "2026-01-01T00:00:00Z").unwrap();
             Some(serde_json::from_str(&line).unwrap())
         };
         let line = line_of(&begun).unwrap();
@@ -478,10 +567,7 @@ mod tests {
             ..begun
         };
         let line = line_of(&ended).unwrap();
-        assert_eq!(
-            (&line["event"], &line["bytes"]),
-            (&json!("end"), &json!(70))
-        );
+        assert_eq!(line["bytes"], 70);
         assert_eq!(open(), None);
         // The host's other translated connections are not logged.
         let other = Translation {
@@ -498,7 +584,7 @@ mod tests {
             .unwrap();
         book.note(&begun).unwrap();
         assert_eq!(book.open.len(), 1);
-        in_own_namespace(async { book.read_anew(&Watched::default()).unwrap() });
+        in_own_namespace(async { drop(book.read_anew(&Watched::default()).unwrap()) });
         assert!(book.open.is_empty());
         assert_eq!(open(), None);
     }

@@ -15,8 +15,9 @@ use rtnetlink::Handle;
 use tokio::process::Command;
 use tracing::{info, warn};
 
-use super::devices;
 use super::log::is_meant;
+use super::outwards::entries;
+use super::{devices, outwards};
 use crate::config::Config;
 use crate::context::Node;
 use crate::host;
@@ -81,14 +82,21 @@ impl Machine {
         if copied.is_empty() {
             return;
         }
-        match tokio::task::block_in_place(|| netlink::put_translations(&copied)) {
+        let continued = tokio::task::block_in_place(|| -> anyhow::Result<u64> {
+            if egress.may_be_fast() {
+                entries::leave_to_netfilter(&egress.handles.maps, &copied)?;
+            }
+            Ok(netlink::put_translations(&copied)?)
+        });
+        match continued {
             Ok(0) => {}
             Ok(count) => {
                 self.metrics.egress.continued.inc_by(count);
                 info!(%ip, count, "this gateway continues the connections of the last one under an address");
             }
             Err(error) => {
-                warn!(%error, %ip, "the connections of the last gateway under an address break");
+                let error = format!("{error:#}");
+                warn!(error, %ip, "the connections of the last gateway under an address break");
             }
         }
     }
@@ -221,13 +229,16 @@ impl clustermesh_egress_gw::Machine for Machine {
         if left_over.is_empty() {
             return;
         }
-        let forgotten = tokio::task::block_in_place(|| {
-            netlink::forget_connections(|found| {
-                found.seen_as.is_some_and(|ip| left_over.contains(&ip))
-            })
+        let forgotten = tokio::task::block_in_place(|| -> anyhow::Result<()> {
+            let is_lost = |ip| left_over.contains(&ip);
+            entries::forget(&self.reconciler.egress.handles.maps, is_lost)?;
+            Ok(netlink::forget_connections(|found| {
+                found.seen_as.is_some_and(is_lost)
+            })?)
         });
         if let Err(error) = forgotten {
-            warn!(%error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up");
+            let error = format!("{error:#}");
+            warn!(error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up");
         }
     }
 
@@ -258,6 +269,7 @@ impl clustermesh_egress_gw::Machine for Machine {
 
 /// Does this machine's work as a gateway while policies name it.
 pub async fn run(node: Node, netlink: Handle, drain: Drain) {
+    let outwards = outwards::follow(node.clone(), netlink.clone());
     let Node {
         config,
         reconciler,
@@ -274,6 +286,7 @@ pub async fn run(node: Node, netlink: Handle, drain: Drain) {
     };
     tokio::select! {
         () = devices => {}
+        () = outwards => {}
         () = clustermesh_egress_gw::run(machine, duties, drain) => {}
     }
 }

@@ -32,6 +32,8 @@ pub struct EgressMetrics {
     pub scarce: Gauge,
     /// Pods that get no new connections to a receiver, because they have more than their share of its ports.
     pub greedy: Gauge,
+    /// Entries of the map of sources.
+    pub sources: Gauge,
     /// Open connections that this node translates, by policy and address.
     pub connections: Family<Labels, Gauge>,
     /// All connections that this node has translated, by policy and address.
@@ -63,6 +65,11 @@ impl EgressMetrics {
                 "own_fault",
                 "1 while this machine cannot send the connections of its own programs to their egress gateways",
                 &metrics.own_fault,
+            ),
+            (
+                "fast_sources",
+                "Pairs of a device and an address for which the kernel programs of this egress gateway translate; 0 = netfilter does all",
+                &metrics.sources,
             ),
             (
                 "copies",

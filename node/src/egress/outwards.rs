@@ -1,224 +1,296 @@
-//! Connections that the kernel programs translate on a fast gateway. Netfilter does not know them, so the programs' map is read
-//! in place of its messages.
+//! Lets the kernel programs of this gateway translate connections by the connection table.
+//!
+//! They translate only what has an entry in the map of sources; netfilter does the rest. So entries are written last: when the devices
+//! have their programs, and netfilter keeps away from the programs' ports.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+pub(super) mod entries;
+pub(super) mod watched;
 
-use clustermesh_ebpf::abi::{
-    Address, BALANCED_ANSWER, BALANCED_ENDED, BALANCED_OUTWARDS, BALANCED_RESET, BalancedKey,
-    BalancedValue, OUTWARDS_MAX, balanced_idle_seconds,
-};
-use clustermesh_ebpf::{Error, Maps};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clustermesh_ebpf::abi::{OUTWARDS_PORT_END, SOURCES_MAX, SourceKey, SourceValue};
 use clustermesh_node_core::tables;
+use rtnetlink::Handle;
+use tracing::warn;
 
-use crate::netlink::Translation;
+use crate::context::Node;
+use crate::netlink;
+use crate::ticks;
 
-/// Entries up to which those of ended connections are left to the programs, which use them again.
-const ENTRIES_LEFT_MAX: usize = OUTWARDS_MAX as usize / 2;
-/// Seconds after which a connection that was reset is removed. By then it is in the log.
-const RESET_SECONDS: u32 = 5;
+/// Interval at which devices and addresses are looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// After this time both netfilter tables have the ports that they were told.
+const PORTS_SETTLE: Duration = Duration::from_millis(1_500);
+/// Interval at which netfilter's connections are noted in the table again. The notes last two minutes.
+const NOTED_EVERY: Duration = Duration::from_secs(30);
+/// The ports that the host's sockets choose from, of both families.
+const SOCKET_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 
-type Entry = (BalancedKey, BalancedValue);
-
-/// Returns the connections that the programs remember, also those that have ended, and makes room for others.
-pub fn connections(maps: &Maps) -> Result<Vec<Translation>, Error> {
-    let mut entries = maps.outwards.entries()?;
-    let count = entries.len();
-    // Those for answers: each connection has one, and both sides note there that it has ended.
-    entries.retain(|(key, _)| key.kind == BALANCED_ANSWER);
-    if count > ENTRIES_LEFT_MAX {
-        maps.outwards.delete(&ended(&entries))?;
-    }
-    Ok(entries
-        .iter()
-        .map(|(key, value)| read(key, value))
-        .collect())
+/// The facts from which the map of sources is made.
+#[derive(Debug, Default)]
+struct Offer {
+    /// Devices that have programs, with their own addresses.
+    devices: BTreeMap<u32, Vec<IpAddr>>,
+    /// Sets of addresses that policies give, with their numbers in marks.
+    numbers: BTreeMap<Vec<IpAddr>, u8>,
+    /// Addresses that the machine has only as a gateway. Its sockets do not send from these.
+    taken: BTreeSet<IpAddr>,
+    /// True if the host's sockets keep away from the programs' ports.
+    has_free_ports: bool,
+    packet_bytes: u32,
 }
 
-/// Both entries of the connections whose ports are free.
-fn ended(entries: &[Entry]) -> Vec<BalancedKey> {
-    // The programs count seconds since the machine started. The latest packet tells the time well enough.
-    let seen = entries.iter().map(|(_, value)| value.seen_seconds);
-    let now_seconds = seen.max().unwrap_or(0);
-    let has_ended = |(key, value): &&Entry| {
-        let idle_seconds = if value.flags & BALANCED_RESET == 0 {
-            balanced_idle_seconds(key.protocol, value.flags)
-        } else {
-            RESET_SECONDS
-        };
-        now_seconds - value.seen_seconds > idle_seconds
-    };
-    let ended = entries.iter().filter(has_ended);
-    ended
-        .flat_map(|(key, value)| {
-            let request = BalancedKey {
-                source: value.destination,
-                destination: value.source,
-                source_port_be: value.destination_port_be,
-                destination_port_be: value.source_port_be,
-                kind: BALANCED_OUTWARDS,
-                ..*key
+impl Offer {
+    fn sources(&self) -> BTreeMap<SourceKey, SourceValue> {
+        let mut all = BTreeMap::new();
+        for (ifindex, own) in &self.devices {
+            // Of several addresses, the kernel chooses one for each route.
+            let is_only = |ip: &&IpAddr| {
+                let family = own.iter().filter(|other| other.is_ipv4() == ip.is_ipv4());
+                family.count() == 1
             };
-            [request, *key]
-        })
-        .collect()
-}
-
-fn read(key: &BalancedKey, value: &BalancedValue) -> Translation {
-    let end = |address: &Address, port_be| {
-        SocketAddr::new(tables::ip(address), u16::from_be_bytes(port_be))
-    };
-    Translation {
-        is_over: false,
-        is_closing: value.flags & BALANCED_ENDED != 0,
-        protocol: key.protocol,
-        from: end(&value.destination, value.destination_port_be),
-        to: end(&key.source, key.source_port_be),
-        seen_as: end(&key.destination, key.destination_port_be),
-        bytes: 0,
+            let own = own.iter().filter(is_only).map(|ip| (0, ip));
+            let numbers = self.numbers.iter();
+            let given = numbers.flat_map(|(set, number)| set.iter().map(|ip| (*number, ip)));
+            for (number, ip) in own.chain(given) {
+                let is_usable = self.has_free_ports || self.taken.contains(ip);
+                if !is_usable || all.len() >= SOURCES_MAX as usize / 2 {
+                    continue;
+                }
+                let key = SourceKey {
+                    ifindex: *ifindex,
+                    number: number.into(),
+                    is_v6: ip.is_ipv6().into(),
+                };
+                all.entry(key).or_insert(SourceValue {
+                    key,
+                    address: tables::address(*ip),
+                    packet_bytes: self.packet_bytes,
+                });
+            }
+        }
+        all
     }
 }
 
-/// The connections at the last look, by their ends.
+/// The task's memory.
 #[derive(Default)]
-pub struct Watched(HashMap<(SocketAddr, SocketAddr), Translation>);
+struct State {
+    /// Since when netfilter is told to keep away from the programs' ports.
+    apart_since: Option<Instant>,
+    /// When its connections were last noted in the table.
+    noted: Option<Instant>,
+    /// The map as it was last written; `None` = not by this run.
+    written: Option<BTreeMap<SourceKey, SourceValue>>,
+    /// Addresses that connections of the table may have.
+    used: BTreeSet<IpAddr>,
+}
 
-impl Watched {
-    /// Returns those that were open.
-    pub fn open(&self) -> impl Iterator<Item = &Translation> {
-        self.0.values().filter(|found| !found.is_closing)
-    }
-
-    /// Returns notices of what has begun and ended since the last look, as netfilter gives them. A connection that ends and makes
-    /// room for another one with the same ends between two looks is missed.
-    pub fn follow(&mut self, present: Vec<Translation>) -> Vec<Translation> {
-        let present = present
-            .into_iter()
-            .map(|found| ((found.from, found.to), found));
-        let before = std::mem::replace(&mut self.0, present.collect());
-        let mut notices = Vec::new();
-        let ended = |found: &Translation| Translation {
-            is_over: true,
-            ..*found
+/// Follows the node's duty as a gateway. Does not end.
+pub(super) async fn follow(node: Node, netlink: Handle) {
+    let mut duties = node.reconciler.egress.duty.subscribe();
+    let mut looks = ticks::every(LOOK_EVERY);
+    let mut state = State::default();
+    let (mut is_busy, mut told) = (true, false);
+    loop {
+        tokio::select! {
+            () = looks.tick(), if is_busy => {}
+            Ok(()) = duties.changed() => {}
+        }
+        // Until the records are known, what an earlier run has left stays in use.
+        let is_gateway = duties
+            .borrow_and_update()
+            .as_ref()
+            .map(|duty| duty.is_gateway);
+        let is_on = is_gateway.map(|is_gateway| is_gateway && node.reconciler.egress.may_be_fast());
+        let kept = match is_on {
+            Some(true) => state.keep(&node, &netlink).await,
+            Some(false) => state.stop(&node),
+            // On other nodes, the question would only load a module of the kernel.
+            None if node.maps.sources.is_empty().is_ok_and(|is_empty| is_empty) => Ok(()),
+            None => state.yield_to_ipsec(&node).map(drop),
         };
-        for (ends, held) in &before {
-            let is_there = |found: &Translation| !found.is_closing && found.seen_as == held.seen_as;
-            if !held.is_closing && !self.0.get(ends).is_some_and(is_there) {
-                notices.push(ended(held));
-            }
+        is_busy = is_on != Some(false) || kept.is_err();
+        match kept {
+            Ok(()) => told = false,
+            Err(error) if !std::mem::replace(&mut told, true) => warn!(
+                error = format!("{error:#}"),
+                "cannot tell the kernel programs which addresses this egress gateway has; netfilter may translate in their \
+                 place, which is slower; retrying"
+            ),
+            Err(_) => {}
         }
-        for (ends, found) in &self.0 {
-            let is_known = before.get(ends).is_some_and(|held| {
-                held.seen_as == found.seen_as && (!held.is_closing || found.is_closing)
-            });
-            if is_known {
-                continue;
-            }
-            notices.push(*found);
-            if found.is_closing {
-                notices.push(ended(found));
-            }
-        }
-        notices
     }
+}
+
+impl State {
+    async fn keep(&mut self, node: &Node, netlink: &Handle) -> anyhow::Result<()> {
+        let egress = &node.reconciler.egress;
+        egress.set_fast(true)?;
+        if self.yield_to_ipsec(node)? {
+            return Ok(());
+        }
+        let ports = egress.source_ports();
+        if ports.is_none_or(|ports| *ports.start() < OUTWARDS_PORT_END) {
+            return Ok(());
+        }
+        let apart_since = *self.apart_since.get_or_insert_with(Instant::now);
+        if apart_since.elapsed() < PORTS_SETTLE {
+            return Ok(());
+        }
+        if self.noted.is_none_or(|at| at.elapsed() >= NOTED_EVERY) {
+            tokio::task::block_in_place(|| -> anyhow::Result<()> {
+                Ok(entries::leave_to_netfilter(
+                    &node.maps,
+                    &netlink::translations()?,
+                )?)
+            })?;
+            self.noted = Some(Instant::now());
+        }
+        let sources = offer(node, netlink).await?.sources();
+        if self.written.as_ref() != Some(&sources) {
+            if self.written.is_none() {
+                self.used.extend(addresses(
+                    node.maps.sources.entries()?.iter().map(|(_, value)| value),
+                ));
+            }
+            self.used.extend(addresses(sources.values()));
+            self.written = None;
+            node.maps.sources.replace_all(&sources)?;
+            self.written = Some(sources);
+            node.metrics.egress.sources.set(self.count());
+        }
+        self.forget_lost(node, netlink).await
+    }
+
+    /// Withdraws if the host has IPsec policies, because the programs send past them, in clear. Returns whether it has some.
+    fn yield_to_ipsec(&mut self, node: &Node) -> anyhow::Result<bool> {
+        let has_policies =
+            netlink::has_ipsec_policies().inspect_err(|_| self.offer_nothing(node))?;
+        if has_policies {
+            self.withdraw(node)?;
+        }
+        Ok(has_policies)
+    }
+
+    /// Leaves new connections to netfilter until the next look. Open ones go on.
+    fn offer_nothing(&mut self, node: &Node) {
+        self.written = None;
+        // The caller reports a fault already, and tries again.
+        let _ = node.maps.sources.replace_all(&BTreeMap::new());
+    }
+
+    fn count(&self) -> i64 {
+        let count = self.written.as_ref().map_or(0, BTreeMap::len);
+        i64::try_from(count).unwrap_or(i64::MAX)
+    }
+
+    /// Ends connections under addresses that the machine has lost, as netfilter does.
+    async fn forget_lost(&mut self, node: &Node, netlink: &Handle) -> anyhow::Result<()> {
+        let mut lost = self.used.clone();
+        for ip in addresses(self.written.iter().flat_map(BTreeMap::values)) {
+            lost.remove(&ip);
+        }
+        if lost.is_empty() {
+            return Ok(());
+        }
+        for held in netlink::held_addresses(netlink).await? {
+            lost.remove(&held.ip);
+        }
+        if !lost.is_empty() {
+            tokio::task::block_in_place(|| entries::forget(&node.maps, |ip| lost.contains(&ip)))?;
+            self.used.retain(|ip| !lost.contains(ip));
+        }
+        Ok(())
+    }
+
+    fn stop(&mut self, node: &Node) -> anyhow::Result<()> {
+        self.withdraw(node)?;
+        Ok(node.reconciler.egress.set_fast(false)?)
+    }
+
+    /// Ends the programs' connections, and leaves new ones to netfilter.
+    fn withdraw(&mut self, node: &Node) -> anyhow::Result<()> {
+        // An earlier run may have been a gateway.
+        if !self.used.is_empty() || !node.maps.sources.is_empty()? {
+            tokio::task::block_in_place(|| -> anyhow::Result<()> {
+                node.maps.sources.replace_all(&BTreeMap::new())?;
+                Ok(entries::forget(&node.maps, |_| true)?)
+            })?;
+        }
+        *self = Self::default();
+        node.metrics.egress.sources.set(0);
+        Ok(())
+    }
+}
+
+fn addresses<'a>(sources: impl Iterator<Item = &'a SourceValue>) -> impl Iterator<Item = IpAddr> {
+    sources.map(|source| tables::ip(&source.address))
+}
+
+async fn offer(node: &Node, netlink: &Handle) -> anyhow::Result<Offer> {
+    let mut devices = BTreeMap::new();
+    let indexes = node.signals.gateway_devices.borrow().clone();
+    for index in indexes {
+        devices.insert(index, netlink::addresses(netlink, index).await?);
+    }
+    let ports = std::fs::read_to_string(SOCKET_PORTS).context(SOCKET_PORTS)?;
+    let first_port = ports.split_whitespace().next();
+    let first_port = first_port.and_then(|port| port.parse::<u16>().ok());
+    let packet_bytes = node.signals.underlay.borrow().pod_mtu;
+    let inner = node.reconciler.egress.lock();
+    Ok(Offer {
+        devices,
+        numbers: inner.service.numbers.clone(),
+        taken: inner.taken.clone(),
+        has_free_ports: first_port.is_some_and(|port| port >= OUTWARDS_PORT_END),
+        packet_bytes,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_ebpf::abi::v4_mapped;
-
     use super::*;
-    use crate::fixture::Fixture;
-
-    const POD: Address = v4_mapped([10, 1, 2, 4]);
-    const SERVER: Address = v4_mapped([203, 0, 113, 9]);
-
-    /// Both entries of a connection, as the programs write them.
-    fn connection(port: u8, flags: u32, seen_seconds: u32) -> [Entry; 2] {
-        let (gateway, server_port) = (v4_mapped([192, 0, 2, 1]), [1, 187]);
-        let request = BalancedKey {
-            source: POD,
-            destination: SERVER,
-            source_port_be: [100, port],
-            destination_port_be: server_port,
-            protocol: 6,
-            kind: BALANCED_OUTWARDS,
-            reserved: [0; 2],
-        };
-        let answer = BalancedKey {
-            source: SERVER,
-            destination: gateway,
-            source_port_be: server_port,
-            destination_port_be: [70, port],
-            kind: BALANCED_ANSWER,
-            ..request
-        };
-        let to = BalancedValue {
-            tag: 0,
-            source_port_be: answer.destination_port_be,
-            destination_port_be: server_port,
-            source: gateway,
-            destination: SERVER,
-            ifindex: 2,
-            seen_seconds,
-            list_id: 0,
-            flags,
-        };
-        let back = BalancedValue {
-            source_port_be: server_port,
-            destination_port_be: request.source_port_be,
-            source: SERVER,
-            destination: POD,
-            ..to
-        };
-        [(request, to), (answer, back)]
-    }
 
     #[test]
-    fn beginnings_and_ends_are_told_once() {
-        let fixture = Fixture::new("");
-        let outwards = &fixture.maps.outwards;
-        let mut watched = Watched::default();
-        let mut look = || -> Vec<(u16, bool)> {
-            let notices = watched.follow(connections(&fixture.maps).unwrap());
-            let mut told: Vec<_> = notices
-                .iter()
-                .map(|notice| (notice.from.port() - 25_600, notice.is_over))
-                .collect();
-            told.sort_unstable();
-            told
+    fn the_programs_get_only_addresses_that_are_certain_and_whose_ports_are_free() {
+        let ip = |text: &str| -> IpAddr { text.parse().unwrap() };
+        let mut offer = Offer {
+            devices: [
+                (
+                    2,
+                    vec![ip("192.0.2.1"), ip("2001:db8::1"), ip("2001:db8::2")],
+                ),
+                (3, Vec::new()),
+            ]
+            .into(),
+            numbers: [(vec![ip("198.51.100.7")], 1), (vec![ip("192.0.2.1")], 2)].into(),
+            taken: [ip("198.51.100.7")].into(),
+            has_free_ports: true,
+            packet_bytes: 1_450,
         };
-        let (open, short) = (connection(1, 0, 1), connection(2, BALANCED_ENDED, 1));
-        outwards.upsert(&[open, short].concat()).unwrap();
-        assert_eq!(look(), [(1, false), (2, false), (2, true)]);
-        assert_eq!(look(), []);
-        outwards.upsert(&connection(1, BALANCED_ENDED, 1)).unwrap();
-        assert_eq!(look(), [(1, true)]);
-        // A new connection from the same port, which is then forgotten.
-        outwards.upsert(&open).unwrap();
-        assert_eq!(look(), [(1, false)]);
-        outwards.delete(&open.map(|(key, _)| key)).unwrap();
-        assert_eq!(look(), [(1, true)]);
-        assert_eq!(look(), []);
-    }
-
-    #[test]
-    fn the_receiver_sees_the_gateway_and_ended_connections_make_room() {
-        let now = 1_000;
-        let reset = BALANCED_ENDED | BALANCED_RESET;
+        let listed = |offer: &Offer| -> Vec<String> {
+            let sources = offer.sources().into_values();
+            let line = |source: SourceValue| {
+                let SourceKey {
+                    ifindex, number, ..
+                } = source.key;
+                format!("{ifindex} {number} {}", tables::ip(&source.address))
+            };
+            sources.map(line).collect()
+        };
         let all = [
-            connection(1, 0, now),
-            connection(2, reset, now - 10),
-            connection(3, BALANCED_ENDED, now - 10),
-            connection(4, BALANCED_ENDED, now - 100),
+            "2 0 192.0.2.1",
+            "2 1 198.51.100.7",
+            "2 2 192.0.2.1",
+            "3 1 198.51.100.7",
+            "3 2 192.0.2.1",
         ];
-        let [_, (key, value)] = all[0];
-        let found = read(&key, &value);
-        assert_eq!(found.from, "10.1.2.4:25601".parse().unwrap());
-        assert_eq!(found.to, "203.0.113.9:443".parse().unwrap());
-        assert_eq!(found.seen_as, "192.0.2.1:17921".parse().unwrap());
-        let answers: Vec<Entry> = all.iter().map(|[_, answer]| *answer).collect();
-        let expected = [all[1], all[3]].concat().into_iter().map(|(key, _)| key);
-        assert_eq!(ended(&answers), expected.collect::<Vec<_>>());
+        assert_eq!(listed(&offer), all);
+        offer.has_free_ports = false;
+        assert_eq!(listed(&offer), [all[1], all[3]]);
     }
 }

@@ -242,10 +242,10 @@ async fn a_gateway_that_is_cut_off_gives_up_shared_addresses_of_policies_that_a_
 /// An entry of the kernel's map for a pod's connection through a gateway.
 fn flow(protocol: u8, gateway: u32, group: u32) -> (ConnectionKey, ConnectionValue) {
     let key = ConnectionKey {
-        pod: v4_mapped([10, 1, 1, 4]),
-        other: v4_mapped([203, 0, 113, 9]),
-        pod_port_be: [1, 1],
-        other_port_be: [0, 53],
+        source: v4_mapped([10, 1, 1, 4]),
+        destination: v4_mapped([203, 0, 113, 9]),
+        source_port_be: [1, 1],
+        destination_port_be: [0, 53],
         protocol,
         kind: 0,
         reserved: [0; 2],
@@ -253,10 +253,8 @@ fn flow(protocol: u8, gateway: u32, group: u32) -> (ConnectionKey, ConnectionVal
     let value = ConnectionValue {
         flags: 0,
         seen_seconds: 1,
-        translated: [0; 16],
-        translated_port_be: [0; 2],
-        reserved: [0; 2],
         way: connection_way(gateway, group),
+        ..ConnectionValue::default()
     };
     (key, value)
 }

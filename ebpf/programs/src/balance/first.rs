@@ -2,8 +2,8 @@
 
 use clustermesh_ebpf_abi::{CONFIG_BALANCE, NodeConfig};
 
-use super::{V4_ADDRESSES_OFFSET, V6_ADDRESSES_OFFSET};
 use crate::frame::{ETHERTYPE_IPV4, Frame};
+use crate::ip::{IP_OFFSET, V4_DESTINATION, V6_DESTINATION};
 use crate::parse::{Family, Packet, Words};
 
 /// Whether a packet answers such a client.
@@ -13,11 +13,11 @@ pub fn is_for_first(frame: Frame, config: &NodeConfig) -> bool {
     let v4 = frame.protocol() == ETHERTYPE_IPV4;
     let is_read = if v4 {
         let mut address = 0_u32;
-        let is_read = frame.load(V4_ADDRESSES_OFFSET + 4, &mut address).is_ok();
+        let is_read = frame.load(IP_OFFSET + V4_DESTINATION, &mut address).is_ok();
         found = Words::mapped(address);
         is_read
     } else {
-        frame.load(V6_ADDRESSES_OFFSET + 16, &mut found).is_ok()
+        frame.load(IP_OFFSET + V6_DESTINATION, &mut found).is_ok()
     };
     is_read && first_of_pods(config, v4).equals(&found)
 }

@@ -1,51 +1,16 @@
-//! Entries of connections whose packets are translated.
+//! Entries of the connection table for connections whose packets are translated.
 
 use core::sync::atomic::{Ordering, compiler_fence};
 
-use aya_ebpf::maps::{HashMap, LruHashMap};
-use clustermesh_ebpf_abi::{BalancedKey, BalancedValue, frontend_tag};
+use clustermesh_ebpf_abi::{CONNECTION_KEPT, ConnectionKey, ConnectionValue, connection_tag};
 
-use super::spread::mixed;
-use crate::parse::Words;
+use crate::maps::{CONNECTIONS, KEPT};
+use crate::parse::{PROTOCOL_TCP, Words};
+use crate::table;
 
-/// A map of such connections.
-pub trait Translated {
-    /// The entry of a connection.
-    fn entry(&self, key: &Key) -> Option<*mut Value>;
-    /// Writes an entry; false without memory, or if `flags` forbid it.
-    fn write(&self, key: &Key, value: &Value, flags: u64) -> bool;
-    /// Deletes the entry, if there is one.
-    fn forget(&self, key: &Key);
-}
-
-macro_rules! translated {
-    ($map:ident) => {
-        impl Translated for $map<BalancedKey, BalancedValue> {
-            #[inline(always)]
-            fn entry(&self, key: &Key) -> Option<*mut Value> {
-                // Same size and layout.
-                self.get_ptr_mut(key.as_key())
-                    .map(<*mut BalancedValue>::cast)
-            }
-
-            #[inline(always)]
-            fn write(&self, key: &Key, value: &Value, flags: u64) -> bool {
-                self.insert(key.as_key(), value.as_value(), flags).is_ok()
-            }
-
-            #[inline(always)]
-            fn forget(&self, key: &Key) {
-                let _ = self.remove(key.as_key());
-            }
-        }
-    };
-}
-
-translated!(LruHashMap);
-translated!(HashMap);
-
-/// A `BalancedKey`, written by words.
+/// A `ConnectionKey`, written by words.
 #[repr(C)]
+#[derive(Clone, Copy)]
 pub struct Key {
     pub source: Words,
     pub destination: Words,
@@ -55,7 +20,7 @@ pub struct Key {
     pub protocol: u32,
 }
 
-/// A `BalancedValue`, written by words.
+/// A `ConnectionValue`, written by words.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Value {
@@ -66,6 +31,7 @@ pub struct Value {
     pub destination: [u32; 4],
     pub ifindex: u32,
     pub seen_seconds: u32,
+    /// `ConnectionValue::way`: the list of backends, or on a gateway a count of bytes.
     pub list_id: u32,
     pub flags: u32,
 }
@@ -75,12 +41,11 @@ impl Key {
     #[inline(always)]
     pub fn tag(&self) -> u32 {
         let ([a, b, c, d], [e, f, g, h]) = (self.source.0, self.destination.0);
-        let addresses = frontend_tag([a, b, c, d, self.ports]);
-        addresses ^ mixed(frontend_tag([e, f, g, h, self.protocol]))
+        connection_tag([a, b, c, d, e, f, g, h, self.ports, self.protocol])
     }
 
     #[inline(always)]
-    fn as_key(&self) -> &BalancedKey {
+    fn as_key(&self) -> &ConnectionKey {
         // SAFETY: same size and layout, weaker alignment, any bytes are valid.
         unsafe { &*core::ptr::from_ref(self).cast() }
     }
@@ -88,7 +53,7 @@ impl Key {
 
 impl Value {
     #[inline(always)]
-    fn as_value(&self) -> &BalancedValue {
+    fn as_value(&self) -> &ConnectionValue {
         // SAFETY: same size and layout, any bytes are valid.
         unsafe { &*core::ptr::from_ref(self).cast() }
     }
@@ -97,22 +62,60 @@ impl Value {
 /// Copies what is remembered of a connection; false if there is nothing. The kernel may use the entry for another connection
 /// meanwhile, which the tag shows: it is written first and read last.
 #[inline(always)]
-pub fn recall(map: &impl Translated, key: &Key, into: &mut Value) -> bool {
-    let Some(value) = map.entry(key) else {
-        return false;
-    };
-    // SAFETY: the entry is there.
+pub fn recall(key: &Key, into: &mut Value) -> bool {
+    recall_at(key, into).is_some()
+}
+
+/// As [`recall`], and gives the entry itself.
+#[inline(always)]
+pub fn recall_at(key: &Key, into: &mut Value) -> Option<*mut Value> {
+    let value = table::entry(key.as_key(), key.protocol as u8 == PROTOCOL_TCP)?.cast::<Value>();
+    // SAFETY: the entry is there; same size and layout.
     unsafe {
         *into = *value;
         compiler_fence(Ordering::Acquire);
-        (&raw const (*value).tag).read_volatile() == key.tag()
+        ((&raw const (*value).tag).read_volatile() == key.tag()).then_some(value)
     }
 }
 
-/// Notes that a packet passed.
+/// Writes the entry of a connection that is not open; false without memory, or if `flags` forbid it.
 #[inline(always)]
-pub fn note(map: &impl Translated, key: &Key, now: u32, flags: u32) {
-    if let Some(value) = map.entry(key) {
+pub fn write(key: &Key, value: &Value, flags: u64) -> bool {
+    CONNECTIONS
+        .insert(key.as_key(), value.as_value(), flags)
+        .is_ok()
+}
+
+/// Deletes the entry that [`recall`] has copied into `held`.
+#[inline(always)]
+pub fn forget(key: &Key, held: &Value) {
+    let _ = CONNECTIONS.remove(key.as_key());
+    if held.flags & CONNECTION_KEPT != 0 {
+        let _ = KEPT.remove(key.as_key());
+    }
+}
+
+/// Notes that a packet passed, in the entry that [`recall`] has copied into `held`. It moves to the map that `flags` name.
+#[inline(always)]
+pub fn note(key: &Key, held: &mut Value, now: u32, flags: u32) {
+    let was_kept = held.flags & CONNECTION_KEPT != 0;
+    held.seen_seconds = now;
+    held.flags = flags;
+    let entry = match (was_kept, flags & CONNECTION_KEPT != 0) {
+        (true, true) => KEPT.get_ptr_mut(key.as_key()),
+        (false, false) => CONNECTIONS.get_ptr_mut(key.as_key()),
+        (false, true) => {
+            table::keep(key.as_key(), held.as_value());
+            return;
+        }
+        (true, false) => {
+            // In this order, packets on other CPUs always find one of both.
+            write(key, held, 0);
+            let _ = KEPT.remove(key.as_key());
+            return;
+        }
+    };
+    if let Some(value) = entry {
         // SAFETY: whole words; of two CPUs that write at once either may win.
         unsafe {
             (*value).seen_seconds = now;

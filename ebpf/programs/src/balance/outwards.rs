@@ -1,278 +1,286 @@
-//! TCP connections over IPv4 that leave by this node as their pods' egress gateway, where `[egress] fast` is set.
+//! TCP and UDP that leave by this node as their pods' egress gateway, translated by the connection table.
 //!
 //! ```text
 //! pod ─ tunnel ─▶ from_network: unpacked and translated ─▶ outside, past the host's stack
-//! outside ─▶ from_network: translated back ─▶ cm_host, outwards ─▶ from_host ─▶ tunnel ─▶ pod
+//! pod of this node, or WireGuard ─▶ cm_host, inwards: from_pods translates ─▶ outside
+//! outside ─▶ from_network or from_world: translated back ─▶ cm_host, outwards ─▶ from_host ─▶ pod
 //! ```
 //!
-//! The ports are some that neither netfilter nor sockets choose. Netfilter translates all the rest: other protocols, IPv6,
-//! fragments, addresses that a policy gives, and connections that have begun there or find no port here. So it does for pods
-//! of this node, and of nodes that are sent to encrypted.
+//! The ports are some that neither netfilter nor sockets choose. The following packets keep their mark and reach the host,
+//! where netfilter translates them under the same address:
+//!
+//! * other protocols, IP options, and source ports below 1,024, because these must stay privileged;
+//! * connections for whose device the agent has named no address, or whose device is narrower than pods' packets;
+//! * connections that find no port, no room in the table, or none in the ring of notices.
+//!
+//! A connection stays with the one of both that it began with. An entry with `CONNECTION_STACKS` says that it is netfilter's.
+
+mod begin;
+pub mod errors;
+pub mod home;
+mod notice;
+mod pieces;
 
 use aya_ebpf::bindings::{
-    __sk_buff, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_REDIRECT, TC_ACT_SHOT,
-    TC_ACT_UNSPEC,
+    __sk_buff, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_REDIRECT, TC_ACT_UNSPEC,
+    bpf_redir_neigh,
 };
-use aya_ebpf::helpers::generated::{
-    bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_redirect, bpf_redirect_neigh,
-};
+use aya_ebpf::helpers::generated::{bpf_fib_lookup, bpf_redirect, bpf_redirect_neigh};
 use clustermesh_ebpf_abi::{
-    BALANCED_ANSWER, BALANCED_ENDED, BALANCED_OUTWARDS, BALANCED_RESET, CONFIG_EGRESS_FAST,
-    EGRESS_ADDRESS_MASK, EGRESS_MARK_BIT, NodeConfig, OUTWARDS_PORTS,
+    CONFIG_EGRESS_FAST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_OUTWARDS, CONNECTION_RESET,
+    CONNECTION_STACKS, DropReason, EGRESS_MARK_BIT, NOTICE_ENDED, connection_idle_seconds,
 };
 
-use super::known::{Translated as _, note, recall};
-use super::read::{PLAIN_HEADER, V4_TRANSPORT_OFFSET};
-use super::{
-    BROKEN, BalanceRoom, IP_OFFSET, PORTS_BYTES, TRANSLATED, V4_ADDRESSES_OFFSET,
-    V4_CHECKSUM_OFFSET, back,
-};
-use crate::connection::seconds;
-use crate::fib;
+use super::BalanceRoom;
+use super::known::{Value, forget, note};
+use crate::fib::{AF_INET, AF_INET6};
 use crate::frame::Frame;
-use crate::maps::{CONFIG, NODES, OUTWARDS};
-use crate::parse::{Family, PROTOCOL_ICMP, PROTOCOL_TCP, Words, ipv4_is_fragment};
-use crate::route::ipcache_in;
-use crate::transport::{TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
+use crate::maps::CONFIG;
+use crate::table::{quiet_seconds, seconds};
+use crate::transport::TCP_RST;
+use crate::verdict::count_drop;
 
-/// Types of ICMP messages that quote a packet (RFC 792).
-const ICMP_UNREACHABLE: u8 = 3;
-const ICMP_TIME_EXCEEDED: u8 = 11;
-const ICMP_CHECKSUM_OFFSET: u32 = V4_TRANSPORT_OFFSET + 2;
-/// Offset of the quoted packet, behind 8 bytes of ICMP.
-const QUOTED_OFFSET: u32 = V4_TRANSPORT_OFFSET + 8;
-const ADDRESS_BYTES: u64 = 4;
+/// Kinds of packets, beside 0 for one that the programs do not translate.
+pub(super) const WHOLE: u8 = 1;
+const FIRST_PIECE: u8 = 2;
+pub(super) const LATER_PIECE: u8 = 3;
+/// An ICMP error.
+const ERROR: u8 = 4;
 
-/// Sends a packet out at once if it can, in place of giving it to the host: one that a policy lets out by this node.
+/// Results of [`outwards_find`], beside 0 for a packet of netfilter's.
+const KNOWN: u32 = 1;
+const NEW: u32 = 2;
+
+/// For so long a SYN counts as a repetition of one that netfilter has got, and gets no second port here.
+const SYN_REPEATED_SECONDS: u32 = 8;
+
+/// Sends a packet out that a policy lets out by this node, in place of giving it to the host: `TC_ACT_*`.
+///
+/// Each step is a function of its own, and none calls another one: `from_network` leaves them 192 bytes of stack.
 #[inline(always)]
-pub fn leave(frame: Frame) {
-    // An address that the policy gives has a number in the mark.
-    if frame.mark() & (EGRESS_MARK_BIT | EGRESS_ADDRESS_MASK) == EGRESS_MARK_BIT
-        && may_translate_out(frame.skb) != 0
-    {
-        translate_out(frame.skb);
-    }
-}
-
-/// Takes an answer to such a packet, or an error about it: `TC_ACT_*`.
-#[inline(always)]
-pub fn come_back(frame: Frame, config: &NodeConfig) -> i32 {
-    if config.flags & CONFIG_EGRESS_FAST == 0 {
+pub fn leave(frame: Frame) -> i32 {
+    let skb = frame.skb;
+    if frame.mark() & EGRESS_MARK_BIT == 0 || !is_on() {
         return TC_ACT_UNSPEC;
     }
-    match translate_home(frame.skb, config.host_ifindex) {
-        TRANSLATED => TC_ACT_REDIRECT,
-        BROKEN => TC_ACT_SHOT,
-        _ if translate_error(frame.skb, config.host_ifindex) != 0 => TC_ACT_REDIRECT,
-        _ => TC_ACT_UNSPEC,
-    }
-}
-
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn translate_home(skb: *mut __sk_buff, host_ifindex: u32) -> u32 {
-    back(&OUTWARDS, Frame { skb }, host_ifindex)
-}
-
-/// Whether a packet is one that [`translate_out`] can translate. The first one of a connection must leave by the device that leads
-/// to its pod's node, because by another one it would need another address.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn may_translate_out(skb: *mut __sk_buff) -> u32 {
-    let frame = Frame { skb };
-    let (Some(room), Some(config)) = (BalanceRoom::here(), CONFIG.get(0)) else {
-        return 0;
+    let kind = read(skb, CONNECTION_OUTWARDS);
+    let found = match kind {
+        0 => 0,
+        ERROR => errors::translate(skb, CONNECTION_OUTWARDS, true),
+        LATER_PIECE => pieces::outwards_later(),
+        _ => outwards_find(skb),
     };
-    if config.flags & CONFIG_EGRESS_FAST == 0
-        || !room.read(frame, BALANCED_OUTWARDS)
-        || !room.is_tcp()
-        || room.is_v6 != 0
-    {
-        return 0;
+    let is_ours = match found {
+        0 => false,
+        NEW => begin::begin(skb),
+        _ => true,
+    };
+    if kind == FIRST_PIECE {
+        pieces::outwards_first(is_ours.into());
     }
-    if !room.begins() || room.leaves_by_underlay(frame, config) {
-        return 1;
+    if !is_ours {
+        return TC_ACT_UNSPEC;
     }
-    room.forget_outwards();
-    0
+    if found == NEW || outwards_route(skb, 0) != 0 {
+        outwards_send(skb);
+    }
+    TC_ACT_REDIRECT
 }
 
-/// Translates the packet that [`may_translate_out`] has just read, and sends it.
+#[inline(always)]
+fn is_on() -> bool {
+    CONFIG
+        .get(0)
+        .is_some_and(|config| config.flags & CONFIG_EGRESS_FAST != 0)
+}
+
+/// Reads a packet into the room, for an entry of that kind. Gives [`WHOLE`] or one of the numbers after it.
+#[inline(always)]
+fn read(skb: *mut __sk_buff, kind: u8) -> u8 {
+    match outwards_read(skb, kind.into()) {
+        0 => pieces::outwards_read_rare(skb, kind.into()) as u8,
+        _ => WHOLE,
+    }
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn translate_out(skb: *mut __sk_buff) -> u32 {
-    let (Some(room), Some(config)) = (BalanceRoom::here(), CONFIG.get(0)) else {
-        return 0;
-    };
-    let now = seconds();
-    if room.begins() {
-        if !room.begin_outwards(config, now) {
-            room.forget_outwards();
-            return 0;
-        }
-    } else if !recall(&OUTWARDS, &room.packet, &mut room.to) || !room.keep_outwards(now) {
-        return 0;
-    }
-    // No device has the index 0: the kernel drops a packet that is translated by half.
-    let ifindex = if room.rewrite(Frame { skb }) {
-        room.to.ifindex
-    } else {
-        0
-    };
-    // SAFETY: takes numbers; without parameters the kernel asks its routes.
-    unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) };
-    1
+extern "C" fn outwards_read(skb: *mut __sk_buff, kind: u32) -> u32 {
+    BalanceRoom::here().map_or(0, |room| room.read(Frame { skb }, kind as u8).into())
 }
 
-impl BalanceRoom {
-    #[inline(always)]
-    const fn begins(&self) -> bool {
-        self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN
-    }
-
-    /// Notes the device by which a new connection leaves; false if it is another one.
-    #[inline(always)]
-    fn leaves_by_underlay(&mut self, frame: Frame, config: &NodeConfig) -> bool {
-        let Some(owner) = ipcache_in(&mut self.address, &self.packet.source) else {
-            return false;
-        };
-        let Some(node) = NODES.get(owner.node_index) else {
-            return false;
-        };
-        // As if it had come by `cm_host`, as it does without this.
-        let (status, route) = fib::lookup(
-            frame,
-            config.host_ifindex,
-            Family::V4,
-            Some(&self.packet.source),
-            &self.packet.destination,
-            0,
-        );
-        self.to.ifindex = route.ifindex;
-        (status == i64::from(BPF_FIB_LKUP_RET_SUCCESS)
-            || status == i64::from(BPF_FIB_LKUP_RET_NO_NEIGH))
-            && route.ifindex == node.egress_ifindex
-            && Words::from_value(&node.endpoint).is_mapped()
-    }
-
-    /// Without this, packets that netfilter is to translate would get the port of an earlier connection.
-    #[inline(always)]
-    fn forget_outwards(&self) {
-        OUTWARDS.forget(&self.packet);
-    }
-
-    /// Chooses a port of this node for a new connection. False: there is none.
-    #[inline(always)]
-    fn begin_outwards(&mut self, config: &NodeConfig, now: u32) -> bool {
-        let own = Words::from_value(&config.underlay_v4);
-        if own.is_zero() {
-            return false;
-        }
-        self.to.source = own.0;
-        self.to.destination = self.packet.destination.0;
-        self.to.ports = self.packet.ports;
-        // They belong to the hash by which a port is chosen.
-        self.service = [0; 5];
-        self.is_sticky = 0;
-        self.keeps_client = 0;
-        if !self.take_port(&OUTWARDS, config.host_ifindex, now, OUTWARDS_PORTS) {
-            return false;
-        }
-        self.to.tag = self.packet.tag();
-        self.to.seen_seconds = now;
-        self.to.list_id = 0;
-        self.to.flags = 0;
-        OUTWARDS.write(&self.packet, &self.to, 0)
-    }
-
-    /// Notes once in a second, and at the end, that the connection is in use. False: the kernel has dropped the entry of its
-    /// answers, and another connection may have the port.
-    #[inline(always)]
-    fn keep_outwards(&mut self, now: u32) -> bool {
-        let end = if self.tcp_flags & TCP_RST != 0 {
-            BALANCED_ENDED | BALANCED_RESET
-        } else if self.tcp_flags & TCP_FIN != 0 {
-            BALANCED_ENDED
-        } else {
-            0
-        };
-        if now == self.to.seen_seconds && end == 0 {
-            return true;
-        }
-        self.expect_answers();
-        if !recall(&OUTWARDS, &self.answer, &mut self.back) || !self.is_own_answer() {
-            self.forget_outwards();
-            return false;
-        }
-        note(&OUTWARDS, &self.answer, now, self.back.flags | end);
-        note(&OUTWARDS, &self.packet, now, self.to.flags | end);
-        true
-    }
-}
-
-/// Translates an ICMP error about a packet that [`translate_out`] has translated, and the packet that it quotes. Without these
-/// errors no pod would learn that a path takes less.
+/// Looks for the packet's connection, and notes the packet there.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn translate_error(skb: *mut __sk_buff, host_ifindex: u32) -> u32 {
-    let frame = Frame { skb };
+extern "C" fn outwards_find(skb: *mut __sk_buff) -> u32 {
     let Some(room) = BalanceRoom::here() else {
         return 0;
     };
-    // SAFETY: the field is longer.
-    let outer = unsafe { &mut *room.header.as_mut_ptr().cast::<[u32; 6]>() };
-    if frame.has_vlan_tag() || frame.load(IP_OFFSET, outer).is_err() {
-        return 0;
+    let now = seconds();
+    if room.recall_and_count(Frame { skb }, now) {
+        if room.to.flags & CONNECTION_STACKS == 0 {
+            if !room.begins() && room.keep_outwards(now) {
+                return KNOWN;
+            }
+        } else if room.is_tcp() {
+            if quiet_seconds(room.to.seen_seconds, now) <= SYN_REPEATED_SECONDS {
+                return 0;
+            }
+        } else if !room.has_expired(&room.to, now) {
+            if room.to.seen_seconds != now {
+                note(&room.packet, &mut room.to, now, CONNECTION_STACKS);
+            }
+            return 0;
+        }
+        return room.forget_outwards(now);
     }
-    let [first, fragment, protocol, _, receiver, icmp] = *outer;
-    if first as u8 != PLAIN_HEADER
-        || ipv4_is_fragment(fragment)
-        || (protocol >> 8) as u8 != PROTOCOL_ICMP
-        || !matches!(icmp as u8, ICMP_UNREACHABLE | ICMP_TIME_EXCEEDED)
-    {
-        return 0;
+    if room.is_tcp() && !room.begins() {
+        0
+    } else {
+        NEW
     }
-    // SAFETY: as above.
-    let quoted = unsafe { &mut *room.header.as_mut_ptr().cast::<[u32; 6]>() };
-    if frame.load(QUOTED_OFFSET, quoted).is_err() {
+}
+
+/// Asks the host's routes for the packet, as if it had come by `cm_host`; 0 = they have no way for it. With `packet_bytes` the way must
+/// take so much. Without, a packet that has no way is dropped: netfilter would give it another port.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn outwards_route(skb: *mut __sk_buff, packet_bytes: u32) -> u32 {
+    let (Some(room), Some(config)) = (BalanceRoom::here(), CONFIG.get(0)) else {
         return 0;
-    }
-    let [first, fragment, protocol, source, destination, ports] = *quoted;
-    if first as u8 != PLAIN_HEADER
-        || ipv4_is_fragment(fragment)
-        || (protocol >> 8) as u8 != PROTOCOL_TCP
-        || source != receiver
-    {
-        return 0;
-    }
-    room.answer.source = Words::mapped(destination);
-    room.answer.destination = Words::mapped(source);
-    room.answer.ports = ports.rotate_right(16);
-    room.answer.protocol = u32::from(PROTOCOL_TCP) | (u32::from(BALANCED_ANSWER) << 8);
-    if !recall(&OUTWARDS, &room.answer, &mut room.back) || room.back.ifindex != host_ifindex {
-        return 0;
-    }
-    let pod = room.back.destination[3];
-    let pods_ports = (ports & 0xffff_0000) | (room.back.ports >> 16);
-    let (from, to) = (u64::from(source), u64::from(pod));
-    // The sum over a quoted header is the same before and after, so only the port changes the ICMP checksum.
-    // SAFETY: the context is valid.
-    let is_summed = unsafe {
-        bpf_l3_csum_replace(skb, QUOTED_OFFSET + 10, from, to, ADDRESS_BYTES) == 0
-            && bpf_l4_csum_replace(
-                skb,
-                ICMP_CHECKSUM_OFFSET,
-                ports.into(),
-                pods_ports.into(),
-                PORTS_BYTES,
-            ) == 0
-            && bpf_l3_csum_replace(skb, V4_CHECKSUM_OFFSET, from, to, ADDRESS_BYTES) == 0
     };
-    let is_translated = is_summed
-        && frame.store(QUOTED_OFFSET + 12, &pod).is_ok()
-        && frame.store(QUOTED_OFFSET + 20, &pods_ports).is_ok()
-        && frame.store(V4_ADDRESSES_OFFSET + 4, &pod).is_ok();
-    // SAFETY: takes two numbers. As above, 0 drops the packet.
-    unsafe { bpf_redirect(if is_translated { host_ifindex } else { 0 }, 0) };
+    let ends = (&raw const room.packet.source).cast();
+    // Routing rules may name these. The pod's own port stays out, because later fragments do not know it.
+    let ports = match room.piece {
+        LATER_PIECE => room.to.ports,
+        _ => room.packet.ports,
+    };
+    room.route.l4_protocol = room.packet.protocol as u8;
+    room.route.dport = (ports >> 16) as u16;
+    let status = room.find_route(Frame { skb }, ends, config.host_ifindex, packet_bytes);
+    // The redirect asks for a neighbour that is not known yet.
+    let has_way = status == BPF_FIB_LKUP_RET_SUCCESS || status == BPF_FIB_LKUP_RET_NO_NEIGH;
+    if packet_bytes != 0 {
+        return has_way.into();
+    }
+    if has_way {
+        // Entries of earlier builds may name no device.
+        if room.to.ifindex == 0
+            || room.to.ifindex == room.route.ifindex
+            || begin::may_move(skb, room)
+        {
+            return 1;
+        }
+        // Its address is of no use on that device. The next packet begins anew.
+        if room.piece != LATER_PIECE {
+            room.forget_earlier(seconds());
+        }
+    }
+    discard(DropReason::NoRoute);
+    0
+}
+
+/// Translates the packet by `to`, and sends it by `route`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn outwards_send(skb: *mut __sk_buff) -> u32 {
+    let Some(room) = BalanceRoom::here() else {
+        return 0;
+    };
+    if room.piece != ERROR && !room.rewrite(Frame { skb }) {
+        discard(DropReason::Malformed);
+        return 0;
+    }
+    room.next_hop.nh_family = room.route.family.into();
+    // SAFETY: the kernel has put the next hop in place of the destination. The parameters are as large as is said.
+    unsafe {
+        room.next_hop.__bindgen_anon_1.ipv6_nh = room.route.__bindgen_anon_4.ipv6_dst;
+        let size = size_of::<bpf_redir_neigh>() as i32;
+        bpf_redirect_neigh(room.route.ifindex, &raw mut room.next_hop, size, 0);
+    }
     1
+}
+
+/// Makes the verdict `TC_ACT_REDIRECT` drop the packet: no device has the index 0.
+#[inline(always)]
+fn discard(reason: DropReason) {
+    count_drop(reason as u32);
+    // SAFETY: takes two numbers.
+    unsafe { bpf_redirect(0, 0) };
+}
+
+impl BalanceRoom {
+    /// Fills `route` for a packet that comes in by `ifindex`. `ends` are its source and destination, somewhere in this room. Gives the
+    /// kernel's status.
+    #[inline(always)]
+    fn find_route(
+        &mut self,
+        frame: Frame,
+        ends: *const [[u32; 4]; 2],
+        ifindex: u32,
+        packet_bytes: u32,
+    ) -> u32 {
+        let route = &mut self.route;
+        route.ifindex = ifindex;
+        route.__bindgen_anon_1.tot_len = packet_bytes as u16;
+        // The last look-up has left its metric there.
+        route.__bindgen_anon_2.flowinfo = 0;
+        // SAFETY: the addresses lie in the room, and the query is as large as is said.
+        unsafe {
+            if self.is_v6 == 0 {
+                route.family = AF_INET as u8;
+                route.__bindgen_anon_3.ipv4_src = (*ends)[0][3];
+                route.__bindgen_anon_4.ipv4_dst = (*ends)[1][3];
+            } else {
+                route.family = AF_INET6 as u8;
+                route.__bindgen_anon_3.ipv6_src = (*ends)[0];
+                route.__bindgen_anon_4.ipv6_dst = (*ends)[1];
+            }
+            let size = size_of_val(route) as i32;
+            bpf_fib_lookup(frame.skb.cast(), route, size, 0) as u32
+        }
+    }
+
+    /// Whether an entry of the packet's connection has been idle for too long.
+    #[inline(always)]
+    fn has_expired(&self, entry: &Value, now: u32) -> bool {
+        let protocol = self.packet.protocol as u8;
+        quiet_seconds(entry.seen_seconds, now)
+            > connection_idle_seconds(protocol, CONNECTION_OUTWARDS, entry.flags)
+    }
+
+    /// Forgets the entry in `to`, which is of an earlier connection. Gives what [`outwards_find`] gives.
+    #[inline(always)]
+    fn forget_outwards(&mut self, now: u32) -> u32 {
+        if self.begins() {
+            self.forget_earlier(now);
+            return NEW;
+        }
+        forget(&self.packet, &self.to);
+        if self.is_tcp() { 0 } else { NEW }
+    }
+
+    /// Notes that the connection is in use, or has ended. False: it has lost its port.
+    #[inline(always)]
+    fn keep_outwards(&mut self, now: u32) -> bool {
+        if self.is_no_news(now) {
+            return true;
+        }
+        if !self.recall_other_side() || self.has_expired(&self.back, now) {
+            return false;
+        }
+        let mut end = self.end();
+        if end != 0 && self.back.flags & CONNECTION_ENDED == 0 {
+            self.tell(NOTICE_ENDED, self.to.list_id + self.back.list_id, now);
+        }
+        if self.tcp_flags & TCP_RST != 0 {
+            end |= CONNECTION_RESET;
+        }
+        // A single question with its answer keeps its port for a short time only.
+        if !self.is_tcp() {
+            self.back.flags &= !CONNECTION_ASKED;
+        }
+        self.note_both(now, end);
+        true
+    }
 }

@@ -1,12 +1,14 @@
 //! Reads the packets that can be translated: TCP and UDP, whole, and without IP options.
 
-use super::{BalanceRoom, IP_OFFSET};
+use super::BalanceRoom;
+use super::outwards::WHOLE;
 use crate::frame::{ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES};
+use crate::ip::IP_OFFSET;
 use crate::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words, ipv4_is_fragment};
 use crate::transport::TCP_FLAGS_OFFSET;
 
 /// Of a header without options, as all have that are translated.
-pub(super) const V4_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV4_BYTES) as u32;
+const V4_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV4_BYTES) as u32;
 const V6_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV6_BYTES) as u32;
 /// Version 4, five words.
 pub(super) const PLAIN_HEADER: u8 = 0x45;
@@ -24,6 +26,7 @@ impl BalanceRoom {
             _ => return false,
         };
         self.tcp_flags = 0;
+        self.piece = WHOLE;
         match protocol {
             PROTOCOL_TCP => {
                 let offset = self.transport_offset + TCP_FLAGS_OFFSET;

@@ -21,14 +21,6 @@ pub fn place(list_id: &u32, count: u32, hash: u32) -> u32 {
     }
 }
 
-/// Spreads bits that differ over the whole word (the last steps of MurmurHash3).
-#[inline(always)]
-pub const fn mixed(word: u32) -> u32 {
-    let word = (word ^ (word >> 16)).wrapping_mul(0x85eb_ca6b);
-    let word = (word ^ (word >> 13)).wrapping_mul(0xc2b2_ae35);
-    word ^ (word >> 16)
-}
-
 /// A number below `count` for a hash.
 #[inline(always)]
 pub const fn part(hash: u32, count: u32) -> u32 {

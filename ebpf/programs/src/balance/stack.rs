@@ -1,11 +1,12 @@
 //! Packets for a service's address and port that are the host's stack's all the same.
 
-use clustermesh_ebpf_abi::BALANCED_STACKS;
+use clustermesh_ebpf_abi::CONNECTION_STACKS;
 
+use super::BalanceRoom;
 use super::first::first_of_pods;
-use super::known::{Translated as _, Value, recall};
-use super::{BalanceRoom, TCP_ACK, TCP_RST, TCP_SYN};
-use crate::maps::{BALANCED, CONFIG};
+use super::known::{Value, recall, write};
+use crate::maps::CONFIG;
+use crate::transport::{TCP_RST, TCP_SYN};
 
 impl BalanceRoom {
     /// Whether the packet has got a backend, to which the host's stack is to send it. If that is a service's address, too, the two
@@ -21,11 +22,11 @@ impl BalanceRoom {
     /// is a service's. The first answer shows it, and is remembered for those that follow.
     #[inline(always)]
     pub(super) fn is_stacks(&mut self) -> bool {
-        if !self.is_tcp() || self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN {
+        if !self.is_tcp() || self.begins() {
             return false;
         }
-        if recall(&BALANCED, &self.packet, &mut self.to) {
-            return self.to.flags & BALANCED_STACKS != 0;
+        if recall(&self.packet, &mut self.to) {
+            return self.to.flags & CONNECTION_STACKS != 0;
         }
         if self.tcp_flags & (TCP_SYN | TCP_RST) == 0 {
             return false;
@@ -38,10 +39,10 @@ impl BalanceRoom {
             ifindex: 0,
             seen_seconds: 0,
             list_id: 0,
-            flags: BALANCED_STACKS,
+            flags: CONNECTION_STACKS,
         };
         // Without memory the next packet is taken for a client's.
-        BALANCED.write(&self.packet, &self.to, 0);
+        write(&self.packet, &self.to, 0);
         true
     }
 }

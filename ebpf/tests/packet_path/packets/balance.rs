@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
-    CONFIG_BALANCE, CONFIG_POLICY, CONFIG_STRICT, DIRECTION_INGRESS, DropReason, FRONTEND_HERE,
-    FRONTEND_STICKY, FrontendKey, IDENTITY_HEALTH, IDENTITY_REMOTE_NODE, MAGLEV_ROOM, MESH_PODS,
-    MaglevValue, NodeConfig, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, POLICED_INGRESS, POLICY_BASE_BITS,
-    PolicyKey,
+    CONFIG_BALANCE, CONFIG_POLICY, CONFIG_STRICT, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT,
+    ConnectionKey, ConnectionValue, DIRECTION_INGRESS, DropReason, FRONTEND_HERE, FRONTEND_STICKY,
+    FrontendKey, IDENTITY_HEALTH, IDENTITY_REMOTE_NODE, MAGLEV_ROOM, MESH_PODS, MaglevValue,
+    NodeConfig, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, POLICED_INGRESS, POLICY_BASE_BITS, PolicyKey,
 };
 
 use crate::support::bpf::{Context, Datapath, addr};
@@ -14,6 +14,7 @@ use crate::support::packet::{
     TCP, UDP, ethernet, fix_transport, fix_v4, ip, packet, tcp, udp, verified,
 };
 
+use super::connections::{FIN, fill, flood, stay_on_this_cpu};
 use super::fixture::*;
 
 /// Addresses of one family.
@@ -122,7 +123,11 @@ fn ports(payload: &[u8]) -> [u16; 2] {
 
 /// A backend's answer to that address and port.
 fn answer(family: &Family, backend: &str, to: IpAddr, port: u16) -> Vec<u8> {
-    let mut segment = tcp(SYN | ACK, b"");
+    answer_with(family, backend, (to, port), SYN | ACK)
+}
+
+fn answer_with(family: &Family, backend: &str, (to, port): (IpAddr, u16), flags: u8) -> Vec<u8> {
+    let mut segment = tcp(flags, b"");
     segment[..2].copy_from_slice(&BACKEND_PORT.to_be_bytes());
     segment[2..4].copy_from_slice(&port.to_be_bytes());
     ethernet(&segment_of(family, backend, &to.to_string(), &segment))
@@ -154,6 +159,141 @@ fn a_connection_gets_a_backend_and_its_answers_go_back_to_the_client() {
         let others = answer(&family, backend, ip(family.router), port ^ 1);
         let outcome = datapath.run("from_pods", &others);
         assert_eq!((outcome.verdict, outcome.packet), (PASS, others));
+    }
+}
+
+const RST: u8 = 4;
+
+/// Makes a connection to the family's first backend. Returns the address and port under which that knows the client.
+fn shake_hands(datapath: &Datapath, family: &Family) -> (IpAddr, u16) {
+    let (source, _, payload) = translated(datapath, &segment(family, family.node, SYN), UNDERLAY);
+    let client = (source, ports(&payload)[0]);
+    assert!(is_answered(datapath, family, client, SYN | ACK));
+    assert_eq!(
+        kept(datapath, family, client),
+        [false; 2],
+        "anybody may ask"
+    );
+    translated(datapath, &segment(family, family.node, ACK), UNDERLAY);
+    client
+}
+
+fn is_answered(datapath: &Datapath, family: &Family, client: (IpAddr, u16), flags: u8) -> bool {
+    let answer = answer_with(family, family.backends[0], client, flags);
+    datapath.run("from_pods", &answer).verdict == REDIRECT
+}
+
+/// The keys of both entries of that connection.
+fn keys(family: &Family, (router, port): (IpAddr, u16)) -> [ConnectionKey; 2] {
+    let request = ConnectionKey {
+        source: addr(family.client),
+        destination: addr(family.node),
+        source_port_be: 1_000_u16.to_be_bytes(),
+        destination_port_be: 80_u16.to_be_bytes(),
+        protocol: TCP,
+        kind: CONNECTION_OF_CLIENT,
+        reserved: [0; 2],
+    };
+    let answer = ConnectionKey {
+        source: addr(family.backends[0]),
+        destination: addr(&router.to_string()),
+        source_port_be: BACKEND_PORT.to_be_bytes(),
+        destination_port_be: port.to_be_bytes(),
+        kind: CONNECTION_OF_BACKEND,
+        ..request
+    };
+    [request, answer]
+}
+
+/// Whether they stand among the open connections.
+fn kept(datapath: &Datapath, family: &Family, client: (IpAddr, u16)) -> [bool; 2] {
+    keys(family, client).map(|key| datapath.has_connection("KEPT", &key))
+}
+
+#[test]
+fn clients_outlive_a_flood_and_new_ones_are_refused_while_there_is_no_room() {
+    stay_on_this_cpu();
+    let datapath = balancing();
+    let clients = [V4, V6].map(|family| {
+        open(&datapath, &family, &family.backends[..1], 0);
+        let client = shake_hands(&datapath, &family);
+        // From now on, who has lost its entries gets another backend.
+        open(&datapath, &family, &family.backends[1..], 0);
+        (family, client)
+    });
+    // Both families have the same list here.
+    open(&datapath, &V4, &V4.backends[1..], 0);
+    flood(&datapath);
+    fill(&datapath, 4);
+    let request = |port: u16, flags: u8| {
+        let mut request = tcp(flags, b"");
+        request[..2].copy_from_slice(&port.to_be_bytes());
+        segment_of(&V4, V4.client, V4.node, &request)
+    };
+    // The last one that begins finds no room, and lives all the same.
+    let (source, _, payload) = translated(&datapath, &request(1_001, SYN), UNDERLAY);
+    let accepted = answer(&V4, V4.backends[1], source, ports(&payload)[0]);
+    for _ in 0..2 {
+        assert_eq!(datapath.run("from_pods", &accepted).verdict, REDIRECT);
+        translated(&datapath, &request(1_001, ACK), UNDERLAY);
+    }
+    let context = Context {
+        came_in_on: UNDERLAY,
+        ..Context::default()
+    };
+    let refused = datapath.run_with("to_pods", &ethernet(&request(1_002, SYN)), context);
+    assert_eq!(refused.verdict, DROP);
+    assert_eq!(datapath.drops(DropReason::ConnectionsFull), 1);
+    for (family, client) in clients {
+        assert!(is_answered(&datapath, &family, client, ACK));
+        let (_, chosen, _) = translated(&datapath, &segment(&family, family.node, ACK), UNDERLAY);
+        assert_eq!(chosen, ip(family.backends[0]));
+    }
+}
+
+#[test]
+fn a_clients_connection_makes_room_however_it_ends() {
+    let datapath = balancing();
+    open(&datapath, &V4, &V4.backends[..1], 0);
+    for (is_clients, flags) in [
+        (true, FIN | ACK),
+        (false, FIN | ACK),
+        (true, RST),
+        (false, RST),
+        (true, SYN),
+    ] {
+        let client = shake_hands(&datapath, &V4);
+        assert_eq!(kept(&datapath, &V4, client), [true; 2]);
+        if is_clients {
+            translated(&datapath, &segment(&V4, V4.node, flags), UNDERLAY);
+        } else {
+            assert!(is_answered(&datapath, &V4, client, flags));
+        }
+        assert_eq!(
+            kept(&datapath, &V4, client),
+            [false; 2],
+            "{is_clients} {flags}"
+        );
+        // The other side may go on.
+        assert!(is_answered(&datapath, &V4, client, ACK));
+    }
+}
+
+#[test]
+fn the_programs_take_an_entry_that_an_upgrade_has_written() {
+    let datapath = balancing();
+    for family in [V4, V6] {
+        let client = (ip(family.router), 20_000);
+        let [request, answer] = keys(&family, client);
+        let back = ConnectionValue {
+            tag: answer.tag(),
+            source: request.destination,
+            destination: request.source,
+            ..ConnectionValue::default()
+        };
+        assert!(!is_answered(&datapath, &family, client, ACK));
+        datapath.set_connection("CONNECTIONS", &answer, &back);
+        assert!(is_answered(&datapath, &family, client, ACK));
     }
 }
 

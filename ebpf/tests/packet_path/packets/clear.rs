@@ -60,7 +60,7 @@ fn configure(datapath: &Datapath, flags: u32, wireguard_mark: u32) {
         wireguard_ifindexes: [LOOPBACK, 0],
         wireguard_mark,
         wireguard_ports_be: [WIREGUARD_PORT.to_be_bytes(), SECOND_PORT.to_be_bytes()],
-        control_ports_be: [SERVER_PORT.to_be_bytes(), [0; 2], [0; 2], [0; 2]],
+        control_ports_be: [SERVER_PORT, 0, 0, 0, 0, 0].map(u16::to_be_bytes),
         ..config()
     });
 }

@@ -14,15 +14,15 @@ use crate::support::packet::{ICMP, TCP, UDP, packet, tunnelled, udp};
 
 const OTHER: &str = "10.2.0.9";
 const PORT: u16 = 80;
-const FIN: u8 = 1;
+pub const FIN: u8 = 1;
 
 /// A connection to the pod's port, or one with another protocol between the same two.
 fn key(protocol: u8, other_port: u16) -> ConnectionKey {
     ConnectionKey {
-        pod: addr(V4),
-        other: addr(OTHER),
-        pod_port_be: PORT.to_be_bytes(),
-        other_port_be: other_port.to_be_bytes(),
+        source: addr(V4),
+        destination: addr(OTHER),
+        source_port_be: PORT.to_be_bytes(),
+        destination_port_be: other_port.to_be_bytes(),
         protocol,
         kind: 0,
         reserved: [0; 2],
@@ -30,14 +30,11 @@ fn key(protocol: u8, other_port: u16) -> ConnectionKey {
 }
 
 /// The other side asked first, and its last packet came at that time.
-const fn value(flags: u32, seen_seconds: u32) -> ConnectionValue {
+fn value(flags: u32, seen_seconds: u32) -> ConnectionValue {
     ConnectionValue {
         flags,
         seen_seconds,
-        translated: [0; 16],
-        translated_port_be: [0; 2],
-        reserved: [0; 2],
-        way: 0,
+        ..ConnectionValue::default()
     }
 }
 
@@ -66,11 +63,33 @@ fn open(datapath: &Datapath, other_port: u16) {
 }
 
 /// Each CPU learns for itself that there is no room.
-fn stay_on_this_cpu() {
+pub fn stay_on_this_cpu() {
     let mut only = CpuSet::new();
     only.set(sched_getcpu().expect("a number"))
         .expect("a possible CPU");
     sched_setaffinity(Pid::from_raw(0), &only).expect("this CPU");
+}
+
+fn of_others(number: u32) -> ConnectionKey {
+    let mut key = key(TCP, 1000);
+    key.source[12..].copy_from_slice(&number.to_be_bytes());
+    key
+}
+
+/// Pushes out all entries that may give way, by connections of somebody else that nobody has answered.
+pub fn flood(datapath: &Datapath) {
+    let asked = value(CONNECTION_ASKED, now_seconds());
+    for number in 0..2 * CONNECTIONS_MAX {
+        datapath.set_connection("CONNECTIONS", &of_others(number), &asked);
+    }
+}
+
+/// Takes all room for open connections but the entries that are `taken` already.
+pub fn fill(datapath: &Datapath, taken: u32) {
+    let open = value(0, now_seconds());
+    for number in taken..KEPT_MAX {
+        datapath.set_connection("KEPT", &of_others(number), &open);
+    }
 }
 
 #[test]
@@ -79,22 +98,10 @@ fn open_connections_outlive_a_flood_and_new_ones_are_refused_while_there_is_no_r
     let datapath = policed(POLICED_INGRESS | POLICED_EGRESS);
     datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, PORT));
     open(&datapath, 1000);
-    // Somebody else's connections that nobody has answered.
-    let of_others = |number: u32| {
-        let mut key = key(TCP, 1000);
-        key.pod[12..].copy_from_slice(&number.to_be_bytes());
-        key
-    };
-    let now = now_seconds();
-    for number in 0..2 * CONNECTIONS_MAX {
-        let asked = value(CONNECTION_ASKED, now);
-        datapath.set_connection("CONNECTIONS", &of_others(number), &asked);
-    }
+    flood(&datapath);
     assert!(answers(&datapath, 1000, ACK), "after a flood");
 
-    for number in 1..KEPT_MAX {
-        datapath.set_connection("KEPT", &of_others(number), &value(0, now));
-    }
+    fill(&datapath, 1);
     // The last one that begins finds no room, and lives all the same.
     open(&datapath, 1001);
     assert!(answers(&datapath, 1001, ACK));
@@ -136,8 +143,8 @@ fn connections_are_forgotten_after_the_same_time_as_linux_forgets_them() {
             // The identifier stands in place of both ports.
             _ => (
                 ConnectionKey {
-                    pod_port_be: [7; 2],
-                    other_port_be: [7; 2],
+                    source_port_be: [7; 2],
+                    destination_port_be: [7; 2],
                     ..key(ICMP, 0)
                 },
                 packet(V4, OTHER, ICMP, &[0, 0, 0, 0, 7, 7, 0, 1]),

@@ -2,9 +2,10 @@
 
 use clustermesh_ebpf_abi::{
     CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_OUTSIDE,
-    DropReason, FORWARDED_MARK_BIT, IDENTITY_ANY, IDENTITY_HOST, InterfaceValue, NodeConfig,
-    OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS,
-    POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey, TrafficPath, all_of_cluster,
+    DropReason, ENDPOINT_HOST, EndpointValue, FORWARDED_MARK_BIT, IDENTITY_ANY, IDENTITY_HEALTH,
+    IDENTITY_HOST, IDENTITY_REMOTE_NODE, InterfaceValue, NodeConfig, OTHER_IS_BLOCK,
+    POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS,
+    POLICY_BASE_BITS, POLICY_PORT_BITS, PROBE_MARK, PolicyKey, TrafficPath, all_of_cluster,
 };
 
 use crate::support::bpf::{Context, Datapath, addr};
@@ -305,7 +306,7 @@ fn what_the_host_hands_on_is_marked_and_what_it_sends_itself_is_not() {
 }
 
 #[test]
-fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings() {
+fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings_of_nodes() {
     const MACHINE: u32 = POD + 7;
     let datapath = policed(0);
     let host = 7;
@@ -338,8 +339,44 @@ fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings() {
     assert!(!asks());
     let answer = ethernet(&segment((own, 80), (other, 1000), SYN | ACK));
     assert!(passes(&datapath, "from_host", &answer));
-    let ping = packet(other, own, ICMP, &[8, 0, 0, 0, 7, 7, 0, 1]);
-    assert!(comes_in(&datapath, &ping));
+    let ping = |from, to| packet(from, to, ICMP, &[8, 0, 0, 0, 7, 7, 0, 1]);
+    let pong = |from, to| ethernet(&packet(from, to, ICMP, &[0, 0, 0, 0, 7, 7, 0, 1]));
+    assert!(!comes_in(&datapath, &ping(other, own)));
+    let own_ping = ethernet(&ping(own, other));
+    assert!(!passes(&datapath, "from_host", &own_ping));
+    let probe = datapath.run_marked("from_host", &own_ping, PROBE_MARK);
+    assert_eq!(probe.verdict, REDIRECT);
+    let reply = packet(other, own, ICMP, &[0, 0, 0, 0, 7, 7, 0, 1]);
+    assert!(comes_in(&datapath, &reply));
+    // As a gateway it refuses a packet that it was to hand on.
+    let quoted = segment((other, 1000), ("203.0.113.9", 80), SYN);
+    let too_big = [&[3, 4, 0, 0, 0, 0, 5, 0], &quoted[..]].concat();
+    let too_big = ethernet(&packet(own, other, ICMP, &too_big));
+    assert!(passes(&datapath, "from_host", &too_big));
+    // A node asks, and then another machine.
+    let (router, health) = ("10.2.0.1", "10.1.0.2");
+    datapath.set_ipcache(addr(router), 128, IDENTITY_REMOTE_NODE, 2);
+    let (asking, asked) = ("192.168.2.1", "192.168.1.1");
+    let of_node = tunnelled(asking, asked, IDENTITY_REMOTE_NODE, &ping(router, own));
+    assert!(passes(&datapath, "from_network", &of_node));
+    assert!(passes(&datapath, "from_host", &pong(own, router)));
+    let endpoint = EndpointValue {
+        ifindex: host,
+        identity: IDENTITY_HEALTH,
+        pod_mac: POD_MAC,
+        host_mac: END_MAC,
+        flags: ENDPOINT_HOST,
+    };
+    datapath.set_endpoint(addr(health), &endpoint);
+    assert!(comes_in(&datapath, &ping(other, health)));
+    assert!(passes(&datapath, "from_host", &pong(health, other)));
+    // A policy allows pings.
+    datapath.allow(&PolicyKey {
+        own: MACHINE,
+        ..port(DIRECTION_INGRESS, REMOTE, ICMP, 8)
+    });
+    assert!(comes_in(&datapath, &ping(other, own)));
+    assert!(passes(&datapath, "from_host", &pong(own, other)));
 }
 
 #[test]

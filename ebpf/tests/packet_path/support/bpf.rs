@@ -14,8 +14,8 @@ use clustermesh_ebpf_abi::{
     ConnectionValue, DropReason, EGRESS_BASE_BITS, EgressKey, EgressValue, EndpointValue,
     FrontendKey, FrontendValue, IPCACHE_PREFIX_BASE_BITS, InterfaceValue, IpcacheKey, IpcacheValue,
     MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig, NodeValue, OutsideValue,
-    POLICY_ALLOW, PolicedValue, PolicyKey, PolicyValue, SentValue, TrafficPath, TrafficValue,
-    WireTraffic, v4_mapped,
+    POLICY_ALLOW, PolicedValue, PolicyKey, PolicyValue, SentValue, SourceValue, TrafficPath,
+    TrafficValue, WireTraffic, v4_mapped,
 };
 
 const OBJECT: &[u8] = include_bytes!(env!("CLUSTERMESH_BPF_OBJECT"));
@@ -37,7 +37,8 @@ pub fn bytes_of<T: Copy>(value: &T) -> &[u8] {
     unsafe { std::slice::from_raw_parts(std::ptr::from_ref(value).cast(), size_of::<T>()) }
 }
 
-fn value_of<T: Copy>(bytes: &[u8]) -> T {
+/// The value of the ABI that has these bytes.
+pub fn value_of<T: Copy>(bytes: &[u8]) -> T {
     assert!(bytes.len() >= size_of::<T>());
     // SAFETY: enough bytes, and the ABI's types are plain integers.
     unsafe { bytes.as_ptr().cast::<T>().read_unaligned() }
@@ -243,6 +244,11 @@ impl Datapath {
             address: prefix.0,
         };
         self.update("EGRESS", &key, value);
+    }
+
+    /// An address under which connections leave by this gateway.
+    pub fn set_source(&self, source: &SourceValue) {
+        self.update("SOURCES", &source.key, source);
     }
 
     /// A service's virtual address, and its backends in a list of that number.

@@ -210,6 +210,22 @@ impl Node {
         self.configure(CONFIG_BALANCE);
     }
 
+    /// Gives the node the programs of an egress gateway.
+    pub fn translate_outwards(&self) {
+        self.attach("cm_host", "to_pods", TcAttachType::Egress);
+        self.attach("cm_host", "from_pods", TcAttachType::Ingress);
+        self.attach("eth0", "to_network", TcAttachType::Egress);
+    }
+
+    /// The way to node `other` takes no more than that.
+    pub fn narrow(&self, other: u8, path_mtu_bytes: u16) {
+        let value = NodeValue {
+            path_mtu_bytes,
+            ..self.node_value(other, false, false)
+        };
+        self.datapath.set_node(u32::from(other), &value);
+    }
+
     /// As [`Self::learn`], of a node that is sent to through WireGuard and taken from there only.
     pub fn learn_encrypted(&self, other: u8, v6_outside: bool, direct: bool) {
         self.learn(other, v6_outside, direct);
@@ -275,7 +291,7 @@ impl Node {
             wireguard_ifindexes: [wireguard_ifindex(&self.host), 0],
             wireguard_mark: WIREGUARD_MARK,
             wireguard_ports_be: [WIREGUARD_PORT.to_be_bytes(), [0; 2]],
-            control_ports_be: [CONTROL_PORT.to_be_bytes(), [0; 2], [0; 2], [0; 2]],
+            control_ports_be: [CONTROL_PORT, 0, 0, 0, 0, 0].map(u16::to_be_bytes),
             ..NodeConfig::EMPTY
         });
     }

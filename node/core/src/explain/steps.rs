@@ -130,7 +130,7 @@ impl View<'_> {
         if !is_near && self.world.judges_machine(from, PolicyType::Egress) {
             return Step::new(Stage::Leave, from, Verdict::Unknown, FOR_NODE);
         }
-        if let Some(text) = unjudged(from, from.address == to.address, self.protocol) {
+        if let Some(text) = unjudged(from, to, self.protocol) {
             return passes(text);
         }
         if other == IDENTITY_HOST {
@@ -301,7 +301,7 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
     if world.is_some_and(|world| world.judges_machine(to, PolicyType::Ingress)) {
         return step(Verdict::Unknown, FOR_NODE);
     }
-    if let Some(text) = unjudged(to, from.address == to.address, protocol) {
+    if let Some(text) = unjudged(to, from, protocol) {
         return step(Verdict::Allowed, text);
     }
     let is_own_node = from.kind == Kind::Machine
@@ -341,13 +341,16 @@ fn tried(step: Step, enforcement: Enforcement) -> Step {
 }
 
 /// Why policies do not judge what a side sends or gets.
-fn unjudged(own: &Side, is_itself: bool, protocol: u8) -> Option<&'static str> {
-    if is_itself {
+fn unjudged(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
+    if own.address == other.address {
         Some("it always reaches itself")
     } else if own.identity <= RESERVED_IDENTITY_MAX {
         Some("network policies do not select nodes")
-    } else if own.kind == Kind::Machine && is_icmp(protocol) {
-        Some("network policies do not judge ICMP of machines")
+    } else if own.kind == Kind::Machine
+        && is_icmp(protocol)
+        && other.identity <= RESERVED_IDENTITY_MAX
+    {
+        Some("on machines, network policies judge ICMP of workloads only")
     } else {
         None
     }

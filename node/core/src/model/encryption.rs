@@ -251,7 +251,8 @@ impl Model {
             found.push(ProvableNode {
                 cluster: cluster.into(),
                 node: name.clone(),
-                addresses: [&record.routers[..], &record.health].concat(),
+                // A machine's router address is a workload's, which policies may close.
+                addresses: [&record.health[..], &record.routers].concat(),
                 is_covered: self.is_covered(*source, record),
                 protection: self.protection(*source, name, record),
                 kernel_ifindex: encrypted.map(|value| value.egress_ifindex),

@@ -175,21 +175,4 @@ impl Machine {
         self.has_sizes = is_wanted;
         Ok(())
     }
-
-    pub(super) async fn guard_ways_out(&mut self) -> anyhow::Result<()> {
-        if !self.is_guarded() {
-            return Ok(());
-        }
-        self.ways_out = host::ways_out(&self.handles.netlink, self.pair).await?;
-        // Needed even without a new device: another program may have detached ours.
-        if self.facts.is_some()
-            && !self.layout_changed
-            && let Err(error) = self.attach_encryption()
-        {
-            // The next check tries again.
-            let reasons = vec![format!("{error:#}")];
-            self.node.signals.unguarded.send_replace(reasons);
-        }
-        Ok(())
-    }
 }

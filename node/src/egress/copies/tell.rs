@@ -19,8 +19,8 @@ use tracing::{debug, warn};
 use super::{ANSWER_WAIT, CONNECTIONS_MAX, Connection, TOLD_EVERY, changes, send};
 use crate::config::Config;
 use crate::context::Node;
+use crate::egress::outwards::entries::all_translations;
 use crate::metrics::Metrics;
-use crate::netlink::translations;
 use crate::records::Reconciler;
 
 /// Name of the port in the log.
@@ -228,7 +228,8 @@ impl Source {
         let begun = Instant::now();
         if last.due.is_none_or(|due| begun >= due) {
             let shared = self.reconciler.egress.shared();
-            let found = tokio::task::block_in_place(translations)?;
+            let maps = &self.reconciler.egress.handles.maps;
+            let found = tokio::task::block_in_place(|| all_translations(maps))?;
             let (mut connections, mut uncopied) = (BTreeSet::new(), 0);
             let ours = found
                 .iter()
