@@ -65,6 +65,7 @@ fn systemd_understands_the_units() {
     let dir = tempfile::tempdir().unwrap();
     for name in [
         "clustermesh-node.service",
+        "clustermesh-resolver.service",
         "clustermesh-server.service",
         "clustermesh-vm.service",
     ] {

@@ -21,11 +21,12 @@
 //! | keys and devices | `encryption::task` | nodes, underlay | WireGuard devices, key files; the model: what the devices know |
 //! | relays | `relay` | the devices' counters of peers | endpoints of peers without a direct way |
 //! | masquerading | `masquerade` | pod CIDRs, underlay, nodes | the netfilter table `clustermesh` |
-//! | names | `dns` | services, other nodes | answers to pods; the netfilter table `clustermesh_names` |
+//! | names | `dns` | services, other nodes | answers to pods; the netfilter table `clustermesh_names`; orders for the stand-by resolver |
 //! | policies for this node | `host_policies` | policies, nodes | the netfilter table `clustermesh_host` |
 //! | gateways in use | `egress::probes` | egress policies, pods | the model: which gateways are silent; connections through them |
 //! | a machine's own way out | `egress::own` | egress policies that select the machine | the netfilter table `clustermesh_own_egress`, a route |
-//! | log of outgoing connections | `egress::log` | tracked connections | the log of egress gateways |
+//! | addresses of outgoing connections | `egress::outwards` | the duty as a gateway, devices | the map of sources |
+//! | log of outgoing connections | `egress::log` | notices of netfilter and of the programs | the log of egress gateways |
 //! | right to shared addresses | `egress::lease` | answers of servers and nodes | whether this gateway may have them |
 //! | copies of connections | `egress::copies` | egress policies, tracked connections | those that the next gateway continues |
 //! | egress gateway | `egress`, `clustermesh-egress-gw` | egress policies that name this node | the netfilter table `clustermesh_egress` |

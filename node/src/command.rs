@@ -26,6 +26,17 @@ pub enum Output {
     Json,
 }
 
+/// Arguments of `egress-drain`.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct DrainArgs {
+    /// Take new connections again.
+    #[arg(long, conflicts_with = "wait_seconds")]
+    undo: bool,
+    /// Return when no connection is left, or fail after this many seconds.
+    #[arg(long, value_name = "SECONDS")]
+    wait_seconds: Option<u32>,
+}
+
 /// Returns the status of the running agent.
 ///
 /// # Errors
@@ -230,11 +241,8 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
 ///
 /// # Errors
 /// No agent runs, or connections are left after `wait_seconds`.
-pub async fn egress_drain(
-    config: &Config,
-    undo: bool,
-    wait_seconds: Option<u32>,
-) -> anyhow::Result<()> {
+pub async fn egress_drain(config: &Config, args: DrainArgs) -> anyhow::Result<()> {
+    let DrainArgs { undo, wait_seconds } = args;
     let socket = config.socket();
     let channel = connect(&socket).await.map_err(|e| anyhow!(e))?;
     let mut agent = AgentClient::new(channel);

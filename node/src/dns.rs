@@ -7,8 +7,9 @@
 mod away;
 mod forward;
 mod listen;
+pub mod standby;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -19,7 +20,6 @@ use clustermesh_node_core::ipam::Ipam;
 use clustermesh_node_core::names::{Names, Reply, answer, failure, hidden};
 use clustermesh_process::Drain;
 use clustermesh_process::permits::{Permit, Permits};
-use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 use crate::config::dns::Dns;
@@ -30,6 +30,7 @@ use crate::state_files::NodeFacts;
 use crate::ticks;
 
 pub use away::remove;
+use listen::{Listeners, Resolver};
 
 /// Limit of forwarded queries and TCP connections at once, all clients together.
 const PENDING_MAX: usize = 1_024;
@@ -44,7 +45,7 @@ const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const RESOLVED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 /// The state that all listeners share.
-struct Resolver {
+struct OfAgent {
     node: Node,
     /// Learns the names of addresses outside the mesh from the answers.
     outside: Option<Outside>,
@@ -63,12 +64,12 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
         return;
     }
     tokio::spawn(away::run(node.clone(), drain.clone()));
-    let resolver = Arc::new(Resolver::new(node, outside));
+    let resolver = Arc::new(OfAgent::new(node, outside));
     let mut facts = resolver.node.signals.facts.subscribe();
     facts.mark_changed();
     let mut changes = resolver.node.reconciler.service_changes.subscribe();
     changes.mark_changed();
-    let mut listeners = Listeners::default();
+    let mut listening = Listening::default();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut is_stored = true;
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
@@ -78,11 +79,12 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
             Ok(()) = facts.changed() => {
                 let addresses = facts.borrow_and_update().as_ref().map(router_addresses);
                 if let Some(addresses) = addresses {
-                    listeners.follow(&resolver, &addresses);
+                    listening.addresses = addresses;
+                    listening.follow(&resolver);
                 }
             }
             () = looks.tick() => {
-                listeners.retry(&resolver);
+                listening.follow(&resolver);
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {
                     is_stored &= !resolver.refresh();
@@ -91,7 +93,10 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
                     is_stored = resolver.store();
                 }
                 let reconciler = &resolver.node.reconciler;
-                if reconciler.policies.tend_names() {
+                let has_news = reconciler.policies.hear_of(|| standby::take_heard(&resolver.node.files));
+                // Until the switch to a new layout, the connections are in maps that nobody reads here.
+                let may_forget = resolver.node.metrics.takeover_pending.get() == 0;
+                if reconciler.policies.tend_names(may_forget) || has_news {
                     reconciler.round();
                 }
             }
@@ -99,9 +104,7 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
         }
     }
     // Pods get answers until the process ends.
-    for mut tasks in listeners.by_address.into_values().flatten() {
-        tasks.detach_all();
-    }
+    listening.listeners.detach();
     if !is_stored {
         resolver.store();
     }
@@ -143,7 +146,7 @@ fn led_to_backends(
     (name.clone(), led)
 }
 
-impl Resolver {
+impl OfAgent {
     fn new(node: Node, outside: Option<Outside>) -> Self {
         let names = match node.files.names() {
             Ok(names) => names.map(|services| Arc::new(Names::new(services))),
@@ -207,34 +210,39 @@ impl Resolver {
         }
     }
 
-    /// Returns whether a client is served. Only pods and nodes of this cluster are: open resolvers are abused to flood
-    /// others.
+    fn count(&self, outcome: &str) {
+        let queries = &self.node.metrics.dns.queries;
+        queries.get_or_create(&label("outcome", outcome)).inc();
+    }
+}
+
+impl Resolver for OfAgent {
+    const SHARES_PORT: bool = false;
+
+    /// Only pods and nodes of this cluster are.
     fn serves(&self, client: IpAddr) -> bool {
         // This machine's own queries come from loopback, because the masquerade rules translate their source.
         if client.is_loopback() {
             return true;
         }
         let facts = self.node.signals.facts.borrow();
-        facts.as_ref().is_some_and(|facts| {
+        let is_served = facts.as_ref().is_some_and(|facts| {
             let own = facts.pod_cidr_v4.iter().chain(&facts.pod_cidr_v6);
             own.chain(&facts.cluster_pod_cidrs)
                 .any(|range| range.contains(client))
-        })
+        });
+        if !is_served {
+            self.count("stranger");
+        }
+        is_served
     }
 
-    /// Reports an answer that is on its way to a client.
     fn told(&self, client: IpAddr, answer: &[u8]) {
         if let Some(outside) = &self.outside {
             outside.count(&self.node.reconciler, client, answer);
         }
     }
 
-    fn count(&self, outcome: &str) {
-        let queries = &self.node.metrics.dns.queries;
-        queries.get_or_create(&label("outcome", outcome)).inc();
-    }
-
-    /// Returns `None` while this client, or all clients together, are at their limit of pending queries.
     fn permit(&self, client: IpAddr) -> Option<Permit> {
         let permit = self.permits.take(Some(client.to_string())).ok();
         if permit.is_none() {
@@ -243,7 +251,6 @@ impl Resolver {
         permit
     }
 
-    /// Returns the answer from memory; `Err` if an upstream resolver must be asked.
     fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()> {
         if !self.node.reconciler.policies.may_ask(client, query) {
             self.count("policy_denied");
@@ -262,7 +269,6 @@ impl Resolver {
         }
     }
 
-    /// Returns an upstream resolver's answer, or an error message if none answers.
     async fn forward(&self, query: &[u8], by_udp: bool) -> Option<Vec<u8>> {
         let port = self.node.config.dns.port;
         let own: Vec<SocketAddr> = {
@@ -296,43 +302,20 @@ impl Resolver {
     }
 }
 
-/// The sockets for each address: one for UDP and one for TCP.
+/// The agent's sockets, and what it has said of them.
 #[derive(Default)]
-struct Listeners {
-    /// `None` if the port is taken.
-    by_address: BTreeMap<IpAddr, Option<JoinSet<()>>>,
+struct Listening {
+    addresses: Vec<IpAddr>,
+    listeners: Listeners,
     fault: Option<String>,
 }
 
-impl Listeners {
-    /// Listens on these addresses and closes the sockets of all others.
-    fn follow(&mut self, resolver: &Arc<Resolver>, addresses: &[IpAddr]) {
-        self.by_address.retain(|held, _| addresses.contains(held));
-        for address in addresses {
-            self.by_address.entry(*address).or_default();
-        }
-        self.retry(resolver);
-    }
-
-    /// Tries again to listen where that failed, and where a socket has broken.
-    fn retry(&mut self, resolver: &Arc<Resolver>) {
-        if self.by_address.is_empty() {
-            return;
-        }
+impl Listening {
+    fn follow(&mut self, resolver: &Arc<OfAgent>) {
         let port = resolver.node.config.dns.port;
-        let mut fault = None;
-        for (address, tasks) in &mut self.by_address {
-            if tasks
-                .as_mut()
-                .is_some_and(|tasks| tasks.try_join_next().is_none())
-            {
-                continue;
-            }
-            *tasks = None;
-            match listen::start(resolver, SocketAddr::new(*address, port)) {
-                Ok(started) => *tasks = Some(started),
-                Err(error) => fault = Some(format!("{address} port {port}: {error}")),
-            }
+        let fault = self.listeners.follow(resolver, &self.addresses, port);
+        if self.addresses.is_empty() {
+            return;
         }
         let metrics = &resolver.node.metrics.dns;
         metrics.fault.set(fault.is_some().into());
@@ -346,8 +329,7 @@ impl Listeners {
             }
             self.fault = fault;
         }
-        let served = self.by_address.iter().filter(|(_, tasks)| tasks.is_some());
-        let served: Vec<IpAddr> = served.map(|(address, _)| *address).collect();
+        let served = self.listeners.served();
         let resolvers = &resolver.node.signals.resolvers;
         resolvers.send_if_modified(|held| {
             let is_new = held.as_ref() != Some(&served);

@@ -1,12 +1,12 @@
 //! Entry point of the node agent.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::Client;
 use clustermesh_node::config::{Config, DEFAULT_CONFIG, HELP};
-use clustermesh_node::{agent, command, removal};
+use clustermesh_node::{agent, command, dns, removal};
 use clustermesh_process::{LogFormat, install_crypto_provider, logging};
 
 /// The Clustermesh node agent: keeps the kernel's state equal to the mesh's records.
@@ -23,8 +23,21 @@ struct Arguments {
     command: Option<Command>,
 }
 
-#[derive(Clone, Copy, Subcommand)]
+#[derive(Subcommand)]
 enum Command {
+    #[command(flatten)]
+    OfAgent(OfAgent),
+    /// Answer the pods' DNS queries while the agent is away, within their policies. It reads no configuration: the agent tells it all.
+    Resolver {
+        /// The agent's `state_dir`.
+        #[arg(long, value_name = "DIR", default_value = "/var/lib/clustermesh/node")]
+        state_dir: PathBuf,
+    },
+}
+
+/// Commands that need the agent's configuration.
+#[derive(Clone, Copy, Subcommand)]
+enum OfAgent {
     /// Run the agent (the default).
     Run,
     /// Print the running agent's status.
@@ -39,14 +52,7 @@ enum Command {
     #[command(after_help = "\
 Example, before this machine is switched off:
   clustermesh-node egress-drain --wait-seconds 600")]
-    EgressDrain {
-        /// Take new connections again.
-        #[arg(long, conflicts_with = "wait_seconds")]
-        undo: bool,
-        /// Return when no connection is left, or fail after this many seconds.
-        #[arg(long, value_name = "SECONDS")]
-        wait_seconds: Option<u32>,
-    },
+    EgressDrain(command::DrainArgs),
     /// Detach the kernel programs and remove their maps; pods lose the network.
     Uninstall,
     /// Uninstall, and remove pods' interfaces and all state of this node.
@@ -55,6 +61,11 @@ Example, before this machine is switched off:
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    let command = match arguments.command {
+        Some(Command::Resolver { state_dir }) => return exit_code(stand_by(&state_dir)),
+        Some(Command::OfAgent(command)) => command,
+        None => OfAgent::Run,
+    };
     let config = match Config::load(&arguments.config) {
         Ok(config) => config,
         Err(error) => {
@@ -71,7 +82,17 @@ fn main() -> ExitCode {
         println!("{path}: the configuration is good");
         return ExitCode::SUCCESS;
     }
-    match start(config, arguments.command.unwrap_or(Command::Run)) {
+    exit_code(start(config, command))
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn stand_by(state_dir: &Path) -> anyhow::Result<()> {
+    logging::init(LogFormat::Text)?;
+    dns::standby::run(state_dir).await
+}
+
+fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("clustermesh-node: {error:#}");
@@ -91,24 +112,22 @@ fn check(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start(config: Config, command: Command) -> anyhow::Result<()> {
+fn start(config: Config, command: OfAgent) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
     runtime.block_on(async {
         match command {
-            Command::Run => {
+            OfAgent::Run => {
                 logging::init(config.log_format.parse()?)?;
                 agent::run(config).await
             }
-            Command::Status { output } => command::status(&config, output).await,
-            Command::Flows => command::flows(&config).await,
-            Command::EgressDrain { undo, wait_seconds } => {
-                command::egress_drain(&config, undo, wait_seconds).await
-            }
-            Command::Uninstall => removal::uninstall(&config).await,
-            Command::Cleanup => removal::cleanup(&config).await,
+            OfAgent::Status { output } => command::status(&config, output).await,
+            OfAgent::Flows => command::flows(&config).await,
+            OfAgent::EgressDrain(args) => command::egress_drain(&config, args).await,
+            OfAgent::Uninstall => removal::uninstall(&config).await,
+            OfAgent::Cleanup => removal::cleanup(&config).await,
         }
     })
 }

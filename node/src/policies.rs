@@ -33,6 +33,7 @@ use crate::state_files::{
 
 pub use connections::tend_connections;
 use names::Names;
+pub(crate) use names::now_unix_seconds;
 
 /// Time that ADD waits for the records. After it, a pod that policies select starts with the kernel's entries for its
 /// identity. These are from an earlier run. If there are none, no packet goes in or out yet.

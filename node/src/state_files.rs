@@ -41,13 +41,19 @@ const CILIUM_POLICIES_FILE: &str = "cilium-policies.json";
 /// Policies in tiers.
 const TIER_POLICIES_FILE: &str = "tier-policies.json";
 /// Addresses of names that policies allow.
-const POLICY_NAMES_FILE: &str = "policy-names.json";
+pub(crate) const POLICY_NAMES_FILE: &str = "policy-names.json";
 /// Names of services.
-const NAMES_FILE: &str = "names.json";
+pub(crate) const NAMES_FILE: &str = "names.json";
+/// Orders for the stand-by resolver.
+pub(crate) const STANDBY_FILE: &str = "standby.json";
+/// Answers with new addresses that the stand-by resolver has passed on. It writes this file itself.
+pub(crate) const STANDBY_HEARD_FILE: &str = "standby-heard.json";
 /// Entries of egress policies.
 const EGRESS_FILE: &str = "egress.json";
-/// All that [`StateFiles`] writes.
-pub const FILES: [&str; 13] = [
+/// All of these files.
+pub const FILES: [&str; 15] = [
+    STANDBY_FILE,
+    STANDBY_HEARD_FILE,
     NODE_FILE,
     ENDPOINTS_FILE,
     WORKLOADS_FILE,
@@ -470,19 +476,16 @@ impl StateFiles {
         self.write(NAMES_FILE, &names)
     }
 
-    fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StateError> {
-        let path = self.dir.join(name);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io_error("read", &path)(error)),
-        };
-        serde_json::from_slice(&bytes)
-            .map(Some)
-            .map_err(|source| StateError::Damaged { path, source })
+    /// The folder.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
 
-    fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StateError> {
+    fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StateError> {
+        read(&self.dir.join(name))
+    }
+
+    pub(crate) fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StateError> {
         // Two writers of one file would use the same temporary name.
         let _writing = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.dir.join(name);
@@ -497,6 +500,19 @@ impl StateFiles {
         };
         written.map_err(io_error("write", &path))
     }
+}
+
+/// Reads one of the files, also without the folder's lock; `None` if it is not there.
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateError> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(io_error("read", path)(error)),
+    };
+    let path = path.to_owned();
+    serde_json::from_slice(&bytes)
+        .map(Some)
+        .map_err(|source| StateError::Damaged { path, source })
 }
 
 /// Replaces a file so that a crash at any moment leaves the old or the new contents.

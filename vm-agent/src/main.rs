@@ -60,6 +60,11 @@ enum Command {
         #[arg(short, long, value_enum, default_value_t)]
         output: command::Output,
     },
+    /// Make new connections leave by other egress gateways than this machine; those that it translates go on
+    #[command(after_help = "\
+Example, before this machine is switched off:
+  clustermesh-vm egress-drain --wait-seconds 600")]
+    EgressDrain(command::DrainArgs),
     /// Find out why this machine cannot reach its cluster, and what helps
     Doctor {
         /// How to print it
@@ -115,6 +120,7 @@ fn main() -> ExitCode {
     let ended = match arguments.command {
         Command::Status { output } => runtime.block_on(status::run(&config, output)),
         Command::Leave => runtime.block_on(leave::run(&config, &arguments.config)),
+        Command::EgressDrain(args) => runtime.block_on(command::egress_drain(&config, args)),
         _ => runtime.block_on(serve(config)),
     };
     match ended {

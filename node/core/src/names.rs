@@ -281,6 +281,35 @@ pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
     encode(&response, bytes_max)
 }
 
+/// Answers a query for addresses with those that `known` has for the name and the family (true: IPv6). `None` if it has none, or
+/// the query is of another kind.
+#[must_use]
+pub fn answer_known(
+    query: &[u8],
+    by_udp: bool,
+    known: impl FnOnce(&str, bool) -> Vec<IpAddr>,
+) -> Option<Vec<u8>> {
+    /// So many fit into the 512 bytes that every client takes, also with the longest name.
+    const ADDRESSES_MAX: usize = 8;
+    let request = Message::from_vec(query).ok()?;
+    let [question] = request.queries.as_slice() else {
+        return None;
+    };
+    let kind = question.query_type;
+    if question.query_class != DNSClass::IN || !matches!(kind, RecordType::A | RecordType::AAAA) {
+        return None;
+    }
+    let mut found = known(&text_of(&question.name), kind == RecordType::AAAA);
+    if by_udp {
+        found.truncate(ADDRESSES_MAX);
+    }
+    let mut response = blank(&request.metadata);
+    response.metadata.authoritative = false;
+    response.answers = addresses(&question.name, &found, kind);
+    response.add_query(question.clone());
+    response.to_vec().ok().filter(|_| !found.is_empty())
+}
+
 /// The answer to a query that no upstream resolver has answered.
 #[must_use]
 pub fn failure(query: &[u8]) -> Option<Vec<u8>> {

@@ -7,6 +7,8 @@ use serde::Deserialize;
 
 /// Port of DNS.
 pub const PORT_DEFAULT: u16 = 53;
+/// Port of the stand-by resolver. Whoever answers there gets the pods' queries, so it is one that only root may take.
+const STANDBY_PORT_DEFAULT: u16 = 153;
 /// Largest number of upstream resolvers.
 const UPSTREAMS_MAX: usize = 8;
 
@@ -18,6 +20,8 @@ pub struct Dns {
     pub enabled: bool,
     /// UDP and TCP port on the router addresses.
     pub port: u16,
+    /// The same for `clustermesh-node resolver`, which answers while the agent is away.
+    pub standby_port: u16,
     /// Resolvers for names outside the mesh; empty = those of the machine's `resolv.conf`.
     pub upstreams: Vec<Upstream>,
 }
@@ -27,6 +31,7 @@ impl Default for Dns {
         Self {
             enabled: true,
             port: PORT_DEFAULT,
+            standby_port: STANDBY_PORT_DEFAULT,
             upstreams: Vec::new(),
         }
     }
@@ -57,6 +62,9 @@ impl Dns {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         if self.port == 0 {
             bail!("dns.port is 0: pods must know the port, and resolvers in programs know only 53");
+        }
+        if self.standby_port == 0 {
+            bail!("dns.standby_port is 0: the agent must know where the stand-by resolver listens");
         }
         if self.upstreams.len() > UPSTREAMS_MAX {
             bail!("dns.upstreams has more than {UPSTREAMS_MAX} resolvers");

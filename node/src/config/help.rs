@@ -57,6 +57,7 @@ Settings that may stand above [server], with their defaults:
   [dns]                        # names of services in every cluster, for pods and this machine; see docs/mesh.md
   enabled = true
   port = 53                    # UDP and TCP, on the node's router addresses
+  standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is away
   upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf
 
   [hubble]                     # flows for `hubble observe`; see docs/observability.md
@@ -77,7 +78,7 @@ Settings that may stand above [server], with their defaults:
   log_files = 10               # files put aside that are kept
   hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
   copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
-  fast = false                 # the kernel programs translate TCP, past the host's firewall; see docs/egress-details.md#speed
+  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/egress-details.md#speed
 
   [relay]                      # for nodes without a direct way to each other; see docs/vm.md#without-a-direct-way
   listen = ""                  # "0.0.0.0:443": this node relays for others, TCP; "" = it does not

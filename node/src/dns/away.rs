@@ -1,11 +1,12 @@
-//! Keeps names working for pods while no agent runs here: a netfilter table sends their queries to resolvers of other
-//! nodes.
+//! Keeps names working for pods while no agent runs here: a netfilter table sends their queries to another resolver. That is the
+//! [stand-by resolver](super::standby) where one runs, otherwise those of other nodes.
 //!
-//! The kernel looks whether somebody listens here, query by query. So it also helps after the agent was killed. Pods that
-//! may ask for certain names only are left out, because other nodes do not know their limits.
+//! The kernel looks whether somebody listens here, query by query. So it also helps after the agent was killed. Other nodes get
+//! no queries of pods that may ask for certain names only, because they cannot tell which pod asks.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clustermesh_process::Drain;
@@ -13,11 +14,13 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::forward::forward;
+use super::forward::{RESOLV_CONF, forward, upstreams};
 use super::router_addresses;
+use super::standby::{Askers, Orders};
 use crate::context::Node;
 use crate::host::HOST_DEVICE;
 use crate::netlink;
+use crate::state_files::STANDBY_FILE;
 use crate::ticks;
 
 /// Name of the table, of family `inet`.
@@ -43,15 +46,13 @@ const OUTCOME: (usize, u8) = (3, 0x0f);
 
 /// Keeps the table until the drain. It stays while no agent runs.
 pub(super) async fn run(node: Node, drain: Drain) {
-    let port = node.config.dns.port;
-    let policies = &node.reconciler.policies;
-    let mut compiled = policies.watch();
+    let mut compiled = node.reconciler.policies.watch();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut asking = JoinSet::new();
     let mut ask_from = Instant::now();
     // Rules of an earlier run stay until it is known who answers.
     let mut others = None;
-    let mut written = None;
+    let mut kept = Kept::default();
     let mut last_fault = String::new();
     loop {
         tokio::select! {
@@ -61,20 +62,22 @@ pub(super) async fn run(node: Node, drain: Drain) {
             Some(Ok(found)) = asking.join_next() => others = Some(found),
             () = drain.draining() => return,
         }
+        let Some(own) = node.signals.facts.borrow().as_ref().map(router_addresses) else {
+            continue;
+        };
         if asking.is_empty()
             && Instant::now() >= ask_from
             && let Some(routers) = next_routers(&node)
         {
             ask_from = Instant::now() + ASK_EVERY;
-            asking.spawn(answering(routers, port));
+            let dns = &node.config.dns;
+            let standby = own.iter().map(|ip| SocketAddr::new(*ip, dns.standby_port));
+            let of_nodes = routers.iter().map(|ip| SocketAddr::new(*ip, dns.port));
+            asking.spawn(answering(standby.chain(of_nodes).collect()));
         }
-        let own = node.signals.facts.borrow().as_ref().map(router_addresses);
-        let (Some(own), Some(others)) = (own, &others) else {
-            continue;
-        };
-        let rules = rules(port, &own, &policies.pods_without_limits(), others);
-        let kept = keep(rules, &mut written).await;
-        let fault = kept.err().map(|error| format!("{error:#}"));
+        let Some(others) = &others else { continue };
+        let followed = kept.follow(&node, own, others).await;
+        let fault = followed.err().map(|error| format!("{error:#}"));
         let fault = fault.unwrap_or_default();
         if !fault.is_empty() {
             looks.next_as_every(RETRY_AFTER);
@@ -85,11 +88,78 @@ pub(super) async fn run(node: Node, drain: Drain) {
             } else {
                 warn!(
                     fault,
-                    "cannot send DNS queries to other nodes; pods resolve no names while this agent restarts; retrying"
+                    "cannot send DNS queries to another resolver; pods resolve no names while this agent restarts; retrying"
                 );
             }
             last_fault = fault;
         }
+    }
+}
+
+/// The last orders for the stand-by resolver, and the last rules for the kernel.
+#[derive(Default)]
+struct Kept {
+    orders: Orders,
+    rules: Option<String>,
+    /// Some pods would get no answers.
+    leaves_some_out: bool,
+}
+
+impl Kept {
+    /// `own`: this node's resolvers. `others`: those that answer.
+    async fn follow(
+        &mut self,
+        node: &Node,
+        own: Vec<IpAddr>,
+        others: &BTreeSet<SocketAddr>,
+    ) -> anyhow::Result<()> {
+        let dns = &node.config.dns;
+        let askers = node.reconciler.policies.askers();
+        let (standby, of_nodes): (BTreeSet<SocketAddr>, _) =
+            others.iter().partition(|at| own.contains(&at.ip()));
+        let leaves_some_out = standby.is_empty() && !askers.limited.is_empty();
+        if leaves_some_out && !self.leaves_some_out {
+            warn!(
+                "pods whose policies limit names (rules.dns) resolve none while this agent restarts; run `clustermesh-node \
+                 resolver` beside it, or set node.standbyResolver in the chart"
+            );
+        }
+        self.leaves_some_out = leaves_some_out;
+        let (mut pods, limited) = (
+            askers.unlimited.clone(),
+            askers.limited.keys().copied().collect::<Vec<_>>(),
+        );
+        let of_agent: Vec<SocketAddr> = own
+            .iter()
+            .map(|ip| SocketAddr::new(*ip, dns.port))
+            .collect();
+        let orders = Orders {
+            upstreams: upstreams(dns, Path::new(RESOLV_CONF), &of_agent),
+            addresses: own.clone(),
+            port: dns.standby_port,
+            // Without a stand-by resolver, the file need not follow the pods.
+            pods: if standby.is_empty() {
+                Askers::default()
+            } else {
+                askers
+            },
+        };
+        let mut stored = Ok(());
+        if orders != self.orders {
+            stored = tokio::task::block_in_place(|| node.files.write(STANDBY_FILE, &orders));
+            if stored.is_ok() {
+                self.orders = orders;
+            }
+        }
+        // With outdated orders, as on a full disk, it would not know the pods' limits.
+        let resolvers = if standby.is_empty() || stored.is_err() {
+            of_nodes
+        } else {
+            pods.extend(limited);
+            standby
+        };
+        keep(rules(dns.port, &own, &pods, &resolvers), &mut self.rules).await?;
+        Ok(stored?)
     }
 }
 
@@ -101,23 +171,26 @@ fn next_routers(node: &Node) -> Option<Vec<IpAddr>> {
 }
 
 /// Returns those resolvers that answer.
-async fn answering(routers: Vec<IpAddr>, port: u16) -> BTreeSet<IpAddr> {
-    let asked = routers.into_iter().map(|router| async move {
-        let answer = forward(&[SocketAddr::new(router, port)], QUERY, true).await;
+async fn answering(resolvers: Vec<SocketAddr>) -> BTreeSet<SocketAddr> {
+    let asked = resolvers.into_iter().map(|resolver| async move {
+        let answer = forward(&[resolver], QUERY, true).await;
         let (place, mask) = OUTCOME;
         let outcome = answer.ok()?.get(place)? & mask;
-        (outcome == 0).then_some(router)
+        (outcome == 0).then_some(resolver)
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Returns the table as input of `nft`; `None` if there is nobody to ask, or no pod that may. `own`: this node's resolvers.
+/// All `others` have the same port.
 fn rules(
     port: u16,
     own: &[IpAddr],
     pods: &BTreeSet<IpAddr>,
-    others: &BTreeSet<IpAddr>,
+    others: &BTreeSet<SocketAddr>,
 ) -> Option<String> {
+    let their_port = others.first()?.port();
+    let others: Vec<IpAddr> = others.iter().map(SocketAddr::ip).collect();
     let (mut sets, mut apart, mut elsewhere) = (String::new(), String::new(), String::new());
     for router in own {
         let (family, kind) = match router {
@@ -152,14 +225,14 @@ fn rules(
             elsewhere += &format!(
                 "{query} {protocol} dport {port} {taken}\n\
                  {query} {protocol} dport {port} {family} saddr @pods_{family} \
-                 dnat {family} to numgen random mod {count} map {{ {others} }}\n"
+                 dnat {family} to numgen random mod {count} map {{ {others} }} : {their_port}\n"
             );
         }
     }
     if sets.is_empty() {
         return None;
     }
-    // The masquerade rules give such queries this node's address, so that the answers come back here.
+    // The masquerade rules give queries to other nodes this node's address, so that the answers come back here.
     Some(format!(
         "add table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n{sets}\
          chain apart {{\ntype filter hook prerouting priority {BEFORE_TRACKING};\n{apart}}}\n\
@@ -211,6 +284,7 @@ mod tests {
             let own: [IpAddr; 2] = ["10.1.0.1", "fd0c:1::1"].map(|text| text.parse().unwrap());
             let pods = addresses(["10.1.0.5", "fd0c:1::5"]);
             let others = addresses(["10.1.1.1", "10.1.2.1", "fd0c:1:1::1"]);
+            let others = others.iter().map(|ip| SocketAddr::new(*ip, 53)).collect();
             let mut written = None;
             for _ in 0..2 {
                 let wanted = rules(53, &own, &pods, &others);
@@ -253,8 +327,7 @@ mod tests {
                 socket.send_to(&message[..length], client).await
             });
         }
-        let routers = addresses(["127.0.0.1", "127.0.0.2"]).into_iter().collect();
-        let found = answering(routers, port).await;
-        assert_eq!(found, addresses(["127.0.0.1"]));
+        let resolvers = [1, 2].map(|host| SocketAddr::from(([127, 0, 0, host], port)));
+        assert_eq!(answering(resolvers.into()).await, [resolvers[0]].into());
     }
 }

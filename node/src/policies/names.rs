@@ -1,20 +1,21 @@
 //! Names in policies: the addresses that the node's resolver learns for them, and the names that a pod may ask for.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clustermesh_api::manifest::CiliumName;
+use clustermesh_ebpf::abi::ConnectionKey;
 use clustermesh_ebpf::{Error, Maps};
-use clustermesh_node_core::names::asked_name;
 use clustermesh_node_core::policy::{
-    API_SERVER_NAME, KnownAddress, KnownNames, PolicyRecords, answered,
+    API_SERVER_NAME, Answered, KnownAddress, KnownNames, PolicyRecords, answered,
 };
 use clustermesh_node_core::tables::ip;
 use tracing::warn;
 
 use super::PolicyKeeper;
+use crate::dns::standby::{Askers, is_among, may_ask};
 use crate::host::HOST_DEVICE;
 use crate::state_files::{StateError, StateFiles};
 
@@ -45,7 +46,8 @@ struct State {
     looked: Option<Instant>,
 }
 
-fn now_unix_seconds() -> u64 {
+/// Seconds since 1970.
+pub(crate) fn now_unix_seconds() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now| now.as_secs())
 }
@@ -66,6 +68,7 @@ impl Names {
             name: API_SERVER_NAME.into(),
             address,
             until_unix_seconds: u64::MAX,
+            is_latest: false,
         }));
         Ok(Self(Mutex::new(State {
             known: KnownNames::new(known),
@@ -118,20 +121,28 @@ impl PolicyKeeper {
     /// Learns addresses from an answer before the resolver passes it on. If it returns true, a round must first bring
     /// them into the kernel, because the pod connects at once.
     pub fn hear(&self, answer: &[u8]) -> bool {
+        self.hear_of(|| answered(answer))
+    }
+
+    /// As [`Self::hear`], for answers that are read only if some policy allows a name.
+    pub fn hear_of<A: IntoIterator<Item = Answered>>(&self, answers: impl FnOnce() -> A) -> bool {
         let mut state = self.names.lock();
         if state.allowed.is_empty() {
             return false;
         }
-        let is_allowed = |name: &str| state.allowed.iter().any(|wanted| wanted.matches(name));
-        let Some(answer) = answered(answer).filter(|answer| is_allowed(&answer.name)) else {
-            return false;
-        };
-        if state.known.learn(&answer, now_unix_seconds()) {
-            state.version += 1;
-            state.is_unstored = true;
+        let mut is_any_allowed = false;
+        for answer in answers() {
+            if !is_among(&state.allowed, &answer.name) {
+                continue;
+            }
+            is_any_allowed = true;
+            if state.known.learn(&answer, now_unix_seconds()) {
+                state.version += 1;
+                state.is_unstored = true;
+            }
+            state.has_new_times = true;
         }
-        state.has_new_times = true;
-        state.version != state.in_force
+        is_any_allowed && state.version != state.in_force
     }
 
     /// Returns whether policies let a client of the resolver ask for a name.
@@ -143,27 +154,37 @@ impl PolicyKeeper {
         }
         let endpoints = self.handles.endpoints.borrow();
         let pod = endpoints.iter().find(|pod| pod.addresses.contains(&client));
-        let Some(names) = pod.and_then(|pod| state.asked.get(&pod.identity)) else {
-            return true;
-        };
-        // The resolver answers unreadable queries with an error.
-        asked_name(query).is_none_or(|name| names.iter().any(|wanted| wanted.matches(&name)))
+        let limits = pod.and_then(|pod| state.asked.get(&pod.identity));
+        limits.is_none_or(|limits| may_ask(limits, query))
     }
 
-    /// Returns the addresses of this node's pods that may ask for all names.
+    /// Returns this node's pods with the names that they may ask for.
     #[must_use]
-    pub fn pods_without_limits(&self) -> BTreeSet<IpAddr> {
+    pub fn askers(&self) -> Askers {
         let state = self.names.lock();
+        let mut askers = Askers {
+            allowed: state.allowed.clone(),
+            ..Askers::default()
+        };
         let endpoints = self.handles.endpoints.borrow();
-        let pods = endpoints.iter().filter(|pod| {
-            pod.host_interface != HOST_DEVICE && !state.asked.contains_key(&pod.identity)
-        });
-        pods.flat_map(|pod| pod.addresses.iter().copied()).collect()
+        for pod in endpoints
+            .iter()
+            .filter(|pod| pod.host_interface != HOST_DEVICE)
+        {
+            let addresses = pod.addresses.iter().copied();
+            match state.asked.get(&pod.identity) {
+                Some(names) => askers
+                    .limited
+                    .extend(addresses.map(|at| (at, names.clone()))),
+                None => askers.unlimited.extend(addresses),
+            }
+        }
+        askers
     }
 
     /// Stores new addresses, and removes those that no longer count. If it returns true, a round must remove them from
     /// the kernel.
-    pub fn tend_names(&self) -> bool {
+    pub fn tend_names(&self, may_forget: bool) -> bool {
         let is_due = {
             let mut state = self.names.lock();
             let is_due = state.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY);
@@ -173,7 +194,7 @@ impl PolicyKeeper {
             is_due
         };
         self.store_names(is_due);
-        is_due && self.forget_names()
+        is_due && may_forget && self.forget_names()
     }
 
     /// Stores new addresses at once, and new times only if `is_due`. Disks may be slow: no query waits for this one.
@@ -227,12 +248,11 @@ impl PolicyKeeper {
 
 /// Returns the addresses to which pods have connections.
 fn used(maps: &Maps) -> Result<HashSet<IpAddr>, Error> {
-    let mut connections = maps.connections.entries()?;
-    connections.extend(maps.kept_connections.entries()?);
-    let seen = connections.iter().map(|(_, value)| value.seen_seconds);
+    let connections = maps.connections_where(ConnectionKey::is_pods)?;
+    let seen = connections.values().map(|value| value.seen_seconds);
     let latest = seen.max().unwrap_or(0);
     let live = connections
         .iter()
         .filter(|(_, value)| latest.saturating_sub(value.seen_seconds) <= QUIET_SECONDS_MAX);
-    Ok(live.map(|(key, _)| ip(&key.other)).collect())
+    Ok(live.map(|(key, _)| ip(&key.destination)).collect())
 }

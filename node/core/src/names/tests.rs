@@ -272,3 +272,53 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
+    use crate::policy::{Answered, KnownNames, answered};
+
+    let mut known = KnownNames::default();
+    for (address, now) in [
+        ("192.0.2.1", 1_000),
+        ("192.0.2.2", 1_100),
+        ("2001:db8::1", 1_000),
+    ] {
+        let answer = Answered {
+            name: "api.example.org".into(),
+            addresses: vec![address.parse().unwrap()],
+            ttl_seconds: 1,
+        };
+        known.learn(&answer, now);
+    }
+    // A connection keeps the earlier address for longer than the later one.
+    known.forget(1_300, |address| address.is_ipv4());
+    known.learn(
+        &Answered {
+            name: "api.example.org".into(),
+            addresses: vec!["2001:db8::1".parse().unwrap()],
+            ttl_seconds: 1,
+        },
+        1_000,
+    );
+    for (name, kind, now, expected) in [
+        ("API.example.org.", RecordType::A, 1_200, Some("192.0.2.2")),
+        (
+            "api.example.org.",
+            RecordType::AAAA,
+            1_200,
+            Some("2001:db8::1"),
+        ),
+        ("api.example.org.", RecordType::AAAA, 1_300, None),
+        ("api.example.org.", RecordType::TXT, 1_200, None),
+        ("www.example.org.", RecordType::A, 1_200, None),
+    ] {
+        let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+        query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+        let query = query.to_vec().unwrap();
+        let answer = answer_known(&query, true, |name, is_v6| known.latest(name, is_v6, now));
+        assert!(answer.iter().all(|answer| is_response_to(answer, &query)));
+        let found = answer.map(|answer| answered(&answer).unwrap().addresses);
+        let expected = expected.map(|address| vec![address.parse::<IpAddr>().unwrap()]);
+        assert_eq!(found, expected, "{name} {kind} {now}");
+    }
+}

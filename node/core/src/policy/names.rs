@@ -33,6 +33,16 @@ pub struct KnownAddress {
     pub address: IpAddr,
     /// It counts until then, seconds since 1970.
     pub until_unix_seconds: u64,
+    /// The last answer about its name and family had it.
+    #[serde(default)]
+    pub is_latest: bool,
+}
+
+/// See [`KnownAddress`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Held {
+    until: u64,
+    is_latest: bool,
 }
 
 /// A service of this cluster, as rules see it.
@@ -47,7 +57,7 @@ pub struct KnownService {
 /// All that is known, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownNames {
-    by_name: BTreeMap<Box<str>, BTreeMap<IpAddr, u64>>,
+    by_name: BTreeMap<Box<str>, BTreeMap<IpAddr, Held>>,
     services: BTreeMap<ServiceName, KnownService>,
 }
 
@@ -57,7 +67,11 @@ impl KnownNames {
         let mut names = Self::default();
         for known in addresses {
             let of_name = names.by_name.entry(known.name).or_default();
-            of_name.insert(known.address, known.until_unix_seconds);
+            let held = Held {
+                until: known.until_unix_seconds,
+                is_latest: known.is_latest,
+            };
+            of_name.insert(known.address, held);
         }
         names
     }
@@ -65,10 +79,11 @@ impl KnownNames {
     /// Everything, to be stored.
     pub fn addresses(&self) -> impl Iterator<Item = KnownAddress> {
         self.by_name.iter().flat_map(|(name, addresses)| {
-            addresses.iter().map(|(address, until)| KnownAddress {
+            addresses.iter().map(|(address, held)| KnownAddress {
                 name: name.clone(),
                 address: *address,
-                until_unix_seconds: *until,
+                until_unix_seconds: held.until,
+                is_latest: held.is_latest,
             })
         })
     }
@@ -78,7 +93,11 @@ impl KnownNames {
     pub fn with_api_server(&self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         let mut names = self.clone();
         let known = names.by_name.entry(API_SERVER_NAME.into()).or_default();
-        known.extend(addresses.into_iter().map(|address| (address, u64::MAX)));
+        let held = Held {
+            until: u64::MAX,
+            is_latest: false,
+        };
+        known.extend(addresses.into_iter().map(|address| (address, held)));
         names
     }
 
@@ -112,19 +131,29 @@ impl KnownNames {
             let oldest = self
                 .by_name
                 .iter()
-                .min_by_key(|(_, addresses)| addresses.values().max().copied());
+                .min_by_key(|(_, addresses)| addresses.values().map(|held| held.until).max());
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
                 self.by_name.remove(&name);
             }
         }
         let of_name = self.by_name.entry(answer.name.clone()).or_default();
+        for (address, held) in of_name.iter_mut() {
+            let of_family = |other: &IpAddr| other.is_ipv4() == address.is_ipv4();
+            held.is_latest &= !answer.addresses.iter().any(of_family);
+        }
         let mut has_news = false;
         for address in &answer.addresses {
-            let held = of_name.insert(*address, until);
+            let held = of_name.insert(
+                *address,
+                Held {
+                    until,
+                    is_latest: true,
+                },
+            );
             has_news |= held.is_none();
         }
         while of_name.len() > ADDRESSES_PER_NAME_MAX {
-            let oldest = of_name.iter().min_by_key(|(_, until)| **until);
+            let oldest = of_name.iter().min_by_key(|(_, held)| held.until);
             let Some(address) = oldest.map(|(address, _)| *address) else {
                 break;
             };
@@ -137,14 +166,14 @@ impl KnownNames {
     #[must_use]
     pub fn has_old(&self, now_unix_seconds: u64) -> bool {
         let mut all = self.by_name.values().flat_map(BTreeMap::values);
-        all.any(|until| *until <= now_unix_seconds)
+        all.any(|held| held.until <= now_unix_seconds)
     }
 
     /// Forgets what no longer counts and is not in use; true if that is anything.
     pub fn forget(&mut self, now_unix_seconds: u64, is_used: impl Fn(IpAddr) -> bool) -> bool {
         let mut has_forgotten = false;
         for addresses in self.by_name.values_mut() {
-            addresses.retain(|address, until| {
+            addresses.retain(|address, Held { until, .. }| {
                 if *until <= now_unix_seconds && is_used(*address) {
                     *until = now_unix_seconds.saturating_add(KEPT_SECONDS_MIN);
                 }
@@ -163,6 +192,16 @@ impl KnownNames {
         addresses.into_iter().flat_map(BTreeMap::keys).copied()
     }
 
+    /// The addresses of one family that the last answer about a name had, unless they no longer count.
+    #[must_use]
+    pub fn latest(&self, name: &str, is_v6: bool, now_unix_seconds: u64) -> Vec<IpAddr> {
+        let all = self.by_name.get(name).into_iter().flatten();
+        let latest = all.filter(|(address, held)| {
+            held.is_latest && address.is_ipv6() == is_v6 && held.until > now_unix_seconds
+        });
+        latest.map(|(address, _)| *address).collect()
+    }
+
     /// The latest addresses of all names that a rule means.
     pub(super) fn meant_by(&self, names: &[CiliumName]) -> Vec<IpAddr> {
         if names.is_empty() {
@@ -171,7 +210,11 @@ impl KnownNames {
         let is_meant = |name: &str| names.iter().any(|wanted| wanted.matches(name));
         let meant = self.by_name.iter().filter(|(name, _)| is_meant(name));
         let mut addresses: Vec<(u64, IpAddr)> = meant
-            .flat_map(|(_, addresses)| addresses.iter().map(|(address, until)| (*until, *address)))
+            .flat_map(|(_, addresses)| {
+                addresses
+                    .iter()
+                    .map(|(address, held)| (held.until, *address))
+            })
             .collect();
         addresses.sort_unstable_by(|a, b| b.cmp(a));
         addresses.truncate(ADDRESSES_PER_RULE_MAX);
@@ -197,7 +240,7 @@ pub fn names_service(
 }
 
 /// The addresses in a DNS answer, for the name that was asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answered {
     /// The name, in lower case, without a dot at its end.
     pub name: Box<str>,

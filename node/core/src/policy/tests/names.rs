@@ -184,6 +184,15 @@ fn a_pod_may_ask_for_what_its_rules_say_and_others_for_everything() {
     let of_all = rule(r#"{"ports":[{"port":"53"}],"rules":{"dns":[{"matchPattern":"*"}]}}"#);
     assert_eq!(asked(&of_all, 300), None);
     assert_eq!(asked(&rule(r#"{"ports":[{"port":"53"}]}"#), 300), None);
+    // Only a rule that names the port ends the limit, whoever its receivers are.
+    let beside = |other: &str| {
+        let rule = r#"{"endpointSelector":{},"egress":[OTHER,{"toEntities":["cluster"],
+            "toPorts":[{"ports":[{"port":"53"}],"rules":{"dns":[{"matchName":"b.org"}]}}]}]}"#;
+        asked(&records(&rule.replace("OTHER", other), &[]), 300)
+    };
+    assert_eq!(beside(r#"{"toEntities":["cluster"]}"#), Some(false));
+    let with_port = r#"{"toCIDR":["192.0.2.0/24"],"toPorts":[{"ports":[{"port":"53"}]}]}"#;
+    assert_eq!(beside(with_port), None);
 }
 
 #[test]

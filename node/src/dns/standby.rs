@@ -1,0 +1,255 @@
+//! `clustermesh-node resolver`: a process of its own that answers this node's pods while the agent is away.
+//!
+//! It knows only what the agent has left in the state folder, and touches no kernel map. So it cannot allow a new address of a name
+//! that policies allow. It answers with the addresses that the kernel has instead. If there are none, it asks upstream and leaves
+//! the answer for the agent. The pod's connection then gets through when the agent is back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use clustermesh_api::manifest::CiliumName;
+use clustermesh_node_core::names::{
+    NamedService, Names, Reply, answer, answer_known, asked_name, failure, hidden,
+};
+use clustermesh_node_core::policy::{Answered, KnownAddress, KnownNames, answered};
+use clustermesh_process::permits::{Permit, Permits};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tracing::{debug, info, warn};
+
+use super::listen::{Listeners, Resolver};
+use super::{LOOK_EVERY, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
+use crate::policies::now_unix_seconds;
+use crate::state_files::{
+    self, NAMES_FILE, POLICY_NAMES_FILE, STANDBY_FILE, STANDBY_HEARD_FILE, StateFiles,
+};
+use crate::ticks;
+
+/// Answers that are kept for the agent; the oldest make room.
+const HEARD_MAX: usize = 256;
+/// Addresses that are kept of each; programs try the first ones.
+const HEARD_ADDRESSES_MAX: usize = 16;
+
+/// The agent tells the stand-by resolver this.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Orders {
+    /// It listens on these addresses of the node, and serves the node itself.
+    pub addresses: Vec<IpAddr>,
+    pub port: u16,
+    pub upstreams: Vec<SocketAddr>,
+    /// Empty until the agent has found it.
+    pub pods: Askers,
+}
+
+/// This node's pods, and what policies say of names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Askers {
+    /// Addresses of pods that may ask for all names.
+    pub unlimited: BTreeSet<IpAddr>,
+    /// The others, with the names that each one may ask for.
+    pub limited: BTreeMap<IpAddr, Vec<CiliumName>>,
+    /// Names whose addresses some policy allows.
+    pub allowed: Vec<CiliumName>,
+}
+
+/// Returns the answers that the stand-by resolver has left for the agent, once.
+pub(super) fn take_heard(files: &StateFiles) -> Vec<Answered> {
+    let path = files.dir().join(STANDBY_HEARD_FILE);
+    let heard = state_files::read(&path);
+    if !matches!(heard, Ok(None)) {
+        // If it stays, the same answers count again.
+        let _ = std::fs::remove_file(&path);
+    }
+    heard.ok().flatten().unwrap_or_default()
+}
+
+/// The contents of one of the agent's files. It is read when somebody asks and the agent has replaced it.
+struct Followed<T> {
+    path: PathBuf,
+    held: Mutex<(Option<Version>, Arc<T>)>,
+}
+
+/// Inode, and time of the last change.
+type Version = (u64, Option<SystemTime>);
+
+impl<T: Default> Followed<T> {
+    fn new(path: PathBuf) -> Self {
+        let held = Mutex::default();
+        Self { path, held }
+    }
+
+    fn get<S: DeserializeOwned>(&self, from_stored: impl FnOnce(S) -> T) -> Arc<T> {
+        let found = std::fs::metadata(&self.path).ok();
+        let version = found.map(|found| (found.ino(), found.modified().ok()));
+        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        if held.0 != version {
+            let stored = state_files::read(&self.path).unwrap_or_else(|error| {
+                warn!(%error, "answering without this file until the agent writes it again");
+                None
+            });
+            *held = (
+                version,
+                Arc::new(stored.map(from_stored).unwrap_or_default()),
+            );
+        }
+        Arc::clone(&held.1)
+    }
+}
+
+struct Standby {
+    orders: Followed<Orders>,
+    names: Followed<Option<Names>>,
+    known: Followed<KnownNames>,
+    heard_file: Mutex<PathBuf>,
+    permits: Permits,
+}
+
+/// Answers until SIGTERM.
+///
+/// # Errors
+/// The process cannot wait for signals.
+pub async fn run(state_dir: &Path) -> anyhow::Result<()> {
+    let standby = Arc::new(Standby {
+        orders: Followed::new(state_dir.join(STANDBY_FILE)),
+        names: Followed::new(state_dir.join(NAMES_FILE)),
+        known: Followed::new(state_dir.join(POLICY_NAMES_FILE)),
+        heard_file: Mutex::new(state_dir.join(STANDBY_HEARD_FILE)),
+        permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
+    });
+    tokio::select! {
+        signal = clustermesh_process::shutdown_signal() => Ok(signal?),
+        () = listen(&standby, state_dir) => Ok(()),
+    }
+}
+
+/// Keeps the sockets where the agent wants them. Does not end.
+async fn listen(standby: &Arc<Standby>, state_dir: &Path) {
+    let mut listeners = Listeners::default();
+    let mut looks = ticks::every(LOOK_EVERY);
+    let mut said = None;
+    loop {
+        let orders = standby.orders();
+        let fault = listeners.follow(standby, &orders.addresses, orders.port);
+        let state = Some((fault.clone(), listeners.served()));
+        if said != state {
+            match fault {
+                Some(fault) => warn!(
+                    fault,
+                    "cannot listen for DNS; free the port or set dns.standby_port for the agent; retrying"
+                ),
+                None if orders.addresses.is_empty() => {
+                    info!(state_dir = %state_dir.display(), "waiting for the first start of an agent with this state folder")
+                }
+                None => {
+                    info!(addresses = ?orders.addresses, port = orders.port, "pods get answers here while the agent is away")
+                }
+            }
+            said = state;
+        }
+        looks.tick().await;
+    }
+}
+
+impl Standby {
+    fn orders(&self) -> Arc<Orders> {
+        self.orders.get(|orders| orders)
+    }
+
+    /// Leaves an answer for the agent, which allows its addresses when it is back.
+    fn leave(&self, mut answer: Answered) -> anyhow::Result<()> {
+        let path = self
+            .heard_file
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let heard = state_files::read(&path).ok().flatten();
+        let mut heard: Vec<Answered> = heard.unwrap_or_default();
+        answer.addresses.truncate(HEARD_ADDRESSES_MAX);
+        if heard
+            .iter()
+            .any(|held| held.name == answer.name && held.addresses == answer.addresses)
+        {
+            return Ok(());
+        }
+        heard.drain(..heard.len().saturating_sub(HEARD_MAX - 1));
+        heard.push(answer);
+        // Not synced: after a boot, no pod waits for these addresses.
+        let new = path.with_extension("new");
+        std::fs::write(&new, serde_json::to_vec(&heard)?)?;
+        Ok(std::fs::rename(&new, &*path)?)
+    }
+}
+
+impl Resolver for Standby {
+    const SHARES_PORT: bool = true;
+
+    /// Only those that the agent has named are: of other pods, the limits are not known.
+    fn serves(&self, client: IpAddr) -> bool {
+        let orders = self.orders();
+        orders.addresses.contains(&client)
+            || orders.pods.unlimited.contains(&client)
+            || orders.pods.limited.contains_key(&client)
+    }
+
+    fn permit(&self, client: IpAddr) -> Option<Permit> {
+        self.permits.take(Some(client.to_string())).ok()
+    }
+
+    fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()> {
+        let orders = self.orders();
+        if orders
+            .pods
+            .limited
+            .get(&client)
+            .is_some_and(|names| !may_ask(names, query))
+        {
+            return Ok(hidden(query));
+        }
+        let names = self
+            .names
+            .get(|services: Vec<NamedService>| Some(Names::new(services)));
+        match answer(Option::as_ref(&names), query, by_udp) {
+            Reply::Answer { bytes, .. } => Ok(Some(bytes)),
+            Reply::Ignore => Ok(None),
+            Reply::Forward => {
+                let known = self
+                    .known
+                    .get(|all: Vec<KnownAddress>| KnownNames::new(all));
+                let latest = |name: &str, is_v6| match is_among(&orders.pods.allowed, name) {
+                    true => known.latest(name, is_v6, now_unix_seconds()),
+                    false => Vec::new(),
+                };
+                answer_known(query, by_udp, latest).map(Some).ok_or(())
+            }
+        }
+    }
+
+    async fn forward(&self, query: &[u8], by_udp: bool) -> Option<Vec<u8>> {
+        let orders = self.orders();
+        let answer = match forward::forward(&orders.upstreams, query, by_udp).await {
+            Ok(answer) => answer,
+            Err(error) => {
+                debug!(%error, "query not answered");
+                return failure(query);
+            }
+        };
+        let allowed = answered(&answer).filter(|found| is_among(&orders.pods.allowed, &found.name));
+        if let Some(Err(error)) = allowed.map(|found| self.leave(found)) {
+            debug!(%error, "cannot leave an answer for the agent; its addresses count once a pod asks the agent");
+        }
+        Some(answer)
+    }
+}
+
+/// Whether one of the patterns fits a name.
+pub(crate) fn is_among(patterns: &[CiliumName], name: &str) -> bool {
+    patterns.iter().any(|pattern| pattern.matches(name))
+}
+
+/// Whether a pod with these limits may send a query. The resolver answers unreadable ones with an error.
+pub(crate) fn may_ask(limits: &[CiliumName], query: &[u8]) -> bool {
+    asked_name(query).is_none_or(|name| is_among(limits, &name))
+}
