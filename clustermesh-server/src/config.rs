@@ -20,7 +20,7 @@ use serde::Deserialize;
 
 pub use cluster::ClusterConfig;
 pub use compaction::{CompactionConfig, CompactionMode, Retention};
-pub use enrolment::EnrolmentSection;
+pub use enrolment::{EnrolmentSection, KubernetesSection};
 pub use issuers::IssuerSection;
 pub use limits::LimitsConfig;
 pub use replica::ReplicaSection;

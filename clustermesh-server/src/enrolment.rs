@@ -2,13 +2,16 @@
 //!
 //! `port` takes callers without a certificate, `service` answers them and those who renew, `machines` is the operator's
 //! side, `authority` signs, `program` hands out the agent for machines, `failures` slows guessers down. `issuers` checks
-//! signed tokens of other systems, with `jwt` for the tokens and `jwks` for the keys.
+//! signed tokens of other systems, with `jwt` for the tokens and `jwks` for the keys. `kubernetes` checks those of
+//! pods. Both ask by `https`.
 
 mod authority;
 mod failures;
+mod https;
 mod issuers;
 mod jwks;
 mod jwt;
+mod kubernetes;
 mod machines;
 mod port;
 mod program;
@@ -38,6 +41,7 @@ pub use authority::{Authority, hex};
 pub use port::EnrolmentPort;
 
 use issuers::Issuers;
+use kubernetes::Kubernetes;
 use program::Program;
 use service::EnrolmentService;
 
@@ -57,6 +61,10 @@ struct Shared {
     /// Most machines that may wait for the operator.
     requests_max: usize,
     issuers: Issuers,
+    /// Checks the tokens of pods.
+    kubernetes: Option<Kubernetes>,
+    /// Without this, only pods get certificates.
+    admits_machines: bool,
     /// The connected nodes.
     sessions: Registry,
     program: Program,
@@ -87,6 +95,7 @@ pub async fn start(
     let listener = TcpListener::bind(listen)
         .await
         .map_err(|error| not_bound("listen_enrolment", listen, &error))?;
+    let kubernetes = section.kubernetes.clone().map(Kubernetes::new).transpose();
     let shared = Arc::new(Shared {
         store: store.clone(),
         settings: Arc::clone(settings),
@@ -97,6 +106,8 @@ pub async fn start(
         return_ms: i64::from(section.return_seconds) * 1_000,
         requests_max: usize::try_from(section.requests_max).unwrap_or(usize::MAX),
         issuers: Issuers::new(&config.issuers).map_err(anyhow::Error::msg)?,
+        kubernetes: kubernetes.context("enrolment.kubernetes.url")?,
+        admits_machines: section.machines,
         sessions: sessions.clone(),
         program: Program::new(section.program.clone()),
         agent_settings: agent_settings(section.agent_settings.as_deref())?,
@@ -109,11 +120,13 @@ pub async fn start(
         EnrolmentServer::new(EnrolmentService::new(Arc::clone(&shared)))
             .max_decoding_message_size(MAX_REQUEST_BYTES)
     };
-    client_port
-        .add_service(enrolment())
-        .add_service(MachinesServer::new(machines::MachinesService::new(
-            Arc::clone(&shared),
-        )));
+    if section.machines {
+        client_port
+            .add_service(enrolment())
+            .add_service(MachinesServer::new(machines::MachinesService::new(
+                Arc::clone(&shared),
+            )));
+    }
     let tls = ServerTls::load_for_strangers(tls).context("enrolment")?;
     let routes = Routes::new(enrolment());
     Ok(Some(EnrolmentPort::new(listener, tls, routes, shared)))

@@ -45,6 +45,72 @@ pub struct EnrolmentSection {
     /// Most machines that may ask the operator at once to let them in; 0: none.
     #[serde(default = "default_requests_max")]
     pub requests_max: u32,
+    /// Whether machines may join. Without them the port serves only pods.
+    #[serde(default = "default_machines")]
+    pub machines: bool,
+    /// The Kubernetes cluster whose pods get certificates.
+    pub kubernetes: Option<KubernetesSection>,
+}
+
+/// `[enrolment.kubernetes]`.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KubernetesSection {
+    /// The API server, `https://HOST:PORT`.
+    pub url: String,
+    /// PEM file with the authorities that vouch for it.
+    pub ca: PathBuf,
+    /// File with the server's own token, which may create TokenReviews. It is read for each one.
+    pub token_file: PathBuf,
+    /// The audience that tokens of pods must have.
+    pub audience: String,
+    /// Pods of this account get the certificate of their node: `system:serviceaccount:NAMESPACE:NAME`.
+    pub node_account: String,
+    /// Pods of this account get an operator's.
+    pub operator_account: Option<String>,
+    /// Life of these certificates.
+    pub certificate_life_seconds: u32,
+}
+
+impl KubernetesSection {
+    fn check(&self) -> Result<(), (String, String)> {
+        let key = |name: &str| format!("enrolment.kubernetes.{name}");
+        check_url(&self.url).map_err(|reason| fault(&key("url"), reason))?;
+        if self.audience.is_empty() {
+            return Err(fault(
+                &key("audience"),
+                "name the audience of the pods' projected tokens",
+            ));
+        }
+        let operators = self
+            .operator_account
+            .iter()
+            .map(|account| ("operator_account", account));
+        for (name, account) in operators.chain([("node_account", &self.node_account)]) {
+            if !account.starts_with("system:serviceaccount:") {
+                return Err(fault(
+                    &key(name),
+                    "write it as system:serviceaccount:NAMESPACE:NAME",
+                ));
+            }
+        }
+        check_life(
+            &key("certificate_life_seconds"),
+            self.certificate_life_seconds,
+        )
+    }
+}
+
+fn check_life(key: &str, seconds: u32) -> Result<(), (String, String)> {
+    if CERTIFICATE_LIFE_SECONDS.contains(&seconds) {
+        return Ok(());
+    }
+    let (low, high) = CERTIFICATE_LIFE_SECONDS.into_inner();
+    Err(fault(key, format!("{seconds} is outside {low} to {high}")))
+}
+
+fn default_machines() -> bool {
+    true
 }
 
 fn default_requests_max() -> u32 {
@@ -68,24 +134,22 @@ impl EnrolmentSection {
     }
 
     pub(super) fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        let kubernetes = self.kubernetes.iter_mut();
         [&mut self.ca_cert, &mut self.ca_key]
             .into_iter()
             .chain(&mut self.program)
             .chain(&mut self.agent_settings)
+            .chain(kubernetes.flat_map(|of| [&mut of.ca, &mut of.token_file]))
     }
 
     pub(super) fn check(&self) -> Result<(), (String, String)> {
-        let life = self.certificate_life_seconds;
-        if !CERTIFICATE_LIFE_SECONDS.contains(&life) {
-            let (low, high) = (
-                CERTIFICATE_LIFE_SECONDS.start(),
-                CERTIFICATE_LIFE_SECONDS.end(),
-            );
-            return Err(fault(
-                "enrolment.certificate_life_seconds",
-                format!("{life} is outside {low} to {high}"),
-            ));
-        }
+        check_life(
+            "enrolment.certificate_life_seconds",
+            self.certificate_life_seconds,
+        )?;
+        self.kubernetes
+            .iter()
+            .try_for_each(KubernetesSection::check)?;
         if self.return_seconds > RETURN_SECONDS_MAX {
             return Err(fault(
                 "enrolment.return_seconds",

@@ -25,6 +25,17 @@ const OTHERS_MODE: u32 = 0o077;
 /// The object identifier of `title` in a subject.
 const TITLE: [u64; 4] = [2, 5, 4, 12];
 
+/// The kind of holder that a certificate is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// A machine that has joined by itself. The server trusts less of what it says of itself.
+    Machine,
+    /// A node of Kubernetes.
+    Node,
+    /// A pod that may do what the cluster's operator may.
+    Operator,
+}
+
 /// The signing authority.
 pub struct Authority(Issuer<'static, KeyPair>);
 
@@ -102,39 +113,51 @@ impl Authority {
             .map_err(|error| at(certificate)(&error))
     }
 
-    /// Signs a certificate that names the machine `node` of `cluster` and nothing else, valid from `now` for `life`.
+    /// Signs a certificate that names `node` of `cluster` and nothing else, valid from `now` for `life`. That of an operator names
+    /// no node.
     ///
     /// # Errors
     /// When the clock shows an impossible date or signing fails.
     pub fn sign(
         &self,
         request: &Request,
-        cluster: &str,
-        node: &str,
+        holder: Holder,
+        (cluster, node): (&str, &str),
         now: SystemTime,
         life: Duration,
     ) -> Result<String, String> {
-        let mut params = CertificateParams::new(hubble_names(cluster, node))
+        let mut usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let (organisation, name, hosts) = if holder == Holder::Operator {
+            (
+                Organisation::Operator,
+                format!("admin-{cluster}"),
+                Vec::new(),
+            )
+        } else {
+            // Agents serve Hubble's clients, under names that are good for nothing else.
+            usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            (
+                Organisation::Node,
+                node.to_owned(),
+                hubble_names(cluster, node).into(),
+            )
+        };
+        let mut params = CertificateParams::new(hosts)
             .map_err(|error| format!("cannot name node {node:?}: {error}"))?;
-        params.distinguished_name = DistinguishedName::new();
-        for (kind, value) in [
-            (DnType::OrganizationName, Organisation::Node.as_str()),
-            (DnType::OrganizationalUnitName, cluster),
-            (DnType::CommonName, node),
-            (DnType::from_oid(&TITLE), MACHINE_TITLE),
-        ] {
-            params.distinguished_name.push(kind, value);
+        let mut subject = DistinguishedName::new();
+        subject.push(DnType::OrganizationName, organisation.as_str());
+        subject.push(DnType::OrganizationalUnitName, cluster);
+        subject.push(DnType::CommonName, name);
+        if holder == Holder::Machine {
+            subject.push(DnType::from_oid(&TITLE), MACHINE_TITLE);
         }
+        params.distinguished_name = subject;
         let clock = || "the server's clock shows an impossible date; set it".to_owned();
         let backdated = (life / BACKDATED_PART).min(BACKDATED_MAX);
         params.not_before = now.checked_sub(backdated).ok_or_else(clock)?.into();
         params.not_after = now.checked_add(life).ok_or_else(clock)?.into();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Agents serve Hubble's clients.
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ClientAuth,
-            ExtendedKeyUsagePurpose::ServerAuth,
-        ];
+        params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
         params
             .signed_by(&request.0.public_key, &self.0)
@@ -178,8 +201,8 @@ mod tests {
         let pem = authority
             .sign(
                 &request,
-                "c1",
-                "db-1",
+                Holder::Machine,
+                ("c1", "db-1"),
                 SystemTime::now(),
                 Duration::from_secs(3600),
             )

@@ -4,33 +4,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use clustermesh_process::tls::strangers::outside_config;
-use http::header::{ACCEPT, HOST};
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
+use http::Uri;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsConnector;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::https::{self, DOCUMENT_BYTES_MAX};
 use super::jwt::KeySet;
 
-/// Largest document with keys.
-const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 /// Keys are fetched anew after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Shortest time between two attempts, whatever tokens machines send.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(30);
 /// Keys count for so long if the issuer cannot be reached.
 const KEYS_LIFE_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// Time limit for connection, handshake and answer.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Place of an issuer's keys.
 #[derive(Debug)]
@@ -124,55 +111,7 @@ impl Published {
     }
 
     async fn fetch(&self) -> Result<KeySet, String> {
-        let answer = timeout(FETCH_TIMEOUT, self.download()).await;
-        let late = || format!("no answer within {} s", FETCH_TIMEOUT.as_secs());
-        let text = answer.unwrap_or_else(|_| Err(late()))?;
-        KeySet::parse(&text)
-    }
-
-    /// Follows no redirection: the configuration alone says where the keys are.
-    async fn download(&self) -> Result<Bytes, String> {
-        let host = self.url.host().unwrap_or_default();
-        let bare_host = host.trim_matches(['[', ']']).to_owned();
-        let port = self.url.port_u16().unwrap_or(443);
-        let name = ServerName::try_from(bare_host.clone()).map_err(|error| error.to_string())?;
-        let tls = outside_config(&self.authorities).map_err(|error| error.to_string())?;
-        let stream = TcpStream::connect((bare_host.as_str(), port))
-            .await
-            .map_err(|error| error.to_string())?;
-        let stream = TlsConnector::from(Arc::new(tls))
-            .connect(name, stream)
-            .await
-            .map_err(|error| error.to_string())?;
-        let (mut sender, connection) = http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream))
-            .await
-            .map_err(|error| error.to_string())?;
-        // Its task ends with this call.
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            // The answer has the error, too.
-            let _ = connection.await;
-        });
-        let path = self.url.path_and_query().map_or("/", |path| path.as_str());
-        let authority = match self.url.port() {
-            Some(port) => format!("{host}:{port}"),
-            None => host.to_owned(),
-        };
-        let request = Request::get(path)
-            .header(HOST, authority)
-            .header(ACCEPT, "application/json")
-            .body(Empty::<Bytes>::new())
-            .map_err(|error| error.to_string())?;
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(|error| error.to_string())?;
-        if response.status() != StatusCode::OK {
-            return Err(format!("the answer is {}", response.status()));
-        }
-        let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX);
-        let body = body.collect().await.map_err(|error| error.to_string())?;
-        Ok(body.to_bytes())
+        KeySet::parse(&https::ask(&self.url, &self.authorities, None).await?)
     }
 }
 

@@ -32,6 +32,8 @@ const PROGRAM_PATH: &str = "/clustermesh-vm";
 /// Connections at once, and of one address: a room full of machines may stand behind one.
 const CONNECTIONS_MAX: usize = 2_048;
 const CONNECTIONS_OF_ONE_ADDRESS_MAX: usize = 1_024;
+/// The same where only pods ask. Each node has an address of its own.
+const CONNECTIONS_OF_ONE_NODE_MAX: usize = 32;
 /// Time limit for the TLS handshake. When a thousand machines join at once, each one waits for others.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection ends after this long, whatever it does.
@@ -113,7 +115,12 @@ impl EnrolmentPort {
 
     /// Accepts until the drain begins.
     pub async fn serve(self, drain: Drain) {
-        let permits = Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX);
+        let of_one_max = if self.shared.admits_machines {
+            CONNECTIONS_OF_ONE_ADDRESS_MAX
+        } else {
+            CONNECTIONS_OF_ONE_NODE_MAX
+        };
+        let permits = Permits::new(CONNECTIONS_MAX, of_one_max);
         let this = Arc::new(self);
         loop {
             let accepted = tokio::select! {

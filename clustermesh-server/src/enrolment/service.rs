@@ -21,8 +21,9 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::authority::{self, hex};
+use super::authority::{self, Holder, hex};
 use super::failures::Failures;
+use super::kubernetes::Refusal;
 use super::{CameFrom, Shared, server_urls};
 use crate::auth::{Caller, Role};
 use crate::mesh::planner::CommitError;
@@ -59,7 +60,7 @@ impl FailuresByProof {
         match proof {
             Some(Proof::Approval(_)) => &self.approvals,
             Some(Proof::SignedToken(_)) => &self.signed_tokens,
-            Some(Proof::Token(_) | Proof::KnownKey(_)) | None => &self.tokens_and_keys,
+            _ => &self.tokens_and_keys,
         }
     }
 }
@@ -71,6 +72,13 @@ struct Admitted {
     namespace: String,
 }
 
+/// The kind of a certificate, and how long it is valid.
+#[derive(Clone, Copy)]
+struct Terms {
+    holder: Holder,
+    life: Duration,
+}
+
 impl EnrolmentService {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self {
@@ -80,11 +88,53 @@ impl EnrolmentService {
         }
     }
 
-    /// When a certificate of now ends, ms since 1970.
+    /// When a machine's certificate of now ends, ms since 1970.
     fn expiry(&self, now: SystemTime) -> i64 {
-        let since = now.duration_since(SystemTime::UNIX_EPOCH);
-        let until = since.unwrap_or(Duration::ZERO) + self.shared.certificate_life;
-        i64::try_from(until.as_millis()).unwrap_or(i64::MAX)
+        unix_ms(now + self.shared.certificate_life)
+    }
+
+    fn of_machines(&self) -> Terms {
+        Terms {
+            holder: Holder::Machine,
+            life: self.shared.certificate_life,
+        }
+    }
+
+    /// Gives a pod its certificate. The store has no part in it, so nodes get theirs also while the replicas have no leader.
+    ///
+    /// Refusals delay nobody. Such a token cannot be guessed, and any pod could make the server turn its node's address away.
+    async fn admit_pod(
+        &self,
+        token: &str,
+        node: String,
+        request: &authority::Request,
+    ) -> Result<Response<EnrolResponse>, Status> {
+        let Some(kubernetes) = &self.shared.kubernetes else {
+            return Err(Status::failed_precondition(
+                "this server takes no tokens of pods; add [enrolment.kubernetes] to its configuration",
+            ));
+        };
+        let holder = kubernetes.check(token, &node).await.map_err(|refusal| {
+            let status = match refusal {
+                Refusal::NoAnswer(_) => Status::unavailable(refusal.to_string()),
+                _ => Status::permission_denied(refusal.to_string()),
+            };
+            self.count(&status);
+            // Strangers must not fill the log.
+            if !matches!(refusal, Refusal::UnknownToken(_) | Refusal::NoAnswer(_)) {
+                warn!(node, %refusal, "refused a pod's request for a certificate");
+            }
+            status
+        })?;
+        let life = kubernetes.certificate_life();
+        let namespace = String::new();
+        let admitted = Admitted { node, namespace };
+        self.certificate(
+            request,
+            admitted,
+            Terms { holder, life },
+            "by the token of a pod",
+        )
     }
 
     async fn redeem(
@@ -212,6 +262,7 @@ impl EnrolmentService {
         &self,
         request: &authority::Request,
         admitted: Admitted,
+        Terms { holder, life }: Terms,
         how: &str,
     ) -> Result<Response<EnrolResponse>, Status> {
         let shared = &self.shared;
@@ -220,16 +271,16 @@ impl EnrolmentService {
         let now = SystemTime::now();
         let certificate = shared
             .authority
-            .sign(request, cluster, &node, now, shared.certificate_life)
+            .sign(request, holder, (cluster, &node), now, life)
             .map_err(Status::internal)?;
         let ca = std::fs::read_to_string(&shared.tls.ca)
             .map_err(|error| Status::internal(format!("tls.ca: {error}")))?;
         shared.metrics.issued.inc();
-        info!(node, how, "certificate issued");
+        info!(node, ?holder, how, "certificate issued");
         Ok(Response::new(EnrolResponse {
             certificate,
             ca,
-            expires_unix_ms: self.expiry(now),
+            expires_unix_ms: unix_ms(now + life),
             cluster: cluster.clone(),
             servers: server_urls(shared),
             workload: if admitted.namespace.is_empty() {
@@ -254,15 +305,21 @@ impl EnrolmentService {
             CommitError::Store(status) => return status,
         };
         let status = status_of(&error);
-        let reason = format!("{:?}", status.code());
-        self.shared
-            .metrics
-            .refused
-            .get_or_create(&ReasonLabels { reason })
-            .inc();
+        self.count(&status);
         warn!(node, ?from, %error, "refused a request for a certificate");
         status
     }
+
+    fn count(&self, refusal: &Status) {
+        let reason = format!("{:?}", refusal.code());
+        let refused = &self.shared.metrics.refused;
+        refused.get_or_create(&ReasonLabels { reason }).inc();
+    }
+}
+
+fn unix_ms(time: SystemTime) -> i64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH);
+    i64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }
 
 type EnrolmentRefusal = CommitError<EnrolmentError>;
@@ -328,15 +385,6 @@ impl Enrolment for EnrolmentService {
             ));
         };
         let from = from.ip();
-        let failures = self.failures.of(request.get_ref().proof.as_ref());
-        let wait = failures
-            .lock()
-            .wait_seconds(from, clustermesh_raft::wall_clock());
-        if let Some(seconds) = wait {
-            return Err(Status::resource_exhausted(format!(
-                "too many failed attempts from {from}; try again in {seconds} s"
-            )));
-        }
         let EnrolRequest {
             signing_request,
             node,
@@ -345,6 +393,23 @@ impl Enrolment for EnrolmentService {
         // Before there is a proof, nothing that a stranger writes gets into the log.
         check_dns_subdomain(&node)
             .map_err(|error| Status::invalid_argument(format!("node name: {error}")))?;
+        if let Some(Proof::ServiceAccountToken(token)) = &proof {
+            return self.admit_pod(token, node, &read(&signing_request)?).await;
+        }
+        if !self.shared.admits_machines {
+            return Err(Status::failed_precondition(
+                "this server lets no machines join; set enrolment.machines in its configuration, or machines.enabled in the chart",
+            ));
+        }
+        let failures = self.failures.of(proof.as_ref());
+        let wait = failures
+            .lock()
+            .wait_seconds(from, clustermesh_raft::wall_clock());
+        if let Some(seconds) = wait {
+            return Err(Status::resource_exhausted(format!(
+                "too many failed attempts from {from}; try again in {seconds} s"
+            )));
+        }
         let failed = || failures.lock().add(from, clustermesh_raft::wall_clock());
         let request = read(&signing_request).inspect_err(|_| failed())?;
         let (admitted, how) = match proof {
@@ -370,7 +435,10 @@ impl Enrolment for EnrolmentService {
                 self.trust(&token, node.clone(), &request).await,
                 "by a signed token",
             ),
-            Some(Proof::KnownKey(false) | Proof::Approval(false)) | None => {
+            Some(
+                Proof::KnownKey(false) | Proof::Approval(false) | Proof::ServiceAccountToken(_),
+            )
+            | None => {
                 return Err(Status::invalid_argument(
                     "a proof is needed, such as a token",
                 ));
@@ -378,7 +446,7 @@ impl Enrolment for EnrolmentService {
         };
         match admitted {
             Ok(admitted) => {
-                let mut response = self.certificate(&request, admitted, how)?;
+                let mut response = self.certificate(&request, admitted, self.of_machines(), how)?;
                 response.get_mut().seen_address = from.to_canonical().to_string();
                 Ok(response)
             }
@@ -411,6 +479,7 @@ impl Enrolment for EnrolmentService {
                 self.certificate(
                     &request,
                     Admitted { node, namespace },
+                    self.of_machines(),
                     "by its previous certificate",
                 )
             }

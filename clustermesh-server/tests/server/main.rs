@@ -16,6 +16,7 @@ mod http2;
 mod limits;
 mod operations;
 mod peering;
+mod pods;
 mod process;
 mod proofs;
 mod replicas;

@@ -18,7 +18,7 @@ use tonic::Code;
 use crate::enrolment::{cluster_with, code, files, token};
 use crate::support::{Cluster, Pki};
 
-fn asking(pki: &Pki, cluster: &Cluster, node: &str, proof: Proof) -> Enrolling {
+pub fn asking(pki: &Pki, cluster: &Cluster, node: &str, proof: Proof) -> Enrolling {
     Enrolling {
         url: format!("https://{}", cluster.server().enrolment_address().unwrap()),
         authority: KnownAuthority::File(pki.dir.path().join("ca.crt")),

@@ -1,0 +1,159 @@
+//! Checks that pods get certificates by their service-account tokens. The test plays the API server.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use clustermesh_api::v1::enrol_request::Proof;
+use clustermesh_client::enrolment::enrol;
+use clustermesh_process::identity::is_machine;
+use clustermesh_process::{CertificateSubject, Organisation, ServerTls};
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use tonic::Code;
+
+use crate::enrolment::{cluster_with, code, files};
+use crate::proofs::asking;
+use crate::support::{Cluster, Pki};
+
+const AUDIENCE: &str = "clustermesh.io/enrolment";
+const OWN_TOKEN: &str = "of-the-server";
+
+/// Takes tokens of the form `ACCOUNT AUDIENCE NODE...` at their word.
+async fn review(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    assert_eq!(request.uri(), "/apis/authentication.k8s.io/v1/tokenreviews");
+    let mut response = Response::default();
+    if request.headers()["authorization"] != format!("Bearer {OWN_TOKEN}") {
+        *response.status_mut() = StatusCode::UNAUTHORIZED;
+        return Ok(response);
+    }
+    let body = request.collect().await.unwrap().to_bytes();
+    let asked: Value = serde_json::from_slice(&body).unwrap();
+    assert_eq!(asked["spec"]["audiences"], json!([AUDIENCE]));
+    let words: Vec<&str> = asked["spec"]["token"]
+        .as_str()
+        .unwrap()
+        .split(' ')
+        .collect();
+    let status = match &words[..] {
+        [account, audience, nodes @ ..] => json!({
+            "authenticated": true,
+            "audiences": [audience],
+            "user": {
+                "username": format!("system:serviceaccount:mesh:{account}"),
+                "extra": {"authentication.kubernetes.io/node-name": nodes},
+            },
+        }),
+        _ => json!({"user": {}, "error": "invalid bearer token"}),
+    };
+    *response.status_mut() = StatusCode::CREATED;
+    *response.body_mut() = json!({"status": status}).to_string().into();
+    Ok(response)
+}
+
+/// A server that serves only pods, and its API server.
+async fn cluster(pki: &Pki) -> Cluster {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let tls = pki.issue("clustermesh:server", "c1", "api");
+    let tls = ServerTls::load_for_strangers(tls).unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            let stream = TlsAcceptor::from(tls.config()).accept(stream).await;
+            let stream = TokioIo::new(stream.unwrap());
+            tokio::spawn(http1::Builder::new().serve_connection(stream, service_fn(review)));
+        }
+    });
+    let dir = pki.dir.path().display();
+    std::fs::write(pki.dir.path().join("token"), format!("{OWN_TOKEN}\n")).unwrap();
+    let settings = format!(
+        "machines = false\n[enrolment.kubernetes]\nurl = \"https://{address}\"\nca = \"{dir}/ca.crt\"\n\
+         token_file = \"{dir}/token\"\naudience = \"{AUDIENCE}\"\ncertificate_life_seconds = 7200\n\
+         node_account = \"system:serviceaccount:mesh:agent\"\noperator_account = \"system:serviceaccount:mesh:page\"\n"
+    );
+    cluster_with(pki, 1, &settings).await
+}
+
+fn token(account: &str, nodes: &str) -> Proof {
+    Proof::ServiceAccountToken(format!("{account} {AUDIENCE} {nodes}").trim().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agents_pod_speaks_for_its_node_and_the_page_for_the_operator() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki).await;
+    for (account, organisation, name) in [
+        ("agent", Organisation::Node, "n1"),
+        ("page", Organisation::Operator, "admin-c1"),
+    ] {
+        let files = files(&folder, account);
+        let asks = asking(&pki, &cluster, "n1", token(account, "n1"));
+        let answer = enrol(&asks, &files).await.unwrap();
+        let life_ms = answer.expires_unix_ms - answer.now_unix_ms;
+        assert!((7_100_000..=7_200_000).contains(&life_ms), "{life_ms}");
+        let der = CertificateDer::from_pem_file(&files.cert).unwrap();
+        let subject = CertificateSubject::from_certificate(&der).unwrap();
+        assert_eq!(
+            (subject.organisation, &*subject.common_name),
+            (organisation, name)
+        );
+        assert!(!is_machine(&der));
+        let written = cluster
+            .client(files)
+            .put(crate::support::put("key", "value"))
+            .await;
+        assert_eq!(written.is_ok(), account == "page", "{written:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_audiences_accounts_and_nodes_are_refused_and_delay_nobody() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki).await;
+    let files = files(&folder, "n1");
+    let ask = async |proof: Proof| enrol(&asking(&pki, &cluster, "n1", proof), &files).await;
+    let written = |text: &str| Proof::ServiceAccountToken(text.to_owned());
+    // More refusals than a guesser may have.
+    for _ in 0..2 {
+        for (proof, reason) in [
+            (written("garbage"), "does not know this token"),
+            (
+                written("agent https://kubernetes.default.svc n1"),
+                "audience",
+            ),
+            (token("default", "n1"), "mesh:default asks"),
+            (token("agent", "n2"), "runs on node n2"),
+            (token("agent", ""), "not bound to a node"),
+            (token("agent", "n1 n2"), "not bound to a node"),
+        ] {
+            let error = ask(proof).await.unwrap_err();
+            assert_eq!(code(&error), Some(Code::PermissionDenied), "{error}");
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+    }
+    let error = ask(Proof::Approval(true)).await.unwrap_err();
+    assert!(
+        error.to_string().contains("lets no machines join"),
+        "{error}"
+    );
+    assert!(cluster.operator(&pki).machines().await.is_err());
+
+    // The kubelet replaces the server's own token.
+    let own = pki.dir.path().join("token");
+    std::fs::write(&own, "ended").unwrap();
+    let error = ask(token("agent", "n1")).await.unwrap_err();
+    assert_eq!(code(&error), Some(Code::Unavailable), "{error}");
+    assert!(error.to_string().contains("401"), "{error}");
+    assert!(!files.cert.exists());
+    std::fs::write(&own, OWN_TOKEN).unwrap();
+    ask(token("agent", "n1")).await.unwrap();
+}
