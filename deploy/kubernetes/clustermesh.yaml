@@ -23,7 +23,7 @@ metadata:
   name: clustermesh-node
   namespace: clustermesh
 ---
-# The server marks the node that has its data, and makes the cluster's CA.
+# The server marks the node that has its data, makes the cluster's CA, and asks whose a pod's token is.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -32,6 +32,9 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list, patch]
+  - apiGroups: [authentication.k8s.io]
+    resources: [tokenreviews]
+    verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -62,7 +65,19 @@ rules:
     resources: [configmaps, secrets]
     verbs: [create]
 ---
-# The controller reads what becomes manifests, and signs nodes' certificates.
+# Owners of a namespace may write its egress policies. These count only as far as annotations of the Namespace allow.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: clustermesh-egress-policies
+  labels:
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+rules:
+  - apiGroups: [clustermesh.io]
+    resources: [egressgatewaypolicies]
+    verbs: [create, delete, get, list, patch, update, watch]
+---
+# The controller reads what becomes manifests.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -80,19 +95,12 @@ rules:
   - apiGroups: [cilium.io]
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumegressgatewaypolicies, ciliumcidrgroups]
     verbs: [list, watch]
+  - apiGroups: [clustermesh.io]
+    resources: [egressgatewaypolicies]
+    verbs: [list, watch]
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [list, watch]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests]
-    verbs: [list, watch]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
-    verbs: [patch]
-  - apiGroups: [certificates.k8s.io]
-    resources: [signers]
-    resourceNames: [clustermesh.io/node]
-    verbs: [approve, sign]
   # What the mesh ignores of an object, it says there.
   - apiGroups: [""]
     resources: [events]
@@ -149,7 +157,7 @@ rules:
     resources: [leases]
     verbs: [create]
 ---
-# An agent finds the server and asks for its node's certificate. While the server is away it asks for the labels of new pods.
+# An agent finds the server. While the server is away it asks for the labels of new pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -161,9 +169,6 @@ rules:
   - apiGroups: [""]
     resources: [namespaces, pods]
     verbs: [get]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests]
-    verbs: [create, get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -327,6 +332,7 @@ spec:
             - --port=12379
             - --peer-port=12380
             - --replicas=1
+            - --enrolment-port=12381
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -513,12 +519,12 @@ spec:
           args:
             - --cluster=main
             - --port=12379
+            - --enrolment-port=12381
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # Images of earlier releases take no such flags.
             - name: CLUSTER_ID
               value: "1"
             - name: PEER_PORT
@@ -527,6 +533,7 @@ spec:
             privileged: true
           volumeMounts:
             - {name: settings, mountPath: /etc/clustermesh}
+            - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
@@ -565,6 +572,7 @@ spec:
           args:
             - --cluster=main
             - --port=12379
+            - --enrolment-port=12381
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -574,7 +582,12 @@ spec:
             requests: {cpu: 1m, memory: 24Mi}
           volumeMounts:
             - {name: state, mountPath: /var/lib/clustermesh/node}
+            - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
       volumes:
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: clustermesh.io/enrolment, expirationSeconds: 600}
         - name: settings
           configMap: {name: clustermesh-config}
         - name: state

@@ -94,7 +94,7 @@ impl Api {
                 };
                 policies.iter().map(policy).collect()
             }
-            "pods" | "services" | "endpointslices" | "certificatesigningrequests" => Vec::new(),
+            "pods" | "services" | "endpointslices" => Vec::new(),
             _ => return None,
         })
     }

@@ -1,29 +1,21 @@
-//! The cluster's certificate authority, and the check of who may get a node's certificate.
+//! The cluster's certificate authority, for servers, controllers and other clusters. Nodes get theirs from the server.
 
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use clustermesh_api::names::hubble_names;
 use clustermesh_process::Organisation;
-use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use ring::hkdf;
 
-/// Signer of nodes' certificates, as Kubernetes names it.
-pub const SIGNER: &str = "clustermesh.io/node";
-/// The API server notes here which node the asking pod runs on.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 /// A request for one key is far shorter.
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
 const DAY: Duration = Duration::from_secs(86_400);
 /// The authority itself is valid for so long.
 const AUTHORITY_DAYS: u32 = 3650;
-/// An agent gets a new certificate each day, and can do without for two more.
-const NODE_DAYS: u32 = 3;
-/// Those of servers and operators never leave the chart's pods.
+/// Certificates of servers and operators never leave the chart's pods.
 const POD_DAYS: u32 = 30;
 /// Machines whose clocks are a little behind take a new certificate too.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -36,7 +28,6 @@ const ED25519_SECRET_BYTES: usize = 32;
 /// How long a certificate is valid. Certificates for other clusters are never renewed, and allow only reading.
 const fn life_days(organisation: Organisation) -> u32 {
     match organisation {
-        Organisation::Node => NODE_DAYS,
         Organisation::Server | Organisation::Operator => POD_DAYS,
         _ => AUTHORITY_DAYS,
     }
@@ -144,14 +135,9 @@ fn subject_params(subject: Subject<'_>, now: SystemTime) -> Result<CertificatePa
     name.push(DnType::CommonName, subject.common_name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if let Organisation::Server | Organisation::Node = subject.organisation {
+    if subject.organisation == Organisation::Server {
         let usages = &mut params.extended_key_usages;
         usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-    }
-    if subject.organisation == Organisation::Node {
-        // Agents serve Hubble's clients, under names that are good for nothing else.
-        let names = hubble_names(subject.cluster, subject.common_name);
-        params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
     }
     params.use_authority_key_identifier_extension = true;
     Ok(params)
@@ -166,8 +152,7 @@ fn params(now: SystemTime, days: u32) -> Result<CertificateParams> {
     Ok(params)
 }
 
-/// Makes a request for a node's certificate. Returns the key and the request for Kubernetes, both PEM. A node that has
-/// a valid key (`known`) keeps it.
+/// Makes a request for a certificate. Returns the key and the request, both PEM. A valid key that is `known` is kept.
 ///
 /// # Errors
 /// The system gives no randomness.
@@ -197,46 +182,6 @@ pub fn connection_key(ca: &Pair) -> Result<String> {
     Ok(KeyPair::try_from(key.as_slice())?.serialize_pem())
 }
 
-/// Why a request for a node's certificate is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// Somebody else asks.
-    #[error("{found:?} asks; only pods of {expected} get certificates of nodes")]
-    Stranger {
-        /// The account that asked.
-        found: String,
-        /// The account that may ask.
-        expected: String,
-    },
-    /// The token is of no pod on a node.
-    #[error(
-        "the token is not bound to a node; Kubernetes 1.32 or newer notes the node of each pod's token"
-    )]
-    Unbound,
-}
-
-/// The node that a request speaks for: the one that the API server saw the asking pod's token bound to.
-///
-/// # Errors
-/// The request is not of an agent's pod.
-pub fn asking_node<'a>(
-    spec: &'a CertificateSigningRequestSpec,
-    service_account: &str,
-) -> Result<&'a str, Refusal> {
-    let found = spec.username.as_deref().unwrap_or_default();
-    if found != service_account {
-        return Err(Refusal::Stranger {
-            found: found.to_owned(),
-            expected: service_account.to_owned(),
-        });
-    }
-    let nodes = spec.extra.as_ref().and_then(|extra| extra.get(NODE_NAME));
-    match nodes.map(Vec::as_slice) {
-        Some([node]) if !node.is_empty() => Ok(node),
-        _ => Err(Refusal::Unbound),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clustermesh_process::CertificateSubject;
@@ -245,38 +190,8 @@ mod tests {
 
     use super::*;
 
-    const AGENT: &str = "system:serviceaccount:clustermesh:clustermesh-node";
-
-    fn spec(username: &str, nodes: &[&str]) -> CertificateSigningRequestSpec {
-        let nodes = nodes.iter().map(|node| (*node).to_owned()).collect();
-        CertificateSigningRequestSpec {
-            username: Some(username.to_owned()),
-            extra: Some([(NODE_NAME.to_owned(), nodes)].into()),
-            ..CertificateSigningRequestSpec::default()
-        }
-    }
-
     #[test]
-    fn only_an_agents_pod_speaks_for_a_node_and_only_for_its_own() {
-        assert_eq!(asking_node(&spec(AGENT, &["n1"]), AGENT), Ok("n1"));
-        let other = "system:serviceaccount:shop:default";
-        assert!(matches!(
-            asking_node(&spec(other, &["n1"]), AGENT),
-            Err(Refusal::Stranger { .. })
-        ));
-        for nodes in [&[][..], &[""], &["n1", "n2"]] {
-            assert_eq!(
-                asking_node(&spec(AGENT, nodes), AGENT),
-                Err(Refusal::Unbound)
-            );
-        }
-        let mut unbound = spec(AGENT, &[]);
-        unbound.extra = None;
-        assert_eq!(asking_node(&unbound, AGENT), Err(Refusal::Unbound));
-    }
-
-    #[test]
-    fn a_signed_request_names_the_node_whatever_it_asked_for() {
+    fn a_signed_request_names_the_peer_whatever_it_asked_for() {
         let now = SystemTime::now();
         let pair = Authority::create("east", now).unwrap();
         let authority = Authority::load(&pair).unwrap();
@@ -287,15 +202,18 @@ mod tests {
             .push(DnType::OrganizationName, "clustermesh:operator");
         let request = wanted.serialize_request(&key).unwrap().pem().unwrap();
         let subject = Subject {
-            organisation: Organisation::Node,
+            organisation: Organisation::Peer,
             cluster: "east",
-            common_name: "n1",
+            common_name: "remote-east",
         };
         let pem = authority.sign(&request, subject, now).unwrap();
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let identity = CertificateSubject::from_certificate(&der).unwrap();
-        assert_eq!(identity.organisation, Organisation::Node);
-        assert_eq!((&*identity.cluster, &*identity.common_name), ("east", "n1"));
+        assert_eq!(identity.organisation, Organisation::Peer);
+        assert_eq!(
+            (&*identity.cluster, &*identity.common_name),
+            ("east", "remote-east")
+        );
         assert!(authority.sign("no request", subject, now).is_err());
         let (key, _) = super::request(None).unwrap();
         assert_eq!(super::request(Some(&key)).unwrap().0, key);

@@ -9,20 +9,22 @@ const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml"
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
 /// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
-const TEMPLATES: [&str; 6] = [
+const TEMPLATES: [&str; 7] = [
     include_str!("../../../deploy/kubernetes/chart/templates/rbac.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/resolver.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/ui.yaml"),
 ];
 
-/// Our own kind and those of the Multi-Cluster Services API. Helm installs them only where they are missing.
-const CRDS: [&str; 3] = [
+/// Our own kinds and those of the Multi-Cluster Services API. Helm installs them only where they are missing.
+const CRDS: [&str; 4] = [
     include_str!("../../../deploy/kubernetes/chart/crds/clusterconnections.yaml"),
     include_str!("../../../deploy/kubernetes/chart/crds/serviceexports.yaml"),
     include_str!("../../../deploy/kubernetes/chart/crds/serviceimports.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/crds/egressgatewaypolicies.yaml"),
 ];
 
 /// The kinds that the chart brings. They are apart, because `kubectl apply` would change those of another program.
@@ -323,7 +325,7 @@ mod tests {
         let host = "--machines-host=mesh.example.net";
         assert_eq!(
             of_machines(&open["spec"]["initContainers"][0]),
-            ["--machines-port=12381", host]
+            ["--machines", host]
         );
         // A renewed certificate names the host, too.
         assert_eq!(of_machines(&open["spec"]["containers"][1]), [host]);
@@ -351,9 +353,9 @@ mod tests {
 
     #[test]
     fn the_kinds_are_those_that_the_controller_uses() {
-        fn expected<K: k8s_openapi::Resource>() -> [String; 3] {
-            let name = format!("{}.{}", K::URL_PATH_SEGMENT, K::GROUP);
-            [name, K::KIND.to_owned(), K::VERSION.to_owned()]
+        fn expected<K: kube::Resource<DynamicType = ()>>() -> [String; 3] {
+            let name = format!("{}.{}", K::plural(&()), K::group(&()));
+            [name, K::kind(&()).into(), K::version(&()).into()]
         }
         let text = crds();
         let found: Vec<_> = text
@@ -361,7 +363,9 @@ mod tests {
             .map(|document| {
                 let crd: Value = serde_saphyr::from_str(document).expect(document);
                 let version = &crd["spec"]["versions"][0];
-                assert!(version["subresources"]["status"].is_object(), "{document}");
+                let fields = &version["schema"]["openAPIV3Schema"]["properties"];
+                let is_served = version["subresources"]["status"].is_object();
+                assert_eq!(is_served, fields["status"].is_object(), "{document}");
                 [
                     &crd["metadata"]["name"],
                     &crd["spec"]["names"]["kind"],
@@ -375,7 +379,8 @@ mod tests {
             [
                 expected::<ClusterConnection>(),
                 expected::<ServiceExport>(),
-                expected::<ServiceImport>()
+                expected::<ServiceImport>(),
+                expected::<crate::cilium::EgressGatewayPolicy>()
             ]
         );
     }

@@ -1,10 +1,10 @@
-//! Network policies of Cilium's kinds, and those in tiers, as Kubernetes has them where their definitions are installed.
+//! Policies of Cilium's kinds, those in tiers, and ours for egress, as Kubernetes has them where their definitions are installed.
 
 use std::borrow::Cow;
 
 use clustermesh_api::manifest::{
     KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY,
+    KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
@@ -113,6 +113,16 @@ kind_of_policy!(
     ClusterResourceScope,
     "cilium.io",
     "v2"
+);
+
+kind_of_policy!(
+    /// A policy for egress gateways that the owners of a namespace write.
+    EgressGatewayPolicy,
+    KIND_EGRESS_GATEWAY_POLICY,
+    "egressgatewaypolicies",
+    NamespaceResourceScope,
+    "clustermesh.io",
+    "v1"
 );
 
 kind_of_policy!(

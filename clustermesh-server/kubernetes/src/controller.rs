@@ -1,4 +1,4 @@
-//! The controller: follows what Kubernetes has, and signs nodes' certificates. Of several, one does it.
+//! The controller: follows what Kubernetes has. Of several, one does it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,15 +23,14 @@ use tracing::warn;
 use crate::certificates::{Authority, Pair, Subject, renewed_after};
 use crate::cilium::{
     CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
-    CiliumNetworkPolicy, ClusterNetworkPolicy,
+    CiliumNetworkPolicy, ClusterNetworkPolicy, EgressGatewayPolicy,
 };
-use crate::cluster::{self, NODE, PAGE};
+use crate::cluster;
 use crate::connections;
 use crate::events;
 use crate::lease::Leadership;
 use crate::objects::Watched;
 use crate::setup::replace;
-use crate::signer;
 use crate::translate::Served;
 use crate::watch::{Backoff, Followed, follow_kind};
 use crate::writer::{Change, Metrics, Store, Writer};
@@ -56,9 +55,6 @@ pub struct ControllerArgs {
     /// Whether agents serve what kube-proxy would; then the mesh has every Service with an address
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = false)]
     pub replace_kube_proxy: bool,
-    /// Whether the chart has the page, whose pod gets an operator's certificate
-    #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = false)]
-    pub ui: bool,
     /// Namespace of the chart
     #[arg(long, value_name = "NAME", env = "NAMESPACE")]
     pub namespace: String,
@@ -145,17 +141,6 @@ async fn lead(
     replace(&tls.ca, pair.certificate.as_bytes(), 0o600)?;
     issue_own(&pair, args, &tls)?;
     tasks.spawn(keep_own_renewed(pair.clone(), args.clone(), tls.clone()));
-    tasks.spawn(signer::run(
-        client.clone(),
-        Authority::load(&pair)?,
-        args.cluster.clone(),
-        signer::Accounts {
-            agents: format!("system:serviceaccount:{}:{NODE}", args.namespace),
-            page: args
-                .ui
-                .then(|| format!("system:serviceaccount:{}:{PAGE}", args.namespace)),
-        },
-    ));
     let store = Store::find(client.clone(), args.cluster.clone(), args.port, tls).await?;
     let (changes, queue) = mpsc::channel(QUEUE);
     let (cluster, objects) = (args.cluster.clone(), changes.clone());
@@ -178,6 +163,7 @@ async fn lead(
     watch::<CiliumNetworkPolicy>(&mut tasks, client, &changes);
     watch::<CiliumClusterwideNetworkPolicy>(&mut tasks, client, &changes);
     watch::<CiliumEgressGatewayPolicy>(&mut tasks, client, &changes);
+    watch::<EgressGatewayPolicy>(&mut tasks, client, &changes);
     watch::<ClusterNetworkPolicy>(&mut tasks, client, &changes);
     watch::<CiliumCidrGroup>(&mut tasks, client, &changes);
     let served = if args.replace_kube_proxy {

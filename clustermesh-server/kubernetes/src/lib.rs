@@ -2,8 +2,8 @@
 //!
 //! [`translate`], [`labels`], [`objects`] and [`peers`] are pure. The [`controller`] follows an API server ([`watch`]).
 //! It writes what differs by the same call as `clustermesh apply` ([`writer`]). Of several controllers, one works
-//! ([`lease`]). [`setup`] runs before and beside server and agent in their pods. [`signer`] gives nodes their
-//! certificates, and [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
+//! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
+//! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
 //! that declare it. [`chart`] prints what the Helm chart would. [`cilium`] has the kinds that only some API servers know.
 //! [`events`] tells people what the mesh does not do.
 
@@ -21,7 +21,6 @@ pub mod multicluster;
 pub mod objects;
 pub mod peers;
 pub mod setup;
-pub mod signer;
 pub mod translate;
 pub mod watch;
 pub mod writer;

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use clustermesh_api::manifest::{
     KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY, KIND_NODE,
-    KIND_SERVICE, KIND_WORKLOAD, WorkloadManifest,
+    KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY,
+    KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, WorkloadManifest,
 };
 use clustermesh_api::v1::ObjectRef;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
@@ -21,11 +21,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cilium::{
     CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
-    CiliumNetworkPolicy, CiliumObject, ClusterNetworkPolicy,
+    CiliumNetworkPolicy, CiliumObject, ClusterNetworkPolicy, EgressGatewayPolicy,
 };
 use crate::labels::Labels;
 use crate::translate::endpoints::endpoints;
-use crate::translate::{self, Backends, LeftOut, Served, Slice};
+use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
 pub use lacks::{Instead, Lack};
 
@@ -113,9 +113,11 @@ pub struct Objects {
     /// Pods with their node's addresses, which are no Workloads.
     host_pods: BTreeSet<Name>,
     namespaces: BTreeMap<String, Labels>,
+    /// Of the same namespaces.
+    egress_grants: BTreeMap<String, EgressGrant>,
     services: BTreeMap<Name, Service>,
     policies: BTreeMap<Name, NetworkPolicy>,
-    /// Of Cilium's kinds, and those in tiers.
+    /// Of Cilium's kinds, those in tiers, and ours for egress.
     cilium: BTreeMap<Key, CiliumObject>,
     slices: BTreeMap<Name, Slice>,
     /// Names of a service's slices.
@@ -135,7 +137,7 @@ pub struct Objects {
 }
 
 /// Kinds that must have been listed.
-const KINDS: [&str; 11] = [
+const KINDS: [&str; 12] = [
     Node::KIND,
     Pod::KIND,
     Namespace::KIND,
@@ -145,6 +147,7 @@ const KINDS: [&str; 11] = [
     CiliumNetworkPolicy::KIND,
     CiliumClusterwideNetworkPolicy::KIND,
     CiliumEgressGatewayPolicy::KIND,
+    EgressGatewayPolicy::KIND,
     ClusterNetworkPolicy::KIND,
     CiliumCidrGroup::KIND,
 ];
@@ -249,6 +252,13 @@ impl Objects {
                     json
                 }
             };
+            // The server may refuse the new version, and would keep the one that has lost its grant.
+            if key.kind == KIND_EGRESS_GATEWAY_POLICY
+                && !self.is_granted(&key, stored.get(&key))
+                && stored.remove(&key).is_some()
+            {
+                difference.delete.push(key.clone());
+            }
             match wanted {
                 Some(json) => {
                     if stored.get(&key) != Some(&json) {
@@ -267,13 +277,16 @@ impl Objects {
         difference
     }
 
-    /// Whether the pod's namespace is not known yet. The watches run apart, so a pod may be known before its namespace.
-    /// Until then the store keeps what it has of the pod. The pod is looked at again with its namespace.
+    /// Whether the namespace of a pod or an egress policy is not known yet. The watches run apart, so the object may be known first.
+    /// Until then the store keeps what it has of it. The object is looked at again with its namespace.
     fn lacks_namespace(&self, key: &Key) -> bool {
         let name = (key.namespace.clone(), key.name.clone());
-        key.kind == KIND_WORKLOAD
-            && self.pods.contains_key(&name)
-            && !self.namespaces.contains_key(&key.namespace)
+        let needs_it = match key.kind {
+            KIND_WORKLOAD => self.pods.contains_key(&name),
+            KIND_EGRESS_GATEWAY_POLICY => self.cilium.contains_key(key),
+            _ => false,
+        };
+        needs_it && !self.namespaces.contains_key(&key.namespace)
     }
 
     /// Whether the API server has not shown yet which objects of this kind there are. The store keeps those that it has
@@ -283,6 +296,7 @@ impl Objects {
             KIND_CILIUM_POLICY => CiliumNetworkPolicy::KIND,
             KIND_CILIUM_CLUSTERWIDE_POLICY => CiliumClusterwideNetworkPolicy::KIND,
             KIND_CLUSTER_EGRESS_POLICY => CiliumEgressGatewayPolicy::KIND,
+            KIND_EGRESS_GATEWAY_POLICY => EgressGatewayPolicy::KIND,
             KIND_CLUSTER_NETWORK_POLICY => ClusterNetworkPolicy::KIND,
             KIND_CIDR_GROUP => CiliumCidrGroup::KIND,
             // Nothing is compared without the others.
@@ -315,6 +329,10 @@ impl Objects {
             | KIND_CILIUM_CLUSTERWIDE_POLICY
             | KIND_CLUSTER_EGRESS_POLICY
             | KIND_CIDR_GROUP => translate::cilium_policy(key.kind, self.cilium.get(key)?),
+            KIND_EGRESS_GATEWAY_POLICY => {
+                let grant = self.egress_grants.get(&key.namespace)?;
+                grant.policy(self.cilium.get(key)?)
+            }
             KIND_CLUSTER_NETWORK_POLICY => translate::cluster_policy(self.cilium.get(key)?),
             _ => translate::policy(self.policies.get(&name)?),
         };

@@ -1,6 +1,7 @@
 //! Prepares the chart's pods before their program starts: writes certificates and settings, made from what Kubernetes
 //! knows.
 
+mod enrolment;
 #[cfg(test)]
 mod homes;
 mod machines;
@@ -23,6 +24,7 @@ use tokio::time::sleep;
 use toml::{Table, Value};
 use tracing::info;
 
+pub use enrolment::{AskingArgs, GivingArgs};
 pub use machines::MachineArgs;
 pub use node::{NodeArgs, RemoveArgs, node, remove_cni};
 pub use renewal::{renew_node, renew_server, renew_ui};

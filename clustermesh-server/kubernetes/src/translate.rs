@@ -2,6 +2,7 @@
 
 mod alone;
 mod cluster_policy;
+mod egress;
 pub mod endpoints;
 pub mod multicluster;
 mod policy;
@@ -25,6 +26,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::labels::{self, Labels};
 
 pub use cluster_policy::{closed_cluster_policy, cluster_policy};
+pub use egress::EgressGrant;
 use endpoints::Given;
 pub use policy::{cilium_policy, closed_cilium_policy, closed_policy, policy};
 

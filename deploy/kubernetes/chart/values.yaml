@@ -42,10 +42,10 @@ server:
   # Further settings, TOML as in docs/server.md
   config: ""
 
-# Machines outside Kubernetes can join with a line that `clustermesh vm token create` prints: docs/vm.md, "On Kubernetes". The
-# server then has the key of the cluster's CA, and takes connections from anybody on this port of its node.
+# Machines outside Kubernetes can join with a line that `clustermesh vm token create` prints: docs/vm.md, "On Kubernetes".
 machines:
   enabled: false
+  # Machines get their certificates here, and so do the cluster's own nodes, whether machines may join or not
   port: 12381
   # Name or address by which machines reach the servers' nodes; empty: the address of the node whose server made the line
   host: ""
@@ -53,6 +53,9 @@ machines:
 node:
   # Further settings of every agent, TOML as `clustermesh-node --help` shows them
   config: ""
+  # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
+  # docs/cilium-policies.md.
+  standbyResolver: false
   # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
   # ready until there is another one.
   removeCNI: false

@@ -4,6 +4,8 @@ mod bandwidth;
 pub mod cluster;
 pub mod conformance;
 pub mod control_plane;
+mod egress;
+mod enrolment;
 mod etcd;
 pub mod fake;
 mod family;
@@ -58,7 +60,7 @@ pub struct Scene {
 }
 
 /// All rows, in the order in which they are checked.
-const ROWS: [(&str, &str); 17] = [
+const ROWS: [(&str, &str); 19] = [
     (
         "up",
         "two Kubernetes clusters of two nodes, each kept in a clustermesh-server",
@@ -66,6 +68,10 @@ const ROWS: [(&str, &str); 17] = [
     (
         "install",
         "one manifest applied in each, in A beside kubeadm's etcd: every node Ready",
+    ),
+    (
+        "enrolment",
+        "an agent's pod gets no certificate with another audience, or for another node",
     ),
     (
         "connect",
@@ -102,6 +108,10 @@ const ROWS: [(&str, &str); 17] = [
     (
         "policy",
         "a NetworkPolicy of A lets B's clients in, and B's other pods no more",
+    ),
+    (
+        "egress",
+        "a namespace's owner writes an EgressGatewayPolicy: it counts while an operator grants its gateway",
     ),
     (
         "agents-replaced",
@@ -192,6 +202,7 @@ impl Scene {
         match id {
             "up" => rows::up(self).await,
             "install" => rows::install(self).await,
+            "enrolment" => enrolment::refused(self).await,
             "connect" => rows::connect(self).await,
             "declare" => rows::declare(self).await,
             "attach" => rows::attach(self).await,
@@ -199,6 +210,7 @@ impl Scene {
             "services" => rows::services(self).await,
             "service-export" => rows::service_export(self).await,
             "policy" => rows::policy(self).await,
+            "egress" => egress::egress(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,
             "page" => page::page(self).await,

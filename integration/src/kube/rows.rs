@@ -12,6 +12,7 @@ use super::manifests::{BACKENDS, NAMESPACE, PORT};
 use super::{Scene, Tools, etcd, family, images, manifests, page};
 use crate::demo::Measured;
 use crate::lab::host::run;
+use crate::scenario::until;
 
 /// Namespace of everything in the product's manifest.
 pub(super) const PRODUCT_NAMESPACE: &str = "clustermesh";
@@ -90,6 +91,7 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             format!("cluster.podCIDR={}", family::pods(id)),
             "machines.enabled=true".to_owned(),
             format!("ui.enabled={}", place == 0),
+            format!("node.standbyResolver={}", place == 0),
         ];
         if super::without_kube_proxy() {
             values.push("kubeProxyReplacement=true".to_owned());
@@ -424,6 +426,14 @@ pub async fn agents_replaced(scene: &mut Scene) -> Result<Measured> {
         asked += REQUESTS;
     }
     let took = begun.elapsed().as_secs_f64();
+    let names = format!(
+        "exec daemonset/clustermesh-node --namespace={PRODUCT_NAMESPACE} -- nft list table inet clustermesh_names"
+    );
+    until(
+        "the stand-by resolver gets queries while the agent is away",
+        || async { Ok(a.kubectl(&names).await?.contains(":153").then_some(())) },
+    )
+    .await?;
     let text = format!("{asked} requests in {took:.0} s, none failed");
     Ok(Measured::new(took, "s for a rollout", text))
 }
@@ -545,7 +555,7 @@ pub(super) async fn ask(
 }
 
 /// Sends [`REQUESTS`] again and again until the outcome is as wanted. Returns the outcome.
-async fn ask_until(
+pub(super) async fn ask_until(
     cluster: &KubeCluster,
     pod: &str,
     address: &str,

@@ -1,6 +1,8 @@
 //! The kinds that every API server has, and Cilium's.
 
-use clustermesh_api::manifest::{KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD};
+use clustermesh_api::manifest::{
+    KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD,
+};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -9,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::{Key, Name, Objects, Watched, name_of};
 use crate::cilium::CiliumObject;
 use crate::translate::endpoints::Given;
-use crate::translate::{self, Served};
+use crate::translate::{self, EgressGrant, Served};
 
 /// A node that Kubernetes has deleted is deleted here too, so that another one can have its pods' addresses.
 impl Watched for Node {
@@ -82,6 +84,11 @@ impl Watched for Namespace {
 
     fn apply(self, objects: &mut Objects) {
         let (_, name) = name_of(&self.metadata);
+        let grant = EgressGrant::of(&self.metadata);
+        if objects.egress_grants.get(&name) != Some(&grant) {
+            objects.egress_grants.insert(name.clone(), grant);
+            objects.touch_egress_policies(&name);
+        }
         let labels = self.metadata.labels.unwrap_or_default();
         if objects.namespaces.get(&name) != Some(&labels) {
             objects.namespaces.insert(name.clone(), labels);
@@ -90,6 +97,7 @@ impl Watched for Namespace {
     }
 
     fn remove(name: &Name, objects: &mut Objects) {
+        objects.egress_grants.remove(&name.1);
         if objects.namespaces.remove(&name.1).is_some() {
             objects.touch_pods(&name.1);
         }
@@ -115,6 +123,17 @@ impl Objects {
             .filter(|(_, slice)| slice.pods.contains(&pod.1))
             .map(|(_, slice)| Key::new(KIND_SERVICE, &(pod.0.clone(), slice.service.clone())));
         self.changed.extend(services);
+    }
+
+    fn touch_egress_policies(&mut self, namespace: &str) {
+        let first = Key::new(
+            KIND_EGRESS_GATEWAY_POLICY,
+            &(namespace.to_owned(), String::new()),
+        );
+        let keys = self.cilium.range(first..).map(|(key, _)| key);
+        let keys = keys
+            .take_while(|key| key.kind == KIND_EGRESS_GATEWAY_POLICY && key.namespace == namespace);
+        self.changed.extend(keys.cloned());
     }
 
     fn touch_pods(&mut self, namespace: &str) {

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use clustermesh_api::manifest::{
     KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY,
+    KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY,
 };
 
 use super::{Key, Objects};
@@ -69,6 +69,8 @@ impl Objects {
                 let policy = self.cilium.get(key);
                 policy.and_then(translate::closed_cluster_policy)
             }
+            // A slip must not send its pods out under other addresses. But a grant can be taken back.
+            KIND_EGRESS_GATEWAY_POLICY if self.is_granted(key, stored) => None,
             _ => return (None, Instead::Nothing),
         };
         match (closed, stored) {
@@ -76,5 +78,11 @@ impl Objects {
             (None, Some(before)) => (Some(before.clone()), Instead::Before),
             (None, None) => (None, Instead::Nothing),
         }
+    }
+
+    /// Whether the stored version of an egress policy names only what its namespace may use.
+    pub(super) fn is_granted(&self, key: &Key, stored: Option<&Bytes>) -> bool {
+        let both = self.egress_grants.get(&key.namespace).zip(stored);
+        both.is_some_and(|(grant, json)| grant.read(json).is_ok())
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{
-    CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY, KIND_SERVICE,
-    KIND_WORKLOAD, Manifest,
+    API_VERSION, CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION, KIND_CILIUM_CLUSTERWIDE_POLICY,
+    KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY,
+    KIND_NETWORK_POLICY, KIND_SERVICE, KIND_WORKLOAD, Manifest,
 };
 
 use super::{Instead, Key, Objects};
@@ -102,6 +102,7 @@ impl Objects {
                 let policy = self.cilium.get(key);
                 let api_version = match kind {
                     KIND_CLUSTER_NETWORK_POLICY => CLUSTER_POLICY_API_VERSION,
+                    KIND_EGRESS_GATEWAY_POLICY => API_VERSION,
                     _ => CILIUM_API_VERSION,
                 };
                 (api_version, kind, policy.map(|policy| &policy.metadata))

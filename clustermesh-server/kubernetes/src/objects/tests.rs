@@ -52,6 +52,7 @@ fn settled_with(served: Served) -> Objects {
     objects.see(Seen::All(Vec::<CiliumNetworkPolicy>::new()));
     objects.see(Seen::All(Vec::<CiliumClusterwideNetworkPolicy>::new()));
     objects.see(Seen::All(Vec::<CiliumEgressGatewayPolicy>::new()));
+    objects.see(Seen::All(Vec::<EgressGatewayPolicy>::new()));
     objects.see(Seen::All(Vec::<ClusterNetworkPolicy>::new()));
     objects.see(Seen::All(Vec::<CiliumCidrGroup>::new()));
     objects.see(Seen::All(vec![node("n1")]));
@@ -91,6 +92,7 @@ fn nothing_is_deleted_before_every_kind_was_listed() {
     objects.see(Seen::All(Vec::<CiliumNetworkPolicy>::new()));
     objects.see(Seen::All(Vec::<CiliumClusterwideNetworkPolicy>::new()));
     objects.see(Seen::All(Vec::<CiliumEgressGatewayPolicy>::new()));
+    objects.see(Seen::All(Vec::<EgressGatewayPolicy>::new()));
     objects.see(Seen::All(Vec::<ClusterNetworkPolicy>::new()));
     objects.see(Seen::All(Vec::<CiliumCidrGroup>::new()));
     objects.see(Seen::All(vec![node("n1")]));
@@ -475,4 +477,39 @@ fn without_kube_proxy_an_ordinary_service_has_backends_that_are_no_pods() {
         let has_it = text.is_some_and(|text| text.contains(r#""addresses":["10.1.0.3"]"#));
         assert_eq!(has_it, expected, "{served:?}");
     }
+}
+
+#[test]
+fn an_egress_policy_outlives_a_slip_and_not_its_grant() {
+    let policy = |node: &str| -> Seen<EgressGatewayPolicy> {
+        let spec = json!({"destinationCIDRs": ["203.0.113.0/24"], "gateways": [{"node": node}]});
+        let metadata = json!({"namespace": "shop", "name": "bank"});
+        Seen::Changed(from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
+    };
+    let grant = |nodes: &str| {
+        let mut namespace = namespace(json!({"team": "a"}));
+        let annotation = ("clustermesh.io/egress-gateways".into(), nodes.into());
+        namespace.metadata.annotations = Some([annotation].into());
+        Seen::Changed(namespace)
+    };
+    let mut objects = settled();
+    objects.see(policy("gw1"));
+    assert!(objects.take_difference().apply.is_empty());
+    let note = objects.notes().pop_first().unwrap();
+    assert_eq!(
+        (note.api_version, note.reason),
+        ("clustermesh.io/v1", "NotInMesh")
+    );
+    objects.see(grant("gw1"));
+    assert_eq!(applied(&objects.take_difference()), ["bank"]);
+    objects.see(policy("gw11"));
+    let difference = objects.take_difference();
+    assert!(difference.apply.is_empty() && difference.delete.is_empty());
+    assert_eq!(difference.left_out[0].1.instead, Instead::Before);
+    // The earlier version goes even if the server refuses the new one.
+    objects.see(grant("gw11"));
+    let difference = objects.take_difference();
+    assert_eq!([deleted(&difference), applied(&difference)], [["bank"]; 2]);
+    objects.see(grant("gw2"));
+    assert_eq!(deleted(&objects.take_difference()), ["bank"]);
 }

@@ -1,4 +1,4 @@
-//! Machines outside Kubernetes: the server lets them join, and signs their certificates with the cluster's CA.
+//! Machines outside Kubernetes: whether the server lets them join, and with which settings.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -6,14 +6,11 @@ use std::path::Path;
 use anyhow::Result;
 use toml::{Table, Value};
 
+use super::enrolment::url;
 use super::{ServerArgs, path_value, replace, section, settings};
-use crate::certificates::Pair;
-use crate::cluster::endpoint;
 
 /// The program that machines fetch, in the image.
 const PROGRAM: &str = "/usr/local/bin/clustermesh-vm";
-/// Key of the cluster's CA, in the server's folder.
-const CA_KEY: &str = "ca.key";
 /// Settings that machines get when they join, in the server's folder.
 const MACHINE_SETTINGS: &str = "machines.toml";
 /// Settings of the chart's agents, beside those of the server.
@@ -27,59 +24,36 @@ const FILES: [&str; 2] = ["program", "socket_dir"];
 /// Arguments of `setup server` about machines outside Kubernetes.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct MachineArgs {
-    /// Port where machines outside Kubernetes join. Without it, the server lets none in
-    #[arg(long, value_name = "PORT")]
-    pub machines_port: Option<u16>,
-    /// Name or address by which machines reach that port [default: the node's address]
+    /// Let machines outside Kubernetes join
+    #[arg(long)]
+    pub machines: bool,
+    /// Name or address by which machines reach the enrolment port [default: the node's address]
     #[arg(long, value_name = "HOST")]
     pub machines_host: Option<String>,
 }
 
 /// Completes the server's configuration so that machines can join, if the chart says so. `address` is the node's.
-pub(super) fn admit(
-    args: &ServerArgs,
-    ca: &Pair,
-    listen: &str,
-    address: IpAddr,
-    table: &mut Table,
-) -> Result<()> {
-    let Some(port) = args.machines.machines_port else {
-        return Ok(());
-    };
-    let agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
-    let shared = shared(&agents, args.port)?.to_string();
-    for (file, text) in [(CA_KEY, &ca.key), (MACHINE_SETTINGS, &shared)] {
-        replace(&args.out.join(file), text.as_bytes(), 0o600)?;
-    }
-    table.insert(
-        "listen_enrolment".to_owned(),
-        Value::String(format!("{listen}:{port}")),
-    );
+pub(super) fn admit(args: &ServerArgs, address: IpAddr, table: &mut Table) -> Result<()> {
     let enrolment = section(table, "enrolment")?;
-    for (key, file) in [
-        ("ca_cert", "ca.crt"),
-        ("ca_key", CA_KEY),
-        ("agent_settings", MACHINE_SETTINGS),
-    ] {
-        enrolment.insert(key.to_owned(), path_value(&args.out.join(file)));
+    enrolment.insert("machines".to_owned(), args.machines.machines.into());
+    if !args.machines.machines {
+        return Ok(());
     }
+    let agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
+    let path = args.out.join(MACHINE_SETTINGS);
+    replace(
+        &path,
+        shared(&agents, args.port)?.to_string().as_bytes(),
+        0o600,
+    )?;
+    enrolment.insert("agent_settings".to_owned(), path_value(&path));
     enrolment.insert("program".to_owned(), path_value(Path::new(PROGRAM)));
-    let host = args.machines.machines_host.as_deref();
+    let host = args.machines.machines_host.clone();
+    let host = host.unwrap_or_else(|| address.to_string());
     enrolment
         .entry("url")
-        .or_insert_with(|| Value::String(url(host, address, port)));
+        .or_insert_with(|| url(&host, args.giving.enrolment_port).into());
     Ok(())
-}
-
-/// How machines reach the port.
-fn url(host: Option<&str>, address: IpAddr, port: u16) -> String {
-    let Some(host) = host else {
-        return endpoint(address, port);
-    };
-    match host.parse::<IpAddr>() {
-        Ok(address) => endpoint(address, port),
-        Err(_) => format!("https://{host}:{port}"),
-    }
 }
 
 /// The part of the agents' settings that counts for machines, too.
@@ -113,7 +87,9 @@ mod tests {
 
     use clap::Parser as _;
 
+    use super::super::enrolment::serve;
     use super::*;
+    use crate::certificates::Pair;
 
     #[derive(clap::Parser)]
     struct Arguments {
@@ -145,16 +121,28 @@ mod tests {
         };
         let mut table = Table::new();
         let address = "192.0.2.1".parse().unwrap();
-        admit(args, &ca, "0.0.0.0", address, &mut table).unwrap();
+        serve(args, &ca, "0.0.0.0", &mut table).unwrap();
+        admit(args, address, &mut table).unwrap();
         table
     }
 
     #[test]
-    fn the_server_gets_the_signing_key_only_if_machines_may_join() {
+    fn the_server_signs_for_nodes_and_for_machines_and_the_page_if_they_are_wanted() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(admitted(&args(dir.path(), &[])).is_empty());
-        assert!(!dir.path().join("out").exists());
-        let table = admitted(&args(dir.path(), &["--machines-port=12381"]));
+        let api = ["--api-host=fd60::1", "--api-port=443"];
+        let table = admitted(&args(dir.path(), &api));
+        assert_eq!(table["enrolment"]["machines"].as_bool(), Some(false));
+        let pods = &table["enrolment"]["kubernetes"];
+        assert_eq!(pods["url"].as_str(), Some("https://[fd60::1]:443"));
+        let agents = "system:serviceaccount:mesh:clustermesh-node";
+        assert_eq!(pods["node_account"].as_str(), Some(agents));
+        assert_eq!(pods.get("operator_account"), None);
+        let table = admitted(&args(dir.path(), &[api[0], "--machines", "--ui"]));
+        let page = &table["enrolment"]["kubernetes"]["operator_account"];
+        assert_eq!(
+            page.as_str(),
+            Some("system:serviceaccount:mesh:clustermesh-ui")
+        );
         // The written file must be readable.
         let table: Table = table.to_string().parse().unwrap();
         assert_eq!(table["listen_enrolment"].as_str(), Some("0.0.0.0:12381"));
@@ -174,7 +162,7 @@ mod tests {
                       [encryption]\nmode = \"all\"\nprogram = \"/wireguard\"\n\
                       [relay]\nlisten = \"0.0.0.0:8443\"\nservers = { n1 = \"192.0.2.1:8443\" }\n";
         std::fs::write(dir.path().join(AGENT_SETTINGS), agents).unwrap();
-        let table = admitted(&args(dir.path(), &["--machines-port=12381"]));
+        let table = admitted(&args(dir.path(), &["--machines"]));
         let path = table["enrolment"]["agent_settings"].as_str().unwrap();
         let shared: Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
         let expected = "routing = \"direct\"\ntunnel_port = 8473\n\
@@ -185,14 +173,12 @@ mod tests {
 
     #[test]
     fn the_host_may_be_a_name_or_an_address_of_either_family() {
-        let own = "192.0.2.1".parse().unwrap();
         for (host, expected) in [
-            (None, "https://192.0.2.1:1"),
-            (Some("mesh.example.net"), "https://mesh.example.net:1"),
-            (Some("198.51.100.1"), "https://198.51.100.1:1"),
-            (Some("2001:db8::1"), "https://[2001:db8::1]:1"),
+            ("mesh.example.net", "https://mesh.example.net:1"),
+            ("198.51.100.1", "https://198.51.100.1:1"),
+            ("2001:db8::1", "https://[2001:db8::1]:1"),
         ] {
-            assert_eq!(url(host, own, 1), expected);
+            assert_eq!(url(host, 1), expected);
         }
     }
 }

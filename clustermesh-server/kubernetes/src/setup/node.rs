@@ -4,14 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::limits::MAX_LABELS_PER_OBJECT;
-use k8s_openapi::ByteString;
-use k8s_openapi::api::certificates::v1::{
-    CertificateSigningRequest, CertificateSigningRequestSpec,
-};
+use clustermesh_process::TlsPaths;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::process::Command;
@@ -19,13 +15,13 @@ use tokio::time::timeout;
 use toml::{Table, Value};
 use tracing::{info, warn};
 
+use super::enrolment::{AskingArgs, Pod};
 use super::{path_value, replace, section, settings, wait};
-use crate::certificates::{self, SIGNER};
 use crate::cluster::{self, Said as _};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
-/// A new node waits for the server and the controller, which may still be starting.
+/// A new node waits for the server, which may still be starting.
 const FIRST_WAIT: Duration = Duration::from_secs(300);
 /// The first file in its folder is the one that runtimes use.
 const CONFLIST: &str = "05-clustermesh.conflist";
@@ -91,6 +87,9 @@ pub struct NodeArgs {
     /// BPF file system; mounted when it is not
     #[arg(long, value_name = "DIR", default_value = "/sys/fs/bpf")]
     pub bpffs: PathBuf,
+    /// Certificate of the node
+    #[command(flatten)]
+    pub asking: AskingArgs,
 }
 
 /// Arguments of `remove-cni`.
@@ -126,8 +125,8 @@ pub async fn node(client: &Client, args: &NodeArgs) -> Result<()> {
     // Settings of the cluster's earlier name lead nowhere.
     let is_known = path.exists() && !was_renamed(args, &settings(&path).unwrap_or_default());
     let limit = if is_known { ANSWER_WAIT } else { FIRST_WAIT };
-    let made = timeout(limit, configure(client, args, &path)).await;
-    match made.context("Kubernetes, the server or the controller does not answer") {
+    let made = timeout(limit, configure(client, args, &path, is_known)).await;
+    match made.context("Kubernetes or the server does not answer") {
         Ok(Ok(())) => {}
         // Pods of this node must be able to start without any of them.
         Ok(Err(error)) | Err(error) if is_known => {
@@ -145,7 +144,7 @@ pub async fn node(client: &Client, args: &NodeArgs) -> Result<()> {
     Ok(())
 }
 
-async fn configure(client: &Client, args: &NodeArgs, path: &Path) -> Result<()> {
+async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool) -> Result<()> {
     let node = Api::<Node>::all(client.clone())
         .get(&args.node)
         .await
@@ -165,8 +164,13 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path) -> Result<()> 
         Ok((!endpoints.is_empty()).then_some(endpoints))
     })
     .await?;
-    renew(client, args).await?;
-    replace(&tls(args).join("ca.crt"), ca.as_bytes(), 0o644)?;
+    let pod = pod(client, args);
+    let held = std::fs::read_to_string(&pod.files.ca).unwrap_or_default();
+    if is_known && held == ca {
+        pod.try_to_renew().await;
+    } else {
+        pod.wait_for_certificate().await?;
+    }
     let table = configuration(args, settings(&args.settings)?, endpoints, &node)?;
     // Not before the server is there: until the agent has spoken to it, pods have no network.
     if was_renamed(args, &settings(path)?) {
@@ -242,70 +246,20 @@ fn tls(args: &NodeArgs) -> PathBuf {
     args.state_dir.join("tls")
 }
 
-/// The node's certificate.
-pub(super) fn certificate_path(args: &NodeArgs) -> PathBuf {
-    tls(args).join("node.crt")
-}
-
-/// Gets a certificate for the node's key, which never leaves it.
-pub(super) async fn renew(client: &Client, args: &NodeArgs) -> Result<()> {
-    let key = tls(args).join("node.key");
-    renew_pair(client, cluster::NODE, &key, &certificate_path(args)).await
-}
-
-/// Gets a certificate for the key in this file, which is made if it is not there. Pods of `account` ask.
-pub(super) async fn renew_pair(
-    client: &Client,
-    account: &str,
-    key_path: &Path,
-    certificate_path: &Path,
-) -> Result<()> {
-    let known = std::fs::read_to_string(key_path).ok();
-    let (key, request) = certificates::request(known.as_deref())?;
-    if known.as_deref() != Some(&*key) {
-        replace(key_path, key.as_bytes(), 0o600)?;
-    }
-    let certificate = certificate(client, account, request).await?;
-    replace(certificate_path, &certificate, 0o644)
-}
-
-/// Asks Kubernetes for a certificate and waits for the controller, which signs it.
-async fn certificate(client: &Client, account: &str, request: String) -> Result<Vec<u8>> {
-    let api: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let mut wanted = CertificateSigningRequest {
-        spec: CertificateSigningRequestSpec {
-            request: ByteString(request.into_bytes()),
-            signer_name: SIGNER.to_owned(),
-            usages: Some(vec![
-                "digital signature".to_owned(),
-                "client auth".to_owned(),
-            ]),
-            ..CertificateSigningRequestSpec::default()
+/// This pod, as it asks for the node's certificate.
+pub(super) fn pod<'a>(client: &'a Client, args: &'a NodeArgs) -> Pod<'a> {
+    Pod {
+        client,
+        args: &args.asking,
+        cluster: &args.cluster,
+        namespace: &args.namespace,
+        node: &args.node,
+        files: TlsPaths {
+            ca: tls(args).join("ca.crt"),
+            cert: tls(args).join("node.crt"),
+            key: tls(args).join("node.key"),
         },
-        ..CertificateSigningRequest::default()
-    };
-    wanted.metadata.generate_name = Some(format!("{account}-"));
-    let created = api
-        .create(&PostParams::default(), &wanted)
-        .await
-        .said()
-        .context("cannot ask for a certificate")?;
-    let name = created.name_any();
-    let signed = wait("the controller to sign the certificate", || async {
-        let status = api.get(&name).await.said()?.status.unwrap_or_default();
-        let denied = status
-            .conditions
-            .iter()
-            .flatten()
-            .find(|c| c.type_ == "Denied");
-        if let Some(denied) = denied {
-            let reason = denied.message.as_deref().unwrap_or_default();
-            bail!("the controller denies a certificate: {reason}");
-        }
-        Ok(status.certificate)
-    })
-    .await?;
-    Ok(signed.0)
+    }
 }
 
 /// The agent's configuration file: ours and the operator's.
@@ -343,9 +297,17 @@ fn configuration(
     // Nodes reach the server without encryption, so that they can learn each other's keys. So do its replicas: nobody learns a key
     // before most of them have found each other.
     let ports = [args.port, args.peer_port].map(|port| Value::Integer(port.into()));
-    section(&mut table, "encryption")?
+    let ports = section(&mut table, "encryption")?
         .entry("control_ports")
         .or_insert_with(|| Value::Array(ports.to_vec()));
+    let ports = ports
+        .as_array_mut()
+        .context("control_ports is not a list")?;
+    // A new node has no key before it has a certificate.
+    let enrolment = Value::Integer(args.asking.enrolment_port.into());
+    if !ports.contains(&enrolment) {
+        ports.push(enrolment);
+    }
     Ok(table)
 }
 
@@ -427,6 +389,10 @@ mod tests {
             cni_conf: dir.join("conf"),
             cgroup: dir.join("cgroup"),
             bpffs: "/sys/fs/bpf".into(),
+            asking: AskingArgs {
+                enrolment_port: 12381,
+                token: dir.join("token"),
+            },
         }
     }
 
@@ -508,6 +474,10 @@ mod tests {
         let table = configuration(&args, extra, endpoints.clone(), &node).unwrap();
         let table: Table = table.to_string().parse().unwrap();
         assert_eq!(table["encryption"]["mode"].as_str(), Some("all"));
+        assert_eq!(
+            table["encryption"]["control_ports"],
+            vec![12379, 12380, 12381].into()
+        );
         assert_eq!(
             table["server"]["endpoints"][0].as_str(),
             Some("https://192.0.2.1:12379")

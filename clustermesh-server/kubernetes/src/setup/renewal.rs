@@ -10,6 +10,7 @@ use kube::Client;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::enrolment::RENEWED_AFTER;
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, ui};
 use crate::certificates::renewed_after;
 use crate::watch::Backoff;
@@ -24,8 +25,8 @@ const SERVERS_INTERVAL: Duration = Duration::from_secs(60);
 /// Keeps the agent's certificate valid, and the servers' addresses in its configuration. Also tells the agent of pods
 /// that the server does not tell it of. Does not end.
 pub async fn renew_node(client: &Client, args: &NodeArgs) {
-    let path = node::certificate_path(args);
-    let renewals = keep_renewed(&path, Organisation::Node, || node::renew(client, args));
+    let pod = node::pod(client, args);
+    let renewals = keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask());
     tokio::join!(
         renewals,
         keep_servers_named(client, args),
@@ -51,24 +52,25 @@ async fn keep_servers_named(client: &Client, args: &NodeArgs) {
 /// restarts the pod when its peers change. Does not end.
 pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let path = server::certificate_path(args);
-    let renewals = keep_renewed(&path, Organisation::Server, || server::renew(client, args));
+    let after = renewed_after(Organisation::Server);
+    let renewals = keep_renewed(&path, after, || server::renew(client, args));
     tokio::join!(renewals, snapshots::keep(args), peers::follow(client, args));
 }
 
 /// Keeps the certificate of the page's pod valid. Does not end.
 pub async fn renew_ui(client: &Client, args: &UiArgs) {
-    let path = ui::certificate_path(args);
-    keep_renewed(&path, Organisation::Operator, || ui::renew(client, args)).await;
+    let pod = ui::pod(client, args);
+    keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask()).await;
 }
 
-async fn keep_renewed<F>(path: &Path, organisation: Organisation, renew: impl Fn() -> F)
+async fn keep_renewed<F>(path: &Path, after: Duration, renew: impl Fn() -> F)
 where
     F: Future<Output = Result<()>>,
 {
     let mut backoff = Backoff::up_to(LOOK_INTERVAL);
     loop {
         let mut pause = LOOK_INTERVAL;
-        if age(path).is_none_or(|age| age >= renewed_after(organisation)) {
+        if age(path).is_none_or(|age| age >= after) {
             let renewed = timeout(RENEWAL_TIMEOUT, renew()).await;
             match renewed.context("no answer").flatten() {
                 Ok(()) => {
@@ -88,7 +90,7 @@ where
 }
 
 /// Time since the file was written; `None` if that cannot be known.
-fn age(path: &Path) -> Option<Duration> {
+pub(super) fn age(path: &Path) -> Option<Duration> {
     let written = std::fs::metadata(path).and_then(|found| found.modified());
     SystemTime::now().duration_since(written.ok()?).ok()
 }
@@ -116,7 +118,7 @@ mod tests {
         };
         for (hours, expected) in [(23, 0), (25, 1)] {
             write(hours);
-            let kept = keep_renewed(&path, Organisation::Node, renew);
+            let kept = keep_renewed(&path, RENEWED_AFTER, renew);
             let _ = timeout(LOOK_INTERVAL * 3, kept).await;
             assert_eq!(renewals.get(), expected, "{hours} hours old");
         }

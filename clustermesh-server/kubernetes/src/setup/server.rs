@@ -12,6 +12,7 @@ use kube::{Api, Client};
 use toml::{Table, Value};
 use tracing::info;
 
+use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::{path_value, peers, replace, replicas, section, settings};
 use crate::certificates::{Authority, Pair, Subject};
@@ -75,6 +76,9 @@ pub struct ServerArgs {
     /// Snapshots that are kept
     #[arg(long, value_name = "NUMBER", default_value_t = 12)]
     pub snapshots_kept: usize,
+    /// Certificates of nodes
+    #[command(flatten)]
+    pub giving: GivingArgs,
     /// Machines outside Kubernetes
     #[command(flatten)]
     pub machines: MachineArgs,
@@ -123,7 +127,8 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         }
     }
     section(&mut table, "replica")?.extend(replicas::section(args, listen, *address, start));
-    machines::admit(args, &pair, listen, *address, &mut table)?;
+    enrolment::serve(args, &pair, listen, &mut table)?;
+    machines::admit(args, *address, &mut table)?;
     for (name, peer) in &peers {
         let file = |suffix: &str| args.out.join(format!("peer-{name}.{suffix}"));
         replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
@@ -264,6 +269,7 @@ mod tests {
             snapshots: None,
             snapshot_hours: 6,
             snapshots_kept: 12,
+            giving: GivingArgs::default(),
             machines: MachineArgs::default(),
         };
         let peer = Peer {

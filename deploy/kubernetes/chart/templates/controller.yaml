@@ -45,9 +45,6 @@ spec:
             {{- if .Values.kubeProxyReplacement }}
             - --replace-kube-proxy=true
             {{- end }}
-            {{- if .Values.ui.enabled }}
-            - --ui=true
-            {{- end }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}

@@ -35,6 +35,7 @@ spec:
           args:
             - --cluster={{ .Values.cluster.name }}
             - --port={{ .Values.server.port }}
+            - --enrolment-port={{ .Values.machines.port }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -46,7 +47,6 @@ spec:
             - name: KUBERNETES_SERVICE_PORT
               value: {{ .Values.kubernetes.port | quote }}
             {{- end }}
-            # Images of earlier releases take no such flags.
             - name: CLUSTER_ID
               value: {{ .Values.cluster.id | quote }}
             - name: PEER_PORT
@@ -55,6 +55,7 @@ spec:
             privileged: true
           volumeMounts:
             - {name: settings, mountPath: /etc/clustermesh}
+            - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
@@ -100,6 +101,7 @@ spec:
           args:
             - --cluster={{ .Values.cluster.name }}
             - --port={{ .Values.server.port }}
+            - --enrolment-port={{ .Values.machines.port }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -115,7 +117,12 @@ spec:
             requests: {cpu: 1m, memory: 24Mi}
           volumeMounts:
             - {name: state, mountPath: /var/lib/clustermesh/node}
+            - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
       volumes:
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: clustermesh.io/enrolment, expirationSeconds: 600}
         - name: settings
           configMap: {name: clustermesh-config}
         - name: state

@@ -16,7 +16,7 @@ metadata:
   name: clustermesh-node
   namespace: {{ .Release.Namespace }}
 ---
-# The server marks the node that has its data, and makes the cluster's CA.
+# The server marks the node that has its data, makes the cluster's CA, and asks whose a pod's token is.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -25,6 +25,9 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list, patch]
+  - apiGroups: [authentication.k8s.io]
+    resources: [tokenreviews]
+    verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -55,7 +58,19 @@ rules:
     resources: [configmaps, secrets]
     verbs: [create]
 ---
-# The controller reads what becomes manifests, and signs nodes' certificates.
+# Owners of a namespace may write its egress policies. These count only as far as annotations of the Namespace allow.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: clustermesh-egress-policies
+  labels:
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+rules:
+  - apiGroups: [clustermesh.io]
+    resources: [egressgatewaypolicies]
+    verbs: [create, delete, get, list, patch, update, watch]
+---
+# The controller reads what becomes manifests.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -73,19 +88,12 @@ rules:
   - apiGroups: [cilium.io]
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumegressgatewaypolicies, ciliumcidrgroups]
     verbs: [list, watch]
+  - apiGroups: [clustermesh.io]
+    resources: [egressgatewaypolicies]
+    verbs: [list, watch]
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [list, watch]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests]
-    verbs: [list, watch]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
-    verbs: [patch]
-  - apiGroups: [certificates.k8s.io]
-    resources: [signers]
-    resourceNames: [clustermesh.io/node]
-    verbs: [approve, sign]
   # What the mesh ignores of an object, it says there.
   - apiGroups: [""]
     resources: [events]
@@ -142,7 +150,7 @@ rules:
     resources: [leases]
     verbs: [create]
 ---
-# An agent finds the server and asks for its node's certificate. While the server is away it asks for the labels of new pods.
+# An agent finds the server. While the server is away it asks for the labels of new pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -154,9 +162,6 @@ rules:
   - apiGroups: [""]
     resources: [namespaces, pods]
     verbs: [get]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests]
-    verbs: [create, get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

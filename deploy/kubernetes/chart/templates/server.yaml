@@ -57,11 +57,15 @@ spec:
             - --port={{ .Values.server.port }}
             - --peer-port={{ .Values.server.peerPort }}
             - --replicas={{ .Values.server.replicas }}
+            - --enrolment-port={{ .Values.machines.port }}
+            {{- if .Values.ui.enabled }}
+            - --ui
+            {{- end }}
             {{- if .Values.server.snapshots.volume }}
             - --snapshots=/var/lib/clustermesh/snapshots
             {{- end }}
             {{- if .Values.machines.enabled }}
-            - --machines-port={{ .Values.machines.port }}
+            - --machines
             {{- end }}
             {{- if .Values.machines.host }}
             - --machines-host={{ .Values.machines.host }}

@@ -5,15 +5,15 @@ metadata:
   name: clustermesh-ui
   namespace: {{ .Release.Namespace }}
 ---
-# The page's pod asks the controller for an operator's certificate.
+# The page's pod finds the servers, and asks them for an operator's certificate.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: clustermesh-ui
 rules:
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests]
-    verbs: [create, get]
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -91,11 +91,15 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-kubernetes, setup, ui]
+          args:
+            - --cluster={{ .Values.cluster.name }}
+            - --enrolment-port={{ .Values.machines.port }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-ui}
+            - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
       containers:
         # It listens on the pod's loopback address only, because the page asks for no password.
         - name: ui
@@ -122,6 +126,9 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-kubernetes, renew, ui]
+          args:
+            - --cluster={{ .Values.cluster.name }}
+            - --enrolment-port={{ .Values.machines.port }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -129,9 +136,14 @@ spec:
             requests: {cpu: 1m, memory: 24Mi}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-ui}
+            - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
         # The chart's ui.containers
         {{- .Values.ui.containers | nindent 8 }}
       volumes:
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: clustermesh.io/enrolment, expirationSeconds: 600}
         - name: run
           emptyDir: {medium: Memory}
 {{- end }}

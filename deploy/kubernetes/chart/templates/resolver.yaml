@@ -1,0 +1,44 @@
+{{- if .Values.node.standbyResolver }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-resolver
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: clustermesh-resolver
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-resolver
+  # The new pod listens before the old one ends, because the node's agent may be replaced at the same time.
+  minReadySeconds: 3
+  updateStrategy:
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-resolver
+    spec:
+      automountServiceAccountToken: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      tolerations:
+        - operator: Exists
+      containers:
+        - name: resolver
+          image: {{ .Values.image | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          command: [clustermesh-node, resolver]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_BIND_SERVICE]}
+          resources:
+            requests: {cpu: 1m, memory: 16Mi}
+          volumeMounts:
+            - {name: state, mountPath: /var/lib/clustermesh/node}
+      volumes:
+        - name: state
+          hostPath: {path: /var/lib/clustermesh/node, type: DirectoryOrCreate}
+{{- end }}
