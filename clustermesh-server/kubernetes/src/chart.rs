@@ -380,7 +380,7 @@ mod tests {
                 expected::<ClusterConnection>(),
                 expected::<ServiceExport>(),
                 expected::<ServiceImport>(),
-                expected::<crate::cilium::EgressGatewayPolicy>()
+                expected::<crate::policy_kinds::EgressGatewayPolicy>()
             ]
         );
     }

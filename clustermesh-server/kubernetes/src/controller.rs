@@ -21,15 +21,15 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::certificates::{Authority, Pair, Subject, renewed_after};
-use crate::cilium::{
-    CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
-    CiliumNetworkPolicy, ClusterNetworkPolicy, EgressGatewayPolicy,
-};
 use crate::cluster;
 use crate::connections;
 use crate::events;
 use crate::lease::Leadership;
 use crate::objects::Watched;
+use crate::policy_kinds::{
+    CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
+    CiliumNetworkPolicy, ClusterNetworkPolicy, EgressGatewayPolicy,
+};
 use crate::setup::replace;
 use crate::translate::Served;
 use crate::watch::{Backoff, Followed, follow_kind};

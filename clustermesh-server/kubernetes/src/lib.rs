@@ -4,12 +4,11 @@
 //! It writes what differs by the same call as `clustermesh apply` ([`writer`]). Of several controllers, one works
 //! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
-//! that declare it. [`chart`] prints what the Helm chart would. [`cilium`] has the kinds that only some API servers know.
+//! that declare it. [`chart`] prints what the Helm chart would. [`policy_kinds`] has the kinds that only some API servers know.
 //! [`events`] tells people what the mesh does not do.
 
 pub mod certificates;
 pub mod chart;
-pub mod cilium;
 pub mod cluster;
 pub mod connect;
 pub mod connections;
@@ -20,6 +19,7 @@ pub mod lease;
 pub mod multicluster;
 pub mod objects;
 pub mod peers;
+pub mod policy_kinds;
 pub mod setup;
 pub mod translate;
 pub mod watch;

@@ -19,11 +19,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::cilium::{
-    CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
-    CiliumNetworkPolicy, CiliumObject, ClusterNetworkPolicy, EgressGatewayPolicy,
-};
 use crate::labels::Labels;
+use crate::policy_kinds::{
+    CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
+    CiliumNetworkPolicy, ClusterNetworkPolicy, EgressGatewayPolicy, PolicyObject,
+};
 use crate::translate::endpoints::endpoints;
 use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
@@ -118,7 +118,7 @@ pub struct Objects {
     services: BTreeMap<Name, Service>,
     policies: BTreeMap<Name, NetworkPolicy>,
     /// Of Cilium's kinds, those in tiers, and ours for egress.
-    cilium: BTreeMap<Key, CiliumObject>,
+    custom: BTreeMap<Key, PolicyObject>,
     slices: BTreeMap<Name, Slice>,
     /// Names of a service's slices.
     slices_of: BTreeMap<Name, BTreeSet<String>>,
@@ -195,7 +195,7 @@ impl Objects {
         self.changed.extend(keys(KIND_SERVICE, &self.services));
         self.changed
             .extend(keys(KIND_NETWORK_POLICY, &self.policies));
-        self.changed.extend(self.cilium.keys().cloned());
+        self.changed.extend(self.custom.keys().cloned());
         self.stored = Some(stored);
     }
 
@@ -283,7 +283,7 @@ impl Objects {
         let name = (key.namespace.clone(), key.name.clone());
         let needs_it = match key.kind {
             KIND_WORKLOAD => self.pods.contains_key(&name),
-            KIND_EGRESS_GATEWAY_POLICY => self.cilium.contains_key(key),
+            KIND_EGRESS_GATEWAY_POLICY => self.custom.contains_key(key),
             _ => false,
         };
         needs_it && !self.namespaces.contains_key(&key.namespace)
@@ -328,12 +328,12 @@ impl Objects {
             KIND_CILIUM_POLICY
             | KIND_CILIUM_CLUSTERWIDE_POLICY
             | KIND_CLUSTER_EGRESS_POLICY
-            | KIND_CIDR_GROUP => translate::cilium_policy(key.kind, self.cilium.get(key)?),
+            | KIND_CIDR_GROUP => translate::cilium_policy(key.kind, self.custom.get(key)?),
             KIND_EGRESS_GATEWAY_POLICY => {
                 let grant = self.egress_grants.get(&key.namespace)?;
-                grant.policy(self.cilium.get(key)?)
+                grant.policy(self.custom.get(key)?)
             }
-            KIND_CLUSTER_NETWORK_POLICY => translate::cluster_policy(self.cilium.get(key)?),
+            KIND_CLUSTER_NETWORK_POLICY => translate::cluster_policy(self.custom.get(key)?),
             _ => translate::policy(self.policies.get(&name)?),
         };
         Some(manifest.map(|manifest| manifest.to_json()))

@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{Key, Name, Objects, Watched, name_of};
-use crate::cilium::CiliumObject;
+use crate::policy_kinds::PolicyObject;
 use crate::translate::endpoints::Given;
 use crate::translate::{self, EgressGrant, Served};
 
@@ -130,7 +130,7 @@ impl Objects {
             KIND_EGRESS_GATEWAY_POLICY,
             &(namespace.to_owned(), String::new()),
         );
-        let keys = self.cilium.range(first..).map(|(key, _)| key);
+        let keys = self.custom.range(first..).map(|(key, _)| key);
         let keys = keys
             .take_while(|key| key.kind == KIND_EGRESS_GATEWAY_POLICY && key.namespace == namespace);
         self.changed.extend(keys.cloned());
@@ -246,25 +246,25 @@ impl Watched for NetworkPolicy {
 }
 
 impl Objects {
-    /// A policy of Cilium's is there as given.
-    pub(crate) fn add_cilium(&mut self, kind: &'static str, mut object: CiliumObject) {
+    /// A policy of a custom kind is there as given.
+    pub(crate) fn add_custom(&mut self, kind: &'static str, mut object: PolicyObject) {
         object.metadata.managed_fields = None;
         let key = Key::new(kind, &name_of(&object.metadata));
         self.changed.insert(key.clone());
-        self.cilium.insert(key, object);
+        self.custom.insert(key, object);
     }
 
-    /// One of Cilium's is gone.
-    pub(crate) fn remove_cilium(&mut self, kind: &'static str, name: &Name) {
+    /// One of a custom kind is gone.
+    pub(crate) fn remove_custom(&mut self, kind: &'static str, name: &Name) {
         let key = Key::new(kind, name);
-        if self.cilium.remove(&key).is_some() {
+        if self.custom.remove(&key).is_some() {
             self.changed.insert(key);
         }
     }
 
     /// Names of those that are known.
-    pub(crate) fn names_of_cilium(&self, kind: &str) -> Vec<Name> {
-        let keys = self.cilium.keys().filter(|key| key.kind == kind);
+    pub(crate) fn names_of_custom(&self, kind: &str) -> Vec<Name> {
+        let keys = self.custom.keys().filter(|key| key.kind == kind);
         keys.map(|key| (key.namespace.clone(), key.name.clone()))
             .collect()
     }

@@ -60,13 +60,13 @@ impl Objects {
                 policy.and_then(translate::closed_policy)
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => {
-                let policy = self.cilium.get(key);
+                let policy = self.custom.get(key);
                 policy.and_then(|policy| translate::closed_cilium_policy(key.kind, policy))
             }
             // Policies may deny its ranges.
             KIND_CIDR_GROUP => None,
             KIND_CLUSTER_NETWORK_POLICY => {
-                let policy = self.cilium.get(key);
+                let policy = self.custom.get(key);
                 policy.and_then(translate::closed_cluster_policy)
             }
             // A slip must not send its pods out under other addresses. But a grant can be taken back.

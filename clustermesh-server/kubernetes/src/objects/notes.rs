@@ -37,7 +37,7 @@ impl Objects {
 
     /// Names the fields of a policy that allow nothing, because the mesh does not enforce them.
     fn unenforced(&self, key: &Key) -> Option<String> {
-        let policy = translate::cilium_policy(key.kind, self.cilium.get(key)?).ok()?;
+        let policy = translate::cilium_policy(key.kind, self.custom.get(key)?).ok()?;
         let Manifest::CiliumPolicy(policy) = policy else {
             return None;
         };
@@ -99,7 +99,7 @@ impl Objects {
                 ("networking.k8s.io/v1", key.kind, metadata)
             }
             kind => {
-                let policy = self.cilium.get(key);
+                let policy = self.custom.get(key);
                 let api_version = match kind {
                     KIND_CLUSTER_NETWORK_POLICY => CLUSTER_POLICY_API_VERSION,
                     KIND_EGRESS_GATEWAY_POLICY => API_VERSION,

@@ -9,20 +9,20 @@ use serde_json::{Map, Value, json};
 
 use super::LeftOut;
 use super::policy::{has_rules, is_of_identity, keys_of, with_mode};
-use crate::cilium::CiliumObject;
+use crate::policy_kinds::PolicyObject;
 
 /// Translates a policy in a tier for the mesh.
 ///
 /// # Errors
 /// The mesh cannot enforce it, and why.
-pub fn cluster_policy(object: &CiliumObject) -> Result<Manifest, LeftOut> {
+pub fn cluster_policy(object: &PolicyObject) -> Result<Manifest, LeftOut> {
     translated(&object.metadata, &object.spec)
 }
 
 /// Returns the replacement for a policy in a tier that the mesh cannot enforce. It is for the same pods. A direction in which the
 /// policy denies or passes something is closed. `None`: the mesh cannot tell which pods these are.
 #[must_use]
-pub fn closed_cluster_policy(object: &CiliumObject) -> Option<Manifest> {
+pub fn closed_cluster_policy(object: &PolicyObject) -> Option<Manifest> {
     let mut closed = Map::new();
     for field in ["tier", "priority", "subject"] {
         closed.insert(field.to_owned(), object.spec.get(field)?.clone());
@@ -76,7 +76,7 @@ fn unknown_label(spec: &ClusterNetworkPolicySpec) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn object(spec: &Value) -> CiliumObject {
+    fn object(spec: &Value) -> PolicyObject {
         let object = json!({"metadata": {"name": "guard", "uid": "x"}, "spec": spec, "status": {}});
         serde_json::from_value(object).unwrap()
     }

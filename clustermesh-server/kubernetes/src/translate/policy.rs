@@ -15,8 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value, json};
 
 use super::{LeftOut, metadata};
-use crate::cilium::CiliumObject;
 use crate::labels::{self, Labels};
+use crate::policy_kinds::PolicyObject;
 
 /// Named ports of a pod that policies can use; an identity has a limited number of labels.
 const PORT_NAMES_MAX: usize = 16;
@@ -87,13 +87,13 @@ fn of_kubernetes(metadata: &ObjectMeta, spec: &Value) -> Result<Manifest, LeftOu
 ///
 /// # Errors
 /// The mesh cannot enforce it, and why.
-pub fn cilium_policy(kind: &str, object: &CiliumObject) -> Result<Manifest, LeftOut> {
+pub fn cilium_policy(kind: &str, object: &PolicyObject) -> Result<Manifest, LeftOut> {
     of_cilium(kind, &object.metadata, &object.spec, &object.specs)
 }
 
 /// As [`closed_policy`]. A policy that denies something is one that denies everything then: others may allow what it denied.
 #[must_use]
-pub fn closed_cilium_policy(kind: &str, object: &CiliumObject) -> Option<Manifest> {
+pub fn closed_cilium_policy(kind: &str, object: &PolicyObject) -> Option<Manifest> {
     let one = Some(&object.spec).filter(|spec| !spec.is_null());
     let several = object.specs.as_array().into_iter().flatten();
     let rules = one.into_iter().chain(several);
@@ -269,7 +269,7 @@ mod tests {
         let translated = |kind: &str, spec: serde_json::Value| {
             let object =
                 json!({"metadata": {"name": "db", "uid": "x"}, "spec": spec, "status": {}});
-            let mut object: CiliumObject = serde_json::from_value(object).unwrap();
+            let mut object: PolicyObject = serde_json::from_value(object).unwrap();
             if kind != KIND_CILIUM_CLUSTERWIDE_POLICY {
                 object.metadata.namespace = Some("shop".to_owned());
             }
@@ -325,7 +325,7 @@ mod tests {
 
         let cilium = |spec: Value| {
             let object = json!({"metadata": {"name": "db", "namespace": "shop"}, "specs": [spec]});
-            let object: CiliumObject = serde_json::from_value(object).unwrap();
+            let object: PolicyObject = serde_json::from_value(object).unwrap();
             match closed_cilium_policy("CiliumNetworkPolicy", &object)? {
                 Manifest::CiliumPolicy(policy) => Some(serde_json::to_value(policy.specs).unwrap()),
                 _ => None,
@@ -387,7 +387,7 @@ mod tests {
             "selectors": [{"podSelector": {"matchLabels": {"app": "billing"}}}],
             "destinationCIDRs": ["203.0.113.0/24"],
             "egressGateway": {"nodeSelector": {"matchLabels": {"kubernetes.io/hostname": "gw1"}}}}});
-        let object: CiliumObject = serde_json::from_value(object).unwrap();
+        let object: PolicyObject = serde_json::from_value(object).unwrap();
         let manifest = cilium_policy(KIND_CLUSTER_EGRESS_POLICY, &object).unwrap();
         assert_eq!(manifest.kind(), KIND_CLUSTER_EGRESS_POLICY);
         assert_eq!(manifest.namespace(), "");

@@ -17,7 +17,7 @@ use crate::objects::{Objects, Watched};
 /// Fields that all kinds share. The manifest's reader judges the rest.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct CiliumObject {
+pub struct PolicyObject {
     /// Its name.
     pub metadata: ObjectMeta,
     /// The policy, if it is one.
@@ -31,7 +31,7 @@ macro_rules! kind_of_policy {
     ($(#[$doc:meta])* $name:ident, $kind:expr, $plural:literal, $scope:ty, $group:literal, $version:literal) => {
         $(#[$doc])*
         #[derive(Clone, Debug, Deserialize)]
-        pub struct $name(CiliumObject);
+        pub struct $name(PolicyObject);
 
         impl Resource for $name {
             type DynamicType = ();
@@ -67,15 +67,15 @@ macro_rules! kind_of_policy {
             const MAY_LACK: bool = true;
 
             fn apply(self, objects: &mut Objects) {
-                objects.add_cilium($kind, self.0);
+                objects.add_custom($kind, self.0);
             }
 
             fn remove(name: &(String, String), objects: &mut Objects) {
-                objects.remove_cilium($kind, name);
+                objects.remove_custom($kind, name);
             }
 
             fn names(objects: &Objects) -> Vec<(String, String)> {
-                objects.names_of_cilium($kind)
+                objects.names_of_custom($kind)
             }
 
             fn meta(&self) -> &ObjectMeta {
