@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{
     API_VERSION, CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY,
-    KIND_NETWORK_POLICY, KIND_SERVICE, KIND_WORKLOAD, Manifest,
+    KIND_CILIUM_EGRESS_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY,
+    KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, KIND_SERVICE,
+    KIND_WORKLOAD, Manifest,
 };
 
 use super::{Instead, Key, Objects};
@@ -100,10 +101,12 @@ impl Objects {
             }
             kind => {
                 let policy = self.custom.get(key);
-                let api_version = match kind {
-                    KIND_CLUSTER_NETWORK_POLICY => CLUSTER_POLICY_API_VERSION,
-                    KIND_EGRESS_GATEWAY_POLICY => API_VERSION,
-                    _ => CILIUM_API_VERSION,
+                let (api_version, kind) = match kind {
+                    KIND_CLUSTER_NETWORK_POLICY => (CLUSTER_POLICY_API_VERSION, kind),
+                    KIND_EGRESS_GATEWAY_POLICY => (API_VERSION, kind),
+                    // Only the mesh knows it by a kind of ours.
+                    KIND_CLUSTER_EGRESS_POLICY => (CILIUM_API_VERSION, KIND_CILIUM_EGRESS_POLICY),
+                    _ => (CILIUM_API_VERSION, kind),
                 };
                 (api_version, kind, policy.map(|policy| &policy.metadata))
             }

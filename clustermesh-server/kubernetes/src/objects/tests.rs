@@ -513,3 +513,17 @@ fn an_egress_policy_outlives_a_slip_and_not_its_grant() {
     objects.see(grant("gw2"));
     assert_eq!(deleted(&objects.take_difference()), ["bank"]);
 }
+
+#[test]
+fn a_note_names_an_egress_policy_of_ciliums_as_kubernetes_does() {
+    let policy = json!({"metadata": {"name": "bank", "uid": "7"}, "spec": {"destinationCIDRs": 3}});
+    let policy: CiliumEgressGatewayPolicy = from_value(policy).unwrap();
+    let mut objects = settled();
+    objects.see(Seen::Changed(policy));
+    objects.take_difference();
+    let note = objects.notes().pop_first().unwrap();
+    assert_eq!(
+        (note.api_version, note.kind, note.uid.as_deref()),
+        ("cilium.io/v2", "CiliumEgressGatewayPolicy", Some("7"))
+    );
+}
