@@ -295,14 +295,23 @@ pub(crate) fn delete(draft: &mut Draft<'_>, namespace: &str, name: &str) -> bool
     draft.delete(key)
 }
 
+/// The result of [`plan_gateways`].
+#[derive(Debug, Default)]
+pub struct Followed {
+    /// The policies that changed.
+    pub changed: Vec<String>,
+    /// For each node that is no gateway because its pool is empty, a sentence that says so.
+    pub left_out: BTreeSet<String>,
+}
+
 /// Updates the gateways of all policies to the present nodes. `dead` has the cluster and name of each node that has been dead
-/// for long enough to have given up its addresses. Returns the policies that changed.
+/// for long enough to have given up its addresses.
 #[must_use]
 pub fn plan_gateways(
     reader: &dyn Reader,
     settings: &ClusterSettings,
     dead: &BTreeSet<(String, String)>,
-) -> Plan<Vec<String>> {
+) -> Plan<Followed> {
     let mut draft = Draft::new(reader);
     let mut changed = Vec::new();
     let (mut memo, mut sharing) = (Memo::default(), Sharing::default());
@@ -353,7 +362,10 @@ pub fn plan_gateways(
     }
     Plan {
         txn: draft.into_txn(),
-        result: changed,
+        result: Followed {
+            changed,
+            left_out: memo.left_out,
+        },
     }
 }
 
@@ -373,6 +385,8 @@ struct Memo {
     /// By the prefix of their records.
     nodes: BTreeMap<String, Vec<Labelled>>,
     holders: Option<GatewayAddresses>,
+    /// See [`Followed::left_out`].
+    left_out: BTreeSet<String>,
 }
 
 /// The nodes that a policy names, in order of preference; one that is named twice has its first place.
@@ -413,9 +427,12 @@ fn gateways(
             let addresses = match (given, held) {
                 (Ok(addresses), _) => addresses,
                 (Err(error), None) => return Err(error),
-                (Err(_), Some(held)) => match held.iter().find(|held| is_there(held)) {
+                (Err(error), Some(held)) => match held.iter().find(|held| is_there(held)) {
                     Some(held) if !held.addresses.is_empty() => held.addresses.clone(),
-                    _ => continue,
+                    _ => {
+                        memo.left_out.insert(error.to_string());
+                        continue;
+                    }
                 },
             };
             planned.push(PlannedGateway {

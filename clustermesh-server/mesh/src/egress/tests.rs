@@ -82,10 +82,10 @@ fn the_plan_follows_the_nodes() {
     assert_eq!(planned(&lab), Vec::<String>::new());
     put_node(&mut lab, Tree::State, "c1", "n2", "worker");
     let plan = plan_gateways(&lab.reader, &lab.settings, &BTreeSet::new());
-    assert_eq!(commit(&mut lab.reader, plan), ["shop/billing"]);
+    assert_eq!(commit(&mut lab.reader, plan).changed, ["shop/billing"]);
     assert_eq!(planned(&lab), ["c1/n2"]);
     let plan = plan_gateways(&lab.reader, &lab.settings, &BTreeSet::new());
-    assert!(plan.result.is_empty() && plan.txn.writes().is_empty());
+    assert!(plan.result.changed.is_empty() && plan.txn.writes().is_empty());
 }
 
 #[test]
@@ -194,6 +194,11 @@ fn the_plan_follows_the_nodes_while_their_pool_is_empty() {
     put_node(&mut lab, Tree::State, "c1", "n1", "worker");
     assert_eq!(settle(&mut lab), ["c1/n2", "c1/n3"]);
     assert_eq!(addresses(&lab), ["198.51.100.2", "198.51.100.1"]);
+    let plan = plan_gateways(&lab.reader, &lab.settings, &BTreeSet::new());
+    assert_eq!(
+        Vec::from_iter(plan.result.left_out),
+        ["EgressIPPool bank has no IPv4 address left for the gateway c1/n4: add a range"]
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clustermesh_api::keys::{CACHE_PREFIX, EGRESS_POLICIES_PREFIX, EGRESS_POOLS_PREFIX, Kind};
 use clustermesh_api::limits::EGRESS_FENCE_SECONDS;
 use clustermesh_core::KeyRange;
-use clustermesh_mesh::egress::plan_gateways;
+use clustermesh_mesh::egress::{Followed, plan_gateways};
 use clustermesh_mesh::{ClusterSettings, Reader, prefix_end};
 use clustermesh_process::Drain;
 use clustermesh_raft::{WatchItem, WatchSpec};
@@ -61,6 +61,7 @@ pub async fn follow_nodes(
     let mut is_due = true;
     let mut dead = Arc::new(BTreeSet::new());
     let mut fence = Fence::default();
+    let mut left_out = BTreeSet::new();
     loop {
         tokio::select! {
             item = nodes.next() => {
@@ -86,7 +87,19 @@ pub async fn follow_nodes(
             is_due = true;
         } else if is_due {
             is_due = match bring_up_to_date(&planner, &settings, &dead).await {
-                Ok(has_more) => has_more,
+                Ok(followed) => {
+                    let mut news = followed.left_out.difference(&left_out);
+                    if let Some(cause) = news.next() {
+                        warn!(
+                            cause,
+                            others = news.count(),
+                            "a node stays out of the gateways of an egress policy"
+                        );
+                    }
+                    left_out = followed.left_out;
+                    // One plan changes only so many.
+                    !followed.changed.is_empty()
+                }
                 Err(status) => {
                     metrics.count_failure("egress");
                     warn!(
@@ -120,22 +133,21 @@ fn watch(store: &Store, settings: &ClusterSettings) -> TokioWatcher {
     })
 }
 
-/// True if there may be more to do.
 async fn bring_up_to_date(
     planner: &Planner,
     settings: &Arc<ClusterSettings>,
     dead: &Arc<BTreeSet<NodeName>>,
-) -> Result<bool, Status> {
+) -> Result<Followed, Status> {
     let (settings, dead) = (Arc::clone(settings), Arc::clone(dead));
     let done = planner
         .commit(move |reader: &dyn Reader, _| {
             Ok::<_, Infallible>(plan_gateways(reader, &settings, &dead))
         })
         .await?;
-    if !done.result.is_empty() {
-        info!(policies = ?done.result, "changed the gateways of egress policies");
+    if !done.result.changed.is_empty() {
+        info!(policies = ?done.result.changed, "changed the gateways of egress policies");
     }
-    Ok(!done.result.is_empty())
+    Ok(done.result)
 }
 
 #[cfg(test)]
