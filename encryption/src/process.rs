@@ -216,11 +216,14 @@ impl Device for ProcessDevice {
             return Ok(());
         };
         // The process ends with its network device, and connections end with the process.
-        process
+        let ended = process
             .set_read_timeout(Some(Duration::from_secs(END_SECONDS_MAX)))
-            .and_then(|()| process.read(&mut [0]))
-            .map(drop)
-            .map_err(|source| self.failed("end", source))
+            .and_then(|()| process.read(&mut [0]));
+        match ended {
+            // It has ended before it accepted the connection.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
+            other => other.map(drop).map_err(|source| self.failed("end", source)),
+        }
     }
 }
 
