@@ -159,8 +159,11 @@ fn switch(test: char, stopped: usize, resume_after: Duration) -> (Vec<u32>, Dura
         rest.insert(0, first);
         return (rest, waited);
     };
-    let numbers = (0..2 * DATAGRAMS).map(|_| receive()).collect();
-    (numbers, seen)
+    let numbers: Vec<u32> = (0..2 * DATAGRAMS).map(|_| receive()).collect();
+    // The old device may get no processor until the hold has run out. That is as long a stop.
+    let whole = begun.elapsed();
+    let has_run_out = numbers != in_order() && whole >= Duration::from_millis(HOLD_MS_MAX);
+    (numbers, if has_run_out { whole } else { seen })
 }
 
 /// The numbers of a switch whose stop was short.

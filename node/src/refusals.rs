@@ -186,7 +186,10 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let backend = listener.local_addr().unwrap();
         assert_eq!(refuses(backend).await, Some(false));
-        drop(listener);
+        // A program that another test starts has a copy of each descriptor for a moment.
+        socket2::SockRef::from(&listener)
+            .shutdown(std::net::Shutdown::Both)
+            .unwrap();
         assert_eq!(refuses(backend).await, Some(true));
     }
 

@@ -17,6 +17,8 @@ const SLOWED: u32 = 10;
 const SLOWED_BY: Duration = Duration::from_millis(100);
 /// Number of puts that measure the time on a quiet server.
 const QUIET_PUTS: usize = 20;
+/// Of fewer puts, one slow sync of the disk would be the median.
+const PUTS_MIN: usize = 5;
 const BETWEEN_PUTS: Duration = Duration::from_millis(5);
 
 /// Writes until it is stopped.
@@ -39,7 +41,7 @@ impl Bystander {
             loop {
                 taken.push(timed_put(&client).await);
                 tokio::select! {
-                    _ = &mut stopped => return taken,
+                    _ = &mut stopped, if taken.len() >= PUTS_MIN => return taken,
                     () = tokio::time::sleep(BETWEEN_PUTS) => {}
                 }
             }

@@ -226,13 +226,18 @@ async fn only_a_quiet_watch_that_wants_it_tells_its_revision_by_itself() {
     }
     let written = client.put(put("elsewhere", "1")).await.unwrap();
     let written = written.header.unwrap().revision;
-    for _ in 0..3 {
-        let progress = soon("a progress notification", next(&mut stream)).await;
-        assert_eq!(progress.watch_id, created[0]);
-        assert!(progress.events.is_empty() && !progress.canceled);
-    }
-    let progress = next(&mut stream).await;
-    assert!(progress.header.unwrap().revision >= written);
+    // Notifications from before the end of a slow put come first.
+    soon("progress past the write", async {
+        for count in 1.. {
+            let progress = next(&mut stream).await;
+            assert_eq!(progress.watch_id, created[0]);
+            assert!(progress.events.is_empty() && !progress.canceled);
+            if count >= 4 && progress.header.unwrap().revision >= written {
+                break;
+            }
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -66,10 +66,18 @@ async fn version_health_and_metrics_share_the_port() {
         refused.starts_with("HTTP/1.1 403") && refused.contains("operator"),
         "{refused}"
     );
-    let metrics = http_get(cluster.address(), &operator, "/metrics").await;
+    // The server counts the end of a connection after its client has seen it.
+    let metrics = soon("one connection", async {
+        loop {
+            let page = http_get(cluster.address(), &operator, "/metrics").await;
+            if page.contains("clustermesh_server_client_port_connections 1\n") {
+                return page;
+            }
+        }
+    })
+    .await;
     for name in [
         "clustermesh_server_raft_entries_applied_total",
-        "clustermesh_server_client_port_connections 1",
         "clustermesh_server_answers_refused_total 0",
         "clustermesh_server_data_quota_bytes 2147483648",
         "clustermesh_server_compact_revision 0",

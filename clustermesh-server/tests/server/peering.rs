@@ -452,9 +452,20 @@ async fn a_listing_that_compactions_overtake_goes_on_without_a_new_connection() 
     let gate = Gate::before(a.address()).await;
     gate.set_open(false);
     let b = behind(&pki, &a, &gate).await;
+    let at_b = b.operator(&pki);
+    at_b.mesh_status().await.unwrap();
     gate.set_open(true);
-    until_state(&b.operator(&pki), State::Syncing).await;
-    let before = b.operator(&pki).mesh_status().await.unwrap().peers[0].reconnects;
+    let before = soon("a copy that has begun", async {
+        loop {
+            let peer = at_b.mesh_status().await.unwrap().peers.remove(0);
+            // On a busy machine, the whole listing may fall between two looks.
+            if matches!(peer.state(), State::Syncing | State::Synced) {
+                return peer.reconnects;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        }
+    })
+    .await;
     // Compactions remove the revision that is being listed again and again, but not for ever.
     let mut kv = KvClient::new(at_a.channel());
     for round in 0..6 {

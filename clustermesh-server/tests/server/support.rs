@@ -382,6 +382,8 @@ pub async fn http_open(
         body.len()
     );
     tls.write_all(request.as_bytes()).await.unwrap();
+    // TLS keeps what a full socket has not taken, and reading does not send it.
+    tls.flush().await.unwrap();
     tls
 }
 

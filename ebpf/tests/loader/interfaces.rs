@@ -98,24 +98,26 @@ fn no_packet_passes_while_programs_are_switched() {
             pod.send();
             refused_reaches(&maps, 1);
             let mut sent = 1;
-            std::thread::scope(|scope| {
-                let switcher = scope.spawn(|| {
-                    for _ in 0..50 {
-                        other.activate(node.cm_net, &[]).unwrap();
-                        one.activate(node.cm_net, &[]).unwrap();
+            // On a busy machine, the switches may be over before the sender has had its turn.
+            while sent <= 100 {
+                std::thread::scope(|scope| {
+                    let switcher = scope.spawn(|| {
+                        for _ in 0..50 {
+                            other.activate(node.cm_net, &[]).unwrap();
+                            one.activate(node.cm_net, &[]).unwrap();
+                        }
+                    });
+                    while !switcher.is_finished() {
+                        pod.send();
+                        sent += 1;
+                        // No more on the way than the receive queue takes.
+                        if sent % 64 == 0 {
+                            refused_reaches(&maps, sent);
+                        }
                     }
                 });
-                while !switcher.is_finished() {
-                    pod.send();
-                    sent += 1;
-                    // No more on the way than the receive queue takes.
-                    if sent % 64 == 0 {
-                        refused_reaches(&maps, sent);
-                    }
-                }
-            });
+            }
             refused_reaches(&maps, sent);
-            assert!(sent > 100, "{mode:?}: only {sent} packets");
 
             drop((one, other));
             pod.send();

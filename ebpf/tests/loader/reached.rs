@@ -42,7 +42,7 @@ fn a_port_of_the_node_leads_to_a_service_whose_clients_may_keep_their_backend() 
         };
         maps.set_config(&config).unwrap();
         let answered = || -> BTreeSet<_> {
-            let all = (0..40).map(|_| connect(NODE_PORT).unwrap());
+            let all = (0..120).map(|_| connect(NODE_PORT).unwrap());
             all.map(|(stream, server)| {
                 assert_eq!(stream.peer_addr().unwrap(), NODE_PORT.parse().unwrap());
                 server

@@ -62,22 +62,24 @@ fn connections_never_fail_while_programs_are_switched() {
         let mut one = node.active();
         let (mut other, _) = node.open();
         set_service(one.maps(), V4, TCP, 1, &[server]);
-        std::thread::scope(|scope| {
-            let switcher = scope.spawn(|| {
-                for _ in 0..50 {
-                    other.activate(node.cm_net, &[]).unwrap();
-                    one.activate(node.cm_net, &[]).unwrap();
+        let mut connections = 0;
+        // On a busy machine, the switches may be over before the client has had its turn.
+        while connections <= 20 {
+            std::thread::scope(|scope| {
+                let switcher = scope.spawn(|| {
+                    for _ in 0..50 {
+                        other.activate(node.cm_net, &[]).unwrap();
+                        one.activate(node.cm_net, &[]).unwrap();
+                    }
+                });
+                while !switcher.is_finished() {
+                    let stream = TcpStream::connect(V4);
+                    let stream = stream.unwrap_or_else(|e| panic!("connection {connections}: {e}"));
+                    assert_eq!(stream.peer_addr().unwrap(), V4.parse().unwrap());
+                    connections += 1;
                 }
             });
-            let mut connections = 0;
-            while !switcher.is_finished() {
-                let stream = TcpStream::connect(V4);
-                let stream = stream.unwrap_or_else(|e| panic!("connection {connections}: {e}"));
-                assert_eq!(stream.peer_addr().unwrap(), V4.parse().unwrap());
-                connections += 1;
-            }
-            assert!(connections > 20, "only {connections} connections");
-        });
+        }
     });
 }
 

@@ -24,6 +24,10 @@ fn every_program_is_verified_in_few_steps() {
                 let name = program.name_as_str()?.to_owned();
                 Some((name, program.verified_instruction_count()?))
             })
+            // Other processes try the kernel's features meanwhile.
+            .filter(|(name, _)| {
+                !(name.is_empty() || name == "cm_probe" || name.starts_with("aya_"))
+            })
             .collect();
         if walked.is_empty() && !Features::probe().closed_vxlan {
             eprintln!(

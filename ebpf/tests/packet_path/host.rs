@@ -137,22 +137,19 @@ fn a_pod_is_told_when_its_packets_are_too_big_for_the_path() {
 }
 
 fn refused_at_once(from: &str, target: SocketAddr, nodes: [&Node; 2]) {
-    let started = std::time::Instant::now();
-    let error = inside(from, || {
-        TcpStream::connect_timeout(&target, Duration::from_secs(3))
-    })
-    .expect_err("nobody listens there");
+    let (result, took) = inside(from, || {
+        let started = std::time::Instant::now();
+        let result = TcpStream::connect_timeout(&target, Duration::from_secs(3));
+        (result, started.elapsed())
+    });
+    let error = result.expect_err("nobody listens there");
     assert_eq!(
         error.kind(),
         ErrorKind::ConnectionRefused,
         "{from} to {target}: {error}, drops {:?}",
         nodes.map(|n| n.datapath.all_drops())
     );
-    assert!(
-        started.elapsed() < PROMPTLY,
-        "{target} took {:?}",
-        started.elapsed()
-    );
+    assert!(took < PROMPTLY, "{target} took {took:?}");
 }
 
 fn datagram_refused_at_once(from: &str, target: SocketAddr, nodes: [&Node; 2]) {

@@ -59,10 +59,9 @@ mod tests {
 
     #[test]
     fn a_process_that_works_uses_its_cpu() {
-        let (before, mut sum) = (time(Pid::this()).unwrap(), 0_u64);
+        let (before, begun) = (time(Pid::this()).unwrap(), std::time::Instant::now());
         while time(Pid::this()).unwrap() < before + Duration::from_millis(5) {
-            sum = sum.wrapping_add(1);
+            assert!(begun.elapsed().as_secs() < 60, "its time stands still");
         }
-        assert!(sum > 0);
     }
 }

@@ -147,9 +147,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_says_how_many_backends_are_here_while_it_is_wanted() {
-        let free = listen(0).await.unwrap();
-        let port = free.local_addr().unwrap().port();
-        drop(free);
+        // A socket that does not listen keeps others from getting the port by chance.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        let port = reserved.local_addr().unwrap().port();
         let backends = |count| {
             let service = ServiceName {
                 namespace: "shop".into(),

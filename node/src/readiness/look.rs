@@ -235,7 +235,10 @@ mod tests {
         let _client = TcpStream::connect(address).await.unwrap();
         let outcome = tcp(address, &place, LIMIT).await;
         assert_eq!(outcome, Outcome::Answers { waiting: Some(1) });
-        drop(listener);
+        // A program that another test starts has a copy of each descriptor for a moment.
+        socket2::SockRef::from(&listener)
+            .shutdown(std::net::Shutdown::Both)
+            .unwrap();
         assert!(fails(&tcp(address, &place, LIMIT).await, "refused"));
     }
 
@@ -252,6 +255,11 @@ mod tests {
             assert!(matches!(outcome, Outcome::Answers { .. }), "{outcome:?}");
         }
         drop(socket);
+        // A program that another test starts has a copy of each descriptor for a moment.
+        let begun = std::time::Instant::now();
+        while !fails(&udp(address, &place(), LIMIT).await, "no program") {
+            assert!(begun.elapsed().as_secs() < 30, "the port stays open");
+        }
         for place in [place(), blind] {
             assert!(fails(&udp(address, &place, LIMIT).await, "no program"));
         }

@@ -328,6 +328,10 @@ mod tests {
             assert_eq!(table.waiting(TCP, address).unwrap(), Some(3));
             listener.accept().unwrap();
             assert_eq!(table.waiting(TCP, address).unwrap(), Some(2));
+            // A program that another test starts has a copy of each descriptor for a moment.
+            socket2::SockRef::from(&listener)
+                .shutdown(std::net::Shutdown::Both)
+                .unwrap();
             drop((listener, clients));
             assert_eq!(table.waiting(TCP, address).unwrap(), None);
 
@@ -338,7 +342,11 @@ mod tests {
             client.send_to(b"question", address).unwrap();
             assert!(table.waiting(UDP, address).unwrap().unwrap() > 0);
             drop(socket);
-            assert_eq!(table.waiting(UDP, address).unwrap(), None);
+            let begun = std::time::Instant::now();
+            while table.waiting(UDP, address).unwrap().is_some() {
+                assert!(begun.elapsed().as_secs() < 30, "the port stays open");
+                std::thread::yield_now();
+            }
         }
     }
 

@@ -147,12 +147,7 @@ fn a_restart_forgets_containers_that_vanished_and_a_new_range_leaves_the_others_
 
     // Nobody calls DEL for it.
     ip(&format!("netns delete {}", containers.0[1]));
-    let interface = vanished["interfaces"][0]["name"].as_str().unwrap();
-    until("the interface stays without its container", || {
-        let mut show = Command::new("ip");
-        show.args(["-n", &machine.host, "link", "show", interface]);
-        !show.output().unwrap().status.success()
-    });
+    until_interface_is_gone(&machine, &vanished);
     set_range(&machine, "10.1.7.0/24");
     machine.start();
 
@@ -166,15 +161,28 @@ fn a_restart_forgets_containers_that_vanished_and_a_new_range_leaves_the_others_
     }
 }
 
+/// The kernel removes a namespace's devices some time after its end.
+fn until_interface_is_gone(machine: &Machine, result: &Value) {
+    let interface = result["interfaces"][0]["name"].as_str().unwrap();
+    until("the interface stays without its container", || {
+        let mut show = Command::new("ip");
+        show.args(["-n", &machine.host, "link", "show", interface]);
+        !show.output().unwrap().status.success()
+    });
+}
+
 #[test]
 fn after_a_reboot_every_container_gets_a_network_again() {
     let mut machine = Machine::new();
     machine.start();
     let containers = Containers::new(&machine, 3);
-    containers.call_all(&machine, "ADD");
+    let added = containers.call_all(&machine, "ADD");
     machine.lose_power();
     // Nobody calls DEL for them.
     drop(containers);
+    for result in &added {
+        until_interface_is_gone(&machine, result);
+    }
     machine.start();
     let containers = Containers::new(&machine, 3);
     for result in containers.call_all(&machine, "ADD") {

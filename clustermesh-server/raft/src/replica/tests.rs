@@ -321,16 +321,22 @@ fn write_and_die(path: &Path, first: u64) -> u64 {
         for n in 0..first {
             assert_eq!(value(&replica, &format!("k{n}")).unwrap(), n.to_string());
         }
-        let acknowledged = acknowledged.clone();
+        let counted = acknowledged.clone();
         let writer = tokio::spawn(async move {
             for n in first.. {
                 replica
                     .propose(put(&format!("k{n}"), n.to_string(), 0))
                     .await
                     .unwrap();
-                acknowledged.store(n + 1, std::sync::atomic::Ordering::SeqCst);
+                counted.store(n + 1, std::sync::atomic::Ordering::SeqCst);
             }
         });
+        // A busy disk may take longer for one write than the writer lives.
+        while acknowledged.load(std::sync::atomic::Ordering::SeqCst) == first
+            && !writer.is_finished()
+        {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         let died = tokio::time::timeout(Duration::from_millis(150), writer).await;
         assert!(died.is_err(), "the writer ended by itself");
     });

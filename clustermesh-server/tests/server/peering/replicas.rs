@@ -27,11 +27,14 @@ async fn take_out_of_service(group: &Group, replica: usize) {
     })
     .await;
     // The replica stays out of service until it restarts. The others accept writes again.
-    group
-        .client((replica + 1) % group.replicas.len())
-        .disarm(member_id, AlarmType::Corrupt)
-        .await
-        .unwrap();
+    let other = group.client((replica + 1) % group.replicas.len());
+    soon("the end of the alarm", async {
+        // The replica may be handing its leadership over.
+        while let Err(error) = other.disarm(member_id, AlarmType::Corrupt).await {
+            assert!(error.is_transient(), "{error}");
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -193,6 +193,10 @@ fn exchange(from: &str, to: &str, server: SocketAddr) -> Result<(), String> {
     let mut client =
         inside(from, || TcpStream::connect_timeout(&server, PATIENCE)).map_err(failed)?;
     let (mut accepted, _) = listener.accept().map_err(failed)?;
+    // Frees the port even if a program that another test starts has a copy of the descriptor.
+    socket2::SockRef::from(&listener)
+        .shutdown(std::net::Shutdown::Both)
+        .map_err(failed)?;
     for stream in [&client, &accepted] {
         stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
     }
