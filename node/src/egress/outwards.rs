@@ -105,7 +105,12 @@ pub(super) async fn follow(node: Node, netlink: Handle) {
             .borrow_and_update()
             .as_ref()
             .map(|duty| duty.is_gateway);
-        let is_on = is_gateway.map(|is_gateway| is_gateway && node.reconciler.egress.may_be_fast());
+        let egress = &node.reconciler.egress;
+        // It stays in use, too, until the machine has given its addresses up. The machine would otherwise reset connections that
+        // the next gateway is about to continue.
+        let is_on = is_gateway
+            .filter(|is_gateway| *is_gateway || egress.lock().taken.is_empty())
+            .map(|is_gateway| is_gateway && egress.may_be_fast());
         let kept = match is_on {
             Some(true) => state.keep(&node, &netlink).await,
             Some(false) => state.stop(&node),
