@@ -138,9 +138,7 @@ fn answered(text: &str) -> usize {
 
 /// Checks that the agent's metrics list every other node with its traffic.
 async fn shows_its_peers(node: &Node, others: usize) {
-    let mut command = node.command(Path::new("curl"));
-    let output = run(command.args(["-sf", "http://127.0.0.1:9964/metrics"])).await;
-    let text = String::from_utf8(output.unwrap().stdout).unwrap();
+    let text = node.metrics().await.unwrap();
     let above_zero = |start: &str| {
         let lines = text.lines().filter(|line| line.starts_with(start));
         let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());

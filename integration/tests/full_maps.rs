@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
 
 use clustermesh_api::etcd::rpc::PutRequest;
 use clustermesh_api::limits::{MAX_ADDRESSES_PER_NODE, MAX_PORTS_PER_SERVICE};
@@ -11,7 +10,6 @@ use clustermesh_ebpf::Maps;
 use clustermesh_ebpf_abi::{FRONTENDS_MAX, FrontendKey, FrontendValue, NODES_MAX};
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::cluster::Cluster;
-use clustermesh_integration::lab::host::run;
 use clustermesh_integration::scenario::{
     NAMESPACE, bpftool_lookup, map_address, one_cluster, until, workload,
 };
@@ -215,12 +213,7 @@ fn foreign_frontend(number: u32) -> (FrontendKey, FrontendValue) {
 }
 
 async fn map_failures(lab: &Lab, map: &str) -> f64 {
-    let node = lab.cluster(0).node(0);
-    let mut command = node.command(Path::new("curl"));
-    let output = run(command.args(["-sf", "http://127.0.0.1:9964/metrics"]))
-        .await
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = lab.cluster(0).node(0).metrics().await.unwrap();
     text.lines()
         .filter(|line| line.contains("map_failures") && line.contains(&format!("\"{map}\"")))
         .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())

@@ -148,6 +148,12 @@ impl World {
     fn echo(&self, (server, client): &(UdpSocket, UdpSocket), bytes: usize) -> SocketAddr {
         let sent: Vec<u8> = (0..bytes).map(|place| (place % 251) as u8).collect();
         let mut got = vec![0; 1 << 16];
+        // A datagram of an earlier echo may have been late, and so was sent twice.
+        for socket in [server, client] {
+            socket.set_nonblocking(true).expect("no waiting");
+            while socket.recv(&mut got).is_ok() {}
+            socket.set_nonblocking(false).expect("waiting");
+        }
         for _ in 0..ATTEMPTS {
             client.send(&sent).expect("send");
             let Ok((length, peer)) = server.recv_from(&mut got) else {

@@ -17,7 +17,6 @@ use super::compare::{Figure, Named, Series, Target, against, alone};
 use super::tunnel::{Measure, Pair, interleave, start_servers, stop_servers};
 use super::{Wanted, cpu};
 use crate::lab::cluster::Cluster;
-use crate::lab::host::{command_in, run};
 use crate::lab::node::Node;
 use crate::lab::pod::Pod;
 use crate::lab::{Lab, LabConfig};
@@ -233,9 +232,7 @@ async fn sums(node: &Node) -> Result<Sums> {
     let mut observer = ObserverClient::new(connect(&socket).await?);
     let status = observer.server_status(ServerStatusRequest {}).await?;
     let flows = status.into_inner().seen_flows;
-    let mut curl = command_in(node.netns(), None, Path::new("curl"));
-    let page = run(curl.args(["-sS", "--fail", "http://127.0.0.1:9964/metrics"])).await?;
-    let page = String::from_utf8_lossy(&page.stdout);
+    let page = node.metrics().await?;
     let lost = page
         .lines()
         .find_map(|line| line.strip_prefix("clustermesh_node_lost_flows_total "));

@@ -238,6 +238,16 @@ upstreams = ["127.0.0.1:{UPSTREAM_DNS_PORT}"]
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
+    /// The page of the agent's metrics.
+    ///
+    /// # Errors
+    /// When the agent does not answer.
+    pub async fn metrics(&self) -> Result<String> {
+        let mut curl = command_in(&self.netns, None, Path::new("curl"));
+        let page = run(curl.args(["-sS", "--fail", "http://127.0.0.1:9964/metrics"])).await?;
+        Ok(String::from_utf8(page.stdout)?)
+    }
+
     /// How the node's packets to others are encrypted, as JSON.
     ///
     /// # Errors

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::node::Node;
-use clustermesh_integration::scenario::outside::server;
+use clustermesh_integration::lab::pod::Pod;
+use clustermesh_integration::scenario::outside::{ADDRESSES, server};
 use clustermesh_integration::scenario::until;
 use clustermesh_integration::traffic::dial::now_ms;
 
@@ -27,18 +27,27 @@ async fn until_without(node: &Node, address: &str) {
     .unwrap();
 }
 
-/// Waits until a node has copies of all connections that gateways have now.
-async fn until_copied(node: &Node) {
-    until("the next gateway asks for connections", || async {
-        let mut command = node.command(Path::new("ss"));
-        let filter = ["-Htn", "state", "established", "( dport = :4246 )"];
-        let output = run(command.args(filter)).await?;
-        Ok((!output.stdout.is_empty()).then_some(()))
+/// Waits until a node has copies of the connections that the pod has now. Copies of later ones prove that.
+async fn until_copied(node: &Node, pod: &Pod) {
+    /// More than the scenario's probes leave open.
+    const LATER: u64 = 30;
+    let copies = async || -> anyhow::Result<Option<u64>> {
+        let page = node.metrics().await?;
+        let count = |line: &str| line.strip_prefix("egress_copies ")?.parse().ok();
+        Ok(page.lines().find_map(count))
+    };
+    let before = until("the node counts its copies", &copies).await.unwrap();
+    let send = format!(
+        "for _ in $(seq 10); do echo >/dev/udp/{}/9; done",
+        ADDRESSES[0]
+    );
+    until("the next gateway has later connections", || async {
+        run(pod.command(Path::new("bash")).args(["-c", &send])).await?;
+        let now = copies().await?;
+        Ok(now.filter(|now| *now >= before + LATER))
     })
     .await
     .unwrap();
-    // It is told each second.
-    tokio::time::sleep(Duration::from_secs(4)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +70,7 @@ async fn an_address_and_its_connections_survive_the_death_of_the_gateway_that_ha
     let to = server(false);
     let stream = ["stream", "--to", &to];
     let established = world.billing.start("established", &stream).await.unwrap();
-    until_copied(home.node(2)).await;
+    until_copied(home.node(2), &world.billing).await;
     let hasty = dial(&world.billing, false, DROPPED_MS).await;
     let event_ms = now_ms();
     home.set_line_of(1, false).await.unwrap();
@@ -88,7 +97,7 @@ async fn an_address_and_its_connections_survive_the_death_of_the_gateway_that_ha
     until_arrives_under(&world.billing, SHARED).await;
     assert_eq!(state(home, 0).await["node"], "n3");
     // A drain moves the addresses with their connections.
-    until_copied(home.node(1)).await;
+    until_copied(home.node(1), &world.billing).await;
     home.node(2).run_program(&["egress-drain"]).await.unwrap();
     until_without(home.node(2), SHARED).await;
     until_both_arrive().await;
