@@ -1,22 +1,25 @@
 //! An upgrade keeps open connections. Layout 5 has shorter entries for those of pods, and maps of their own for those of services
 //! and of a fast gateway. Its first builds also have one for the gateways of connections.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd as _;
 
 use clustermesh_ebpf_abi::{
-    CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_HOMEWARDS, CONNECTION_KEPT,
-    CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, CONNECTION_OUTWARDS, CONNECTION_RESET,
-    CONNECTION_STACKS, ConnectionKey, ConnectionValue, EGRESS_FROM_OUTSIDE,
-    connection_idle_seconds, connection_way,
+    Address, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_HOMEWARDS,
+    CONNECTION_KEPT, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, CONNECTION_OUTWARDS,
+    CONNECTION_RESET, CONNECTION_STACKS, ConnectionKey, ConnectionValue, EGRESS_FROM_OUTSIDE,
+    NODE_INDEX_LOCAL, NodeAddressValue, connection_idle_seconds, connection_way, way_gateway,
+    way_group,
 };
 
-use crate::layout::{BEGUN, CONNECTIONS, KEPT};
+use crate::layout::{BEGUN, CONNECTIONS, KEPT, NODE_ADDRESSES};
 use crate::pins::{self, Pins};
 use crate::sys::bpf;
 use crate::sys::plain::Plain;
 use crate::{Error, Maps, Table};
 
+/// End of the names of that layout's pins.
+const FORMER: &str = "_v5";
 /// Maps that are no more, in pins.
 const WAYS: &str = "egress_flows";
 const BALANCED: &str = "balanced";
@@ -38,6 +41,8 @@ const FLAGS: [(u32, u32); 3] = [
 const PROTOCOL_TCP: u8 = 6;
 
 type Entry = (ConnectionKey, ConnectionValue);
+/// Today's index of each node, by its former one.
+type Indexes = HashMap<u32, u32>;
 
 /// Copies what the former maps have and the connection table lacks. The programs that use them may still run. Returns the open
 /// connections; `were_open` are those of the call before.
@@ -46,9 +51,10 @@ pub(crate) fn carry_over(
     maps: &Maps,
     were_open: &HashSet<ConnectionKey>,
 ) -> Result<HashSet<ConnectionKey>, Error> {
+    let indexes = indexes(read(pins, NODE_ADDRESSES.name)?, maps)?;
     // Open connections first: they have left older entries in the other map.
-    let mut all = of_pods(read(pins, KEPT.name)?);
-    all.extend(of_pods(read(pins, CONNECTIONS.name)?));
+    let mut all = of_pods(read(pins, KEPT.name)?, &indexes);
+    all.extend(of_pods(read(pins, CONNECTIONS.name)?, &indexes));
     let services = [CONNECTION_OF_CLIENT, CONNECTION_OF_BACKEND];
     all.extend(translated(&read(pins, BALANCED)?, services));
     let gateways = [CONNECTION_OUTWARDS, CONNECTION_HOMEWARDS];
@@ -58,8 +64,9 @@ pub(crate) fn carry_over(
     let ended: Vec<ConnectionKey> = were_open.difference(&open).copied().collect();
     maps.kept_connections.delete(&ended)?;
     add(all, maps)?;
-    maps.begun.upsert(&of_pods(read(pins, BEGUN.name)?))?;
-    add_ways(read(pins, WAYS)?, maps)?;
+    maps.begun
+        .upsert(&of_pods(read(pins, BEGUN.name)?, &indexes))?;
+    add_ways(read(pins, WAYS)?, &indexes, maps)?;
     Ok(open)
 }
 
@@ -75,23 +82,39 @@ pub(crate) fn forget(pins: &Pins) -> Result<(), Error> {
     Ok(())
 }
 
-/// The entries of all pinned maps of that name whose values have the size of `V`.
-fn read<V: Plain>(pins: &Pins, name: &'static str) -> Result<Vec<(ConnectionKey, V)>, Error> {
+/// The agent numbers the nodes anew when it fills the maps of a new layout. Their addresses show which one is which.
+fn indexes(former: Vec<(Address, NodeAddressValue)>, maps: &Maps) -> Result<Indexes, Error> {
+    let mut all = Indexes::from([NODE_INDEX_LOCAL, EGRESS_FROM_OUTSIDE].map(|same| (same, same)));
+    for (address, before) in former {
+        if let Some(now) = maps.node_addresses.get(&address)? {
+            all.entry(before.node_index).or_insert(now.node_index);
+        }
+    }
+    Ok(all)
+}
+
+/// The entries of the former map of that name, if its keys and values have these sizes.
+fn read<K: Plain, V: Plain>(pins: &Pins, name: &'static str) -> Result<Vec<(K, V)>, Error> {
     let mut entries = Vec::new();
-    for path in pins.all_of(name)? {
+    let mut paths = pins.all_of(name)?;
+    paths.retain(|path| path.to_string_lossy().ends_with(FORMER));
+    for path in paths {
         let failed = |source| pins::failed("open the pinned map", &path, source);
         let fd = bpf::get_pinned(&path).map_err(failed)?;
         let info = bpf::map_info(fd.as_fd()).map_err(failed)?;
         let sizes = (info.key_size_bytes as usize, info.value_size_bytes as usize);
-        if sizes == (size_of::<ConnectionKey>(), size_of::<V>()) {
+        if sizes == (size_of::<K>(), size_of::<V>()) {
             entries.extend(Table::new(fd, name, info.entries_max).entries()?);
         }
     }
     Ok(entries)
 }
 
-fn of_pods(former: Vec<(ConnectionKey, Short)>) -> Vec<Entry> {
+fn of_pods(former: Vec<(ConnectionKey, Short)>, indexes: &Indexes) -> Vec<Entry> {
     let longer = |(key, [flags, seen_seconds, .., way]): (ConnectionKey, Short)| {
+        // If its gateway is gone, a connection takes that of new ones.
+        let gateway = indexes.get(&way_gateway(way)).filter(|_| way != 0);
+        let way = gateway.map_or(0, |gateway| connection_way(*gateway, way_group(way)));
         let value = ConnectionValue {
             seen_seconds,
             way,
@@ -165,8 +188,15 @@ fn add(mut entries: Vec<Entry>, maps: &Maps) -> Result<(), Error> {
     maps.connections.upsert(&others)
 }
 
-fn add_ways(former: Vec<(ConnectionKey, Flow)>, maps: &Maps) -> Result<(), Error> {
+fn add_ways(
+    former: Vec<(ConnectionKey, Flow)>,
+    indexes: &Indexes,
+    maps: &Maps,
+) -> Result<(), Error> {
     for (key, [gateway, group, seen_seconds, _]) in former {
+        let Some(&gateway) = indexes.get(&gateway) else {
+            continue;
+        };
         let way = connection_way(gateway, group);
         let is_from_outside = gateway == EGRESS_FROM_OUTSIDE;
         let kept = maps.kept_connections.get(&key)?;
@@ -201,7 +231,7 @@ fn add_ways(former: Vec<(ConnectionKey, Flow)>, maps: &Maps) -> Result<(), Error
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_ebpf_abi::{v4_mapped, way_gateway, way_group};
+    use clustermesh_ebpf_abi::v4_mapped;
 
     use super::*;
 
@@ -236,8 +266,9 @@ mod tests {
         maps.connections
             .upsert(&[(key(2), value(0, chosen_since)), (key(4), asked)])
             .unwrap();
+        let indexes = [(5, 5), (EGRESS_FROM_OUTSIDE, EGRESS_FROM_OUTSIDE)].into();
         for _ in 0..2 {
-            add_ways(former.clone(), &maps).unwrap();
+            add_ways(former.clone(), &indexes, &maps).unwrap();
         }
         let kept = maps.kept_connections.get(&key(1)).unwrap().unwrap();
         assert_eq!((kept.flags, kept.seen_seconds), (CONNECTION_KEPT, 200));

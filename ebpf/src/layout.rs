@@ -66,6 +66,9 @@ impl Spec {
     /// True for maps that are shared with programs of an earlier layout if they look the same there. They hold what
     /// sockets remember, and the node's own pods with their policies and connections. Pods may come and go while the
     /// other maps are being filled.
+    ///
+    /// Connections name their egress gateways by indexes that a new layout gives anew. A release that changes the layout must
+    /// translate these, as [`crate::former_connections`] does.
     pub(crate) fn outlives_its_layout(&self) -> bool {
         self.kind == Kind::SocketStorage
             || [

@@ -9,6 +9,7 @@ cd "$(dirname "$0")"
 pinned=(
     "d58e4b42685f8ddd445251fdb05878ad2972904d clustermesh-server"
     "4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
+    "a72e4844c2dd0ff5a93ade52011d54d12f7942f3 clustermesh clustermesh-server clustermesh-node clustermesh-cni"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}

@@ -14,6 +14,8 @@ pub const FIRST_STORE: &str = "d58e4b42685f";
 /// The whole product with feature level 3 and map layout 4. Everything that worked then must work in every later
 /// release.
 pub const LEVEL_3: &str = "4bbeef8198f4";
+/// The last release with map layout 5. It has egress gateways.
+pub const LAYOUT_5: &str = "a72e4844c2dd";
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;

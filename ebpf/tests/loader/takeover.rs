@@ -11,7 +11,7 @@ use clustermesh_ebpf::abi::{
     BALANCE_IDLE_ENTRIES, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD,
     CONNECTION_HOMEWARDS, CONNECTION_KEPT, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT,
     CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EndpointValue, FrontendKey, LAYOUT_VERSION,
-    OutsideValue, v4_mapped, way_gateway,
+    NodeAddressValue, OutsideValue, connection_way, v4_mapped, way_gateway,
 };
 use clustermesh_ebpf::{Datapath, Error, Options, Takeover};
 
@@ -164,19 +164,27 @@ fn a_new_layout_is_filled_beside_the_old_one_and_then_switched_to() {
     });
 }
 
+/// Gives the gateway of these tests an index.
+fn number_gateway(datapath: &Datapath, node_index: u32) {
+    let entry = (v4_mapped([192, 0, 2, 7]), NodeAddressValue { node_index });
+    datapath.maps().node_addresses.upsert(&[entry]).unwrap();
+}
+
 #[test]
 fn gateways_of_connections_are_taken_over_from_the_map_of_an_earlier_release() {
     in_node(|node| {
-        drop(node.active());
-        let path = node.pins().join(format!("egress_flows_v{LAYOUT_VERSION}"));
+        number_gateway(&node.active(), 5);
+        renamed_to_version(node, 5);
+        let path = node.pins().join("egress_flows_v5");
         let mut former = HashMap::<_, [u8; 40], [u32; 4]>::create(4, 0).unwrap();
         former.insert([7; 40], [5, 0, 100, 0], 0).unwrap();
         former.pin(&path).unwrap();
         let (mut next, _) = node.open();
+        number_gateway(&next, 3);
         next.activate(node.cm_net, &[]).unwrap();
         let known = next.maps().connections.entries().unwrap();
         let gateways: Vec<u32> = known.iter().map(|(_, of)| way_gateway(of.way)).collect();
-        assert_eq!(gateways, [5]);
+        assert_eq!(gateways, [3]);
         assert!(!path.exists());
     });
 }
@@ -187,7 +195,7 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
     let key = |from: u32, to: u32, kind: u32| [0, 0, 0, from, 0, 0, 0, to, 0, 6 | (kind << 8)];
     // Fourteen: tag, ports, two addresses, device, time, list, flags.
     let to = |from: u32, to: u32, flags: u32| [0, 0, 0, 0, 0, from, 0, 0, 0, to, 2, 100, 0, flags];
-    let pods = |flags: u32| [flags, 100, 0, 0, 0, 0, 0, 77];
+    let pods = |flags: u32, gateway| [flags, 100, 0, 0, 0, 0, 0, connection_way(gateway, 0)];
     fn pin<const WORDS: usize>(path: PathBuf, entries: &[([u32; 10], [u32; WORDS])]) {
         let mut map = HashMap::<_, [u32; 10], [u32; WORDS]>::create(4, 0).unwrap();
         for (key, value) in entries {
@@ -196,15 +204,16 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
         map.pin(path).unwrap();
     }
     in_node(|node| {
-        drop(node.active());
+        number_gateway(&node.active(), 5);
         renamed_to_version(node, 5);
         let path = |name: &str| node.pins().join(format!("{name}_v5"));
         for name in ["connections", "kept_connections"] {
             fs::remove_file(path(name)).unwrap();
         }
         let open = CONNECTION_FROM_POD | CONNECTION_KEPT;
-        pin(path("kept_connections"), &[(key(1, 9, 0), pods(open))]);
-        let asked = [1, 2].map(|pod| (key(pod, 9, 0), pods(CONNECTION_ASKED)));
+        pin(path("kept_connections"), &[(key(1, 9, 0), pods(open, 5))]);
+        // Their gateway is gone.
+        let asked = [1, 2].map(|pod| (key(pod, 9, 0), pods(CONNECTION_ASKED, 6)));
         pin(path("connections"), &asked);
         let (answered, ended) = (1, 2);
         let client = [
@@ -218,6 +227,7 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
         );
 
         let (mut next, _) = node.open();
+        number_gateway(&next, 3);
         next.activate(node.cm_net, &[]).unwrap();
         next.finish_takeover().unwrap();
         let all = next.maps().connections_where(|_| true).unwrap();
@@ -230,8 +240,8 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
         }
         found.sort_unstable();
         let expected = [
-            (1, CONNECTION_OF_POD, open, 77),
-            (2, CONNECTION_OF_POD, CONNECTION_ASKED, 77),
+            (1, CONNECTION_OF_POD, open, connection_way(3, 0)),
+            (2, CONNECTION_OF_POD, CONNECTION_ASKED, 0),
             (3, CONNECTION_OF_CLIENT, CONNECTION_KEPT, 4),
             (4, CONNECTION_OF_BACKEND, CONNECTION_KEPT, 3),
             (5, CONNECTION_HOMEWARDS, CONNECTION_ENDED, 6),

@@ -5,6 +5,7 @@
 mod log;
 mod machines;
 mod shared;
+mod upgrade;
 mod ways;
 
 use std::collections::BTreeSet;
@@ -61,8 +62,11 @@ struct World {
 
 impl World {
     async fn open(config: LabConfig) -> Self {
-        let is_routed = config.routing_mode == RoutingMode::Direct;
-        let lab = Lab::running(config).await.unwrap();
+        Self::within(Lab::running(config).await.unwrap()).await
+    }
+
+    async fn within(lab: Lab) -> Self {
+        let is_routed = lab.config().routing_mode == RoutingMode::Direct;
         let mut outside = Vec::new();
         for cluster in lab.clusters() {
             if is_routed {
