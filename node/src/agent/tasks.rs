@@ -136,11 +136,15 @@ fn start_egress(handles: &Handles, drain: &Drain) -> anyhow::Result<()> {
     tokio::spawn(egress::run_lease(node.clone(), drain.clone()));
     tokio::spawn(egress::run_sources(node.clone(), drain.clone()));
     tokio::spawn(egress::run_copies(node.clone(), drain.clone()));
-    let netlink = netlink::connect()?;
     if node.config.machine.is_some() {
-        let (own, netlink) = (handles.endpoints.watch(), netlink.clone());
+        let (own, netlink) = (handles.endpoints.watch(), netlink::connect()?);
         tokio::spawn(egress::own::run(node.clone(), own, netlink, drain.clone()));
     }
+    let netlink = [
+        netlink::connect()?,
+        netlink::connect()?,
+        netlink::connect()?,
+    ];
     tokio::spawn(egress::run(node.clone(), netlink, drain.clone()));
     Ok(())
 }
