@@ -58,6 +58,10 @@ impl EgressKeeper {
     /// Publishes the node's tasks as a gateway. With `keeps_all`, old entries stay in force, so the addresses that they
     /// use here stay, too.
     pub(super) fn assign(&self, inner: &mut Inner, model: &Model, keeps_all: bool) {
+        // The programs of an earlier layout still serve, by entries that are not known here. They need table and addresses.
+        if keeps_all && *self.handles.signals.is_taking_over.borrow() {
+            return;
+        }
         let policies = model.egress_policies().iter();
         let gateways = policies.flat_map(|(name, policy)| {
             let gateways = policy.status.gateways.iter();

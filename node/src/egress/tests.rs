@@ -239,6 +239,27 @@ async fn a_gateway_that_is_cut_off_gives_up_shared_addresses_of_policies_that_a_
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_store_takes_no_duty_from_the_programs_of_an_earlier_layout() {
+    let fixture = Fixture::new("");
+    fixture.signals.is_taking_over.send_replace(true);
+    if let Some(model) = fixture.reconciler.model().as_mut() {
+        model.begin_listing();
+        model.distrust_absence(0);
+        model.end_listing();
+    }
+    let duty = || {
+        assert!(fixture.reconciler.round());
+        fixture.reconciler.egress.duty.borrow().clone()
+    };
+    assert!(duty().is_none());
+    fixture.know_all();
+    if let Some(model) = fixture.reconciler.model().as_mut() {
+        model.pass_time(u64::MAX);
+    }
+    assert!(duty().is_some_and(|duty| !duty.is_gateway));
+}
+
 /// An entry of the kernel's map for a pod's connection through a gateway.
 fn flow(protocol: u8, gateway: u32, group: u32) -> (ConnectionKey, ConnectionValue) {
     let key = ConnectionKey {
