@@ -306,7 +306,12 @@ async fn a_copy_is_refused_and_told_why_and_dead_machines_are_forgotten() {
         let to = copy.root().join(folder);
         std::fs::create_dir_all(&to).unwrap();
         let (from, to) = (format!("{}/.", from.display()), to.display().to_string());
-        sh("cp", &["-a", &from, &to]).await.unwrap();
+        // The agent replaces files meanwhile.
+        until("the folder is copied", || async {
+            sh("cp", &["-a", &from, &to]).await.map(Some)
+        })
+        .await
+        .unwrap();
     }
 
     copy.paste(START).await.unwrap();
