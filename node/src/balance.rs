@@ -84,11 +84,14 @@ pub async fn run(
     let mut services = node.reconciler.service_changes.subscribe();
     let mut underlay = node.signals.underlay.subscribe();
     let mut facts = node.signals.facts.subscribe();
+    let mut trusted = node.reconciler.trusted.subscribe();
     let task = Task(node);
     let mut held = None;
     let mut left_out = 0;
     let mut health = HealthPorts::default();
     loop {
+        // Read first: it then holds for the records that are read next.
+        let is_trusted = *trusted.borrow_and_update();
         let wanted = if is_wanted {
             let pods = pods.borrow_and_update().clone();
             task.wanted(&pods)
@@ -108,7 +111,9 @@ pub async fn run(
             }
             match task.follow(&mut held, wanted, keeps_all, is_listed) {
                 Ok(()) if !is_wanted => return,
-                Ok(()) => {}
+                Ok(()) => {
+                    task.0.signals.is_balanced.send_replace(is_trusted);
+                }
                 Err(error) => {
                     task.count(&error);
                     // It is unknown which entries the kernel accepted.
@@ -123,6 +128,7 @@ pub async fn run(
             Ok(()) = pods.changed() => {}
             Ok(()) = underlay.changed() => {}
             Ok(()) = facts.changed() => {}
+            Ok(()) = trusted.changed() => {}
             () = tokio::time::sleep(COMPARED_EVERY) => {}
         }
         tokio::time::sleep(SETTLES).await;

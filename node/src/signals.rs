@@ -40,6 +40,8 @@ pub struct Signals {
     pub has_own_egress: watch::Sender<bool>,
     /// True while programs of an earlier map layout continue with their maps. The main loop writes it.
     pub is_taking_over: watch::Sender<bool>,
+    /// True while the maps of node ports are filled from records that are trusted. From [`crate::balance`].
+    pub is_balanced: watch::Sender<bool>,
     /// Notifies tasks when a WireGuard device was added or removed. The task that keeps the devices sends it.
     pub wireguard_changes: watch::Sender<()>,
     /// Reasons why devices that strict mode guards have no program. The main loop writes them.
@@ -78,6 +80,7 @@ impl Signals {
             reduced: watch::Sender::new(None),
             has_own_egress: watch::Sender::new(false),
             is_taking_over: watch::Sender::new(false),
+            is_balanced: watch::Sender::new(false),
             wireguard_changes: watch::Sender::new(()),
             unguarded: watch::Sender::new(Vec::new()),
             warnings: watch::Sender::new(Vec::new()),

@@ -4,5 +4,6 @@
 
 mod agents;
 mod interfaces;
+mod node_ports;
 mod peers;
 mod stores;

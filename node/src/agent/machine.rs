@@ -138,7 +138,11 @@ impl Machine {
         let mut facts = self.node.signals.facts.subscribe();
         let mut cidrs = self.node.reconciler.remote_cidrs.subscribe();
         let mut synced = self.node.reconciler.synced.subscribe();
-        let mut trusted = self.node.reconciler.trusted.subscribe();
+        // Without the entries of node ports, this build's programs would let the host reset their connections.
+        let mut filled = match self.node.config.kube_proxy_replacement {
+            true => self.node.signals.is_balanced.subscribe(),
+            false => self.node.reconciler.trusted.subscribe(),
+        };
         let mut nodes = self.node.reconciler.node_changes.subscribe();
         let mut wireguard = self.node.signals.wireguard_changes.subscribe();
         let mut gateway = self.node.signals.is_fast_gateway.subscribe();
@@ -227,7 +231,8 @@ impl Machine {
                         );
                     }
                 }
-                Ok(_) = trusted.wait_for(|trusted| *trusted), if self.layout_changed => {
+                // Its result is a lock that rounds need.
+                true = async { filled.wait_for(|is| *is).await.is_ok() }, if self.layout_changed => {
                     self.activate().await?;
                     self.lock_datapath().finish_takeover()?;
                     self.set_layout_changed(false);
