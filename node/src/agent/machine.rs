@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clustermesh_api::IdentitySplit as ApiSplit;
 use clustermesh_ebpf::Datapath;
-use clustermesh_ebpf::abi::{IdentitySplit, NodeConfig};
+use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION, NodeConfig};
 use clustermesh_node_core::change::ClusterName;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
@@ -32,6 +32,8 @@ use crate::records::{Follower, RETRY_AFTER, read_tables};
 use crate::state_files::NodeFacts;
 use crate::ticks;
 
+/// Each map layout numbers its backend lists from another place. The upper half of the numbers is for ports of pods.
+const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
 /// Interval at which the machine's network is checked, even if the kernel reports no change.
 const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
 /// Shortest time between two checks when the kernel reports changes.
@@ -344,6 +346,10 @@ impl Machine {
             encryption: self.node.config.encryption.for_model(),
         };
         let mut model = Model::new(settings, read_tables(&self.node.maps)?);
+        if self.layout_changed {
+            // Sockets and connections remember the earlier layout's lists by number, and check their backend only if that changes.
+            model.number_lists_after(LISTS_AFTER);
+        }
         if self.node.config.path_probe_seconds == 0 {
             model.forget_measured();
         }

@@ -440,6 +440,11 @@ impl Model {
         }
     }
 
+    /// New lists get numbers above this one.
+    pub fn number_lists_after(&mut self, last: u32) {
+        self.services.next_list = self.services.next_list.max(last);
+    }
+
     /// This node is in that zone now.
     pub(super) fn set_own_zone(&mut self, zone: Zone) {
         if std::mem::replace(&mut self.nodes.own_zone, zone) != zone {

@@ -36,6 +36,17 @@ fn a_switch_writes_the_new_list_first_and_the_old_one_is_removed_last() {
 }
 
 #[test]
+fn lists_keep_away_from_the_numbers_of_an_earlier_layout() {
+    let mut model = model_of(Tables::default());
+    model.number_lists_after(1_000);
+    model.begin_listing();
+    let mut model = list(model, two_clusters());
+    settle(&mut model);
+    let (id, _) = model.actual().list_of(&frontend("172.20.0.1")).unwrap();
+    assert!(id > 1_000, "{id}");
+}
+
+#[test]
 fn a_service_without_backends_refuses_connections_instead_of_vanishing() {
     let mut model = listed(
         vec![service("172.20.0.1", Affinity::Local)],
