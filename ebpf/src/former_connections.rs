@@ -171,7 +171,9 @@ fn add(mut entries: Vec<Entry>, maps: &Maps) -> Result<(), Error> {
     let now_seconds = seen.max().unwrap_or(0);
     entries.retain(|(key, value)| {
         let idle_seconds = connection_idle_seconds(key.protocol, key.kind, value.flags);
-        now_seconds - value.seen_seconds <= idle_seconds && known.insert(*key)
+        // Notes about the host's own connections have no time.
+        let is_timeless = key.kind == CONNECTION_OF_CLIENT && value.flags & CONNECTION_STACKS != 0;
+        (is_timeless || now_seconds - value.seen_seconds <= idle_seconds) && known.insert(*key)
     });
     // If there are still too many, the kernel drops those that were written first.
     entries.sort_by_key(|(_, value)| value.seen_seconds);

@@ -10,8 +10,9 @@ use aya::maps::{Array, HashMap};
 use clustermesh_ebpf::abi::{
     BALANCE_IDLE_ENTRIES, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD,
     CONNECTION_HOMEWARDS, CONNECTION_KEPT, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT,
-    CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EndpointValue, FrontendKey, LAYOUT_VERSION,
-    NodeAddressValue, OutsideValue, connection_way, v4_mapped, way_gateway,
+    CONNECTION_OF_POD, CONNECTION_STACKS, ConnectionKey, ConnectionValue, EndpointValue,
+    FrontendKey, LAYOUT_VERSION, NodeAddressValue, OutsideValue, connection_way, v4_mapped,
+    way_gateway,
 };
 use clustermesh_ebpf::{Datapath, Error, Options, Takeover};
 
@@ -194,8 +195,8 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
     // Ten words: two addresses, both ports, then protocol and kind.
     let key = |from: u32, to: u32, kind: u32| [0, 0, 0, from, 0, 0, 0, to, 0, 6 | (kind << 8)];
     // Fourteen: tag, ports, two addresses, device, time, list, flags.
-    let to = |from: u32, to: u32, flags: u32| [0, 0, 0, 0, 0, from, 0, 0, 0, to, 2, 100, 0, flags];
-    let pods = |flags: u32, gateway| [flags, 100, 0, 0, 0, 0, 0, connection_way(gateway, 0)];
+    let to = |from: u32, to: u32, flags: u32| [0, 0, 0, 0, 0, from, 0, 0, 0, to, 2, 900, 0, flags];
+    let pods = |flags: u32, gateway| [flags, 900, 0, 0, 0, 0, 0, connection_way(gateway, 0)];
     fn pin<const WORDS: usize>(path: PathBuf, entries: &[([u32; 10], [u32; WORDS])]) {
         let mut map = HashMap::<_, [u32; 10], [u32; WORDS]>::create(4, 0).unwrap();
         for (key, value) in entries {
@@ -215,10 +216,14 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
         // Their gateway is gone.
         let asked = [1, 2].map(|pod| (key(pod, 9, 0), pods(CONNECTION_ASKED, 6)));
         pin(path("connections"), &asked);
-        let (answered, ended) = (1, 2);
+        let (answered, ended, stacks) = (1, 2, 4);
+        let mut of_host = to(0, 0, stacks);
+        // It has no time.
+        of_host[11] = 0;
         let client = [
             (key(3, 9, 0), to(8, 4, 0)),
             (key(4, 8, 1), to(9, 3, answered)),
+            (key(6, 9, 0), of_host),
         ];
         pin(path("balanced"), &client);
         pin(
@@ -233,7 +238,10 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
         let all = next.maps().connections_where(|_| true).unwrap();
         let mut found = Vec::new();
         for (key, value) in all {
-            assert_eq!(value.seen_seconds, 100);
+            assert_eq!(
+                value.seen_seconds,
+                if key.source[12] == 6 { 0 } else { 900 }
+            );
             assert_eq!(value.tag, if key.is_pods() { 0 } else { key.tag() });
             let leads_to = value.way + u32::from(value.destination[12]);
             found.push((key.source[12], key.kind, value.flags, leads_to));
@@ -245,6 +253,12 @@ fn connections_are_taken_over_from_the_maps_of_layout_5() {
             (3, CONNECTION_OF_CLIENT, CONNECTION_KEPT, 4),
             (4, CONNECTION_OF_BACKEND, CONNECTION_KEPT, 3),
             (5, CONNECTION_HOMEWARDS, CONNECTION_ENDED, 6),
+            (
+                6,
+                CONNECTION_OF_CLIENT,
+                CONNECTION_ASKED | CONNECTION_STACKS,
+                0,
+            ),
         ];
         assert_eq!(found, expected);
         assert_eq!(next.maps().kept_connections.len().unwrap(), 3);
