@@ -72,6 +72,26 @@ pub struct GivingArgs {
     pub api_port: u16,
 }
 
+/// Adds the enrolment port to those that stay in clear, because nobody has a key before a certificate. `default` are the others,
+/// unless the settings name some.
+pub(super) fn add_control_port(encryption: &mut Table, default: &[u16], port: u16) -> Result<()> {
+    let ports = encryption.entry("control_ports").or_insert_with(|| {
+        default
+            .iter()
+            .map(|port| i64::from(*port))
+            .collect::<Vec<_>>()
+            .into()
+    });
+    let ports = ports
+        .as_array_mut()
+        .context("control_ports is not a list")?;
+    let port = Value::Integer(port.into());
+    if !ports.contains(&port) {
+        ports.push(port);
+    }
+    Ok(())
+}
+
 /// `https://HOST:PORT` for a name or an address.
 pub(super) fn url(host: &str, port: u16) -> String {
     match host.parse() {

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use toml::{Table, Value};
+use toml::Table;
 
-use super::enrolment::url;
+use super::enrolment::{add_control_port, url};
 use super::{ServerArgs, path_value, replace, section, settings};
 
 /// The program that machines fetch, in the image.
@@ -43,7 +43,9 @@ pub(super) fn admit(args: &ServerArgs, address: IpAddr, table: &mut Table) -> Re
     let path = args.out.join(MACHINE_SETTINGS);
     replace(
         &path,
-        shared(&agents, args.port)?.to_string().as_bytes(),
+        shared(&agents, args.port, args.giving.enrolment_port)?
+            .to_string()
+            .as_bytes(),
         0o600,
     )?;
     enrolment.insert("agent_settings".to_owned(), path_value(&path));
@@ -57,7 +59,7 @@ pub(super) fn admit(args: &ServerArgs, address: IpAddr, table: &mut Table) -> Re
 }
 
 /// The part of the agents' settings that counts for machines, too.
-fn shared(agents: &Table, server_port: u16) -> Result<Table> {
+fn shared(agents: &Table, server_port: u16, enrolment_port: u16) -> Result<Table> {
     let mut shared = Table::new();
     for key in SHARED.into_iter().chain(["encryption"]) {
         if let Some(value) = agents.get(key) {
@@ -75,9 +77,7 @@ fn shared(agents: &Table, server_port: u16) -> Result<Table> {
         encryption.remove(key);
     }
     // As on the chart's nodes, which reach the server without encryption.
-    encryption
-        .entry("control_ports")
-        .or_insert_with(|| Value::Array(vec![Value::Integer(server_port.into())]));
+    add_control_port(encryption, &[server_port], enrolment_port)?;
     Ok(shared)
 }
 
@@ -166,7 +166,7 @@ mod tests {
         let path = table["enrolment"]["agent_settings"].as_str().unwrap();
         let shared: Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
         let expected = "routing = \"direct\"\ntunnel_port = 8473\n\
-                        [encryption]\nmode = \"all\"\ncontrol_ports = [12379]\n\
+                        [encryption]\nmode = \"all\"\ncontrol_ports = [12379, 12381]\n\
                         [relay.servers]\nn1 = \"192.0.2.1:8443\"";
         assert_eq!(shared, expected.parse::<Table>().unwrap());
     }

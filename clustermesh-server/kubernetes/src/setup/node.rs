@@ -296,18 +296,9 @@ fn configuration(
     super::set_tls(server, &tls(args), "node")?;
     // Nodes reach the server without encryption, so that they can learn each other's keys. So do its replicas: nobody learns a key
     // before most of them have found each other.
-    let ports = [args.port, args.peer_port].map(|port| Value::Integer(port.into()));
-    let ports = section(&mut table, "encryption")?
-        .entry("control_ports")
-        .or_insert_with(|| Value::Array(ports.to_vec()));
-    let ports = ports
-        .as_array_mut()
-        .context("control_ports is not a list")?;
-    // A new node has no key before it has a certificate.
-    let enrolment = Value::Integer(args.asking.enrolment_port.into());
-    if !ports.contains(&enrolment) {
-        ports.push(enrolment);
-    }
+    let encryption = section(&mut table, "encryption")?;
+    let ports = [args.port, args.peer_port];
+    super::enrolment::add_control_port(encryption, &ports, args.asking.enrolment_port)?;
     Ok(table)
 }
 
