@@ -1,7 +1,8 @@
 //! The program that machines fetch, and its hash, which the operator's line carries.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::{Full, StreamBody};
 use hyper::body::Frame;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tonic::body::Body;
@@ -24,7 +25,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub struct Program {
     path: Option<PathBuf>,
     /// Of the file as it was last.
-    hash: Mutex<Option<(Stamp, String)>>,
+    hash: Arc<Mutex<Option<(Stamp, String)>>>,
 }
 
 type Stamp = (SystemTime, u64);
@@ -33,7 +34,7 @@ impl Program {
     pub fn new(path: Option<PathBuf>) -> Self {
         Self {
             path,
-            hash: Mutex::default(),
+            hash: Arc::default(),
         }
     }
 
@@ -45,14 +46,14 @@ impl Program {
         let Some(path) = self.path.clone() else {
             return Ok(None);
         };
-        let known = self.hash.lock().clone();
+        let known = Arc::clone(&self.hash);
         let shown = path.display().to_string();
-        let read = tokio::task::spawn_blocking(move || hashed(&path, known));
-        let (stamp, hash) = read
+        // The result is kept even if the caller gives up, and callers at the same time read the file once.
+        let read = tokio::task::spawn_blocking(move || hashed(&path, &mut known.lock()));
+        let hash = read
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| format!("enrolment.program {shown}: {error}"))?;
-        *self.hash.lock() = Some((stamp, hash.clone()));
         Ok(Some(hash))
     }
 
@@ -84,16 +85,27 @@ impl Program {
     }
 }
 
-fn hashed(path: &Path, known: Option<(Stamp, String)>) -> io::Result<(Stamp, String)> {
+fn hashed(path: &Path, known: &mut Option<(Stamp, String)>) -> io::Result<String> {
     let mut file = std::fs::File::open(path)?;
     let metadata = file.metadata()?;
     let stamp = (metadata.modified()?, metadata.len());
-    if let Some(known) = known.filter(|(of, _)| *of == stamp) {
-        return Ok(known);
+    if let Some((_, hash)) = known.as_ref().filter(|(of, _)| *of == stamp) {
+        return Ok(hash.clone());
     }
-    let mut hasher = Sha256::new();
-    io::copy(&mut file, &mut hasher)?;
-    Ok((stamp, hex(&hasher.finalize())))
+    // This library is fast on processors without instructions for SHA-256, too.
+    let mut hasher = Context::new(&SHA256);
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    while (&mut file)
+        .take(CHUNK_BYTES as u64)
+        .read_to_end(&mut chunk)?
+        > 0
+    {
+        hasher.update(&chunk);
+        chunk.clear();
+    }
+    let hash = hex(hasher.finish().as_ref());
+    *known = Some((stamp, hash.clone()));
+    Ok(hash)
 }
 
 fn chunks(file: File) -> impl futures_util::Stream<Item = io::Result<Frame<Bytes>>> {
