@@ -25,8 +25,8 @@ const WATCHED_BEFORE: Duration = Duration::from_secs(2);
 const WATCHED_AFTER: Duration = Duration::from_secs(5);
 const DB_PORT: u16 = 5432;
 const OTHER_PORT: u16 = 5433;
-/// A connection without an answer for this long was dropped.
-const DROPPED_MS: &str = "300";
+/// A connection without an answer for this long was dropped. TCP sends a lost SYN again after a second.
+const DROPPED_MS: &str = "900";
 /// After this time a revoked machine can reach nobody, and nobody can reach it.
 const CUT_OFF_MAX: Duration = Duration::from_secs(10);
 /// Ends the agent, and gives it a check that passes while a file exists.
@@ -158,6 +158,8 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
     tokio::time::sleep(WATCHED_BEFORE).await;
     let event_ms = now_ms();
     machine.kill().await.unwrap();
+    // Cutting its line waits for a lock that all namespaces share.
+    let ms_max = now_ms() - event_ms + DEAD_MS_MAX;
     tokio::time::sleep(WATCHED_AFTER).await;
     let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
     assert!(seen.answered_by("db-1") > 0, "{seen:?}");
@@ -168,8 +170,8 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
         after.failed().count(),
         after.outcomes.len()
     );
-    assert!(last_ms.is_some_and(|ms| ms < DEAD_MS_MAX), "{after:?}");
-    let settled = seen.since(event_ms + DEAD_MS_MAX);
+    assert!(last_ms.is_some_and(|ms| ms < ms_max), "{after:?}");
+    let settled = seen.since(event_ms + ms_max);
     assert!(settled.answered_by("db-0") > 20, "{settled:?}");
     a.run_cli(&["vm", "revoke", "db-1"]).await.unwrap();
     a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();

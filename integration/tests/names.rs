@@ -2,13 +2,14 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clustermesh_integration::lab::host::{run, run_unchecked};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -245,6 +246,35 @@ async fn names_work_while_no_agent_runs(scene: &mut Scene) {
     assert_eq!(report["failed"], 0, "{report}");
 }
 
+/// Returns the time from the start of the command until the last new connection that reached cluster b or failed.
+async fn evacuate_b(scene: &Scene, abroad: &str) -> Duration {
+    let mut targets = vec![(&scene.clients[0], abroad.to_owned())];
+    for (cluster, client) in scene.lab.clusters().iter().zip(&scene.clients) {
+        let orders = cluster.service_address(NAMESPACE, "orders", false).await;
+        targets.push((client, format!("{}:80", orders.unwrap())));
+    }
+    let mut dials = Vec::new();
+    for (place, (client, to)) in targets.iter().enumerate() {
+        let (label, dial) = (format!("dial-{place}"), ["dial", "--to", to]);
+        dials.push(client.start(&label, &dial).await.unwrap());
+    }
+    let event_ms = now_ms();
+    let said = scene.lab.cluster(1).run_cli(&["evacuate", "b"]).await;
+    for client in &scene.clients {
+        until_answered_by(client, NAME, &["web-a"]).await;
+    }
+    until_answered_by(&scene.clients[0], abroad, &["web-a"]).await;
+    let mut last_ms = None;
+    for dial in dials {
+        let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
+        last_ms = last_ms.max(seen.last_answer_ms("web-b", event_ms));
+        last_ms = last_ms.max(seen.last_failure_ms(event_ms));
+    }
+    let took = Duration::from_millis(last_ms.unwrap());
+    println!("{}moved after {took:?}", said.unwrap());
+    took
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn new_connections_leave_an_evacuated_cluster_and_established_ones_live() {
     let mut scene = scene().await;
@@ -260,18 +290,7 @@ async fn new_connections_leave_an_evacuated_cluster_and_established_ones_live() 
 
     let mut took = Duration::MAX;
     for attempt in 1..=ATTEMPTS_MAX {
-        let begun = Instant::now();
-        let ordered = b.run_cli(&["evacuate", "b"]);
-        let moved = async {
-            for client in &scene.clients {
-                until_answered_by(client, NAME, &["web-a"]).await;
-            }
-            until_answered_by(&scene.clients[0], &abroad, &["web-a"]).await;
-            begun.elapsed()
-        };
-        let said;
-        (said, took) = tokio::join!(ordered, moved);
-        println!("{}moved after {took:?}", said.unwrap());
+        took = evacuate_b(&scene, &abroad).await;
         if took < EVACUATED_MAX || attempt == ATTEMPTS_MAX {
             break;
         }

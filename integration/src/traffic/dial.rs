@@ -56,6 +56,14 @@ impl Outcomes {
         later.max()
     }
 
+    /// Start of the last connection that this server answered, milliseconds after the event; 0 if that was before.
+    #[must_use]
+    pub fn last_answer_ms(&self, name: &str, event_ms: u64) -> Option<u64> {
+        let by = |outcome: &&Outcome| outcome.answer.as_deref() == Ok(name);
+        let answered = self.outcomes.iter().filter(by);
+        answered.map(|o| o.begun_ms.saturating_sub(event_ms)).max()
+    }
+
     /// Number of connections that this server answered.
     #[must_use]
     pub fn answered_by(&self, name: &str) -> usize {
@@ -122,6 +130,8 @@ mod tests {
         let after = outcomes.since(100);
         assert_eq!((after.outcomes.len(), after.failed().count()), (3, 1));
         assert_eq!(after.last_failure_ms(100), Some(800));
+        let last = ["a", "b", "c"].map(|name| after.last_answer_ms(name, 200));
+        assert_eq!(last, [Some(0), Some(750), None]);
         assert_eq!((after.answered_by("b"), after.answered_by("c")), (1, 0));
     }
 }

@@ -51,7 +51,10 @@ async fn a_pod_that_ends_while_the_server_is_away_leaves_the_services_of_its_nod
     home.stop_server(Signal::SIGKILL).await.unwrap();
     let event_ms = now_ms();
     world.pods[0].cni("DEL").await.unwrap();
-    client.judge(event_ms, NODE_MS_MAX, &["web-a2"]).await;
+    let deleted_ms = now_ms() - event_ms;
+    client
+        .judge(event_ms, deleted_ms + NODE_MS_MAX, &["web-a2"])
+        .await;
     // The server returns with its old records.
     client.dial().await;
     let event_ms = now_ms();
@@ -127,7 +130,6 @@ async fn a_failing_check_costs_no_connection(world: &World, client: &Client) {
     let event_ms = now_ms();
     pages[1].signal(Signal::SIGUSR1).unwrap();
     world.until_used(0, 2).await;
-    let took_ms = now_ms() - event_ms;
     let backends = world.backends(1).await.unwrap();
     let failing = backends.iter().find(|backend| backend["pod"] == "web-b1");
     let why = failing.unwrap()["why"].as_str().unwrap();
@@ -135,10 +137,11 @@ async fn a_failing_check_costs_no_connection(world: &World, client: &Client) {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
     assert_eq!(seen.failed().count(), 0, "{seen:?}");
+    // The client's view counts: the commands above take time of their own.
+    let took_ms = seen.last_answer_ms("web-b1", event_ms).unwrap();
     println!("a failing check took its backend out after {took_ms} ms");
     assert!(took_ms < NODE_MS_MAX, "{took_ms} ms");
-    let after = seen.since(event_ms + took_ms + 500);
-    assert!(after.outcomes.len() > 10 && after.answered_by("web-b1") == 0);
+    assert!(seen.since(event_ms + took_ms + 500).outcomes.len() > 10);
     pages[1].signal(Signal::SIGUSR1).unwrap();
     world.until_used(0, ALL.len()).await;
     // The health pages end with this function.

@@ -11,7 +11,8 @@ use super::{config, nft};
 
 /// How often the link between the clusters fails and returns, each for a second.
 const FLAPS: u32 = 8;
-/// A node may be dead before the agent's first start. Connections to it fail for less time than this.
+/// A node may be dead before the agent's first start. Connections to it fail for less time than this once the agent is ready.
+/// Its probes take six seconds.
 const UNHEARD_MS_MAX: u64 = 12_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,8 +58,9 @@ async fn one_observer_flaps_and_a_first_start_take_nothing_away_that_works() {
     let node = world.lab.cluster_mut(0).node_mut(0);
     node.stop_agent(Signal::SIGTERM).await.unwrap();
     std::fs::remove_file(node.state_folder().join("known-nodes.json")).unwrap();
-    let event_ms = now_ms();
     node.start_agent().await.unwrap();
+    // While the kernel verifies the programs, the maps stay as they are, and no connection may fail. That takes seconds on a busy machine.
+    let event_ms = now_ms();
     let left = ["web-a1", "web-b1"];
     client.judge(event_ms, UNHEARD_MS_MAX, &left).await;
     world.remove().await;

@@ -25,8 +25,10 @@ async fn a_local_service_moves_to_the_other_cluster_when_the_node_with_its_backe
     let mut world = World::new(config(), "local", &[(0, 0), (1, 1)]).await;
     let mut client = world.client(1, &["web-b2"]).await;
     let event_ms = now_ms();
-    world.lab.cluster(1).power_off_node(1).await.unwrap();
-    client.judge(event_ms, NODE_MS_MAX, &["web-a1"]).await;
+    let cut_ms = world.power_off_node(1, 1, event_ms).await;
+    client
+        .judge(event_ms, cut_ms + NODE_MS_MAX, &["web-a1"])
+        .await;
     // The status shows the dead node, which nodes report it, and the state of the service.
     let b = world.lab.cluster(1);
     let status = b.status().await.unwrap();
@@ -69,9 +71,14 @@ async fn a_dead_cluster_leaves_the_service_of_an_encrypted_mesh() {
     let all = ["web-a1", "web-a2", "web-b1", "web-b2"];
     let mut client = world.client(0, &all).await;
     let event_ms = now_ms();
-    world.lab.cluster_mut(1).power_off().await.unwrap();
+    let b = world.lab.cluster_mut(1);
+    for node in 0..b.nodes().len() {
+        b.set_line_of(node, false).await.unwrap();
+    }
+    let cut_ms = now_ms() - event_ms;
+    b.power_off().await.unwrap();
     client
-        .judge(event_ms, CLUSTER_MS_MAX, &["web-a1", "web-a2"])
+        .judge(event_ms, cut_ms + CLUSTER_MS_MAX, &["web-a1", "web-a2"])
         .await;
     let status = world.lab.cluster(0).status().await.unwrap();
     let dead = &status["dead"]["clusters"][0];
@@ -109,9 +116,9 @@ async fn a_blocked_server_port_costs_nothing_and_dead_nodes_are_found_without_it
     client.judge(blocked_ms, 0, &all).await;
     client.dial().await;
     let event_ms = now_ms();
-    world.lab.cluster(1).power_off_node(1).await.unwrap();
+    let cut_ms = world.power_off_node(1, 1, event_ms).await;
     client
-        .judge(event_ms, NODE_MS_MAX, &["web-a2", "web-b1"])
+        .judge(event_ms, cut_ms + NODE_MS_MAX, &["web-a2", "web-b1"])
         .await;
     world.remove().await;
 }

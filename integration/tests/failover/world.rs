@@ -6,7 +6,7 @@ use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
-use clustermesh_integration::traffic::dial::Outcomes;
+use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 use serde_json::Value;
 
 /// Connections fail for less time than this when a node dies.
@@ -17,6 +17,8 @@ pub const CLUSTER_MS_MAX: u64 = 3_000;
 pub const WATCHED: Duration = Duration::from_secs(6);
 /// The same before an event.
 pub const BEFORE: Duration = Duration::from_secs(2);
+/// They are watched for at least this long after the last failure that is allowed.
+const SETTLED: Duration = Duration::from_secs(4);
 /// Longest that convergence may take.
 pub const CONVERGED_SECONDS_MAX: u32 = 30;
 pub const PORT: u16 = 8080;
@@ -131,6 +133,16 @@ impl World {
         (&self.servers[place], &self.pods[place])
     }
 
+    /// Cuts the power of a node. Returns how long after `event_ms` its line was down, milliseconds: `ip` waits for a lock that
+    /// all namespaces share.
+    pub async fn power_off_node(&self, cluster: usize, node: usize, event_ms: u64) -> u64 {
+        let cluster = self.lab.cluster(cluster);
+        cluster.set_line_of(node, false).await.unwrap();
+        let cut_ms = now_ms().saturating_sub(event_ms);
+        cluster.power_off_node(node).await.unwrap();
+        cut_ms
+    }
+
     pub async fn remove(self) {
         drop((self.servers, self.pods));
         assert_eq!(self.lab.remove().await, Vec::<String>::new());
@@ -170,7 +182,7 @@ impl Client {
     /// Watches for a while, then checks both families. No connection may fail before the event, or later than `ms_max`
     /// after it. At the end exactly the backends in `names` answer.
     pub async fn judge(&mut self, event_ms: u64, ms_max: u64, names: &[&str]) {
-        tokio::time::sleep(WATCHED.max(Duration::from_millis(ms_max) + BEFORE)).await;
+        tokio::time::sleep(WATCHED.max(Duration::from_millis(ms_max) + SETTLED)).await;
         for (dial, family) in self.dials.drain(..).zip(["IPv4", "IPv6"]) {
             let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
             let before = seen
