@@ -180,7 +180,12 @@ async fn a_backup_under_load_becomes_a_new_store_with_all_of_its_content() {
     let writers: Vec<_> = (0..8)
         .map(|name| tokio::spawn(write(client.clone(), name, Arc::clone(&stop))))
         .collect();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    within("some writes", async {
+        while client.get("w0-10").await.unwrap().is_none() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
     let file = desk.path("backup");
     let backup = file.to_str().unwrap();
     let saved: Value =

@@ -7,11 +7,22 @@ use clustermesh_integration::lab::host::{cgroup2_root, command_in, run, run_unch
 use clustermesh_integration::lab::pod::parse_ping_micros;
 use clustermesh_integration::lab::teardown::LABS_DIR;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::until;
 
 async fn ping(netns: &str, to: &str) -> anyhow::Result<f64> {
     let mut command = command_in(netns, None, Path::new("ping"));
     let output = run(command.args(["-n", "-c", "2", "-i", "0.05", "-W", "1", to])).await?;
     parse_ping_micros(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// Returns the time of the first ping that takes less than `micros_max`. A busy machine only adds time, as does address resolution.
+async fn quick_ping(netns: &str, to: &str, micros_max: f64) -> anyhow::Result<f64> {
+    until("a ping that nothing holds up", || async {
+        let micros = ping(netns, to).await?;
+        anyhow::ensure!(micros < micros_max, "{to}: {micros} µs");
+        Ok(Some(micros))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -21,13 +32,11 @@ async fn the_link_between_clusters_delays_cuts_and_heals_and_nothing_stays() {
     let from = lab.cluster(0).node(0).netns().to_owned();
     let (to_v4, to_v6) = lab.cluster(1).node(1).underlay_addresses();
 
-    assert!(ping(&from, &to_v4).await.unwrap() < 20_000.0);
+    quick_ping(&from, &to_v4, 20_000.0).await.unwrap();
     lab.wan().set_delay(Duration::from_millis(40));
     for to in [&to_v4, &to_v6] {
-        // The first pings also wait for address resolution on the way.
-        ping(&from, to).await.unwrap();
-        let micros = ping(&from, to).await.unwrap();
-        assert!((80_000.0..120_000.0).contains(&micros), "{to}: {micros} µs");
+        let micros = quick_ping(&from, to, 120_000.0).await.unwrap();
+        assert!(micros >= 80_000.0, "{to}: {micros} µs");
     }
     lab.wan().set_delay(Duration::ZERO);
     lab.wan().cut();

@@ -199,7 +199,15 @@ async fn look_outside(shop: &Shop) {
         .await
         .unwrap();
     let to = format!("{NAME}:{}", outside::PORT);
-    let probe = ["probe", "--to", &to, "--attempts", "1"];
+    let probe = [
+        "probe",
+        "--to",
+        &to,
+        "--attempts",
+        "1",
+        "--timeout-ms",
+        REACHED_MS,
+    ];
     let flow = until("a flow to the name", || async {
         assert_eq!(shop.web.traffic(&probe).await.unwrap()["ok"], 1);
         let flows = shop.flows(&["--to-fqdn", "*.example.com"]).await?;

@@ -22,8 +22,8 @@ const DATABASE_PORT: u16 = 5432;
 const OTHER_PORT: u16 = 5433;
 /// Port of a node that is forwarded to the database.
 const NODE_PORT: u16 = 30_432;
-/// A connection without an answer for this long was dropped.
-const DROPPED_MS: &str = "300";
+/// A connection without an answer for this long was dropped. TCP sends a lost SYN again after a second.
+const DROPPED_MS: &str = "900";
 /// How long open connections are watched under a policy.
 const HELD: Duration = Duration::from_secs(4);
 /// How often policies change while pods connect.

@@ -225,14 +225,19 @@ async fn a_session_gets_pod_cidrs_and_writes_only_what_its_node_owns() {
     assert_eq!(applied.objects[1].addresses.len(), 1);
 
     let node = cluster.node(&pki, "w1");
-    let (mut session, welcome) = welcome(&node, hello("w1", "one", "192.0.2.11")).await;
+    // This session sends no heartbeats.
+    let greeting = Hello {
+        session_ttl_seconds: 60,
+        ..hello("w1", "one", "192.0.2.11")
+    };
+    let (mut session, welcome) = welcome(&node, greeting).await;
     assert_eq!(
         (
             welcome.cluster.as_str(),
             welcome.cluster_id,
             welcome.session_ttl_seconds
         ),
-        ("c1", 1, 5)
+        ("c1", 1, 60)
     );
     let base = welcome
         .pod_cidr_v4

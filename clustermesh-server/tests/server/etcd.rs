@@ -281,8 +281,10 @@ async fn leases_expire_with_their_keys_and_keepalives_hold_them() {
     let pki = Pki::new();
     let cluster = Cluster::start(&pki, 1, &[]).await;
     let client = cluster.operator(&pki);
-    let lease = client.lease_grant(2, 0).await.unwrap();
-    let held = client.lease_grant(2, 0).await.unwrap();
+    // Long enough for some writes to a busy disk. Without keepalives, `held` would end first.
+    let ttl = 6;
+    let held = client.lease_grant(ttl, 0).await.unwrap();
+    let lease = client.lease_grant(ttl, 0).await.unwrap();
     let mut keepalive = client.lease_keep_alive(held.id).await.unwrap();
     assert_eq!(
         soon("a keepalive", keepalive.next())
@@ -290,7 +292,7 @@ async fn leases_expire_with_their_keys_and_keepalives_hold_them() {
             .unwrap()
             .unwrap()
             .ttl,
-        2
+        ttl
     );
     for (key, id) in [("short", lease.id), ("held", held.id)] {
         let request = PutRequest {
@@ -299,10 +301,10 @@ async fn leases_expire_with_their_keys_and_keepalives_hold_them() {
         };
         client.put(request).await.unwrap();
     }
-    let remaining = client.lease_time_to_live(lease.id, true).await.unwrap();
-    assert_eq!((remaining.granted_ttl, remaining.keys.len()), (2, 1));
     let mut stream = client.watch([watch("short", "")]).await.unwrap();
     assert!(next(&mut stream).await.created);
+    let remaining = client.lease_time_to_live(lease.id, true).await.unwrap();
+    assert_eq!((remaining.granted_ttl, remaining.keys.len()), (ttl, 1));
     let expired = loop {
         keepalive.keep_alive(held.id).await.unwrap();
         keepalive.next().await.unwrap();

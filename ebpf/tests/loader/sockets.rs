@@ -285,28 +285,27 @@ fn connections_never_fail_while_lists_are_switched() {
         let maps = datapath.maps();
         set_service(maps, V4, TCP, 1, &servers[..3]);
         let done = AtomicBool::new(false);
-        let switches = std::thread::scope(|scope| {
+        std::thread::scope(|scope| {
             let switcher = scope.spawn(|| {
                 let mut list = 1;
-                while !done.load(Ordering::Relaxed) {
+                while !done.load(Ordering::Relaxed) || list <= 1_000 {
                     list += 1;
                     let half = if list % 2 == 0 { 3..6 } else { 0..3 };
                     set_service(maps, V4, TCP, list, &servers[half]);
                     delete_list(maps, list - 1, 3);
                 }
-                list
             });
-            for i in 0..3_000 {
-                let stream = TcpStream::connect(V4);
-                if let Err(error) = stream {
+            // Each side goes on until both have done enough.
+            let mut connections = 0;
+            while !switcher.is_finished() {
+                if let Err(error) = TcpStream::connect(V4) {
                     done.store(true, Ordering::Relaxed);
-                    panic!("connection {i}: {error}");
+                    panic!("connection {connections}: {error}");
                 }
+                connections += 1;
+                done.store(connections >= 3_000, Ordering::Relaxed);
             }
-            done.store(true, Ordering::Relaxed);
-            switcher.join().unwrap()
         });
-        assert!(switches > 1_000, "only {switches} switches");
     });
 }
 

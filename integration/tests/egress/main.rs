@@ -31,6 +31,8 @@ const CONVERGED_SECONDS_MAX: u32 = 30;
 const DIAL_EVERY_MS: &str = "20";
 /// Enough for two retransmissions of a SYN: the first after one second, the next after two more.
 const PATIENT_MS: &str = "8000";
+/// Too short for a retransmission of a SYN.
+const HASTY_MS: &str = "900";
 /// A client that gives up soon fails for less time than this when a gateway dies.
 const MISSED_MS_MAX: u64 = 4_000;
 /// How long clients are watched after an event.
@@ -191,7 +193,7 @@ async fn selected_pods_leave_by_their_gateway_and_by_the_next_one_when_its_machi
         dial(&world.billing, false, PATIENT_MS).await,
         dial(&world.billing, true, PATIENT_MS).await,
     ];
-    let hasty = dial(&world.billing, false, DROPPED_MS).await;
+    let hasty = dial(&world.billing, false, HASTY_MS).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let event_ms = now_ms();
     home.power_off_node(1).await.unwrap();

@@ -12,7 +12,7 @@ use clustermesh_integration::scenario::until;
 use clustermesh_integration::traffic::dial::now_ms;
 
 use crate::log::until_programs_translate;
-use crate::{DROPPED_MS, WATCHED, World, dial, policy, seen, state, until_arrives_under};
+use crate::{HASTY_MS, WATCHED, World, dial, policy, seen, state, until_arrives_under};
 
 /// Waits until a node has given an address up.
 async fn until_without(node: &Node, address: &str) {
@@ -71,7 +71,7 @@ async fn an_address_and_its_connections_survive_the_death_of_the_gateway_that_ha
     let stream = ["stream", "--to", &to];
     let established = world.billing.start("established", &stream).await.unwrap();
     until_copied(home.node(2), &world.billing).await;
-    let hasty = dial(&world.billing, false, DROPPED_MS).await;
+    let hasty = dial(&world.billing, false, HASTY_MS).await;
     let event_ms = now_ms();
     home.set_line_of(1, false).await.unwrap();
     // Its agent goes on, and hears nothing.

@@ -227,8 +227,8 @@ fn leases() -> Vec<Case> {
                 run("lease timetolive 123456789abc"),
                 run("lease revoke 123456789abc"),
                 run("lease keep-alive 123456789abc --once"),
+                // The shortest lease may have ended before another command starts.
                 run("lease grant 0"),
-                run("lease revoke {id}"),
             ],
         ),
         case(
