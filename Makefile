@@ -107,15 +107,23 @@ TEST_JOBS ?= 4
 TEST_FILES := $(wildcard $(foreach folder,* */*,$(folder)/tests/*.rs $(folder)/tests/*/main.rs))
 FOUND := $(addprefix test-,$(filter-out mutants,$(notdir $(basename $(patsubst %/main.rs,%.rs,$(TEST_FILES))))))
 LONG := test-encrypted test-encryption test-faults judged-3 judged-1 test-packet_path test-loader test-continuity unit-tests \
-	test-failover test-upgrade test-machines test-server test-demo test-devices test-seeds mutant-tests
-TESTS = $(LONG) $(filter-out $(LONG),$(sort $(FOUND))) doc-tests
+	test-encrypted_nodes test-joining test-upgrade test-server test-demo test-devices test-seeds mutant-tests
+# These hold the product to promised times, such as two seconds for a dead node. They need processors that are not overloaded.
+TIMED := test-egress test-failover test-policy test-names test-machines test-neighbours
+UNTIMED = $(LONG) $(filter-out $(LONG) $(TIMED),$(sort $(FOUND))) doc-tests
 # Built as part of the workspace, they share its libraries.
 MUTANTS := $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
-.PHONY: $(sort $(FOUND)) unit-tests doc-tests mutant-tests
+.PHONY: $(sort $(FOUND)) timed-tests untimed-tests unit-tests doc-tests mutant-tests
 test: setup build #! All that CI runs: unit, property and conformance tests, scenarios in namespaces (TEST_JOBS=4)
 	$(STEP) "building the tests" cargo test --quiet $(WORKSPACE) --no-run
 	$(STEP) "building the simulation with planted faults" cargo test --quiet $(MUTANTS) --no-run
-	$(STEP) "running the tests" $(MAKE) --no-print-directory -k -j$(TEST_JOBS) -Otarget WHOSE=ours $(TESTS)
+	$(STEP) "running the tests" $(MAKE) --no-print-directory -k -j1 timed-tests untimed-tests
+
+timed-tests: ## The scenarios that check promised times, half as many at a time
+	$(STEP) "timed scenarios" $(MAKE) -j$$((($(TEST_JOBS) + 1) / 2)) -Otarget $(TIMED)
+
+untimed-tests: ## All other tests
+	$(STEP) "all other tests" $(MAKE) -j$(TEST_JOBS) -Otarget WHOSE=ours $(UNTIMED)
 
 $(sort $(FOUND)): test-%:
 	$(STEP) "test $*" cargo test --quiet $(WORKSPACE) --test $*
