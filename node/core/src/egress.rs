@@ -62,8 +62,10 @@ pub enum Place {
 pub enum Rank {
     /// Nothing speaks against it.
     Good,
-    /// It has not answered for a moment, or is being drained.
+    /// It answers, but has failed lately or is being drained.
     Doubtful,
+    /// It has not answered for a moment.
+    Silent,
     /// It says that it cannot serve the policy.
     Unable,
     /// It does not answer: nothing is sent to it.

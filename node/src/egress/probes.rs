@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::egress::Place;
-use clustermesh_node_core::reachability::gateways::TICK_MS;
+use clustermesh_node_core::reachability::gateways::{Doubts, TICK_MS};
 use clustermesh_node_core::reachability::{DeadNodes, Reachability};
 use clustermesh_process::Drain;
 use tokio::sync::watch;
@@ -51,6 +51,7 @@ pub async fn run(node: Node, endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>
         endpoints,
         started: Instant::now(),
         has_targets: false,
+        published: Doubts::default(),
     };
     let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut asks = tokio::time::interval(TICK);
@@ -75,6 +76,7 @@ struct Task {
     endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
     started: Instant,
     has_targets: bool,
+    published: Doubts,
 }
 
 impl Task {
@@ -136,27 +138,30 @@ impl Task {
         for probe in self.core.poll(now_ms) {
             echo.ask(probe.address, probe.sequence, own);
         }
-        if self.core.take_news() {
+        if self.core.doubts() != self.published {
             self.publish();
         }
     }
 
     /// Makes new connections follow the findings.
-    fn publish(&self) {
-        let silent = self.core.dead();
+    fn publish(&mut self) {
+        let doubts = self.core.doubts();
         let is_news = match self.reconciler.model().as_mut() {
-            Some(model) => model.set_silent_gateways(silent.clone()),
+            Some(model) => model.set_gateway_doubts(doubts.clone()),
             None => false,
         };
-        if is_news {
-            if silent.is_empty() {
+        if doubts.avoided != self.published.avoided {
+            if doubts.avoided.is_empty() {
                 info!("all egress gateways answer");
             } else {
                 info!(
-                    gateways = names(&silent),
+                    gateways = names(&doubts.avoided),
                     "egress gateways do not answer; new connections use others"
                 );
             }
+        }
+        self.published = doubts;
+        if is_news {
             // The task that follows the records retries what fails.
             tokio::task::block_in_place(|| self.reconciler.round());
         }
@@ -173,8 +178,6 @@ fn names(nodes: &DeadNodes) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use clustermesh_node_core::reachability::INTERVAL_MS_DEFAULT;
     use clustermesh_node_core::reachability::gateways::LEFT_WITHIN_MS;
 
@@ -182,46 +185,85 @@ mod tests {
     use super::*;
     use crate::fixture::Fixture;
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn new_connections_leave_a_gateway_soon_after_its_last_answer() {
-        let fixture = Fixture::new("");
-        fixture.add_node(2);
-        fixture.add_node(3);
-        tell_all(&fixture, &["n2", "n3"]);
-        assert!(fixture.reconciler.round());
-        assert_eq!(entry(&fixture).node_index, index_of(&fixture, 2));
-        let mut task = Task {
-            core: Reachability::of_gateways(INTERVAL_MS_DEFAULT, 7),
-            reconciler: Arc::clone(&fixture.reconciler),
-            signals: Arc::clone(&fixture.signals),
-            endpoints: watch::channel(Arc::default()).1,
-            started: Instant::now(),
-            has_targets: true,
-        };
-        let targets = {
-            let model = fixture.reconciler.model();
-            model.as_ref().unwrap().gateway_targets()
-        };
-        assert_eq!(targets.len(), 2);
-        task.core.set_targets(targets, 0);
-        let n2: IpAddr = "10.1.2.2".parse().unwrap();
-        let (mut now_ms, mut heard_ms) = (0, 0);
-        while task.core.dead().is_empty() {
-            now_ms += TICK_MS;
-            assert!(now_ms < 60_000);
-            for probe in task.core.poll(now_ms) {
-                let is_n2 = probe.address == n2;
-                if !is_n2 || now_ms <= 3_000 {
-                    task.core.answered(probe.sequence, now_ms);
-                }
-                if is_n2 && now_ms <= 3_000 {
-                    heard_ms = now_ms;
-                }
+    const N2: &str = "10.1.2.2";
+    const N3: &str = "10.1.3.2";
+
+    /// A node whose policy names the gateways n2 and n3, in this order.
+    struct World {
+        fixture: Fixture,
+        task: Task,
+        now_ms: u64,
+    }
+
+    impl World {
+        fn new() -> Self {
+            let fixture = Fixture::new("");
+            fixture.add_node(2);
+            fixture.add_node(3);
+            tell_all(&fixture, &["n2", "n3"]);
+            assert!(fixture.reconciler.round());
+            let mut task = Task {
+                core: Reachability::of_gateways(INTERVAL_MS_DEFAULT, 7),
+                reconciler: Arc::clone(&fixture.reconciler),
+                signals: Arc::clone(&fixture.signals),
+                endpoints: watch::channel(Arc::default()).1,
+                started: Instant::now(),
+                has_targets: true,
+                published: Doubts::default(),
+            };
+            let targets = {
+                let model = fixture.reconciler.model();
+                model.as_ref().unwrap().gateway_targets()
+            };
+            assert_eq!(targets.len(), 2);
+            task.core.set_targets(targets, 0);
+            Self {
+                fixture,
+                task,
+                now_ms: 0,
             }
         }
-        assert!(now_ms - heard_ms <= LEFT_WITHIN_MS, "{now_ms} {heard_ms}");
-        task.publish();
-        // In the kernel's map, not only in the records.
-        assert_eq!(entry(&fixture).node_index, index_of(&fixture, 3));
+
+        /// Only these gateways answer for so long.
+        fn pass(&mut self, ms: u64, answering: &[&str]) {
+            for _ in 0..ms / TICK_MS {
+                self.now_ms += TICK_MS;
+                for probe in self.task.core.poll(self.now_ms) {
+                    if answering.contains(&probe.address.to_string().as_str()) {
+                        self.task.core.answered(probe.sequence, self.now_ms);
+                    }
+                }
+            }
+            self.task.publish();
+        }
+
+        /// By the kernel's map, not only by the records.
+        fn uses(&self, number: u8) -> bool {
+            entry(&self.fixture).node_index == index_of(&self.fixture, number)
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_connections_leave_a_gateway_soon_after_its_last_answer() {
+        let mut world = World::new();
+        world.pass(3_000, &[N2, N3]);
+        assert!(world.uses(2));
+        world.pass(LEFT_WITHIN_MS - TICK_MS * 2, &[N3]);
+        assert!(world.uses(3));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_gateway_that_has_failed_lately_is_better_than_a_silent_one() {
+        let mut world = World::new();
+        // After three failures, n3 must answer for two seconds until it is trusted.
+        for _ in 0..3 {
+            world.pass(3_000, &[N2, N3]);
+            world.pass(1_000, &[N2]);
+        }
+        world.pass(700, &[N2, N3]);
+        assert!(world.uses(2));
+        world.pass(LEFT_WITHIN_MS, &[N3]);
+        assert!(world.task.published.avoided.contains("a", "n3"));
+        assert!(world.uses(3));
     }
 }

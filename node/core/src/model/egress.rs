@@ -11,7 +11,8 @@ use super::Model;
 use super::sources::{OWN, SourceId};
 use crate::egress::{EgressPolicies, Place, Rank, Sight, hash};
 use crate::policy::{PolicyName, PolicyNode};
-use crate::reachability::{DeadNodes, Target};
+use crate::reachability::Target;
+use crate::reachability::gateways::Doubts;
 use crate::tables;
 
 /// Limit of companions. They are asked as often as nodes with backends.
@@ -22,8 +23,7 @@ pub(super) struct Egress {
     policies: EgressPolicies,
     /// How many policies name a node, by cluster and node.
     named: HashMap<Box<str>, BTreeMap<Box<str>, usize>>,
-    /// Gateways that have not answered for a moment.
-    silent: DeadNodes,
+    doubts: Doubts,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
 }
@@ -144,9 +144,12 @@ impl Model {
         if value.is_none_or(|value| value.flags & NODE_WITHHELD != 0) {
             return nowhere;
         }
+        let Doubts { avoided, silent } = &self.egress.doubts;
         if self.nodes.dead.contains(&index) {
             rank = Rank::Dead;
-        } else if self.egress.silent.contains(&gateway.cluster, &gateway.node) {
+        } else if silent.contains(&gateway.cluster, &gateway.node) {
+            rank = rank.max(Rank::Silent);
+        } else if avoided.contains(&gateway.cluster, &gateway.node) {
             rank = rank.max(Rank::Doubtful);
         }
         Sight {
@@ -245,10 +248,10 @@ impl Model {
         targets
     }
 
-    /// These gateways have not answered for a moment, and no others. True if that is news.
-    pub fn set_silent_gateways(&mut self, silent: DeadNodes) -> bool {
-        let is_news = self.egress.silent != silent;
-        self.egress.silent = silent;
+    /// New connections are to avoid these gateways, and no others. True if that is news.
+    pub fn set_gateway_doubts(&mut self, doubts: Doubts) -> bool {
+        let is_news = self.egress.doubts != doubts;
+        self.egress.doubts = doubts;
         is_news
     }
 

@@ -11,7 +11,10 @@
 //! An address that gateways share waits for others. The server gives it to the next one when most nodes have not heard its
 //! holder for `EGRESS_FENCE_SECONDS`.
 
-use super::{GRACE_MS, INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN, Patience, Reachability};
+use super::{
+    ANSWERS_MIN, DeadNodes, GRACE_MS, INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN, Life, Patience,
+    Reachability,
+};
 
 /// Gateways are asked this many times as often as other nodes that are needed.
 const TIMES_AS_OFTEN: u64 = 2;
@@ -35,7 +38,28 @@ const PATIENCE: Patience = Patience {
 // Connections must succeed again within a second. The rest of it is for machines that are busy.
 const _: () = assert!(LEFT_WITHIN_MS <= 600);
 
+/// The gateways that new connections avoid.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Doubts {
+    /// All of them.
+    pub avoided: DeadNodes,
+    /// Those of them that do not answer now. The others do, but have failed too lately to be trusted.
+    pub silent: DeadNodes,
+}
+
 impl Reachability {
+    /// Returns the gateways that new connections avoid.
+    #[must_use]
+    pub fn doubts(&self) -> Doubts {
+        let silent = self.nodes.iter().filter(
+            |(_, node)| matches!(node.life, Life::Dead { answers, .. } if answers < ANSWERS_MIN),
+        );
+        Doubts {
+            avoided: self.dead(),
+            silent: silent.map(|(name, _)| name.clone()).collect(),
+        }
+    }
+
     /// Asks egress gateways. Other nodes that are needed are asked every `interval_ms`.
     #[must_use]
     pub fn of_gateways(interval_ms: u64, first_sequence: u16) -> Self {
@@ -138,6 +162,26 @@ mod tests {
         }
         let took_ms = world.until_left();
         assert!(took_ms <= LEFT_WITHIN_MS + TICK_MS, "{took_ms} ms");
+    }
+
+    #[test]
+    fn a_gateway_that_answers_again_is_avoided_for_a_while_but_not_silent() {
+        let mut world = World::new(5);
+        for _ in 0..10 {
+            world.wake(TICK_MS, true);
+        }
+        world.until_left();
+        assert!(!world.core.doubts().silent.is_empty());
+        while !world.core.doubts().silent.is_empty() {
+            world.wake(TICK_MS, true);
+            assert!(world.now_ms < 10_000);
+        }
+        assert!(!world.core.doubts().avoided.is_empty());
+        // It is found silent again no later than any other gateway.
+        for _ in 0..LEFT_WITHIN_MS / TICK_MS {
+            world.wake(TICK_MS, false);
+        }
+        assert!(!world.core.doubts().silent.is_empty());
     }
 
     #[test]
