@@ -34,6 +34,8 @@ pub const CONNECTION_RESET: u32 = 1 << 4;
 /// [`ConnectionValue::flags`]: the connection is the host's stack's. A packet that looks like a client's answers a connection that this
 /// node has begun, or netfilter translates what leaves by this gateway.
 pub const CONNECTION_STACKS: u32 = 1 << 5;
+/// [`ConnectionValue::flags`]: the SYN of a translated connection has been answered, and its client has sent nothing since.
+pub const CONNECTION_UNCONFIRMED: u32 = 1 << 6;
 
 /// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
 pub const CONNECTION_OF_POD: u8 = 0;
@@ -61,7 +63,7 @@ pub const fn connection_other_side(kind: u8) -> u8 {
 pub const CONNECTION_TCP_IDLE_SECONDS: u32 = 432_000;
 /// Seconds without a packet until any other connection is forgotten (Linux: `nf_conntrack_udp_timeout_stream`).
 pub const CONNECTION_IDLE_SECONDS: u32 = 120;
-/// The same for a TCP connection that is not open: nobody has answered, or one side has ended it (Linux:
+/// The same for a TCP connection that is not open: its handshake is not complete, or one side has ended it (Linux:
 /// `nf_conntrack_tcp_timeout_syn_sent` and `_time_wait`).
 const TCP_NOT_OPEN_SECONDS: u32 = 120;
 /// The same for a translated connection that has ended: then its port is used again (Linux: `TCP_TIMEWAIT_LEN`).
@@ -79,7 +81,7 @@ pub const fn connection_idle_seconds(protocol: u8, kind: u8, flags: u32) -> u32 
     const TCP: u8 = 6;
     const UDP: u8 = 17;
     const ICMPV6: u8 = 58;
-    let is_open = flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0;
+    let is_open = flags & (CONNECTION_ASKED | CONNECTION_UNCONFIRMED | CONNECTION_ENDED) == 0;
     match protocol {
         _ if kind == CONNECTION_DATAGRAM || kind == CONNECTION_PIECES => SHORT_SECONDS,
         TCP if is_open => CONNECTION_TCP_IDLE_SECONDS,

@@ -25,7 +25,7 @@ pub fn entry(key: &ConnectionKey, is_tcp: bool) -> Option<*mut ConnectionValue> 
 }
 
 /// Makes an entry among open TCP connections. If that fails, the connection lives on among those that may have to give way, and
-/// tries again with its next packet.
+/// tries again with a later packet.
 #[inline(always)]
 pub fn keep(key: &ConnectionKey, value: &ConnectionValue) -> bool {
     let kept = KEPT.insert(key, value, 0);

@@ -97,7 +97,7 @@ pub fn forget(key: &Key, held: &Value) {
 
 /// Notes that a packet passed, in the entry that [`recall`] has copied into `held`. It moves to the map that `flags` name.
 #[inline(always)]
-pub fn note(key: &Key, held: &mut Value, now: u32, flags: u32) {
+pub fn note(key: &Key, held: &mut Value, now: u32, mut flags: u32) {
     let was_kept = held.flags & CONNECTION_KEPT != 0;
     held.seen_seconds = now;
     held.flags = flags;
@@ -105,8 +105,13 @@ pub fn note(key: &Key, held: &mut Value, now: u32, flags: u32) {
         (true, true) => KEPT.get_ptr_mut(key.as_key()),
         (false, false) => CONNECTIONS.get_ptr_mut(key.as_key()),
         (false, true) => {
-            table::keep(key.as_key(), held.as_value());
-            return;
+            if table::keep(key.as_key(), held.as_value()) {
+                return;
+            }
+            // Without room it is open all the same.
+            flags &= !CONNECTION_KEPT;
+            held.flags = flags;
+            CONNECTIONS.get_ptr_mut(key.as_key())
         }
         (true, false) => {
             // In this order, packets on other CPUs always find one of both.

@@ -6,7 +6,7 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use clustermesh_ebpf_abi::{
     BALANCED_PORT_FIRST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_KEPT, CONNECTION_RESET,
-    connection_idle_seconds, connection_other_side, mixed,
+    CONNECTION_UNCONFIRMED, connection_idle_seconds, connection_other_side, mixed,
 };
 
 use super::BalanceRoom;
@@ -58,7 +58,7 @@ impl BalanceRoom {
     /// As [`Self::note_request`], with the entry of the answers in `back`.
     #[inline(always)]
     pub(super) fn note_both(&mut self, now: u32, end: u32) {
-        let mut flags = (self.back.flags & !CONNECTION_KEPT) | end;
+        let mut flags = (self.back.flags & !(CONNECTION_KEPT | CONNECTION_UNCONFIRMED)) | end;
         if flags == 0 && self.is_tcp() {
             flags = CONNECTION_KEPT;
         }
@@ -71,6 +71,10 @@ impl BalanceRoom {
     pub(super) fn note_answer(&mut self, now: u32) {
         let (before, end) = (self.to.flags, self.end());
         let mut flags = (before & !CONNECTION_ASKED) | end;
+        // Anybody may ask under a false address. That must not hold a port for days.
+        if before & CONNECTION_ASKED != 0 && self.tcp_flags & TCP_SYN != 0 {
+            flags |= CONNECTION_UNCONFIRMED;
+        }
         if end != 0 && before & CONNECTION_KEPT != 0 {
             flags &= !CONNECTION_KEPT;
             // After a reset the client sends nothing more.

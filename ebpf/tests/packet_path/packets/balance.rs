@@ -237,6 +237,13 @@ fn clients_outlive_a_flood_and_new_ones_are_refused_while_there_is_no_room() {
         assert_eq!(datapath.run("from_pods", &accepted).verdict, REDIRECT);
         translated(&datapath, &request(1_001, ACK), UNDERLAY);
     }
+    let [_, answers] = keys(&V4, (source, ports(&payload)[0]));
+    let answers = ConnectionKey {
+        source: addr(V4.backends[1]),
+        ..answers
+    };
+    let entry = datapath.connection("CONNECTIONS", &answers);
+    assert_eq!(entry.map(|entry| entry.flags), Some(0), "it is open");
     let context = Context {
         came_in_on: UNDERLAY,
         ..Context::default()
@@ -248,6 +255,27 @@ fn clients_outlive_a_flood_and_new_ones_are_refused_while_there_is_no_room() {
         assert!(is_answered(&datapath, &family, client, ACK));
         let (_, chosen, _) = translated(&datapath, &segment(&family, family.node, ACK), UNDERLAY);
         assert_eq!(chosen, ip(family.backends[0]));
+    }
+}
+
+#[test]
+fn a_handshake_that_the_client_abandons_holds_its_port_for_two_minutes() {
+    for (quiet_seconds, is_free) in [(100, false), (130, true)] {
+        let datapath = balancing();
+        open(&datapath, &V4, &V4.backends[..1], 0);
+        let ask = || {
+            let (source, _, payload) = translated(&datapath, &segment(&V4, V4.node, SYN), UNDERLAY);
+            (source, ports(&payload)[0])
+        };
+        let first = ask();
+        assert!(is_answered(&datapath, &V4, first, SYN | ACK));
+        // As if another client had left it so long ago. The same request tries the same port first.
+        let [_, key] = keys(&V4, first);
+        let mut left = datapath.connection("CONNECTIONS", &key).expect("an entry");
+        left.destination = addr("203.0.113.10");
+        left.seen_seconds = left.seen_seconds.wrapping_sub(quiet_seconds);
+        datapath.set_connection("CONNECTIONS", &key, &left);
+        assert_eq!(ask() == first, is_free, "after {quiet_seconds} s");
     }
 }
 

@@ -230,10 +230,16 @@ impl Datapath {
 
     /// Whether one of these maps has a connection.
     pub fn has_connection(&self, map: &str, key: &ConnectionKey) -> bool {
-        let mut value = [0_u8; size_of::<ConnectionValue>()];
+        self.connection(map, key).is_some()
+    }
+
+    /// A connection's entry in one of these maps.
+    pub fn connection(&self, map: &str, key: &ConnectionKey) -> Option<ConnectionValue> {
+        let mut value = ConnectionValue::default();
         let mut attributes =
-            MapAttributes::new(self.map_fd(map), bytes_of(key), value.as_mut_ptr() as u64);
-        call(BPF_MAP_LOOKUP_ELEM, &mut attributes).is_ok()
+            MapAttributes::new(self.map_fd(map), bytes_of(key), (&raw mut value) as u64);
+        let found = call(BPF_MAP_LOOKUP_ELEM, &mut attributes);
+        found.is_ok().then_some(value)
     }
 
     /// By which gateway pods of an identity reach the addresses below a prefix.
