@@ -38,7 +38,7 @@ stop() {
     pids=()
 }
 
-ctl() { inside "$etcd/etcdctl" --command-timeout=2s "$@" >/dev/null 2>&1; }
+ctl() { inside "$etcd/etcdctl" --command-timeout=10s "$@" >/dev/null 2>&1; }
 
 start_etcd() {
     local number=$1 address=127.0.0.$(($1 + 1)) other cluster=
@@ -96,7 +96,7 @@ start() {
         pids+=($!)
     done
     for ((attempt = 0; ; attempt++)); do
-        ctl endpoint health --cluster && break
+        ctl endpoint health --cluster --command-timeout=2s && break
         [ "$attempt" -lt 30 ] || { cat "$folder"/log-* >&2; exit 1; }
         sleep 0.2
     done

@@ -253,7 +253,7 @@ impl Ctl {
         let mut command = Command::new(self.programs.etcdctl());
         command
             .args(self.words(
-                "--endpoints={endpoints} --cacert={ca} --cert={cert} --key={key} --command-timeout=10s",
+                "--endpoints={endpoints} --cacert={ca} --cert={cert} --key={key} --dial-timeout=10s --command-timeout=10s",
             ))
             .args(self.words(arguments))
             .stdin(Stdio::piped())
