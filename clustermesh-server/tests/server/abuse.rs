@@ -162,7 +162,8 @@ async fn leases_count_against_the_quota_and_end_with_etcds_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compressed_requests_are_taken_and_none_grows_past_the_limit() {
-    const BOMB_BYTES: usize = 64 << 20;
+    // Several times the limit. The client answers no keepalive while it compresses, so much more would cost its connection.
+    const BOMB_BYTES: usize = 8 << 20;
     let pki = Pki::new();
     let cluster = Cluster::start(&pki, 1, &[]).await;
     let client = cluster.operator(&pki);
@@ -170,7 +171,7 @@ async fn compressed_requests_are_taken_and_none_grows_past_the_limit() {
     kv.put(put("a", "x".repeat(100_000))).await.unwrap();
     let seen = client.get("a").await.unwrap().unwrap();
     assert_eq!(seen.value.len(), 100_000);
-    // This has 64 KiB on the wire.
+    // This has 8 KiB on the wire.
     let error = kv.put(put("a", "x".repeat(BOMB_BYTES))).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
     assert!(error.message().contains("while decompressing"), "{error}");
