@@ -15,6 +15,8 @@ use super::host::patience;
 const READY_SECONDS_MAX: u64 = 90;
 /// Longest time for a process to end after SIGTERM.
 const STOP_SECONDS_MAX: u64 = 60;
+/// Part of each log line that a failed test shows. The report of a traffic tool is one very long line.
+const SHOWN_CHARACTERS_MAX: usize = 300;
 
 /// A running process with its log file.
 #[derive(Debug)]
@@ -171,5 +173,17 @@ impl Process {
     /// When it cannot be waited for.
     pub async fn wait(mut self) -> Result<ExitStatus> {
         Ok(self.child.wait().await?)
+    }
+}
+
+impl Drop for Process {
+    /// Adds the end of the log to the output of a test that fails. The next lab removes the file.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("log of {}:", self.name);
+            for line in self.log_tail().lines() {
+                eprintln!("  {line:.SHOWN_CHARACTERS_MAX$}");
+            }
+        }
     }
 }
