@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{
@@ -15,6 +14,7 @@ use super::NetlinkError;
 use super::Table;
 use super::announce::{announce, holder};
 use super::link::{Link, link_by_index};
+use super::list::list;
 use super::route::default_devices;
 
 /// An unlimited lifetime.
@@ -57,16 +57,11 @@ pub async fn held_addresses(handle: &Handle) -> Result<Vec<HeldAddress>, Netlink
             index: message.header.index,
         })
     };
-    Ok(list(handle).await?.into_iter().filter_map(held).collect())
+    Ok(all(handle).await?.into_iter().filter_map(held).collect())
 }
 
-async fn list(handle: &Handle) -> Result<Vec<AddressMessage>, NetlinkError> {
-    let mut found = Vec::new();
-    let mut messages = handle.address().get().execute();
-    while let Some(message) = messages.next().await {
-        found.push(message.map_err(|error| NetlinkError::new("list addresses", error))?);
-    }
-    Ok(found)
+async fn all(handle: &Handle) -> Result<Vec<AddressMessage>, NetlinkError> {
+    list("addresses", || handle.address().get().execute()).await
 }
 
 /// Returns the address in a message. On point-to-point links, that is the local one, not the other end's.
@@ -209,7 +204,7 @@ async fn delete(
     ip: IpAddr,
     is_meant: impl Fn(&AddressMessage) -> bool,
 ) -> Result<(), NetlinkError> {
-    for message in list(handle).await? {
+    for message in all(handle).await? {
         if address_of(&message) == Some(ip) && is_meant(&message) {
             let deleted = handle.address().del(message).execute().await;
             deleted

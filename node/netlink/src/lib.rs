@@ -6,6 +6,7 @@ mod conntrack;
 mod floating;
 mod ipsec;
 mod link;
+mod list;
 mod namespace;
 mod netfilter;
 mod nft;
@@ -33,6 +34,7 @@ pub use link::{
     create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,
     interfaces, link_addresses, link_by_name, set_down, set_link, vxlan_devices,
 };
+pub use list::list;
 pub use namespace::{inside, open as open_namespace};
 pub use netfilter::{has_device_table, has_table};
 pub use nft::nft;

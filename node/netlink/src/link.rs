@@ -6,14 +6,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use clustermesh_ebpf_abi::TUNNEL_MAC_DESTINATION;
-use futures_util::{StreamExt, TryStreamExt};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressScope};
+use futures_util::TryStreamExt as _;
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
+};
 use rtnetlink::packet_route::link::{
     InfoData, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
 use super::NetlinkError;
+use super::list::list;
 
 /// A link, with the properties that we use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,13 +177,8 @@ pub async fn create_quiet_vxlan(
 /// # Errors
 /// The kernel refused the question.
 pub async fn interfaces(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> {
-    let mut found = BTreeSet::new();
-    let mut messages = handle.link().get().execute();
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(|error| NetlinkError::new("list interfaces", error))?;
-        found.insert(message.header.index);
-    }
-    Ok(found)
+    let links = list("interfaces", || handle.link().get().execute()).await?;
+    Ok(links.iter().map(|link| link.header.index).collect())
 }
 
 /// A VXLAN device.
@@ -226,9 +224,7 @@ pub async fn create_external_vxlan(
 /// The kernel refused the question.
 pub async fn vxlan_devices(handle: &Handle) -> Result<Vec<VxlanDevice>, NetlinkError> {
     let mut found = Vec::new();
-    let mut messages = handle.link().get().execute();
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(|error| NetlinkError::new("list interfaces", error))?;
+    for message in list("interfaces", || handle.link().get().execute()).await? {
         let mut name = String::new();
         let mut used = None;
         for attribute in message.attributes {
@@ -339,15 +335,8 @@ pub async fn addresses(handle: &Handle, index: u32) -> Result<Vec<IpAddr>, Netli
 /// # Errors
 /// The kernel refused the question.
 pub async fn link_addresses(handle: &Handle, index: u32) -> Result<Vec<LinkAddress>, NetlinkError> {
-    let failed = |error| NetlinkError::new(format!("list addresses of interface {index}"), error);
     let mut found = Vec::new();
-    let mut messages = handle
-        .address()
-        .get()
-        .set_link_index_filter(index)
-        .execute();
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(failed)?;
+    for message in addresses_of(handle, index).await? {
         let temporary = message.header.flags.contains(AddressHeaderFlags::Secondary)
             && message
                 .attributes
@@ -382,15 +371,24 @@ pub async fn link_addresses(handle: &Handle, index: u32) -> Result<Vec<LinkAddre
     Ok(found)
 }
 
+async fn addresses_of(handle: &Handle, index: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
+    let request = || {
+        handle
+            .address()
+            .get()
+            .set_link_index_filter(index)
+            .execute()
+    };
+    list(&format!("addresses of interface {index}"), request).await
+}
+
 /// Returns the indexes of links with a global address.
 ///
 /// # Errors
 /// The kernel refused the question.
 pub async fn addressed(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> {
     let mut found = BTreeSet::new();
-    let mut messages = handle.address().get().execute();
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(|error| NetlinkError::new("list addresses", error))?;
+    for message in list("addresses", || handle.address().get().execute()).await? {
         if message.header.scope == AddressScope::Universe {
             found.insert(message.header.index);
         }
@@ -422,20 +420,11 @@ const DUMMY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
 /// # Errors
 /// The kernel refused the question.
 pub async fn has_dummy_address(handle: &Handle, index: u32) -> Result<bool, NetlinkError> {
-    let mut messages = handle
-        .address()
-        .get()
-        .set_link_index_filter(index)
-        .execute();
-    let mut is_there = false;
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(|error| {
-            NetlinkError::new(format!("list addresses of interface {index}"), error)
-        })?;
-        is_there |= message.header.index == index
-            && message.attributes.contains(&AddressAttribute::Local(DUMMY));
-    }
-    Ok(is_there)
+    let is_dummy = |message: &AddressMessage| {
+        message.header.index == index
+            && message.attributes.contains(&AddressAttribute::Local(DUMMY))
+    };
+    Ok(addresses_of(handle, index).await?.iter().any(is_dummy))
 }
 
 /// Gives a link the dummy address.

@@ -10,6 +10,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 
 use super::NetlinkError;
+use super::list::list;
 
 const KIND: &str = "tbf";
 /// Attributes of `linux/pkt_sched.h`.
@@ -100,9 +101,7 @@ pub async fn limit_rate(handle: &Handle, index: u32, rate: Rate) -> Result<(), N
 /// The kernel refused the question.
 pub async fn limited_devices(handle: &Handle) -> Result<Vec<u32>, NetlinkError> {
     let mut found = Vec::new();
-    let mut messages = handle.qdisc().get().execute();
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(|error| NetlinkError::new("list queues", error))?;
+    for message in list("queues", || handle.qdisc().get().execute()).await? {
         let limits = |a: &TcAttribute| matches!(a, TcAttribute::Kind(kind) if kind == KIND);
         if message.header.parent == TcHandle::ROOT && message.attributes.iter().any(limits) {
             found.extend(u32::try_from(message.header.index));

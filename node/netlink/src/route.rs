@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures_util::StreamExt;
 use ipnetwork::IpNetwork;
 use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::neighbour::NeighbourState;
@@ -13,6 +12,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
 
+use super::list::list;
 use super::{NetlinkError, sysctl};
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range). We never change those with another number.
@@ -387,10 +387,8 @@ pub(super) async fn dump(handle: &Handle) -> Result<Vec<RouteMessage>, NetlinkEr
         RouteMessageBuilder::<Ipv6Addr>::new().build(),
     ];
     for family in families {
-        let mut messages = handle.route().get(family).execute();
-        while let Some(message) = messages.next().await {
-            found.push(message.map_err(|error| NetlinkError::new("list routes", error))?);
-        }
+        let request = || handle.route().get(family.clone()).execute();
+        found.extend(list("routes", request).await?);
     }
     Ok(found)
 }

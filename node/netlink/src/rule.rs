@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::StreamExt as _;
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 use rtnetlink::{Handle, IpVersion};
 
 use super::NetlinkError;
+use super::list::list;
 use super::route::{PROTOCOL, Table};
 
 /// After the table of the machine's own addresses (0), before the main table (32766).
@@ -263,9 +263,8 @@ pub async fn set_silent(handle: &Handle, sources: &[IpAddr]) -> Result<(), Netli
 
 async fn ours(handle: &Handle, version: IpVersion) -> Result<Vec<RuleMessage>, NetlinkError> {
     let mut found = Vec::new();
-    let mut messages = handle.rule().get(version).execute();
-    while let Some(message) = messages.next().await {
-        let message = message.map_err(|e| NetlinkError::new("list routing rules", e))?;
+    let request = || handle.rule().get(version.clone()).execute();
+    for message in list("routing rules", request).await? {
         if message
             .attributes
             .contains(&RuleAttribute::Protocol(PROTOCOL))
@@ -316,7 +315,8 @@ mod tests {
                 set_unreachable(&handle, "cm_host", &wanted).await.unwrap();
                 assert_eq!(held().await, wanted.into_iter().collect());
             }
-            let count = async || handle.rule().get(IpVersion::V4).execute().count().await;
+            let request = || handle.rule().get(IpVersion::V4).execute();
+            let count = async || list("rules", request).await.unwrap().len();
             assert_eq!(count().await, 4, "three of the kernel's, and the other");
             let health: [IpAddr; 2] = ["10.1.0.2", "fd00:1::2"].map(|ip| ip.parse().unwrap());
             for (silent, rules) in [(&health[..], 5), (&health, 5), (&health[1..], 4), (&[], 4)] {

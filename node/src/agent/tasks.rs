@@ -140,11 +140,7 @@ fn start_egress(handles: &Handles, drain: &Drain) -> anyhow::Result<()> {
         let (own, netlink) = (handles.endpoints.watch(), netlink::connect()?);
         tokio::spawn(egress::own::run(node.clone(), own, netlink, drain.clone()));
     }
-    let netlink = [
-        netlink::connect()?,
-        netlink::connect()?,
-        netlink::connect()?,
-    ];
+    let netlink = netlink::connect()?;
     tokio::spawn(egress::run(node.clone(), netlink, drain.clone()));
     Ok(())
 }

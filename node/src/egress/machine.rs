@@ -267,10 +267,9 @@ impl clustermesh_egress_gw::Machine for Machine {
     }
 }
 
-/// Does this machine's work as a gateway while policies name it. Its three loops list addresses at the same time, so each
-/// needs a connection of its own.
-pub async fn run(node: Node, [netlink, of_outwards, of_devices]: [Handle; 3], drain: Drain) {
-    let outwards = outwards::follow(node.clone(), of_outwards);
+/// Does this machine's work as a gateway while policies name it.
+pub async fn run(node: Node, netlink: Handle, drain: Drain) {
+    let outwards = outwards::follow(node.clone(), netlink.clone());
     let Node {
         config,
         reconciler,
@@ -278,7 +277,7 @@ pub async fn run(node: Node, [netlink, of_outwards, of_devices]: [Handle; 3], dr
         ..
     } = node;
     let duties = reconciler.egress.duty.subscribe();
-    let devices = devices::follow(Arc::clone(&reconciler), of_devices);
+    let devices = devices::follow(Arc::clone(&reconciler), netlink.clone());
     let machine = Machine {
         config,
         reconciler,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use clustermesh_node_core::UnderlayPath;
 use nix::net::if_::if_indextoname;
 use rtnetlink::Handle;
@@ -263,16 +263,9 @@ pub(super) struct DeviceFacts {
 }
 
 pub(super) async fn device_facts(handle: &Handle) -> anyhow::Result<Vec<DeviceFacts>> {
-    use futures_util::TryStreamExt as _;
     use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType};
 
-    let messages: Vec<_> = handle
-        .link()
-        .get()
-        .execute()
-        .try_collect()
-        .await
-        .context("list interfaces")?;
+    let messages = netlink::list("interfaces", || handle.link().get().execute()).await?;
     Ok(messages
         .into_iter()
         .map(|message| {

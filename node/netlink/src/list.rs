@@ -1,0 +1,66 @@
+//! Reads the kernel's lists: addresses, links, routes, rules and queues.
+
+use std::time::Duration;
+
+use futures_util::{Stream, TryStreamExt as _};
+
+use super::NetlinkError;
+
+/// Pause while the kernel writes another list to the connection.
+const BUSY_PAUSE: Duration = Duration::from_millis(2);
+/// Limit of such pauses for one list. They add up to ten seconds at least.
+const BUSY_PAUSES_MAX: u32 = 5_000;
+
+/// Returns the whole answer to `request`. `what` names the list in errors.
+///
+/// The kernel writes one list at a time to a connection, and refuses a second one. So this waits for the lists of other tasks,
+/// and for those that their reader has abandoned.
+///
+/// # Errors
+/// The kernel refused the question, or the connection stays busy.
+pub async fn list<T, S>(what: &str, request: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    let mut pauses = 0;
+    loop {
+        let error = match request().try_collect().await {
+            Ok(messages) => return Ok(messages),
+            Err(error) => NetlinkError::new(format!("list {what}"), error),
+        };
+        if error.errno() != Some(libc::EBUSY) || pauses == BUSY_PAUSES_MAX {
+            return Err(error);
+        }
+        pauses += 1;
+        tokio::time::sleep(BUSY_PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use futures_util::future::try_join_all;
+
+    use crate::test_support::{ENDS, in_own_namespace};
+    use crate::{add_address, connect, create_veth, held_addresses, link_by_name};
+
+    #[test]
+    fn tasks_that_share_a_connection_all_get_their_list() {
+        /// So many that the kernel needs several reads for them.
+        const ADDRESSES: u16 = 1_000;
+        in_own_namespace(async {
+            let handle = connect().unwrap();
+            create_veth(&handle, ENDS).await.unwrap();
+            let index = link_by_name(&handle, "end0").await.unwrap().unwrap().index;
+            for [high, low] in (0..ADDRESSES).map(u16::to_be_bytes) {
+                let ip = IpAddr::from([10, 9, high, low]);
+                add_address(&handle, index, ip).await.unwrap();
+            }
+            let lists = try_join_all((0..4).map(|_| held_addresses(&handle))).await;
+            for held in lists.unwrap() {
+                assert_eq!(held.len(), usize::from(ADDRESSES));
+            }
+        });
+    }
+}
