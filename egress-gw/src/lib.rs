@@ -28,6 +28,8 @@ use rules::Table;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The last holder of an address needs a moment to give it up. If that counted as a fault, the address would go back to it.
 const HANDOVER: Duration = Duration::from_secs(2);
+/// Pause before a gateway tries again what has failed.
+const AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// Tasks of this node as a gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -145,7 +147,7 @@ async fn follow(
         let Some(duty) = duties.borrow_and_update().clone() else {
             continue;
         };
-        let mut faults = match keep(&machine, &duty, &mut written).await {
+        let mut faults = match keep_or_retry(&machine, &duty, &mut written).await {
             Ok(mut missing) => {
                 missing_since.retain(|ip, _| missing.contains_key(ip));
                 missing.retain(|ip, _| {
@@ -202,6 +204,22 @@ fn faults(
             .filter_map(|(name, needs)| Some((name.clone(), fault(name, needs)?)))
             .collect(),
         past: BTreeMap::new(),
+    }
+}
+
+/// As [`keep`], with a second try. A fault moves shared addresses for good, and breaks the connections that are not copied
+/// yet. One failed call is not worth that.
+async fn keep_or_retry(
+    machine: &impl Machine,
+    duty: &Duty,
+    written: &mut Option<Table>,
+) -> anyhow::Result<BTreeMap<IpAddr, String>> {
+    match keep(machine, duty, written).await {
+        Err(_) if machine.refusal().is_none() => {
+            tokio::time::sleep(AGAIN_AFTER).await;
+            keep(machine, duty, written).await
+        }
+        outcome => outcome,
     }
 }
 
@@ -310,7 +328,8 @@ mod tests {
         refusal: Mutex<Option<String>>,
         refuses: bool,
         lacks: Vec<IpAddr>,
-        cannot_take: Mutex<bool>,
+        /// Number of calls of `take` that fail.
+        cannot_take: Mutex<u32>,
         /// The table at the time when connections were last forgotten.
         forgot_by: Mutex<String>,
         table: Mutex<String>,
@@ -343,7 +362,11 @@ mod tests {
         }
 
         async fn take(&self, wanted: Vec<IpAddr>) -> anyhow::Result<BTreeMap<IpAddr, String>> {
-            anyhow::ensure!(!*self.cannot_take.lock().unwrap(), "no answer");
+            let mut failures = self.cannot_take.lock().unwrap();
+            if *failures > 0 {
+                *failures -= 1;
+                anyhow::bail!("no answer");
+            }
             let missing = wanted.into_iter().filter(|ip| self.lacks.contains(ip));
             Ok(missing.map(|ip| (ip, "no device".to_owned())).collect())
         }
@@ -398,11 +421,23 @@ mod tests {
         let mut written = None;
         keep(&machine, &gateway(), &mut written).await.unwrap();
         *machine.has_table.lock().unwrap() = false;
-        *machine.cannot_take.lock().unwrap() = true;
+        *machine.cannot_take.lock().unwrap() = 1;
         keep(&machine, &gateway(), &mut written).await.unwrap_err();
         assert!(*machine.has_table.lock().unwrap());
         let told = machine.is_ready.lock().unwrap().clone();
         assert_eq!(told, [false, true, false, true]);
+    }
+
+    #[tokio::test]
+    async fn one_failed_call_is_no_fault_and_two_are() {
+        let machine = Fake::default();
+        let mut written = None;
+        keep(&machine, &gateway(), &mut written).await.unwrap();
+        for (failures, serves) in [(1, true), (2, false)] {
+            *machine.cannot_take.lock().unwrap() = failures;
+            let outcome = keep_or_retry(&machine, &gateway(), &mut written).await;
+            assert_eq!(outcome.is_ok(), serves, "{failures} failures");
+        }
     }
 
     #[tokio::test]

@@ -238,7 +238,8 @@ impl clustermesh_egress_gw::Machine for Machine {
         });
         if let Err(error) = forgotten {
             let error = format!("{error:#}");
-            warn!(error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up");
+            warn!(error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up; retrying");
+            self.reconciler.egress.lock().left_over.extend(left_over);
         }
     }
 

@@ -37,6 +37,8 @@ const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 const LIST_AGE: Duration = Duration::from_millis(500);
 /// Reading it takes one part in so many of the time.
 const READ_SHARE: u32 = 10;
+/// Limit of the age that follows from it. A process that was held up while it read must not tell an old list ten times as long.
+const LIST_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The connections of this gateway.
 struct Source {
@@ -243,7 +245,8 @@ impl Source {
             }
             self.metrics.egress.uncopied.set(uncopied);
             last.connections = Arc::new(connections);
-            last.due = Some(begun + LIST_AGE.max(begun.elapsed() * READ_SHARE));
+            let age = (begun.elapsed() * READ_SHARE).clamp(LIST_AGE, LIST_AGE_MAX);
+            last.due = Some(begun + age);
         }
         Ok(Arc::clone(&last.connections))
     }
