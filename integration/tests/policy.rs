@@ -378,7 +378,24 @@ async fn web_reaches_the_database_from_every_node_and_cluster_and_a_third_pod_do
     node.start_agent().await.unwrap();
     shop.assert_enforced("agent back").await;
 
+    // A running pod is judged by its present labels, also on its own node.
     let cluster = shop.lab.cluster(0);
+    for app in ["web", "other"] {
+        cluster.apply(&workload("other-near", app)).await.unwrap();
+        until(&format!("the pod is judged as {app}"), || async {
+            let reaches = connects(
+                &shop.pods["other-near"],
+                &shop.pods["db-a"],
+                DATABASE_PORT,
+                false,
+            )
+            .await;
+            Ok((reaches == (app == "web")).then_some(()))
+        })
+        .await
+        .unwrap();
+    }
+
     let deleted = ["delete", "networkpolicy", "shop/database"];
     cluster.run_cli(&deleted).await.unwrap();
     shop.converge().await;

@@ -11,3 +11,6 @@ pub use machine::is_machine;
 pub use pod::{Limits, PodPlan, interface_name};
 pub use registry::{AddRequest, EndpointError, Endpoints};
 pub use vanished::Vanished;
+
+#[cfg(test)]
+mod tests;

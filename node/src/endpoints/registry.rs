@@ -531,7 +531,13 @@ impl Endpoints {
                 && identity != endpoint.identity
             {
                 endpoint.identity = identity;
-                self.map(endpoint)?;
+                match self.map(endpoint) {
+                    // The container has ended and waits for its DEL. The other pods must not wait for it.
+                    Err(EndpointError::Datapath(clustermesh_ebpf::Error::InterfaceGone {
+                        ..
+                    })) => {}
+                    mapped => mapped?,
+                }
                 changed = true;
             }
         }

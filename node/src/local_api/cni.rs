@@ -183,7 +183,7 @@ impl CniService {
             host_ports,
             attachment: attachment(request),
             netns: request.netns.clone(),
-            workload,
+            workload: workload.clone(),
             identity,
             mtu: underlay.pod_mtu,
             segments_max,
@@ -194,6 +194,11 @@ impl CniService {
             endpoints.add(request).await
         })
         .await?;
+        // The labels may have changed during the waits above, when this pod was no endpoint yet.
+        let now = self.workloads.identity_of(&workload);
+        if now.is_some_and(|now| now != identity) {
+            self.node.reconciler.workload_changes.send_replace(());
+        }
         info!(
             workload = %format!("{}/{}", endpoint.namespace, endpoint.name),
             container = endpoint.attachment.container_id,

@@ -14,6 +14,7 @@ use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, Model};
 use clustermesh_process::{Drain, Heartbeat};
 use futures_util::FutureExt as _;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::reconciler::{RETRY_AFTER, Reconciler};
@@ -70,6 +71,10 @@ pub struct Follower {
     remote_pods_max: u32,
     /// The records lack such addresses.
     lacks_remote_pods: bool,
+    /// Outlives each stream, so that a change in its last moment is not missed.
+    workload_changes: watch::Receiver<()>,
+    /// True while pods may have identities that their workloads have no more.
+    has_old_identities: bool,
     heartbeat: Heartbeat,
     started: Instant,
 }
@@ -88,6 +93,8 @@ impl Follower {
         heartbeat: Heartbeat,
     ) -> Self {
         Self {
+            workload_changes: sinks.reconciler.workload_changes.subscribe(),
+            has_old_identities: false,
             sinks,
             client,
             decoder,
@@ -179,7 +186,6 @@ impl Follower {
         let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
         let mut store_due: Option<tokio::time::Instant> = None;
-        let mut workloads = self.sinks.reconciler.workload_changes.subscribe();
         let mut policies = self.sinks.reconciler.policies.watch();
         loop {
             if self.has_to_list_again() {
@@ -190,12 +196,15 @@ impl Follower {
                 () = tokio::time::sleep(RETRY_AFTER), if retry => None,
                 () = beats.tick(), if !retry => {
                     self.heartbeat.beat();
+                    if self.has_old_identities {
+                        self.workload_changes.mark_changed();
+                    }
                     if !self.has_missed() {
                         continue;
                     }
                     None
                 }
-                Ok(()) = workloads.changed() => {
+                Ok(()) = self.workload_changes.changed(), if !self.listing => {
                     store_due.get_or_insert_with(|| tokio::time::Instant::now() + WORKLOADS_STORED_EVERY);
                     self.refresh_identities().await;
                     continue;
@@ -309,7 +318,7 @@ impl Follower {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn refresh_identities(&self) {
+    async fn refresh_identities(&mut self) {
         let Sinks {
             endpoints,
             workloads,
@@ -318,8 +327,11 @@ impl Follower {
         let refreshed = endpoints
             .refresh_identities(|name| workloads.identity_of(name))
             .await;
-        if let Err(error) = refreshed {
-            warn!(%error, "cannot update the identities of this node's pods");
+        let has_failed_before = std::mem::replace(&mut self.has_old_identities, refreshed.is_err());
+        if let Err(error) = refreshed
+            && !has_failed_before
+        {
+            warn!(%error, "cannot update the identities of this node's pods; retrying");
         }
     }
 

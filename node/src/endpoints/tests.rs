@@ -1,0 +1,30 @@
+//! Tests of the node's endpoints on real kernel maps.
+
+use crate::fixture::{Fixture, stored_pod};
+use crate::netlink::test_support::{ENDS, in_own_namespace};
+use crate::netlink::{self, create_veth, link_by_name};
+use crate::state_files::{StoredEndpoint, StoredEndpoints};
+
+#[test]
+fn a_pod_whose_interface_is_gone_keeps_no_other_from_its_new_identity() {
+    const NEW: u32 = 70_001;
+    in_own_namespace(async {
+        let handle = netlink::connect().unwrap();
+        create_veth(&handle, ENDS).await.unwrap();
+        let link = link_by_name(&handle, ENDS.name).await.unwrap().unwrap();
+        let pods = [("ended", 999), ("running", link.index)];
+        let pods = pods.map(|(name, ifindex)| StoredEndpoint {
+            ifindex,
+            ..stored_pod(name)
+        });
+        let fixture = Fixture::new("");
+        let endpoints = fixture.endpoints(&StoredEndpoints {
+            endpoints: pods.into(),
+            ..StoredEndpoints::default()
+        });
+        endpoints.refresh_identities(|_| Some(NEW)).await.unwrap();
+        let in_kernel = fixture.maps.interfaces.get(&link.index).unwrap();
+        assert_eq!(in_kernel.unwrap().identity, NEW);
+        assert_eq!(endpoints.watch().borrow()[1].identity, NEW);
+    });
+}
