@@ -52,6 +52,8 @@ pub(super) struct Machine {
     underlay: Underlay,
     /// A change of the underlay that a check has found, and when.
     underlay_next: Option<(Underlay, Instant)>,
+    /// True if a change of the underlay has failed halfway. The kernel may then have parts of either one.
+    is_underlay_mixed: bool,
     /// Devices by which packets can leave, besides those of the underlay.
     ways_out: Vec<u32>,
     /// Devices that have an address. Only an egress gateway asks.
@@ -105,6 +107,7 @@ impl Machine {
             handles,
             underlay,
             underlay_next: None,
+            is_underlay_mixed: false,
             ways_out: Vec::new(),
             addressed: BTreeSet::new(),
             has_gateway_programs: false,
@@ -371,7 +374,7 @@ impl Machine {
             Ok(found) => found,
             Err(error) => return self.underlay_fault(&error),
         };
-        if found == self.underlay {
+        if found == self.underlay && !self.is_underlay_mixed {
             self.underlay_next = None;
             if self.node.metrics.underlay_unusable.set(0) != 0 {
                 info!("the underlay is usable again, with the same devices and addresses");
@@ -390,7 +393,9 @@ impl Machine {
             }
         }
         let before = std::mem::replace(&mut self.underlay, found);
-        if let Err(error) = self.follow_underlay().await {
+        let followed = self.follow_underlay().await;
+        self.is_underlay_mixed = followed.is_err();
+        if let Err(error) = followed {
             self.underlay = before;
             return self.underlay_fault(&error);
         }
