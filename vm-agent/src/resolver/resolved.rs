@@ -64,16 +64,20 @@ pub fn tell(agent: IpAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells systemd-resolved again after a boot. Does not end.
+/// Tells systemd-resolved at the start, and again when it has forgotten the agent. Does not end.
 pub async fn keep_told(config: &Config) {
     let mut last = String::new();
+    // The first of the commands already makes the file. The others may have failed.
+    let mut is_told = false;
     loop {
-        if config.dns.enabled && is_in_charge() && !knows_agent() {
-            let told = match own_address(config).await {
-                Some(agent) => tell(agent),
-                // Not a member yet.
-                None => Ok(()),
-            };
+        if config.dns.enabled
+            && is_in_charge()
+            && !(is_told && knows_agent())
+            // A machine that is no member yet has none.
+            && let Some(agent) = own_address(config).await
+        {
+            let told = tell(agent);
+            is_told = told.is_ok();
             match told {
                 Ok(()) if knows_agent() => info!("systemd-resolved asks this agent for services"),
                 Ok(()) => {}
