@@ -75,6 +75,8 @@ pub struct Follower {
     workload_changes: watch::Receiver<()>,
     /// True while pods may have identities that their workloads have no more.
     has_old_identities: bool,
+    /// Time at which changed workloads are stored.
+    store_due: Option<tokio::time::Instant>,
     heartbeat: Heartbeat,
     started: Instant,
 }
@@ -95,6 +97,7 @@ impl Follower {
         Self {
             workload_changes: sinks.reconciler.workload_changes.subscribe(),
             has_old_identities: false,
+            store_due: None,
             sinks,
             client,
             decoder,
@@ -153,9 +156,15 @@ impl Follower {
             if self.revision > before {
                 backoff = BACKOFF_MIN;
             }
-            if self.has_missed() {
+            // The server may stay away. Its last messages must not wait for it.
+            if !self.listing || self.has_missed() {
                 tokio::task::block_in_place(|| self.sinks.reconciler.round());
             }
+            if !self.listing && self.workload_changes.has_changed().unwrap_or_default() {
+                self.workload_changes.mark_unchanged();
+                self.follow_workloads().await;
+            }
+            self.store_workloads();
             // The random part spreads the agents' connections when a cluster's server comes back.
             let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
             tokio::select! {
@@ -185,7 +194,6 @@ impl Follower {
             .context("the server does not answer the request for records")??;
         let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
-        let mut store_due: Option<tokio::time::Instant> = None;
         let mut policies = self.sinks.reconciler.policies.watch();
         loop {
             if self.has_to_list_again() {
@@ -196,33 +204,26 @@ impl Follower {
                 () = tokio::time::sleep(RETRY_AFTER), if retry => None,
                 () = beats.tick(), if !retry => {
                     self.heartbeat.beat();
-                    if self.has_old_identities {
-                        self.workload_changes.mark_changed();
-                    }
-                    if !self.has_missed() {
+                    if !self.has_missed() && !self.has_old_identities {
                         continue;
                     }
                     None
                 }
                 Ok(()) = self.workload_changes.changed(), if !self.listing => {
-                    store_due.get_or_insert_with(|| tokio::time::Instant::now() + WORKLOADS_STORED_EVERY);
-                    self.refresh_identities().await;
+                    self.follow_workloads().await;
                     continue;
                 }
                 // A new pod may have policies that need more records.
                 Ok(()) = policies.changed() => continue,
-                () = until(store_due), if store_due.is_some() => {
-                    store_due = None;
-                    if let Err(error) = tokio::task::block_in_place(|| self.sinks.workloads.store()) {
-                        warn!(
-                            %error,
-                            "cannot store the workloads; a start without the server would use an older list"
-                        );
-                    }
+                () = until(self.store_due) => {
+                    self.store_workloads();
                     continue;
                 }
             };
             self.heartbeat.beat();
+            if first.is_none() && self.has_old_identities {
+                self.workload_changes.mark_changed();
+            }
             if let Some(first) = first {
                 self.handle(first)?;
                 for _ in 1..MESSAGES_PER_ROUND_MAX {
@@ -318,7 +319,22 @@ impl Follower {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn refresh_identities(&mut self) {
+    /// Stores the workloads, if they have changed since the last time.
+    fn store_workloads(&mut self) {
+        if self.store_due.take().is_some()
+            && let Err(error) = tokio::task::block_in_place(|| self.sinks.workloads.store())
+        {
+            warn!(
+                %error,
+                "cannot store the workloads; a start without the server would use an older list"
+            );
+        }
+    }
+
+    /// Gives pods the identities that their workloads have now.
+    async fn follow_workloads(&mut self) {
+        let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
+        self.store_due.get_or_insert(due);
         let Sinks {
             endpoints,
             workloads,
