@@ -101,6 +101,8 @@ struct Inner {
     assigned: BTreeSet<IpAddr>,
     /// Those that it has given up, and whose connections the kernel still translates.
     left_over: BTreeSet<IpAddr>,
+    /// True if the last attempt to end those connections failed.
+    cannot_forget: bool,
     devices: duty::Devices,
     /// The last request to the hook, by address.
     asked: BTreeMap<IpAddr, machine::Asked>,

@@ -236,10 +236,14 @@ impl clustermesh_egress_gw::Machine for Machine {
                 found.seen_as.is_some_and(is_lost)
             })?)
         });
+        let mut inner = self.reconciler.egress.lock();
+        let has_failed_before = std::mem::replace(&mut inner.cannot_forget, forgotten.is_err());
         if let Err(error) = forgotten {
-            let error = format!("{error:#}");
-            warn!(error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up; retrying");
-            self.reconciler.egress.lock().left_over.extend(left_over);
+            if !has_failed_before {
+                let error = format!("{error:#}");
+                warn!(error, addresses = ?left_over, "connections may go on under addresses that this gateway has given up; retrying");
+            }
+            inner.left_over.extend(left_over);
         }
     }
 

@@ -99,15 +99,15 @@ async fn keep(
         if written.rules.as_deref() == Some("") {
             return Ok(());
         }
-        let had_table = netlink::has_table(TABLE)?;
+        // After a failure below, the table is gone already.
+        let had_table = netlink::has_table(TABLE)? || written.rules.is_some();
         remove(netlink).await?;
+        if had_table {
+            forget_others(ways)?;
+        }
         written.rules = Some(String::new());
         written.ways = Ways::default();
-        return if had_table {
-            forget_others(ways)
-        } else {
-            Ok(())
-        };
+        return Ok(());
     }
     let has_programs = node.signals.reduced.borrow().is_none();
     // Without the routes the table drops what it marks, so it is written in any case.
