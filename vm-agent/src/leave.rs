@@ -15,8 +15,8 @@ use crate::{join, resolver, service, settings};
 
 /// Path at which the command line from `clustermesh vm token create` installs this program.
 const FETCHED_PROGRAM: &str = "/usr/local/bin/clustermesh-vm";
-/// Longest wait until the server has noticed the end of the agent's session.
-const SESSION_END_WAIT: Duration = Duration::from_secs(5);
+/// Longest wait until a server answers, and has noticed the end of the agent's session.
+const REVOKE_WAIT: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -67,10 +67,14 @@ async fn revoke(config: &Config) -> Result<bool, ClientError> {
     let begun = Instant::now();
     loop {
         let node = config.node.clone();
-        let is_revoked = client.revoke_own(node, instance_id.clone()).await?;
-        // The session of this machine's own agent may still count for a moment, or be news to this server.
-        if is_revoked || begun.elapsed() > SESSION_END_WAIT {
-            return Ok(is_revoked);
+        let outcome = client.revoke_own(node, instance_id.clone()).await;
+        let may_change = match &outcome {
+            // The session of this machine's own agent may still count for a moment, or be news to this server.
+            Ok(is_revoked) => !is_revoked,
+            Err(error) => error.is_transient(),
+        };
+        if !may_change || begun.elapsed() > REVOKE_WAIT {
+            return outcome;
         }
         sleep(ATTEMPT_INTERVAL).await;
     }
