@@ -1,4 +1,5 @@
-//! Several replicas in one process, over a network in memory that can be cut.
+//! Several replicas in one process, over a network in memory that can be cut. Most tests run in virtual time, so a busy machine
+//! causes no election.
 
 mod divergence;
 mod listing;
@@ -35,6 +36,8 @@ use crate::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(20);
+/// Pause in loops. Virtual time stands still as long as any task can run.
+const STEP: Duration = Duration::from_millis(5);
 
 fn url(name: &str) -> String {
     format!("https://{name}:2380")
@@ -52,6 +55,12 @@ fn replica_config(name: &str, data: &MemoryData, start: Start) -> ReplicaConfig 
         ..Node::default()
     };
     config
+}
+
+/// For tests of races between threads. A thread that a busy machine holds up must not cause an election.
+fn in_real_time(config: &mut ReplicaConfig) {
+    config.election_timeout = Duration::from_secs(3);
+    config.request_timeout = PATIENCE;
 }
 
 async fn start(network: &MemoryNetwork, config: ReplicaConfig) -> Result<Replica<R>, StartError> {
@@ -150,7 +159,7 @@ async fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
             if let Some(found) = look() {
                 return found;
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(STEP).await;
         }
     };
     tokio::time::timeout(PATIENCE, waiting)
@@ -158,7 +167,7 @@ async fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         .unwrap_or_else(|_| panic!("no {what} in time"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn entries_do_not_wait_for_the_answers_to_those_before() {
     let group = Group::three().await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -179,7 +188,7 @@ async fn entries_do_not_wait_for_the_answers_to_those_before() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn three_replicas_are_one_group_and_each_reads_what_it_acknowledged() {
     let group = Group::three().await;
     let ids: BTreeSet<_> = group
@@ -221,7 +230,7 @@ async fn three_replicas_are_one_group_and_each_reads_what_it_acknowledged() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn when_the_leader_ends_the_others_go_on_and_lose_nothing() {
     let group = Group::three().await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -238,6 +247,7 @@ async fn when_the_leader_ends_the_others_go_on_and_lose_nothing() {
         committed,
         Err(ProposeError::Unknown | ProposeError::Timeout)
     ) {
+        tokio::time::sleep(STEP).await;
         committed = asked.propose(put("after", "v", 0)).await;
     }
     committed.unwrap();
@@ -262,7 +272,7 @@ async fn when_the_leader_ends_the_others_go_on_and_lose_nothing() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_alone_acknowledges_nothing_and_steps_down_when_it_is_back() {
     let group = Group::three().await;
     let old = group.leader(&[0, 1, 2]).await;
@@ -295,7 +305,7 @@ async fn a_leader_alone_acknowledges_nothing_and_steps_down_when_it_is_back() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_that_was_cut_off_does_not_disturb_the_leader() {
     let group = Group::three().await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -316,7 +326,7 @@ async fn a_follower_that_was_cut_off_does_not_disturb_the_leader() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_a_process_tells_another_ones_arrives_with_its_name() {
     let network = MemoryNetwork::default();
     let names = ["a", "b"];
@@ -363,7 +373,7 @@ async fn what_a_process_tells_another_ones_arrives_with_its_name() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn replicas_join_vote_once_they_caught_up_and_are_removed_for_good() {
     let network = MemoryNetwork::default();
     let first = replica_config("a", &MemoryData::default(), first_members(&["a"]));
@@ -401,9 +411,10 @@ async fn replicas_join_vote_once_they_caught_up_and_are_removed_for_good() {
     let (b, b_data) = &joined[0];
     let (c, _) = &joined[1];
     let leave: ReplicaId = b.id();
-    // A voter that answers late, perhaps because of load, counts as down.
+    // A voter that has not answered yet counts as down.
     while let Err(error) = c.remove_member(leave).await {
         assert_eq!(error, MemberError::NoQuorum);
+        tokio::time::sleep(STEP).await;
     }
     tokio::time::timeout(PATIENCE, b.stopped()).await.unwrap();
     let failure = b.status().failure.unwrap();
@@ -425,7 +436,7 @@ async fn replicas_join_vote_once_they_caught_up_and_are_removed_for_good() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_with_an_emptied_folder_is_refused() {
     let group = Group::three().await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -449,7 +460,7 @@ async fn a_replica_with_an_emptied_folder_is_refused() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_moves_on_request_and_leases_are_kept_alive_anywhere() {
     let group = Group::three().await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -475,7 +486,7 @@ async fn leadership_moves_on_request_and_leases_are_kept_alive_anywhere() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn messages_of_another_group_or_for_another_replica_are_refused() {
     let group = Group::three().await;
     let transport = group.network.transport("https://stranger:2380");

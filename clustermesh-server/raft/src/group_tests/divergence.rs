@@ -62,7 +62,7 @@ fn compares_often(config: &mut ReplicaConfig) {
     config.compare_every = Duration::from_millis(200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_whose_data_differs_is_taken_out_of_service() {
     let group = Group::three_with(compares_often).await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -77,7 +77,7 @@ async fn a_follower_whose_data_differs_is_taken_out_of_service() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_data_differs_hands_over_and_is_taken_out_of_service() {
     let group = Group::three_with(compares_often).await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -98,7 +98,7 @@ fn auth(change: Change) -> Proposal {
     Proposal::system(Command::Auth(change))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_only_one_replica_has_takes_it_out_of_service() {
     let group = Group::three_with(compares_often).await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -109,7 +109,7 @@ async fn a_lease_that_only_one_replica_has_takes_it_out_of_service() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_user_that_only_the_leader_has_takes_it_out_of_service() {
     let group = Group::three_with(compares_often).await;
     let leader = group.leader(&[0, 1, 2]).await;
@@ -128,13 +128,14 @@ async fn a_user_that_only_the_leader_has_takes_it_out_of_service() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leases_that_come_and_go_while_replicas_are_compared_are_no_difference() {
     let group = Group::three_with(compares_often).await;
     let leader = group.leader(&[0, 1, 2]).await;
     for id in 1..400 {
         let replica = &group.replicas[usize::try_from(id).unwrap() % 3];
         replica.propose(lease(id)).await.unwrap();
+        tokio::time::sleep(STEP).await;
     }
     for replica in &group.replicas {
         assert_eq!(replica.status().failure, None);

@@ -2,11 +2,11 @@
 
 use clustermesh_durable::Node;
 
-use super::{Group, url};
+use super::{Group, in_real_time, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_of_members_is_told_of_by_the_replica_that_answered_it() {
-    let group = Group::three().await;
+    let group = Group::three_with(in_real_time).await;
     for round in 0..30_usize {
         let replica = &group.replicas[round % 3];
         let learner = Node {

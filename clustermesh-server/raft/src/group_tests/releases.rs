@@ -12,7 +12,7 @@ use crate::{
     test_support::{put, value},
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_feature_level_rises_once_every_replica_knows_it() {
     let old = |config: &mut ReplicaConfig| config.feature_level = 0;
     let mut group = Group::three_with(old).await;
@@ -42,7 +42,7 @@ async fn the_feature_level_rises_once_every_replica_knows_it() {
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_entry_of_a_newer_release_stops_the_replica_and_a_restart_does_not_skip_it() {
     let network = MemoryNetwork::default();
     let data = MemoryData::default();

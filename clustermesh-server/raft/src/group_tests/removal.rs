@@ -2,14 +2,14 @@
 
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 
-use super::{Group, replica_config, start, wait};
+use super::{Group, STEP, replica_config, start, wait};
 use crate::{
     MemberError, Start, Types,
     error::StartError,
     test_support::{R, put},
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_was_removed_and_never_heard_that_this_is_committed_learns_it() {
     let group = Group::three().await;
     group.replicas[0].propose(put("k", "v", 0)).await.unwrap();
@@ -17,9 +17,10 @@ async fn a_replica_that_was_removed_and_never_heard_that_this_is_committed_learn
     let (removed, stays) = (group.others(leader)[0], group.others(leader)[1]);
     group.replicas[removed].shutdown().await;
     let id = group.replicas[removed].id();
-    // A voter that answers late, perhaps because of load, counts as down.
+    // A voter that has not answered yet counts as down.
     while let Err(error) = group.replicas[stays].remove_member(id).await {
         assert_eq!(error, MemberError::NoQuorum);
+        tokio::time::sleep(STEP).await;
     }
     // The leader's last message to it brought the entries, and none came after it.
     let (mut from, mut to) = (

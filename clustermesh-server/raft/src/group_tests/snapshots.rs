@@ -2,7 +2,7 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_lags_behind_the_log_gets_a_snapshot() {
     let small = |config: &mut ReplicaConfig| config.snapshot_log_bytes = 20_000;
     let group = Group::three_with(small).await;
@@ -36,6 +36,7 @@ async fn fill_until_purged(replica: &Replica<R>, index: u64) {
             let write = put(&format!("k{}", n % 40), vec![b'x'; 15_000], 0);
             replica.propose(write).await.unwrap();
             n += 1;
+            tokio::time::sleep(STEP).await;
         }
     };
     tokio::time::timeout(PATIENCE, filling)
@@ -43,7 +44,7 @@ async fn fill_until_purged(replica: &Replica<R>, index: u64) {
         .expect("the log is purged");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_that_was_away_takes_a_snapshot_that_goes_on_where_it_broke() {
     let small = |config: &mut ReplicaConfig| config.snapshot_log_bytes = 200_000;
     let group = Group::three_with(small).await;
@@ -80,7 +81,7 @@ async fn a_follower_that_was_away_takes_a_snapshot_that_goes_on_where_it_broke()
     group.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_joins_though_its_snapshot_takes_longer_than_a_start_without_progress() {
     let small = |config: &mut ReplicaConfig| config.snapshot_log_bytes = 20_000;
     let group = Group::three_with(small).await;

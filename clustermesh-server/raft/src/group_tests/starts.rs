@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clustermesh_durable::{Node, wire as stored};
 
-use super::{Group, first_members, replica_config, start, url};
+use super::{Group, first_members, in_real_time, replica_config, start, url};
 use crate::{
     MemberError, Target,
     test_support::{put, value},
     wire::{CallRequest, Header, Join, call_request::Call, call_response, refusal},
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn without_a_quorum_at_its_start_a_replica_serves_what_it_has_and_the_rest_later() {
     let group = Group::three().await;
     let written = group.replicas[0].propose(put("k", "v", 0)).await.unwrap();
@@ -43,7 +43,7 @@ async fn without_a_quorum_at_its_start_a_replica_serves_what_it_has_and_the_rest
     second.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_folder_of_another_replica_of_the_group_is_refused() {
     let group = Group::three().await;
     for replica in &group.replicas {
@@ -63,7 +63,7 @@ async fn the_folder_of_another_replica_of_the_group_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_joins_while_an_operator_adds_it_is_that_member() {
-    let group = Group::three().await;
+    let group = Group::three_with(in_real_time).await;
     let leader = group.leader(&[0, 1, 2]).await;
     let asked = Target {
         id: 0,

@@ -218,7 +218,7 @@ async fn a_folder_of_another_cluster_or_an_empty_one_is_refused() {
     ));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lease_expires_with_its_keys_unless_kept_alive() {
     let replica = Replica::<R>::start(memory()).await.unwrap();
     let granted = |committed: crate::Committed| match committed.outcome {
@@ -242,7 +242,7 @@ async fn a_lease_expires_with_its_keys_unless_kept_alive() {
     );
     assert!(left.remaining > Duration::from_secs(590));
     let mut watcher = replica.watch(everything(0));
-    let before = std::time::Instant::now();
+    let before = tokio::time::Instant::now();
     assert_eq!(next_revision(&mut watcher).await, 4);
     assert!(before.elapsed() > Duration::from_secs(1));
     assert_eq!(value(&replica, "short"), None);
