@@ -315,9 +315,9 @@ async fn streams_over_the_limit_wait_and_other_connections_go_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_never_end_are_given_up() {
     const CALLS: usize = 64;
-    const WITHIN: Duration = Duration::from_millis(1500);
+    const WITHIN: Duration = Duration::from_secs(4);
     let pki = Pki::new();
-    let cluster = Cluster::start_with(&pki, 1, &[], "limits.request_timeout_ms = 1500").await;
+    let cluster = Cluster::start_with(&pki, 1, &[], "limits.request_timeout_ms = 4000").await;
     let bystander = Bystander::new(cluster.operator(&pki)).await;
     let slow = cluster.operator(&pki);
     let begun = std::time::Instant::now();
@@ -364,7 +364,7 @@ async fn requests_that_never_end_are_given_up() {
     for call in ended {
         let (code, text) = refused(call);
         assert_eq!(code, Code::DeadlineExceeded, "{text}");
-        assert!(text.contains("did not arrive within 1.5s"), "{text}");
+        assert!(text.contains("did not arrive within 4s"), "{text}");
     }
     let json = String::from_utf8_lossy(&json);
     assert!(json.starts_with("HTTP/1.1 504 "), "{json}");

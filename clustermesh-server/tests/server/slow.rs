@@ -82,8 +82,8 @@ async fn dripping(stream: impl AsyncRead + AsyncWrite + Unpin, piece: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_is_too_slow_to_ask_is_cut_off() {
-    const LIMIT: Duration = Duration::from_secs(1);
-    const LIMITS: &str = "limits = { tls_handshake_timeout_ms = 1000, http_start_timeout_ms = 1000, http1_head_timeout_ms = 1000 }";
+    const LIMIT: Duration = Duration::from_secs(4);
+    const LIMITS: &str = "limits = { tls_handshake_timeout_ms = 4000, http_start_timeout_ms = 4000, http1_head_timeout_ms = 4000 }";
     let pki = Pki::new();
     let cluster = Cluster::start_with(&pki, 1, &[], LIMITS).await;
     let bystander = Bystander::new(cluster.operator(&pki)).await;
@@ -134,10 +134,10 @@ async fn whoever_is_too_slow_to_ask_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frame_that_never_ends_costs_its_own_connection() {
-    const STEP: Duration = Duration::from_secs(2);
+    const STEP: Duration = Duration::from_secs(6);
     let pki = Pki::new();
-    // The server checks a frame after one second and after three. An unanswered ping ends the connection after four.
-    let limits = "limits = { http_start_timeout_ms = 1000, keepalive_ms = 2000 }";
+    // The server checks a frame after three seconds and after nine. An unanswered ping ends the connection after twelve.
+    let limits = "limits = { http_start_timeout_ms = 3000, keepalive_ms = 6000 }";
     let cluster = Cluster::start_with(&pki, 1, &[], limits).await;
     let bystander = Bystander::new(cluster.operator(&pki)).await;
     let tls = pki.issue("operator", "c1", "admin-c1");
@@ -173,9 +173,9 @@ async fn a_frame_that_never_ends_costs_its_own_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn half_a_message_of_a_stream_is_given_up_and_a_quiet_stream_is_not() {
-    const WITHIN: Duration = Duration::from_millis(700);
+    const WITHIN: Duration = Duration::from_secs(4);
     let pki = Pki::new();
-    let cluster = Cluster::start_with(&pki, 1, &[], "limits.request_timeout_ms = 700").await;
+    let cluster = Cluster::start_with(&pki, 1, &[], "limits.request_timeout_ms = 4000").await;
     let client = cluster.operator(&pki);
     let create = WatchCreateRequest {
         key: "w".into(),
@@ -246,7 +246,8 @@ async fn connections_that_never_begin_keep_nobody_out() {
     assert_serves(&client).await;
 }
 
-/// Requests 1.3 MB values as JSON, with a receive buffer that holds little of them.
+/// Requests 1.3 MB values as JSON, with a receive buffer that holds little of them. Returns when the answer begins: a debug build
+/// takes seconds to encode it, on the threads that the test's other connections need.
 async fn large_answer(cluster: &Cluster) -> TcpStream {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(16 << 10).unwrap();
@@ -258,24 +259,33 @@ async fn large_answer(cluster: &Cluster) -> TcpStream {
         body.len()
     );
     stream.write_all(head.as_bytes()).await.unwrap();
+    soon("the answer", stream.peek(&mut [0])).await.unwrap();
     stream
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_takes_nothing_is_cut_off_and_whoever_takes_little_is_not() {
-    const STEP: Duration = Duration::from_millis(1500);
+    const STEP: Duration = Duration::from_secs(3);
     /// Bytes that the slow client reads at once. It reads about 100 KB a second.
     const PIECE_BYTES: usize = 5_000;
     let pki = Pki::new();
-    let extra = "listen_client_clear = \"127.0.0.1:0\"\nlimits.keepalive_ms = 1500";
+    let extra = "listen_client_clear = \"127.0.0.1:0\"\nlimits.keepalive_ms = 3000";
     let cluster = Cluster::start_with(&pki, 1, &[], extra).await;
     let client = cluster.operator(&pki);
-    for number in 0..8 {
+    for number in 0..3 {
         let key = format!("large/{number}");
         client.put(put(key, "x".repeat(1_300_000))).await.unwrap();
     }
+    let closed = || metric(&cluster, &pki, "client_port_stuck_connections_closed");
     let begun = Instant::now();
     let nothing = large_answer(&cluster).await;
+    soon("the end of who takes nothing", async {
+        while closed().await == 0 {
+            tokio::time::sleep(DRIP).await;
+        }
+    })
+    .await;
+    assert!(begun.elapsed() >= STEP, "{:?}", begun.elapsed());
     let mut little = large_answer(&cluster).await;
     let taking = async {
         let mut piece = vec![0; PIECE_BYTES];
@@ -284,20 +294,15 @@ async fn whoever_takes_nothing_is_cut_off_and_whoever_takes_little_is_not() {
             tokio::time::sleep(DRIP).await;
         }
     };
-    let cut = async {
-        while metric(&cluster, &pki, "client_port_stuck_connections_closed").await == 0 {
-            tokio::time::sleep(DRIP).await;
-        }
-        assert!(begun.elapsed() >= STEP, "{:?}", begun.elapsed());
-        // The slow client must stay connected for as long again as the other one had at most.
-        tokio::time::sleep(2 * STEP).await;
+    let watched = async {
+        // Longer than the other one had at most.
+        tokio::time::sleep(3 * STEP).await;
+        closed().await
     };
     tokio::select! {
         () = taking => unreachable!(),
-        () = soon("the end of who takes nothing", cut) => {}
+        closed = watched => assert_eq!(closed, 1),
     }
-    let closed = metric(&cluster, &pki, "client_port_stuck_connections_closed").await;
-    assert_eq!(closed, 1);
     drop(nothing);
     assert_serves(&client).await;
 }

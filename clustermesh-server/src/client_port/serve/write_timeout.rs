@@ -239,8 +239,10 @@ mod tests {
             }
         };
         tokio::select! {
-            written = stream.write(b"x") => panic!("{written:?}"),
+            // After a hold-up, the second look would end the write in the same moment.
+            biased;
             () = looked => {}
+            written = stream.write(b"x") => panic!("{written:?}"),
         }
         // A flush that ends is an end of the waiting.
         stream.flush().await.unwrap();
