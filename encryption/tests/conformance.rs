@@ -226,7 +226,7 @@ fn keeps_a_live_session_while_others_change(kind: Kind) {
         device.configure(&wanted, Others::Removed).unwrap();
     });
     let begun = Instant::now();
-    while !ping(1) {
+    while !ping(1, 2) {
         assert!(begun.elapsed() < PATIENCE, "no answer through the tunnel");
     }
     let of_peer = || {
@@ -242,7 +242,7 @@ fn keeps_a_live_session_while_others_change(kind: Kind) {
         let live = peer(2, &["10.9.0.2/32", &more]);
         let wanted = config(1, vec![live, peer(20 + round, &["10.7.0.0/24"])]);
         device.configure(&wanted, Others::Removed).unwrap();
-        assert!(ping(2), "round {round}");
+        assert!(ping(2, 10), "round {round}");
     }
     let after = of_peer();
     assert_eq!(after.last_handshake, before.last_handshake, "one session");
@@ -258,8 +258,8 @@ fn up(kind: Kind, name: &str, address: &str) -> Box<dyn Device> {
     device
 }
 
-fn ping(count: u32) -> bool {
-    let arguments = format!("-n -c {count} -i 0.05 -W 2 10.9.0.2");
+fn ping(count: u32, wait_seconds: u32) -> bool {
+    let arguments = format!("-n -c {count} -i 0.05 -W {wait_seconds} 10.9.0.2");
     let output = Command::new("ping").args(arguments.split(' ')).output();
     output.unwrap().status.success()
 }

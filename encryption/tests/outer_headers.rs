@@ -113,6 +113,19 @@ fn a_peer_is_answered_from_the_address_that_it_speaks_to() {
         one.recv(&mut room).unwrap();
     };
 
+    // A keepalive from the second machine's usual address would rightly move its endpoint there.
+    let quiet = DeviceConfig {
+        private_key: Some(key(1)),
+        listen_port: PORT,
+        fwmark: 0,
+        peers: vec![PeerConfig {
+            allowed_ips: ["10.9.0.1/32".parse().unwrap()].into(),
+            ..PeerConfig::new(key(0).public())
+        }],
+    };
+    devices[1].configure(&quiet, Others::Removed).unwrap();
+    talk();
+
     let spoken_to = SocketAddr::from((OTHER, PORT));
     talkers.meet_at(spoken_to);
     for _ in 0..3 {

@@ -1,10 +1,14 @@
 //! Traffic of the host itself, packets that are too big, and pods that are gone.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use clustermesh_ebpf_abi::{CONFIG_WORLD, DropReason, TrafficPath};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use socket2::{Domain, Socket, Type};
 
 use crate::support::net::{check, inside, ip, run};
 use crate::support::node::{Node, POD_MTU, in_cidr};
@@ -137,19 +141,35 @@ fn a_pod_is_told_when_its_packets_are_too_big_for_the_path() {
 }
 
 fn refused_at_once(from: &str, target: SocketAddr, nodes: [&Node; 2]) {
-    let (result, took) = inside(from, || {
-        let started = std::time::Instant::now();
-        let result = TcpStream::connect_timeout(&target, Duration::from_secs(3));
-        (result, started.elapsed())
+    let error = inside(from, || {
+        let socket = Socket::new(
+            Domain::for_address(target),
+            Type::STREAM.nonblocking(),
+            None,
+        );
+        let socket = socket.expect("a socket");
+        let error = socket
+            .connect(&target.into())
+            .expect_err("nobody listens there");
+        if error.raw_os_error() != Some(Errno::EINPROGRESS as i32) {
+            return error;
+        }
+        // The kernel applies the limit, so a hold-up of this thread does not count.
+        let limit = PollTimeout::try_from(PROMPTLY).expect("a short time");
+        poll(
+            &mut [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)],
+            limit,
+        )
+        .expect("poll");
+        let error = socket.take_error().expect("the socket's state");
+        error.unwrap_or_else(|| ErrorKind::TimedOut.into())
     });
-    let error = result.expect_err("nobody listens there");
     assert_eq!(
         error.kind(),
         ErrorKind::ConnectionRefused,
         "{from} to {target}: {error}, drops {:?}",
         nodes.map(|n| n.datapath.all_drops())
     );
-    assert!(took < PROMPTLY, "{target} took {took:?}");
 }
 
 fn datagram_refused_at_once(from: &str, target: SocketAddr, nodes: [&Node; 2]) {

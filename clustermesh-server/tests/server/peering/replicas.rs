@@ -37,13 +37,23 @@ async fn take_out_of_service(group: &Group, replica: usize) {
     .await;
 }
 
+/// Repeats a write that meets a change of the leader.
+async fn write_to_group(client: &Client, (key, value): (String, String)) {
+    soon("a write", async {
+        while let Err(error) = client.put(put(key.clone(), value.clone())).await {
+            assert!(error.is_transient(), "{error}");
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_is_copied_from_a_replica_that_serves() {
     let pki = Pki::new();
     let group = Group::start(&pki);
     group.leader(&[0, 1, 2]).await;
     let writer = group.client(1);
-    write(&writer, node(1, "w1", 1)).await;
+    write_to_group(&writer, node(1, "w1", 1)).await;
 
     let mut cluster = Cluster::start(&pki, 2, &[]).await;
     cluster.stop().await;
@@ -54,6 +64,6 @@ async fn a_peer_is_copied_from_a_replica_that_serves() {
 
     // This replica is the first endpoint, with which the copy starts.
     take_out_of_service(&group, 0).await;
-    write(&writer, node(1, "w2", 2)).await;
+    write_to_group(&writer, node(1, "w2", 2)).await;
     until_there(&reader, "cilium/cache/nodes/v1/c1/w2").await;
 }

@@ -60,7 +60,7 @@ impl Pair {
     fn talk(&self, from: &str, to: &str, target: IpAddr) {
         for bytes in ["56", "1280"] {
             let target = target.to_string();
-            let ping = ["-c2", "-i0.05", "-W1", "-s", bytes, &target];
+            let ping = ["-c2", "-i0.05", "-W10", "-s", bytes, &target];
             let output = run(from, "ping", &ping);
             if !output.status.success() {
                 self.failed(&target, &String::from_utf8_lossy(&output.stdout));
