@@ -40,8 +40,6 @@ where
 mod tests {
     use std::net::IpAddr;
 
-    use futures_util::future::try_join_all;
-
     use crate::test_support::{ENDS, in_own_namespace};
     use crate::{add_address, connect, create_veth, held_addresses, link_by_name};
 
@@ -57,9 +55,12 @@ mod tests {
                 let ip = IpAddr::from([10, 9, high, low]);
                 add_address(&handle, index, ip).await.unwrap();
             }
-            let lists = try_join_all((0..4).map(|_| held_addresses(&handle))).await;
-            for held in lists.unwrap() {
-                assert_eq!(held.len(), usize::from(ADDRESSES));
+            let ask = |handle| async move { held_addresses(&handle).await.unwrap().len() };
+            let first = tokio::spawn(ask(handle.clone()));
+            // One turn later: the first request is sent by then, and its answer is not read yet.
+            let second = tokio::spawn(async move { tokio::spawn(ask(handle)).await.unwrap() });
+            for task in [first, second] {
+                assert_eq!(task.await.unwrap(), usize::from(ADDRESSES));
             }
         });
     }
