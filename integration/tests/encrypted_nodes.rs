@@ -45,7 +45,7 @@ async fn ping(from: &Node, to: &Node) -> anyhow::Result<()> {
     let (v4, v6) = to.underlay_addresses();
     for address in [v4, v6] {
         let mut command = from.command(Path::new("ping"));
-        command.args(["-n", "-c", "2", "-i", "0.05", "-W", "3", &address]);
+        command.args(["-n", "-c", "2", "-i", "0.05", "-W", "1", &address]);
         run(&mut command).await?;
     }
     Ok(())
@@ -96,15 +96,7 @@ async fn all_talk(lab: &Lab) {
                 run(&mut fragments).await.unwrap();
                 let to = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
                 let mut command = from.command(&program);
-                command.args([
-                    "probe",
-                    "--to",
-                    &to,
-                    "--attempts",
-                    "5",
-                    "--timeout-ms",
-                    "5000",
-                ]);
+                command.args(["probe", "--to", &to, "--attempts", "5"]);
                 let output = run(&mut command).await.unwrap();
                 let text = String::from_utf8_lossy(&output.stdout).into_owned();
                 let report: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();

@@ -205,16 +205,7 @@ async fn reaches(from: &Pod, to: &Pod, v6: bool) -> Result<()> {
     ping.args(["-s", FRAGMENTED_BYTES, address]);
     run(&mut ping).await?;
     let server = server_of(to, v6)?;
-    // The same patience as for the pings: a busy machine may hold up a device in user space for a second.
-    let arguments = [
-        "probe",
-        "--to",
-        &server,
-        "--attempts",
-        "5",
-        "--timeout-ms",
-        "5000",
-    ];
+    let arguments = ["probe", "--to", &server, "--attempts", "5"];
     let report = from.traffic(&arguments).await?;
     ensure!(report["failed"] == 0, "{report}");
     Ok(())
