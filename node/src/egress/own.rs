@@ -99,7 +99,7 @@ async fn keep(
         if written.rules.as_deref() == Some("") {
             return Ok(());
         }
-        // After a failure below, the table is gone already.
+        // An earlier call may have removed the table and then failed to end the connections.
         let had_table = netlink::has_table(TABLE)? || written.rules.is_some();
         remove(netlink).await?;
         if had_table {

@@ -156,7 +156,7 @@ impl Follower {
             if self.revision > before {
                 backoff = BACKOFF_MIN;
             }
-            // The server may stay away. Its last messages must not wait for it.
+            // Applies the last messages now, because the server may stay away for long.
             if !self.listing || self.has_missed() {
                 tokio::task::block_in_place(|| self.sinks.reconciler.round());
             }

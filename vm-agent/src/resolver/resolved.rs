@@ -67,13 +67,13 @@ pub fn tell(agent: IpAddr) -> anyhow::Result<()> {
 /// Tells systemd-resolved at the start, and again when it has forgotten the agent. Does not end.
 pub async fn keep_told(config: &Config) {
     let mut last = String::new();
-    // The first of the commands already makes the file. The others may have failed.
+    // `knows_agent` is true after the first command of `tell`, even if the others have failed.
     let mut is_told = false;
     loop {
         if config.dns.enabled
             && is_in_charge()
             && !(is_told && knows_agent())
-            // A machine that is no member yet has none.
+            // A machine that is no member yet has no address.
             && let Some(agent) = own_address(config).await
         {
             let told = tell(agent);

@@ -37,7 +37,7 @@ const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 const LIST_AGE: Duration = Duration::from_millis(500);
 /// Reading it takes one part in so many of the time.
 const READ_SHARE: u32 = 10;
-/// Limit of the age that follows from it. A process that was held up while it read must not tell an old list ten times as long.
+/// The list is read again at this age at the latest, even if a hold-up of the process made the last reading slow.
 const LIST_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The connections of this gateway.
