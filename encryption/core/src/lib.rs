@@ -18,6 +18,7 @@
 //! wireguard-go are the references in tests.
 
 pub mod allowed_ips;
+pub mod backlog;
 pub mod checksum;
 pub mod config;
 pub mod control;

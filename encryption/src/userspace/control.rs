@@ -10,7 +10,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime};
 
 use boringtun::noise::TunnResult;
+use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::rate_limiter::RateLimiter;
+use clustermesh_encryption_core::backlog::Backlog;
 use clustermesh_encryption_core::config::{Change, Config};
 use clustermesh_encryption_core::control::{COUNTER_PREFIX, PeerStatus, Secrets, describe};
 use clustermesh_encryption_core::endpoint::Endpoint;
@@ -21,7 +23,7 @@ use clustermesh_encryption_core::secret_text::SecretText;
 use clustermesh_encryption_core::source_limit::SourceLimits;
 use nix::errno::Errno;
 
-use super::events::{ApplyError, Event, Events, Handshake};
+use super::events::{ApplyError, EVENTS_MAX, Event, Events, Handshake};
 use super::outbound::{self, Outbound};
 use super::peer::Peer;
 use super::shared::{Shared, Sockets, Table, count};
@@ -42,6 +44,8 @@ pub struct Control {
     shared: Arc<Shared>,
     engine: Engine,
     config: Config,
+    backlog: Backlog<Handshake>,
+    /// Checks codes and makes cookies. Its own limit is zero, because [`Self::handshake`] decides what load is.
     limiter: Option<RateLimiter>,
     /// Handshake messages that were processed in this second.
     looked_at: u64,
@@ -82,6 +86,7 @@ impl Control {
             shared: Arc::clone(shared),
             engine,
             config: Config::default(),
+            backlog: Backlog::default(),
             limiter: None,
             looked_at: 0,
             sources: SourceLimits::default(),
@@ -104,13 +109,13 @@ impl Control {
         let mut next_tick = Instant::now() + TICK;
         let mut next_look = Instant::now() + LOOK_AROUND;
         loop {
-            let wait = next_tick.saturating_duration_since(Instant::now());
-            match events.recv_timeout(wait) {
+            match self.next_event(events, next_tick) {
                 Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 Ok(Event::Broken(error)) => return Err(error),
                 Ok(event) => self.handle(event),
                 Err(RecvTimeoutError::Timeout) => {}
             }
+            self.take_from_backlog();
             let now = Instant::now();
             if now >= next_tick {
                 next_tick = now + TICK;
@@ -123,9 +128,36 @@ impl Control {
         }
     }
 
+    /// Other events overtake handshake messages, so that a flood does not keep the device from answering its agent.
+    fn next_event(
+        &mut self,
+        events: &Receiver<Event>,
+        until: Instant,
+    ) -> Result<Event, RecvTimeoutError> {
+        for event in events.try_iter().take(EVENTS_MAX) {
+            if !matches!(event, Event::Handshake(_)) {
+                return Ok(event);
+            }
+            self.handle(event);
+        }
+        if self.backlog.is_empty() {
+            events.recv_timeout(until.saturating_duration_since(Instant::now()))
+        } else {
+            Err(RecvTimeoutError::Timeout)
+        }
+    }
+
+    fn take_from_backlog(&mut self) {
+        if let Some(handshake) = self.backlog.pop(self.shared.now()) {
+            self.handshake(&handshake);
+        }
+        let dropped = &self.shared.counters.handshakes_dropped;
+        dropped.fetch_add(self.backlog.take_dropped(), Ordering::Relaxed);
+    }
+
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Handshake(handshake) => self.handshake(&handshake),
+            Event::Handshake(handshake) => self.backlog.push(handshake, self.shared.now()),
             Event::Wanted(slot) => {
                 let now = self.now();
                 self.engine.wanted(slot, now, &mut random, &mut self.out);
@@ -163,9 +195,6 @@ impl Control {
     }
 
     fn look_around(&mut self) {
-        if let Some(limiter) = &self.limiter {
-            limiter.reset_count();
-        }
         self.looked_at = 0;
         // Temporary errors are retried. If the device is gone, its queues report that.
         if let Err(error) = self.follow_mtu() {
@@ -191,8 +220,11 @@ impl Control {
         let (datagram, from) = (handshake.datagram(), handshake.from);
         let mut room = [0; 64];
         let ip = from.remote.ip();
-        match limiter.verify_packet(Some(ip), datagram, &mut room) {
-            Ok(_) => {}
+        // A slow or busy processor does not reach the rate. There the backlog shows the load.
+        let is_under_load = self.looked_at >= HANDSHAKES_PER_SECOND_MAX || self.backlog.is_long();
+        // Without an address the limiter checks the first code, and no cookie.
+        match limiter.verify_packet(is_under_load.then_some(ip), datagram, &mut room) {
+            Ok(_) | Err(TunnResult::Err(WireGuardError::UnderLoad)) => {}
             Err(TunnResult::WriteToNetwork(cookie)) => {
                 count(&self.shared.counters.cookies_sent);
                 if let Some(socket) = self.socket(from) {
@@ -204,7 +236,7 @@ impl Control {
         }
         let now = self.now();
         self.looked_at += 1;
-        if self.looked_at > HANDSHAKES_PER_SECOND_MAX && !self.sources.allows(ip, now.monotonic) {
+        if is_under_load && !self.sources.allows(ip, now.monotonic) {
             return count(&self.shared.counters.handshakes_refused);
         }
         let out = &mut self.out;
@@ -357,8 +389,7 @@ impl Control {
             Change::PrivateKey(key) => {
                 self.engine.set_private_key(key.clone(), &mut self.out);
                 let public = key.as_ref().map(PrivateKey::public);
-                self.limiter = public
-                    .map(|public| RateLimiter::new(&public.0.into(), HANDSHAKES_PER_SECOND_MAX));
+                self.limiter = public.map(|public| RateLimiter::new(&public.0.into(), 0));
                 if let Some(public) = public {
                     self.remove(&public);
                 }
