@@ -101,10 +101,29 @@ mod tests {
     use crate::key::PrivateKey;
     use crate::message::INITIATION_BYTES;
     use boringtun::noise::TunnResult;
+    use boringtun::noise::errors::WireGuardError;
     use boringtun::noise::rate_limiter::RateLimiter;
     use std::net::{IpAddr, Ipv4Addr};
 
     const SOURCE: Option<IpAddr> = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+
+    /// A device without load checks first codes in this way.
+    #[test]
+    fn a_limiter_checks_the_first_code_also_without_an_address() {
+        let peer = PrivateKey::from_bytes([2; 32]).public();
+        let limiter = RateLimiter::new(&peer.0.into(), 0);
+        let mut message = [7; INITIATION_BYTES];
+        message[..4].copy_from_slice(&[1, 0, 0, 0]);
+        let is_right = |message: &[u8]| {
+            matches!(
+                limiter.verify_packet(None, message, &mut [0; 64]),
+                Err(TunnResult::Err(WireGuardError::UnderLoad))
+            )
+        };
+        assert!(!is_right(&message));
+        Stamper::new(&peer).stamp(&mut message, Duration::ZERO);
+        assert!(is_right(&message));
+    }
 
     #[test]
     fn a_peer_under_load_takes_the_message_with_its_cookie() {

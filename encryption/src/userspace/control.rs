@@ -47,7 +47,7 @@ pub struct Control {
     backlog: Backlog<Handshake>,
     /// Checks codes and makes cookies. Its own limit is zero, because [`Self::handshake`] decides what load is.
     limiter: Option<RateLimiter>,
-    /// Handshake messages that were processed in this second.
+    /// Initiations and responses that were processed in this second.
     looked_at: u64,
     /// Limits each sender when there are many messages.
     sources: SourceLimits,
@@ -163,11 +163,12 @@ impl Control {
                 self.engine.wanted(slot, now, &mut random, &mut self.out);
                 self.carry_out();
             }
-            Event::Confirmed => self.tick(),
+            Event::Confirmed if self.backlog.is_empty() => self.tick(),
             // The caller may be gone.
             Event::Apply(changes, answer) => drop(answer.send(self.apply(&changes))),
             Event::Describe(secrets, answer) => drop(answer.send(self.describe(secrets))),
-            Event::Broken(_) | Event::Stop => {}
+            // A tick looks at every peer. While handshakes wait, the next regular one notices all new keys at once.
+            Event::Confirmed | Event::Broken(_) | Event::Stop => {}
         }
     }
 
@@ -235,12 +236,14 @@ impl Control {
             Err(_) => return count(&self.shared.counters.handshakes_refused),
         }
         let now = self.now();
-        self.looked_at += 1;
+        let message = parse(datagram);
+        // A cookie reply costs no key exchange, and has no code that the limiter could have checked.
+        self.looked_at += u64::from(!matches!(message, Ok(Message::CookieReply(_))));
         if is_under_load && !self.sources.allows(ip, now.monotonic) {
             return count(&self.shared.counters.handshakes_refused);
         }
         let out = &mut self.out;
-        let result = match parse(datagram) {
+        let result = match message {
             Ok(Message::Initiation(message)) => {
                 self.engine
                     .take_initiation(message, from, now, &mut random, out)

@@ -109,7 +109,7 @@ counters! {
     write_errors,
     /// Packets dropped because congestion could not be reported to their sender (RFC 6040).
     congestion_dropped,
-    /// Handshake messages that were dropped because too many came.
+    /// Handshake messages that were dropped because too many came, or because they waited too long.
     handshakes_dropped,
     /// Handshake messages that were refused.
     handshakes_refused,
