@@ -16,6 +16,8 @@ use crate::settings::ClusterSettings;
 /// behind. Without the record, a machine would count as a node that runs pods if its certificate is from a release that
 /// did not mark them.
 const REVOKED_MACHINE_KEPT_MS: i64 = 24 * 3600 * 1000;
+/// A new machine has at least this long for its first session, because `join` waits as long for the agent's start.
+const FIRST_SESSION_SECONDS_MIN: u32 = 60;
 /// Records of revoked machines that one plan deletes.
 const FORGOTTEN_AT_ONCE_MAX: usize = 100;
 
@@ -67,7 +69,10 @@ fn overdue(
             let kept_seconds = if is_trying { 0 } else { JOINING_KEPT_SECONDS };
             (machine.joined_unix_ms, kept_seconds)
         }
-        None => (machine.joined_unix_ms, machine.forget_after_seconds),
+        None => {
+            let kept_seconds = machine.forget_after_seconds.max(FIRST_SESSION_SECONDS_MIN);
+            (machine.joined_unix_ms, kept_seconds)
+        }
     };
     let gone_ms = now_unix_ms.saturating_sub(gone_since_unix_ms);
     (kept_seconds != 0 && gone_ms >= i64::from(kept_seconds) * 1_000).then_some(kept_seconds)

@@ -258,6 +258,21 @@ fn a_dead_machine_is_forgotten_after_the_time_that_its_token_says() {
 }
 
 #[test]
+fn a_short_time_to_forget_does_not_end_a_machine_whose_agent_still_starts() {
+    let mut lab = Lab::new();
+    let brief = TokenRecord {
+        forget_after_seconds: 5,
+        ..token(1)
+    };
+    let plan = plan_create_token(&lab.reader, "t1", &brief, 0).unwrap();
+    commit(&mut lab.reader, plan);
+    join(&mut lab, &asked("slow", "k")).unwrap();
+    let due = |later_ms| machines_to_forget(&lab.reader, lab.now_unix_ms + later_ms);
+    assert_eq!(due(59_999), []);
+    assert_eq!(due(60_000), [("slow".to_owned(), 60)]);
+}
+
+#[test]
 fn a_machine_that_was_let_in_and_never_came_is_forgotten_after_a_day() {
     let mut lab = lab(2);
     for name in ["killed", "late"] {
