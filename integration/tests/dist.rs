@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
@@ -9,17 +10,18 @@ use clustermesh_integration::scenario::{NAMESPACE, workload};
 use tokio::process::Command;
 
 const CONVERGED_SECONDS_MAX: u32 = 20;
+/// Programs of a debug build have hundreds of megabytes. Beside other tests, packing them takes minutes.
+const PACKING_MAX: Duration = Duration::from_secs(600);
 
 /// Packs today's programs and unpacks them in `folder`. Returns the package's own folder.
 async fn unpacked(folder: &Path) -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/dist.sh");
-    let packed = run(Command::new(script)
-        .arg(binaries_folder().unwrap())
-        .arg(folder)
-        // Programs of a debug build are large.
-        .env("GZIP", "-1"))
-    .await
-    .unwrap();
+    let mut pack = Command::new(script);
+    pack.arg(binaries_folder().unwrap()).arg(folder);
+    pack.env("GZIP", "-1").kill_on_drop(true);
+    let packed = tokio::time::timeout(PACKING_MAX, pack.output()).await;
+    let packed = packed.unwrap().unwrap();
+    assert!(packed.status.success(), "{packed:?}");
     let package = String::from_utf8(packed.stdout).unwrap();
     run(Command::new("tar")
         .args(["-xzf", package.trim(), "-C"])

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 use std::path::Path;
+use std::time::Instant;
 
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
 use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR, WIREGUARD};
@@ -23,8 +24,8 @@ use serde_json::{Value, json};
 
 /// Echo requests while keys change: half a minute of them.
 const ECHOES: &str = "1500";
-/// Longest echo of a connection over a time without agent and device, milliseconds.
-const OUTAGE_ECHO_MS_MAX: f64 = 60_000.0;
+/// TCP doubles its pauses, so an echo may take twice the outage. This is for the first pause and a busy machine, milliseconds.
+const OUTAGE_SLACK_MS: f64 = 10_000.0;
 
 async fn lab_with(encryption: &'static str, underlay_v6: bool) -> Lab {
     let config = LabConfig {
@@ -197,6 +198,7 @@ async fn a_device_that_dies_is_started_again_and_nothing_leaves_in_clear_meanwhi
     let device = node.wireguard_pid().unwrap();
     let node = lab.cluster_mut(0).node_mut(0);
     node.stop_agent(Signal::SIGKILL).await.unwrap();
+    let died = Instant::now();
     kill(device, Signal::SIGKILL).unwrap();
     until("the device is gone", || async {
         let runs = lab.cluster(0).node(0).wireguard_pid();
@@ -208,8 +210,9 @@ async fn a_device_that_dies_is_started_again_and_nothing_leaves_in_clear_meanwhi
     let node = lab.cluster_mut(0).node_mut(0);
     node.start_agent().await.unwrap();
     until_first_reaches_all(&pods).await.unwrap();
+    let echo_ms_max = 2_000.0 * died.elapsed().as_secs_f64() + OUTAGE_SLACK_MS;
     all_reach_all(&pods).await.unwrap();
-    streams.finish_within(OUTAGE_ECHO_MS_MAX).await.unwrap();
+    streams.finish_within(echo_ms_max).await.unwrap();
     nothing_in_clear(taps).await.unwrap();
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
