@@ -103,7 +103,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 
 # Scenarios wait for most of their time: they run side by side with what computes, the longest begin first. Each test
 # target is one of make's too (`make test-nodes`); new ones are found by where they lie.
-TEST_JOBS ?= 4
+TEST_JOBS ?= 3
 TEST_FILES := $(wildcard $(foreach folder,* */*,$(folder)/tests/*.rs $(folder)/tests/*/main.rs))
 FOUND := $(addprefix test-,$(filter-out mutants,$(notdir $(basename $(patsubst %/main.rs,%.rs,$(TEST_FILES))))))
 LONG := test-encrypted test-encryption test-faults judged-3 judged-1 test-packet_path test-loader test-continuity unit-tests \
@@ -114,7 +114,7 @@ UNTIMED = $(LONG) $(filter-out $(LONG) $(TIMED),$(sort $(FOUND))) doc-tests
 # Built as part of the workspace, they share its libraries.
 MUTANTS := $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
 .PHONY: $(sort $(FOUND)) timed-tests untimed-tests unit-tests doc-tests mutant-tests
-test: setup build #! All that CI runs: unit, property and conformance tests, scenarios in namespaces (TEST_JOBS=4)
+test: setup build #! All that CI runs: unit, property and conformance tests, scenarios in namespaces (TEST_JOBS=3)
 	$(STEP) "building the tests" cargo test --quiet $(WORKSPACE) --no-run
 	$(STEP) "building the simulation with planted faults" cargo test --quiet $(MUTANTS) --no-run
 	$(STEP) "running the tests" $(MAKE) --no-print-directory -k -j1 timed-tests untimed-tests
