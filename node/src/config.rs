@@ -10,6 +10,9 @@ use clustermesh_api::limits::{
 use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_ebpf::abi::TUNNEL_PORT;
+use clustermesh_node_core::locations::{
+    DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, QUEUE_NAME, SOCKET_NAME,
+};
 use clustermesh_node_core::probes::{INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN};
 use clustermesh_node_core::reachability;
 use ipnetwork::IpNetwork;
@@ -33,8 +36,6 @@ use relay::Relay;
 const MASQUERADE_EXCEPT_MAX: usize = 64;
 /// Default path of the configuration file.
 pub const DEFAULT_CONFIG: &str = "/etc/clustermesh/node.toml";
-/// Name of the socket in the run folder.
-pub const SOCKET_NAME: &str = "agent.sock";
 /// Name of the file with the id of a machine's last agent in `run_dir`.
 const INSTANCE_NAME: &str = "agent.instance";
 /// File of the last session, in the state folder.
@@ -43,12 +44,6 @@ const LAST_SESSION_NAME: &str = "last-session.json";
 const FLOWS_NAME: &str = "flows";
 /// Name of the folder of the egress gateway's log in the state folder.
 const EGRESS_LOG_NAME: &str = "egress-log";
-/// Name of the folder of queued DELs in the state folder.
-pub const QUEUE_NAME: &str = "cni-queue";
-/// Default state folder.
-pub const DEFAULT_STATE_DIR: &str = "/var/lib/clustermesh/node";
-/// Default run folder.
-pub const DEFAULT_RUN_DIR: &str = "/run/clustermesh";
 
 /// All settings.
 #[derive(Clone, Debug, Deserialize)]

@@ -6,9 +6,9 @@ mod pod;
 mod registry;
 mod vanished;
 
-pub use del_queue::{DelQueue, file_of as queued_del_file, run as work_off_queue};
+pub use del_queue::{DelQueue, run as work_off_queue};
 pub use machine::is_machine;
-pub use pod::{Limits, PodPlan, interface_name};
+pub use pod::{Limits, PodPlan};
 pub use registry::{AddRequest, EndpointError, Endpoints};
 pub use vanished::Vanished;
 

@@ -1,8 +1,8 @@
-//! The node agent and the CNI plugin.
+//! The node agent.
 //!
 //! A module uses only modules further down in this list; [`agent`] puts them together.
 //!
-//! * Programs: [`agent`] (`clustermesh-node run`), [`command`] and [`removal`] (its other subcommands), [`cni_plugin`].
+//! * Programs: [`agent`] (`clustermesh-node run`), [`command`] and [`removal`] (its other subcommands).
 //! * Connections: [`session`] (to the server, the only way in which a node writes), [`servers`] (addresses of servers),
 //!   [`local_api`] (from the CNI plugin and local commands), [`hubble`] (from Hubble's clients).
 //! * Ports for clients with a certificate of the mesh: [`tls_port`].
@@ -35,7 +35,6 @@
 pub mod absent;
 pub mod agent;
 pub mod balance;
-pub mod cni_plugin;
 pub mod command;
 pub mod config;
 pub mod connected;

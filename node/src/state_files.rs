@@ -1,7 +1,7 @@
 //! Durable files of the agent, and the folder's lock. Each file is written to a temporary name, synced and renamed.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ use clustermesh_node_core::mesh_prefixes::MeshPrefix;
 use clustermesh_node_core::names::NamedService;
 use clustermesh_node_core::policy::{KnownAddress, Subject};
 use clustermesh_node_core::reachability::KnownNode;
+use clustermesh_process::files::{sync_directory_of, write_durably};
 use ipnetwork::IpNetwork;
 use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
@@ -494,7 +495,7 @@ impl StateFiles {
             .map_err(io_error("write", &path))?;
         // On a full disk, the agent can continue as long as nothing changes.
         let written = if fs::read(&path).is_ok_and(|held| held == bytes) {
-            sync_folder_of(&path)
+            sync_directory_of(&path)
         } else {
             write_durably(&path, &bytes)
         };
@@ -513,31 +514,6 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateE
     serde_json::from_slice(&bytes)
         .map(Some)
         .map_err(|source| StateError::Damaged { path, source })
-}
-
-/// Replaces a file so that a crash at any moment leaves the old or the new contents.
-///
-/// # Errors
-/// Returns the file system's error.
-pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    sync_folder_of(path)
-}
-
-fn sync_folder_of(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(parent) => File::open(parent)?.sync_all(),
-        None => Ok(()),
-    }
 }
 
 #[cfg(test)]

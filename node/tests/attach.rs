@@ -137,7 +137,8 @@ impl Machine {
         let config = format!(
             r#"{{"cniVersion":"1.1.0","name":"m","type":"clustermesh-cni","socket":"{dir}/run/agent.sock","queueDir":"{dir}/state/cni-queue","runtimeConfig":{runtime}}}"#
         );
-        let mut plugin = Command::new(env!("CARGO_BIN_EXE_clustermesh-cni"))
+        let agent = Path::new(env!("CARGO_BIN_EXE_clustermesh-node"));
+        let mut plugin = Command::new(agent.with_file_name("clustermesh-cni"))
             .env("CNI_COMMAND", command)
             .env("CNI_CONTAINERID", container)
             .env("CNI_NETNS", netns)

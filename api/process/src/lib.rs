@@ -4,6 +4,7 @@ pub mod admin;
 pub mod dial;
 pub mod drain;
 pub mod errors;
+pub mod files;
 pub mod heartbeat;
 pub mod identity;
 pub mod logging;

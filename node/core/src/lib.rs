@@ -16,6 +16,7 @@ pub mod decode;
 pub mod egress;
 pub mod explain;
 pub mod ipam;
+pub mod locations;
 pub mod maglev;
 pub mod mesh_prefixes;
 pub mod model;

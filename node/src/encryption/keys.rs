@@ -10,9 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clustermesh_ebpf::abi::WIREGUARD_DEVICES_MAX;
 use clustermesh_encryption_core::key::PrivateKey;
+use clustermesh_process::files::write_durably;
 use zeroize::Zeroizing;
-
-use crate::state_files::write_durably;
 
 /// File of the key to which other nodes encrypt.
 pub const KEY_FILE: &str = "wireguard.key";

@@ -7,22 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_node_core::ipam::Attachment;
+use clustermesh_node_core::locations::queued_del_file;
 use clustermesh_process::Drain;
 use tracing::{info, warn};
 
-use super::{Endpoints, interface_name};
+use super::Endpoints;
 use crate::ticks;
 
 /// Limit of files that one round reads.
 const QUEUED_MAX: usize = 100_000;
 /// Interval of rounds. A DEL that was queued while the agent started waits at most this long.
 const WORKED_OFF_EVERY: Duration = Duration::from_secs(15);
-
-/// Returns the path of the file in which the plugin leaves the DEL of an attachment.
-#[must_use]
-pub fn file_of(dir: &Path, attachment: &Attachment) -> PathBuf {
-    dir.join(format!("{}.json", interface_name(attachment)))
-}
 
 /// The folder of queued DELs.
 pub struct DelQueue {
@@ -83,7 +78,7 @@ impl DelQueue {
     /// Removes a queued DEL before an ADD of the same attachment, so that it does not detach the new one.
     pub async fn drop_before_add(&self, attachment: &Attachment) {
         let _at_work = self.at_work.lock().await;
-        let path = file_of(&self.dir, attachment);
+        let path = queued_del_file(&self.dir, attachment);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 warn!(path = %path.display(), %error, "cannot remove a queued CNI DEL before the new ADD; it may detach the new pod");

@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 
-use clustermesh_node_core::ipam::Attachment;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use rtnetlink::Handle;
 use tracing::warn;
@@ -51,21 +50,6 @@ pub struct PodLink {
     pub host_mac: [u8; 6],
     /// MAC of the container's end.
     pub pod_mac: [u8; 6],
-}
-
-/// Returns the name of an attachment's host end: `cm` and 12 hexadecimal digits.
-#[must_use]
-pub fn interface_name(attachment: &Attachment) -> String {
-    // FNV-1a, 64 bits. It is the same in all builds. A collision makes ADD fail.
-    let bytes = attachment
-        .container_id
-        .bytes()
-        .chain([0])
-        .chain(attachment.ifname.bytes());
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    format!("cm{:012x}", hash & 0xffff_ffff_ffff)
 }
 
 /// Makes the pair and sets the container's end up. No packet passes before the host's end is [set up](set_up), too. An
@@ -272,23 +256,4 @@ fn vanished(name: &str) -> NetlinkError {
             "it vanished while the pod was being attached",
         ),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_host_end_is_named_by_container_and_interface() {
-        let name = |container_id: &str, ifname: &str| {
-            interface_name(&Attachment {
-                container_id: container_id.to_owned(),
-                ifname: ifname.to_owned(),
-            })
-        };
-        assert_eq!(name("a", "eth0").len(), 14);
-        assert_eq!(name("a", "eth0"), name("a", "eth0"));
-        assert_ne!(name("a", "eth0"), name("a", "eth1"));
-        assert_ne!(name("ab", "c"), name("a", "bc"));
-    }
 }

@@ -14,13 +14,14 @@ use clustermesh_ebpf::{Datapath, Maps};
 use clustermesh_node_core::balance::HostPort;
 use clustermesh_node_core::change::WorkloadName;
 use clustermesh_node_core::ipam::{Attachment, IpamError};
+use clustermesh_node_core::locations::interface_name;
 use clustermesh_node_core::tables::address;
 use rtnetlink::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::machine::{self, is_machine};
-use super::pod::{self, Limits, PodPlan, interface_name};
+use super::pod::{self, Limits, PodPlan};
 use crate::config::MachineWorkload;
 use crate::host::HostPair;
 use crate::netlink::{self, NetlinkError};

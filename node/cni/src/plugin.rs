@@ -9,19 +9,19 @@ use clustermesh_api::v1::{
     CniAddResponse, CniAttachment, CniBandwidth, CniCheckRequest, CniError as WireError,
     CniGcRequest, CniRequest, CniStatusRequest,
 };
+use clustermesh_client::local::connect;
+use clustermesh_netlink as netlink;
 use clustermesh_node_core::cni::{
     AddResult, Call, CniError, Command, Config, Interface, IpConfig, Route, VersionResult, code,
     newest,
 };
 use clustermesh_node_core::ipam::Attachment;
+use clustermesh_node_core::locations::{
+    DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, QUEUE_NAME, SOCKET_NAME, queued_del_file,
+};
+use clustermesh_process::files::write_durably;
 use prost::Message as _;
 use tonic::Status;
-
-use crate::config::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, QUEUE_NAME, SOCKET_NAME};
-use crate::endpoints::queued_del_file;
-use crate::netlink;
-use crate::state_files::write_durably;
-use clustermesh_client::local::connect;
 
 /// Name of the plugin that runtimes call first, for a container's `lo`. This one does its work if a node has no other.
 const LOOPBACK: &str = "loopback";

@@ -1,5 +1,7 @@
 //! Entry point of the CNI plugin.
 
+mod plugin;
+
 use std::io::{Read as _, Write as _};
 use std::process::ExitCode;
 
@@ -36,8 +38,5 @@ fn run() -> Result<Option<String>, CniError> {
         .enable_all()
         .build()
         .map_err(failed)?
-        .block_on(clustermesh_node::cni_plugin::answer(
-            |name| std::env::var(name).ok(),
-            &stdin,
-        ))
+        .block_on(plugin::answer(|name| std::env::var(name).ok(), &stdin))
 }
