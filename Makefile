@@ -226,7 +226,7 @@ bench: setup ## Figures beside other products, as ratios (ROUNDS=7, ONLY=policy,
 
 REPLICAS ?= 3
 ROUNDS ?= 3
-STORE_BINS := cargo build --locked --release -p clustermesh-server -p clustermesh-cli -p clustermesh-integration --bins
+STORE_BINS := cargo build --locked --release -p clustermesh-server -p clustermesh-cli -p clustermesh-integration -p clustermesh-bench --bins
 bench-store: setup ## The store against etcd, as ratios (REPLICAS=1 or 3, ROUNDS=3, ONLY=put-64,get-lin)
 	@integration/references/debian.sh
 	@$(STORE_BINS)

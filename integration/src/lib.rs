@@ -1,6 +1,6 @@
-//! The lab, the demo, scenarios and benchmarks: real processes in network namespaces.
+//! The lab, the demo and what scenarios share: real processes in network namespaces.
 
-pub mod bench;
+pub mod compare;
 pub mod demo;
 pub mod encryption;
 pub mod history;

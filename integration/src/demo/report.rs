@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use crate::bench::compare::{Figure, Named, Target, alone};
+use crate::compare::{Figure, Named, Target, alone};
 
 /// Result of a check that passed.
 #[derive(Clone, Debug, Default)]

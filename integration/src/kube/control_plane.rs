@@ -13,11 +13,11 @@ use crate::lab::host::{command_in, patience, run};
 use crate::lab::process::Process;
 
 /// Address of the store without TLS, for its own machine only.
-pub(crate) const STORE: &str = "127.0.0.1:3380";
+pub const STORE: &str = "127.0.0.1:3380";
 /// Longest time for the API server from serving to healthy.
 const HEALTHY_SECONDS_MAX: u64 = 180;
 /// The operator's token for the API server. It is valid as long as the lab runs.
-pub(crate) const TOKEN: &str = "lab";
+pub const TOKEN: &str = "lab";
 
 /// Lines of each log in a report.
 const LINES_SHOWN: usize = 5;
@@ -155,11 +155,7 @@ impl ControlPlane {
 ///
 /// # Errors
 /// When it does not get ready; the message ends with its log.
-pub(crate) async fn start_store(
-    tools: &Tools,
-    cluster: &Cluster,
-    folder: &Path,
-) -> Result<Process> {
+pub async fn start_store(tools: &Tools, cluster: &Cluster, folder: &Path) -> Result<Process> {
     let program = tools.binaries.join("clustermesh-server");
     let mut store = command_in(cluster.server_netns(), None, &program);
     store.arg("--config").arg(folder.join("store.toml"));
@@ -170,7 +166,7 @@ pub(crate) async fn start_store(
 ///
 /// # Errors
 /// When it does not get ready; the message ends with its log.
-pub(crate) async fn start_api_server(
+pub async fn start_api_server(
     tools: &Tools,
     cluster: &Cluster,
     folder: &Path,

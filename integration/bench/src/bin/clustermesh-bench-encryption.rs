@@ -1,0 +1,40 @@
+//! `make bench-encryption`: our WireGuard device against others, as ratios of medians, printed and written as JSON.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Parser;
+use clustermesh_bench::{encryption, measure};
+use clustermesh_integration::lab::requirements;
+
+#[derive(Parser)]
+#[command(
+    about = "Our WireGuard device against others; a missed target is printed and is no failure"
+)]
+struct Arguments {
+    /// Rounds of every row
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Only these rows (default: all)
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
+    /// Folder for the results; rows that are not measured now keep their earlier results
+    #[arg(long, default_value = "bench-results")]
+    results: PathBuf,
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn main() -> Result<ExitCode> {
+    let arguments = Arguments::parse();
+    let mut missing = requirements::missing();
+    missing.extend(requirements::program("iperf3", "iperf3"));
+    missing.extend(requirements::program("wg", "wireguard-tools"));
+    if let Some(code) = requirements::refusal("Nothing can be measured", &missing) {
+        return Ok(code);
+    }
+    let progress = |what: &str| eprintln!("bench: {what}");
+    let figures = encryption::run_all(arguments.rounds.into(), &arguments.only, &progress);
+    measure(&arguments.results, "encryption", figures).await?;
+    Ok(ExitCode::SUCCESS)
+}

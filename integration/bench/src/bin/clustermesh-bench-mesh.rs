@@ -1,0 +1,69 @@
+//! `make bench-mesh`: one server in a mesh of many clusters, against the goals, printed and written as JSON.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::{Parser, ValueEnum};
+use clustermesh_bench::mesh::{Size, run_all};
+use clustermesh_bench::update;
+use clustermesh_integration::compare::print_table;
+use clustermesh_integration::judges::programs::cache_folder;
+use clustermesh_integration::lab::binaries_folder;
+
+#[derive(Parser)]
+#[command(
+    about = "One server in a mesh of many clusters; a missed goal is printed and is no failure"
+)]
+struct Arguments {
+    /// Size of the mesh
+    #[arg(long, value_enum, default_value_t = Named::Small)]
+    size: Named,
+    /// Duration of the changes, if not that of the size
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    seconds: Option<u32>,
+    /// Number of other clusters, if not that of the size
+    #[arg(long)]
+    clusters: Option<u32>,
+    /// Number of agents, if not that of the size
+    #[arg(long)]
+    agents: Option<u32>,
+    /// Endpoints that change in a second, if not that of the size
+    #[arg(long)]
+    changes: Option<u32>,
+    /// Folder for the results
+    #[arg(long, default_value = "bench-results")]
+    results: PathBuf,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Named {
+    /// 20 clusters with 2,000 endpoints, 10 agents: about half a minute
+    Small,
+    /// 249 clusters with 25,000 nodes and 249,000 endpoints, 100 agents: about a quarter of an hour
+    Full,
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn main() -> Result<()> {
+    let arguments = Arguments::parse();
+    let (name, mut size) = match arguments.size {
+        Named::Small => ("mesh-small", Size::SMALL),
+        Named::Full => ("mesh-full", Size::FULL),
+    };
+    for (part, wanted) in [
+        (&mut size.seconds, arguments.seconds),
+        (&mut size.clusters, arguments.clusters),
+        (&mut size.agents, arguments.agents),
+        (&mut size.changes_per_second, arguments.changes),
+    ] {
+        *part = wanted.unwrap_or(*part);
+    }
+    let folder = cache_folder()?.join(format!("bench-{}", std::process::id()));
+    let progress = |what: &str| eprintln!("bench: {what}");
+    let measured = run_all(&size, &binaries_folder()?, &folder, &progress).await;
+    let _ = std::fs::remove_dir_all(&folder);
+    let figures = measured?;
+    update(&arguments.results, name, &figures)?;
+    print_table(&figures);
+    Ok(())
+}

@@ -1,0 +1,326 @@
+//! The measured server, the group of replicas that takes its place, and the certificates of everybody.
+
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use clustermesh_client::{Client, ClientConfig, TlsPaths};
+use futures_util::future::try_join_all;
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+use tokio::process::Command;
+
+use super::records::OWN_ID;
+use clustermesh_integration::lab::host::run;
+use clustermesh_integration::lab::process::Process;
+
+/// Name of the measured cluster.
+pub(super) const CLUSTER: &str = "measured";
+/// Name of the certificate by which it reads others.
+const REMOTE: &str = "remote";
+/// Name of all servers' certificates.
+const SERVER: &str = "server";
+/// Name of the operator's certificate.
+const OPERATOR: &str = "admin";
+/// Program that holds the records like an agent.
+const AGENT_PROGRAM: &str = "clustermesh-bench-agent";
+/// Replicas of the group.
+pub(super) const REPLICAS: usize = 3;
+
+/// Folder, addresses and processes of the measured cluster's servers.
+pub(super) struct Site {
+    programs: PathBuf,
+    folder: PathBuf,
+    /// Those of the group. The single server has the first one.
+    addresses: [Ipv4Addr; REPLICAS],
+    /// By the place of the address.
+    processes: [Option<Process>; REPLICAS],
+}
+
+impl Site {
+    /// Makes the authority and the server's own certificates.
+    ///
+    /// # Errors
+    /// When a program is missing or a file cannot be written.
+    pub(super) async fn make(
+        programs: &Path,
+        folder: &Path,
+        addresses: [Ipv4Addr; REPLICAS],
+    ) -> Result<Self> {
+        for program in ["clustermesh-server", "clustermesh", AGENT_PROGRAM] {
+            let path = programs.join(program);
+            ensure!(
+                path.is_file(),
+                "{} is missing: run `make build`",
+                path.display()
+            );
+        }
+        std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
+        let site = Self {
+            programs: programs.to_owned(),
+            folder: folder.to_owned(),
+            addresses,
+            processes: [const { None }; REPLICAS],
+        };
+        let mut init = site.dev_ca();
+        run(init.arg("init").arg("--dir").arg(site.pki())).await?;
+        site.issue_server(CLUSTER, &addresses).await?;
+        site.issue("peer", REMOTE, CLUSTER, &[]).await?;
+        site.issue("operator", OPERATOR, CLUSTER, &[]).await?;
+        Ok(site)
+    }
+
+    fn dev_ca(&self) -> Command {
+        let mut command = Command::new(self.programs.join("clustermesh"));
+        command.arg("dev-ca");
+        command
+    }
+
+    fn pki(&self) -> PathBuf {
+        self.folder.join("pki")
+    }
+
+    async fn issue(
+        &self,
+        role: &str,
+        name: &str,
+        cluster: &str,
+        addresses: &[Ipv4Addr],
+    ) -> Result<()> {
+        let mut command = self.dev_ca();
+        command
+            .args(["issue", role, name, "--cluster", cluster])
+            .arg("--dir")
+            .arg(self.pki())
+            .arg("--out")
+            .arg(self.pki().join(cluster));
+        for address in addresses {
+            command.arg("--san").arg(address.to_string());
+        }
+        run(&mut command).await?;
+        Ok(())
+    }
+
+    /// Issues the certificate of a cluster's servers.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub(super) async fn issue_server(&self, cluster: &str, addresses: &[Ipv4Addr]) -> Result<()> {
+        self.issue("server", SERVER, cluster, addresses).await
+    }
+
+    /// The files of that certificate.
+    pub(super) fn server_tls(&self, cluster: &str) -> TlsPaths {
+        self.tls(cluster, SERVER)
+    }
+
+    fn tls(&self, cluster: &str, name: &str) -> TlsPaths {
+        let folder = self.pki().join(cluster);
+        TlsPaths {
+            ca: self.pki().join("ca.crt"),
+            cert: folder.join(format!("{name}.crt")),
+            key: folder.join(format!("{name}.key")),
+        }
+    }
+
+    /// Issues the certificate of the node with this number. Returns how its agent reaches the servers. Agents begin with
+    /// different ones.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub(super) async fn node(&self, number: u32, name: &str) -> Result<ClientConfig> {
+        self.issue("node", name, CLUSTER, &[]).await?;
+        let mut endpoints = self.addresses.map(endpoint).to_vec();
+        endpoints.rotate_left(usize::try_from(number)? % REPLICAS);
+        Ok(ClientConfig {
+            endpoints,
+            tls: Some(self.tls(CLUSTER, name)),
+            server_name: None,
+        })
+    }
+
+    /// Runs the program that holds the records like the agent of this client's node, and takes so many pods of other
+    /// clusters (0 = all). Returns the bytes that its memory grew by.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub(super) async fn agent_bytes(
+        &self,
+        config: &ClientConfig,
+        remote_pods_max: u32,
+    ) -> Result<f64> {
+        let tls = config.tls.as_ref().context("no certificate")?;
+        let [server, ..] = self.addresses;
+        let mut command = Command::new(self.programs.join(AGENT_PROGRAM));
+        command
+            .args(["--endpoint", &endpoint(server), "--remote-pods-max"])
+            .arg(remote_pods_max.to_string())
+            .args([Path::new("--ca"), &tls.ca, Path::new("--cert"), &tls.cert])
+            .args([Path::new("--key"), &tls.key]);
+        let said = String::from_utf8(run(&mut command).await?.stdout)?;
+        Ok(said.trim().parse()?)
+    }
+
+    /// Writes the configurations of the server and of the group. They copy these clusters, of which each has a name and an
+    /// endpoint.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub(super) fn configure(&self, others: &[(String, String)]) -> Result<()> {
+        let remote = self.tls(CLUSTER, REMOTE);
+        let mut peers = String::new();
+        for (name, endpoint) in others {
+            write!(
+                peers,
+                "\n[[peers]]\nname = {name:?}\nendpoints = [{endpoint:?}]\ncert = {:?}\nkey = {:?}\n",
+                remote.cert, remote.key,
+            )?;
+        }
+        let group = (0..).zip(&self.addresses);
+        let group: Vec<String> = group
+            .map(|(place, address)| format!("{}=https://{address}:2380", replica(place)))
+            .collect();
+        let [first, ..] = self.addresses;
+        self.write_config(SERVER, first, "", &peers)?;
+        for (place, address) in (0..).zip(&self.addresses) {
+            let name = replica(place);
+            let section = format!(
+                "\n[replica]\nname = {name:?}\nlisten_peer = \"{address}:2380\"\ninitial_cluster = {group:?}\n"
+            );
+            self.write_config(&name, *address, &section, &peers)?;
+        }
+        Ok(())
+    }
+
+    fn write_config(
+        &self,
+        name: &str,
+        address: Ipv4Addr,
+        replica: &str,
+        peers: &str,
+    ) -> Result<()> {
+        let own = self.server_tls(CLUSTER);
+        let config = format!(
+            "data_dir = {data:?}\nlisten_client = \"{address}:2379\"\nlisten_admin = \"{address}:9962\"\n\n\
+             [cluster]\nname = {CLUSTER:?}\nid = {OWN_ID}\nsettle_seconds = 0\n\
+             pod_cidr_v4 = \"10.{OWN_ID}.0.0/16\"\nservice_cidr_v4 = \"198.18.0.0/16\"\n\n\
+             [tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n{replica}{peers}",
+            data = self.folder.join(format!("data-{name}")),
+            ca = own.ca,
+            cert = own.cert,
+            key = own.key,
+        );
+        let path = self.config_path(name);
+        std::fs::write(&path, config).with_context(|| path.display().to_string())
+    }
+
+    fn config_path(&self, name: &str) -> PathBuf {
+        self.folder.join(format!("{name}.toml"))
+    }
+
+    /// Starts the server with this name and waits until it is ready.
+    async fn run(&self, name: &str) -> Result<Process> {
+        let mut command = Command::new(self.programs.join("clustermesh-server"));
+        command
+            .arg("--config")
+            .arg(self.config_path(name))
+            .env("RUST_LOG", "warn");
+        let log = self.folder.join(format!("{name}.log"));
+        Process::start_ready(name, &mut command, &log).await
+    }
+
+    /// Starts the single server and waits until it is ready.
+    ///
+    /// # Errors
+    /// When it does not get ready; the message ends with its log.
+    pub(super) async fn start(&mut self) -> Result<()> {
+        self.processes[0] = Some(self.run(SERVER).await?);
+        Ok(())
+    }
+
+    /// Starts the group of replicas, with an empty store, and waits until all are ready.
+    ///
+    /// # Errors
+    /// When one does not get ready; the message ends with its log.
+    pub(super) async fn start_group(&mut self) -> Result<()> {
+        let names: Vec<String> = (0..REPLICAS).map(replica).collect();
+        let started = try_join_all(names.iter().map(|name| self.run(name))).await?;
+        for (place, process) in self.processes.iter_mut().zip(started) {
+            *place = Some(process);
+        }
+        Ok(())
+    }
+
+    /// Ends the leader of the group without letting it finish anything.
+    ///
+    /// # Errors
+    /// When no replica leads.
+    pub(super) async fn kill_leader(&mut self) -> Result<()> {
+        let leader = self.leader().await?;
+        let process = self.processes.get_mut(leader).and_then(Option::take);
+        let process = process.context("the leader does not run")?;
+        process.stop(Signal::SIGKILL).await?;
+        Ok(())
+    }
+
+    /// The place of the leader.
+    async fn leader(&self) -> Result<usize> {
+        for (place, address) in self.addresses.iter().enumerate() {
+            let client = Client::new(&ClientConfig {
+                endpoints: vec![endpoint(*address)],
+                tls: Some(self.tls(CLUSTER, OPERATOR)),
+                server_name: None,
+            })?;
+            let status = client.store_status().await?;
+            if status.header.map(|header| header.member_id) == Some(status.leader) {
+                return Ok(place);
+            }
+        }
+        bail!("no replica leads")
+    }
+
+    /// The process id of the single server.
+    ///
+    /// # Errors
+    /// When it does not run.
+    pub(super) fn pid(&self) -> Result<Pid> {
+        let [server, ..] = &self.processes;
+        Ok(server.as_ref().context("the server does not run")?.pid())
+    }
+
+    /// Ends all servers without letting them finish anything.
+    ///
+    /// # Errors
+    /// When one does not end.
+    pub(super) async fn kill(&mut self) -> Result<()> {
+        for process in self.processes.iter_mut().filter_map(Option::take) {
+            process.stop(Signal::SIGKILL).await?;
+        }
+        Ok(())
+    }
+
+    /// The most memory that the server had at any time, MiB.
+    ///
+    /// # Errors
+    /// When it does not run.
+    pub(super) fn peak_mib(&self) -> Result<f64> {
+        let path = format!("/proc/{}/status", self.pid()?);
+        let status = std::fs::read_to_string(&path).with_context(|| path.clone())?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let kib = line.and_then(|rest| rest.split_whitespace().next());
+        let kib: f64 = kib
+            .with_context(|| format!("no VmHWM in {path}"))?
+            .parse()?;
+        Ok(kib / 1_024.0)
+    }
+}
+
+fn endpoint(server: Ipv4Addr) -> String {
+    format!("https://{server}:2379")
+}
+
+/// Name of the replica at this place.
+fn replica(place: usize) -> String {
+    format!("r{}", place + 1)
+}
