@@ -1,0 +1,81 @@
+//! Agents of the release with map layout 5 are replaced by today's while a connection passes a gateway.
+
+use clustermesh_integration::lab::host::sh;
+use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
+use clustermesh_integration::older;
+use clustermesh_integration::scenario::outside::server;
+use clustermesh_integration::scenario::until;
+use nix::sys::signal::Signal;
+
+use super::log::until_programs_translate;
+use super::{CONVERGED_SECONDS_MAX, World, arrives_as, policy, until_arrives_as};
+
+/// `was_fast`: the earlier programs translate the connection, and not netfilter.
+async fn under_traffic(was_fast: bool) {
+    let earlier = tempfile::tempdir().unwrap();
+    older::lab_programs(older::LAYOUT_5, earlier.path())
+        .await
+        .unwrap();
+    let config = LabConfig {
+        binaries: earlier.path().to_owned(),
+        agents_per_cluster: 1,
+        ..LabConfig::one_cluster(3).unwrap()
+    };
+    let mut lab = Lab::running(config).await.unwrap();
+    // The first node numbers the others in the order in which they join. After the upgrade it goes by their names.
+    for index in [2, 1] {
+        let node = lab.cluster_mut(0).node_mut(index);
+        if was_fast {
+            node.edit_config(|config| format!("{config}\n[egress]\nfast = true\n"));
+        }
+        node.start_agent().await.unwrap();
+        lab.cluster(0)
+            .wait_converged(CONVERGED_SECONDS_MAX)
+            .await
+            .unwrap();
+    }
+    let mut world = World::within(lab).await;
+    world.apply(&policy(&["a/n2", "a/n3"])).await;
+    let gateway = world.lab.cluster(0).node(1);
+    until_arrives_as(&world.billing, gateway).await;
+    if was_fast {
+        let map = gateway.bpffs().join("clustermesh/outwards_v5");
+        let dump = ["-j", "map", "dump", "pinned", map.to_str().unwrap()];
+        until("the earlier programs translate", || async {
+            arrives_as(&world.billing, false).await;
+            Ok(sh("bpftool", &dump).await?.contains("key").then_some(()))
+        })
+        .await
+        .unwrap();
+    }
+    let stream = ["stream", "--to", &server(false)];
+    let stream = world.billing.start("stream", &stream).await.unwrap();
+
+    let today = binaries_folder().unwrap();
+    let home = world.lab.cluster_mut(0);
+    home.set_programs(&today);
+    home.stop_server(Signal::SIGTERM).await.unwrap();
+    home.restart_server().await.unwrap();
+    for index in 0..3 {
+        let node = world.lab.cluster_mut(0).node_mut(index);
+        node.stop_agent(Signal::SIGTERM).await.unwrap();
+        node.start_agent().await.unwrap();
+        let home = world.lab.cluster(0);
+        home.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        until_arrives_as(&world.billing, home.node(1)).await;
+    }
+    until_programs_translate(&world.billing, world.lab.cluster(0).node(1), &[false]).await;
+    let report = stream.finish().await.unwrap();
+    assert!(report["broken"] == false, "{report}");
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_of_netfilter_keeps_its_gateway_in_an_upgrade() {
+    under_traffic(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_of_the_programs_keeps_its_gateway_in_an_upgrade() {
+    under_traffic(true).await;
+}

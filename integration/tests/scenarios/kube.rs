@@ -1,0 +1,4 @@
+//! The controller and the chart, against simulated API servers.
+
+mod api_server;
+mod chart_servers;

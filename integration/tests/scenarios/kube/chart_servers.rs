@@ -1,0 +1,223 @@
+//! The chart's servers on machines of their own. All start at once from nothing, and come back after a power cut. Another
+//! machine takes the place of one that is gone for good. Their set-up asks an API server that the test plays.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use anyhow::Result;
+use clustermesh_integration::kube::fake::{ApiServer, failure, kubeconfig, serve};
+use clustermesh_integration::lab::host::{command_in, run};
+use clustermesh_integration::lab::node::Node;
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::until;
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+/// Label of nodes with the server's data.
+const LABEL: &str = "clustermesh.io/server";
+const NODES: &str = "/api/v1/nodes";
+/// An object that the store must keep.
+const POLICY: &str = "\
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: kept, namespace: shop}
+spec: {podSelector: {}}
+";
+
+/// Objects by their paths.
+struct Objects(Mutex<BTreeMap<String, Value>>);
+
+impl Objects {
+    fn of(nodes: &[Node]) -> Self {
+        let node = |node: &Node| {
+            let (address, _) = node.underlay_addresses();
+            let object = json!({
+                "metadata": {"name": node.name(), "labels": {}},
+                "status": {"addresses": [{"type": "InternalIP", "address": address}]},
+            });
+            (format!("{NODES}/{}", node.name()), object)
+        };
+        Self(Mutex::new(nodes.iter().map(node).collect()))
+    }
+
+    fn delete_node(&self, node: &Node) {
+        let path = format!("{NODES}/{}", node.name());
+        self.0.lock().unwrap().remove(&path).unwrap();
+    }
+
+    fn list_nodes(&self, with_data: bool) -> Value {
+        let objects = self.0.lock().unwrap();
+        let nodes = objects.iter().filter(|(path, node)| {
+            let is_wanted = !with_data || node["metadata"]["labels"][LABEL] == "a";
+            path.starts_with(NODES) && is_wanted
+        });
+        let nodes: Vec<&Value> = nodes.map(|(_, node)| node).collect();
+        json!({"apiVersion": "v1", "kind": "NodeList", "metadata": {}, "items": nodes})
+    }
+}
+
+impl ApiServer for Objects {
+    async fn answer(&self, method: &str, url: &str, body: &[u8]) -> Option<(u16, Value)> {
+        let (path, query) = url.split_once('?').unwrap_or((url, ""));
+        if method == "GET" && path == NODES {
+            return Some((200, self.list_nodes(query.contains("labelSelector"))));
+        }
+        let mut objects = self.0.lock().unwrap();
+        if method == "GET" {
+            let found = objects.get(path).cloned();
+            return Some(found.map_or_else(|| failure(404), |object| (200, object)));
+        }
+        let given: Value = serde_json::from_slice(body).ok()?;
+        if method == "POST" {
+            let path = format!("{path}/{}", given["metadata"]["name"].as_str()?);
+            if objects.contains_key(&path) {
+                return Some(failure(409));
+            }
+            objects.insert(path, given.clone());
+            return Some((201, given));
+        }
+        // No two managers write the same key here.
+        let object = objects.entry(path.to_owned()).or_default();
+        merge(object, given);
+        Some((200, object.clone()))
+    }
+}
+
+fn merge(into: &mut Value, new: Value) {
+    match (into, new) {
+        (Value::Object(into), Value::Object(new)) => {
+            for (key, value) in new {
+                merge(into.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (into, new) => *into = new,
+    }
+}
+
+/// A machine with a pod of the server.
+struct Machine<'a> {
+    node: &'a Node,
+    folder: PathBuf,
+    kubeconfig: PathBuf,
+}
+
+impl<'a> Machine<'a> {
+    fn new(node: &'a Node, address: SocketAddr) -> Self {
+        let folder = node.folder().join("server");
+        std::fs::create_dir_all(&folder).unwrap();
+        let path = folder.join("kubeconfig");
+        std::fs::write(&path, kubeconfig(address)).unwrap();
+        Self {
+            node,
+            folder,
+            kubeconfig: path,
+        }
+    }
+
+    /// Starts a pod: its set-up, then the server. Returns when the server's group has a leader.
+    async fn start(&self) -> Process {
+        let binaries = self.node.binaries();
+        let command = |name: &str| command_in(self.node.netns(), None, &binaries.join(name));
+        // Kubernetes tries again, too: the group may have no leader for a moment.
+        until("the pod is set up", || async {
+            let mut setup = command("clustermesh-kubernetes");
+            setup
+                .args(["setup", "server", "--cluster", "a", "--cluster-id", "1"])
+                .args(["--pod-cidr", "10.1.0.0/16", "--replicas", "3"])
+                .args(["--namespace", "mesh", "--node", self.node.name()])
+                .arg("--settings")
+                .arg(self.folder.join("none.toml"))
+                .arg("--out")
+                .arg(self.folder.join("out"))
+                .arg("--data-dir")
+                .arg(self.folder.join("data"))
+                .env("KUBECONFIG", &self.kubeconfig);
+            run(&mut setup).await.map(Some)
+        })
+        .await
+        .unwrap();
+        let mut server = command("clustermesh-server");
+        server
+            .arg("--config")
+            .arg(self.folder.join("out/server.toml"));
+        Process::start_ready("server", &mut server, &self.folder.join("log"))
+            .await
+            .unwrap()
+    }
+
+    /// Runs `clustermesh` as in the pod.
+    async fn cli(&self, arguments: &[&str]) -> Result<String> {
+        let program = self.node.binaries().join("clustermesh");
+        let mut command = command_in(self.node.netns(), None, &program);
+        let out = self.folder.join("out");
+        command
+            .args(arguments)
+            .env("CLUSTERMESH_ENDPOINT", "https://127.0.0.1:12379")
+            .env("CLUSTERMESH_CA", out.join("ca.crt"))
+            .env("CLUSTERMESH_CERT", out.join("operator.crt"))
+            .env("CLUSTERMESH_KEY", out.join("operator.key"));
+        Ok(String::from_utf8(run(&mut command).await?.stdout)?)
+    }
+
+    async fn until_voters(&self, machines: &[&Self]) {
+        let wanted: Vec<&str> = machines.iter().map(|machine| machine.node.name()).collect();
+        until("the replicas vote", || async {
+            let members: Vec<Value> =
+                serde_json::from_str(&self.cli(&["member", "list", "-o", "json"]).await?)?;
+            let voters = members.iter().filter(|member| member["kind"] == "voter");
+            let mut names: Vec<&str> = voters.filter_map(|voter| voter["name"].as_str()).collect();
+            names.sort_unstable();
+            Ok((names == wanted).then_some(()))
+        })
+        .await
+        .unwrap();
+    }
+}
+
+async fn start(machines: &[&Machine<'_>]) -> Vec<Process> {
+    join_all(machines.iter().map(|machine| machine.start())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
+    let lab = Lab::build(LabConfig::one_cluster(4).unwrap())
+        .await
+        .unwrap();
+    let cluster = lab.cluster(0);
+    let address: SocketAddr = "172.30.1.1:8001".parse().unwrap();
+    let objects = Arc::new(Objects::of(cluster.nodes()));
+    serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
+    let machines = cluster.nodes().iter();
+    let machines: Vec<_> = machines.map(|node| Machine::new(node, address)).collect();
+    let [first, second, third, fourth] = machines.as_slice() else {
+        panic!("{} machines", machines.len());
+    };
+
+    let mut servers = start(&[first, second, third]).await;
+    first.until_voters(&[first, second, third]).await;
+    let manifest = first.folder.join("kept.yaml");
+    std::fs::write(&manifest, POLICY).unwrap();
+    let apply = ["apply", "-f", manifest.to_str().unwrap()];
+    first.cli(&apply).await.unwrap();
+
+    let lost = servers.pop().unwrap();
+    lost.stop(Signal::SIGKILL).await.unwrap();
+    objects.delete_node(third.node);
+    servers.extend(start(&[fourth]).await);
+    fourth.until_voters(&[first, second, fourth]).await;
+
+    for server in servers {
+        server.stop(Signal::SIGKILL).await.unwrap();
+    }
+    let servers = start(&[first, second, fourth]).await;
+    for machine in [first, second, fourth] {
+        let known = machine.cli(&["get", "networkpolicies", "-o", "json"]).await;
+        assert!(known.unwrap().contains("\"kept\""));
+    }
+    drop(servers);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}

@@ -1,0 +1,6 @@
+//! VMs and hosts outside Kubernetes.
+
+mod joining;
+mod membership;
+mod nat;
+mod reduced;

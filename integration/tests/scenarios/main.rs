@@ -1,0 +1,15 @@
+//! Scenarios: real processes in network namespaces. Each module is an area, which `make test-AREA` runs.
+//!
+//! They are one program, because compiling and linking one takes a fraction of the time that forty take.
+//! `integration/nextest.toml` says which of them `make test` leaves to their area.
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
+
+mod egress;
+mod encryption;
+mod kube;
+mod machines;
+mod network;
+mod package;
+mod policy;
+mod store;
+mod upgrade;

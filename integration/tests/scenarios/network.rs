@@ -1,0 +1,20 @@
+//! Pods, nodes, services, DNS, flows and peers.
+
+mod black_hole;
+mod cilium;
+mod cnitool;
+mod continuity;
+mod convergence;
+mod failover;
+mod full_maps;
+mod interop;
+mod lab;
+mod names;
+mod neighbours;
+mod nodes;
+mod observe;
+mod overlap;
+mod page;
+mod peers;
+mod remote_pods;
+mod world;

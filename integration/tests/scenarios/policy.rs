@@ -1,0 +1,5 @@
+//! Network policies.
+
+mod audit;
+mod enforcement;
+mod truth;

@@ -1,0 +1,644 @@
+//! Network policies between nodes and clusters, judged from the clients' side.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use clustermesh_integration::lab::host::{command_in, run, run_unchecked};
+use clustermesh_integration::lab::node::Node;
+use clustermesh_integration::lab::pod::Pod;
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+const CONVERGED_SECONDS_MAX: u32 = 20;
+const DATABASE_PORT: u16 = 5432;
+const OTHER_PORT: u16 = 5433;
+/// Port of a node that is forwarded to the database.
+const NODE_PORT: u16 = 30_432;
+/// A connection without an answer for this long was dropped. TCP sends a lost SYN again after a second.
+const DROPPED_MS: &str = "900";
+/// How long open connections are watched under a policy.
+const HELD: Duration = Duration::from_secs(4);
+/// How often policies change while pods connect.
+const CHANGES: usize = 12;
+/// Longest wait for a flow record.
+const RECORD_SECONDS_MAX: u64 = 20;
+
+/// A policy in the form for Kubernetes.
+const POLICY: &str = "\
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: database, namespace: shop}
+spec:
+  podSelector: {matchLabels: {app: db}}
+  policyTypes: [Ingress]
+  ingress:
+  - from:
+    - podSelector: {matchLabels: {app: web}}
+    ports:
+    - {protocol: TCP, port: 5432}
+";
+
+/// A policy in the form for clusters with Cilium.
+const CILIUM_POLICY: &str = "\
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: database, namespace: shop}
+spec:
+  endpointSelector: {matchLabels: {app: db}}
+  ingress:
+  - fromEntities: [cluster]
+    toPorts: [{ports: [{port: '5432', protocol: TCP}]}]
+  ingressDeny:
+  - fromEndpoints: [{matchLabels: {app: other}}]
+";
+
+/// A policy that comes before all of a namespace.
+const CLUSTER_POLICY: &str = "\
+apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: first}
+spec:
+  tier: Admin
+  priority: 1
+  subject: {pods: {podSelector: {matchLabels: {app: db}}}}
+  ingress:
+  - action: Deny
+    from: [{pods: {podSelector: {matchLabels: {app: web}}}}]
+  - action: Accept
+    from: [{namespaces: {}}]
+    protocols: [{tcp: {destinationPort: {number: 5432}}}]
+";
+
+/// A policy that lets only certain nodes reach the database.
+const NODES_POLICY: &str = "\
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: nodes, namespace: shop}
+spec:
+  endpointSelector: {matchLabels: {app: db}}
+  ingress:
+  - fromNodes: [{matchLabels: {role: ROLE}}]
+";
+
+/// A policy for nodes themselves: only other nodes may reach them.
+const HOST_POLICY: &str = "\
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata: {name: host}
+spec:
+  nodeSelector: {matchLabels: {role: edge}}
+  ingress:
+  - fromEntities: [remote-node]
+";
+
+/// Pods: name, cluster, node. The name up to its first dash is the label `app`.
+const PODS: [(&str, usize, usize); 6] = [
+    ("db-a", 0, 0),
+    ("other-near", 0, 0),
+    ("web-far", 0, 1),
+    ("other-far", 0, 1),
+    ("web-b", 1, 0),
+    ("other-b", 1, 1),
+];
+
+struct Shop {
+    lab: Lab,
+    pods: BTreeMap<&'static str, Pod>,
+    _servers: Vec<Process>,
+}
+
+impl Shop {
+    async fn open() -> Self {
+        let lab = Lab::running(LabConfig::two_by_two().unwrap())
+            .await
+            .unwrap();
+        Self::in_lab(lab, &PODS).await
+    }
+
+    async fn in_lab(lab: Lab, places: &[(&'static str, usize, usize)]) -> Self {
+        let (mut pods, mut servers) = (BTreeMap::new(), Vec::new());
+        for &(name, cluster, node) in places {
+            let cluster = lab.cluster(cluster);
+            let app = name.split('-').next().unwrap();
+            // The database's port has a name, which rules may use.
+            let named = "    app: db\n    port.clustermesh.io/postgres: \"5432\"\n";
+            let manifest = workload(name, app).replace("    app: db\n", named);
+            cluster.apply(&manifest).await.unwrap();
+            let pod = cluster.node(node).add_pod(NAMESPACE, name).await.unwrap();
+            servers.push(serve(&pod).await);
+            pods.insert(name, pod);
+        }
+        let shop = Self {
+            lab,
+            pods,
+            _servers: servers,
+        };
+        shop.converge().await;
+        shop
+    }
+
+    async fn converge(&self) {
+        for cluster in self.lab.clusters() {
+            cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        }
+    }
+
+    /// Applies policies and waits until they are in force.
+    async fn enforce(&self, policies: &str) {
+        self.lab.cluster(0).apply(policies).await.unwrap();
+        self.converge().await;
+    }
+
+    /// Opens a connection from a pod to another. It stays open until it is ended.
+    async fn open_connection(&self, from: &str, to: &str) -> Process {
+        let to = self.pods[to].address(false).unwrap();
+        let to = format!("{to}:{DATABASE_PORT}");
+        let arguments = ["stream", "--to", &to, "--every-ms", "20"];
+        let from = &self.pods[from];
+        from.start(&format!("stream to {to}"), &arguments)
+            .await
+            .unwrap()
+    }
+
+    /// The pod's addresses as CIDRs: IPv4, IPv6.
+    fn ranges(&self, pod: &str) -> [String; 2] {
+        let address = |v6| self.pods[pod].address(v6).unwrap();
+        [
+            format!("{}/32", address(false)),
+            format!("{}/128", address(true)),
+        ]
+    }
+
+    /// Whether a pod reaches another by TCP. Both families must agree.
+    async fn reaches(&self, from: &str, to: &str, port: u16) -> bool {
+        let (from, to) = (&self.pods[from], &self.pods[to]);
+        let v4 = connects(from, to, port, false).await;
+        assert_eq!(v4, connects(from, to, port, true).await, "both families");
+        v4
+    }
+
+    /// Checks that only `web` reaches the database, from every node and cluster, and only on its port.
+    async fn assert_enforced(&self, when: &str) {
+        for (from, port, expected) in [
+            ("web-far", DATABASE_PORT, true),
+            ("web-b", DATABASE_PORT, true),
+            ("web-far", OTHER_PORT, false),
+            ("other-near", DATABASE_PORT, false),
+            ("other-far", DATABASE_PORT, false),
+            ("other-b", DATABASE_PORT, false),
+        ] {
+            let found = self.reaches(from, "db-a", port).await;
+            assert_eq!(found, expected, "{when}: {from} to port {port}");
+        }
+    }
+
+    /// Checks that `clustermesh explain` agrees with the connections and names the policy.
+    async fn assert_explained(&self) {
+        for (from, port, expected) in [
+            ("web-far", DATABASE_PORT, "allowed"),
+            ("web-b", DATABASE_PORT, "allowed"),
+            ("web-far", OTHER_PORT, "dropped"),
+            ("other-near", DATABASE_PORT, "dropped"),
+            ("other-b", DATABASE_PORT, "dropped"),
+        ] {
+            // The command asks the sender's cluster first.
+            let is_in_b = from.ends_with("-b");
+            let home = self.lab.cluster(usize::from(is_in_b));
+            let peer = self.lab.cluster(usize::from(!is_in_b));
+            let source = format!("{NAMESPACE}/{from}");
+            let destination = format!("{NAMESPACE}/db-a:{port}");
+            let question = ["explain", &source, &destination, "-o", "json"];
+            let answer = home.run_cli_with(peer, &question).await.unwrap();
+            let answer: Value = serde_json::from_str(&answer).unwrap();
+            assert_eq!(answer["verdict"], expected, "{answer}");
+            let steps = answer["ways"][0]["steps"].as_array().unwrap();
+            let entered = steps.last().unwrap();
+            assert_eq!(entered["policies"][0], "shop/database", "{answer}");
+            let path = if from == "other-near" {
+                "sameNode"
+            } else {
+                "tunnel"
+            };
+            assert_eq!(steps[1]["path"], path, "{answer}");
+        }
+    }
+}
+
+async fn serve(pod: &Pod) -> Process {
+    let ports = [DATABASE_PORT, OTHER_PORT].map(|port| port.to_string());
+    let arguments = [
+        "serve",
+        "--name",
+        pod.name(),
+        "--tcp",
+        &ports[0],
+        "--tcp",
+        &ports[1],
+    ];
+    pod.start("serve", &arguments).await.unwrap()
+}
+
+/// A policy for pods with the label `app`.
+fn policy(name: &str, app: &str, rules: &str) -> String {
+    format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {name}, namespace: {NAMESPACE}}}\n\
+         spec:\n  podSelector: {{matchLabels: {{app: {app}}}}}\n  {rules}\n---\n"
+    )
+}
+
+async fn connects(from: &Pod, to: &Pod, port: u16, v6: bool) -> bool {
+    let to = SocketAddr::new(to.address(v6).unwrap().parse().unwrap(), port);
+    connects_to(from, &to.to_string()).await
+}
+
+async fn connects_to(from: &Pod, to: &str) -> bool {
+    from.traffic(&probe(to)).await.unwrap()["ok"] == 1
+}
+
+/// Whether the node itself reaches a pod, as the kubelet's probes do.
+async fn node_connects(node: &Node, to: &Pod) -> bool {
+    let to = format!("{}:{DATABASE_PORT}", to.address(false).unwrap());
+    let mut command = node.command(&node.binaries().join("clustermesh-lab-traffic"));
+    let report = run(command.args(probe(&to))).await.unwrap();
+    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
+    report["ok"] == 1
+}
+
+/// Whether a node answers the machine of its cluster's server.
+async fn answers_server(lab: &Lab) -> bool {
+    let cluster = lab.cluster(0);
+    let (address, _) = cluster.node(0).underlay_addresses();
+    let mut ping = command_in(cluster.server_netns(), None, Path::new("ping"));
+    let output = run_unchecked(ping.args(["-c1", "-W1", &address])).await;
+    output.unwrap().status.success()
+}
+
+/// Arguments for one attempt.
+fn probe(to: &str) -> [&str; 7] {
+    [
+        "probe",
+        "--to",
+        to,
+        "--attempts",
+        "1",
+        "--timeout-ms",
+        DROPPED_MS,
+    ]
+}
+
+/// Makes the node forward a port of its own to a pod, as kube-proxy does. The pod sees an address of the node.
+async fn lead_to(node: &Node, pod: &Pod) -> String {
+    let to = pod.address(false).unwrap();
+    let rules = format!(
+        "table ip proxy {{ chain services {{ type nat hook prerouting priority -100; \
+         tcp dport {NODE_PORT} dnat to {to}:{DATABASE_PORT}; }}; }}"
+    );
+    run(node.command(Path::new("nft")).arg(rules))
+        .await
+        .unwrap();
+    format!("{}:{NODE_PORT}", node.underlay_addresses().0)
+}
+
+/// The first flow record of `node` for a packet from `source` that a policy dropped.
+async fn denial(node: &Node, source: &Pod, again: impl AsyncFn()) -> Value {
+    let mut command = node.command(&node.binaries().join("clustermesh-node"));
+    let mut flows = command
+        .arg("--config")
+        .arg(node.folder().join("node.toml"))
+        .arg("flows")
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(flows.stdout.take().unwrap()).lines();
+    let source = source.address(false).unwrap();
+    let found = async {
+        loop {
+            let line = lines.next_line().await.unwrap().unwrap();
+            let record: Value = serde_json::from_str(&line).unwrap();
+            if record["source"] == source && record["verdict"] == "dropped:policy-denied" {
+                return record;
+            }
+        }
+    };
+    let traffic = async {
+        loop {
+            again().await;
+        }
+    };
+    let record = async {
+        tokio::select! { record = found => record, () = traffic => unreachable!() }
+    };
+    tokio::time::timeout(Duration::from_secs(RECORD_SECONDS_MAX), record)
+        .await
+        .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_reaches_the_database_from_every_node_and_cluster_and_a_third_pod_does_not() {
+    let mut shop = Shop::open().await;
+    for from in ["other-near", "other-far", "other-b"] {
+        assert!(shop.reaches(from, "db-a", DATABASE_PORT).await, "{from}");
+    }
+    let node_port = lead_to(shop.lab.cluster(0).node(0), &shop.pods["db-a"]).await;
+    assert!(connects_to(&shop.pods["other-near"], &node_port).await);
+    shop.lab.cluster(0).apply(POLICY).await.unwrap();
+    shop.converge().await;
+    shop.assert_enforced("applied").await;
+    shop.assert_explained().await;
+    // The node itself is admitted, but not pods whose connections it forwards.
+    assert!(!connects_to(&shop.pods["other-near"], &node_port).await);
+    // The database gets answers to connections that it opens itself.
+    assert!(shop.reaches("db-a", "other-b", OTHER_PORT).await);
+
+    // The node's record names the policy and the rule that is missing.
+    let node = shop.lab.cluster(0).node(0);
+    let (other, database) = (&shop.pods["other-b"], &shop.pods["db-a"]);
+    let again = async || {
+        connects(other, database, DATABASE_PORT, false).await;
+    };
+    let record = denial(node, other, again).await;
+    assert_eq!(record["policies"], serde_json::json!(["shop/database"]));
+    let missing = "ingress from shop/app=other to TCP port 5432 of shop/app=db";
+    assert_eq!(record["missing"], missing, "{record}");
+
+    // Without an agent the kernel still applies the policy. A new agent changes nothing.
+    let node = shop.lab.cluster_mut(0).node_mut(0);
+    node.stop_agent(Signal::SIGKILL).await.unwrap();
+    shop.assert_enforced("agent killed").await;
+    let node = shop.lab.cluster_mut(0).node_mut(0);
+    node.start_agent().await.unwrap();
+    shop.assert_enforced("agent back").await;
+
+    // A running pod is judged by its present labels, also on its own node.
+    let cluster = shop.lab.cluster(0);
+    for app in ["web", "other"] {
+        cluster.apply(&workload("other-near", app)).await.unwrap();
+        until(&format!("the pod is judged as {app}"), || async {
+            let reaches = connects(
+                &shop.pods["other-near"],
+                &shop.pods["db-a"],
+                DATABASE_PORT,
+                false,
+            )
+            .await;
+            Ok((reaches == (app == "web")).then_some(()))
+        })
+        .await
+        .unwrap();
+    }
+
+    let deleted = ["delete", "networkpolicy", "shop/database"];
+    cluster.run_cli(&deleted).await.unwrap();
+    shop.converge().await;
+    assert!(shop.reaches("other-b", "db-a", DATABASE_PORT).await);
+
+    // Cilium's kind of policy. It admits pods of this cluster, except those that are denied.
+    shop.enforce(CILIUM_POLICY).await;
+    for (from, port, expected) in [
+        ("web-far", DATABASE_PORT, true),
+        ("web-far", OTHER_PORT, false),
+        ("other-near", DATABASE_PORT, false),
+        ("web-b", DATABASE_PORT, false),
+    ] {
+        let found = shop.reaches(from, "db-a", port).await;
+        assert_eq!(found, expected, "{from} to port {port}");
+    }
+
+    let deleted = ["delete", "ciliumnetworkpolicy", "shop/database"];
+    cluster.run_cli(&deleted).await.unwrap();
+    shop.converge().await;
+    assert!(shop.reaches("other-b", "db-a", DATABASE_PORT).await);
+    assert_eq!(shop.lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_for_the_whole_cluster_decides_first_and_policies_may_be_for_the_node() {
+    let config = LabConfig::one_cluster(1).unwrap();
+    let mut lab = Lab::build(config).await.unwrap();
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.edit_config(|text| {
+        format!("policies_for_node = true\n{text}\n[labels]\nrole = \"edge\"\n")
+    });
+    lab.start().await.unwrap();
+    let mut shop = Shop::in_lab(lab, &[("db-a", 0, 0), ("web-a", 0, 0), ("other-a", 0, 0)]).await;
+    let cluster = shop.lab.cluster(0);
+    let check = async |when: &str, expected: [bool; 4]| {
+        let found = [
+            shop.reaches("web-a", "db-a", DATABASE_PORT).await,
+            shop.reaches("other-a", "db-a", DATABASE_PORT).await,
+            shop.reaches("other-a", "db-a", OTHER_PORT).await,
+            node_connects(cluster.node(0), &shop.pods["db-a"]).await,
+        ];
+        assert_eq!(found, expected, "{when}");
+    };
+    check("without policies", [true; 4]).await;
+    shop.enforce(POLICY).await;
+    check("one of the namespace", [true, false, false, false]).await;
+    // The other one decides about all that the first one does not mention.
+    shop.enforce(CLUSTER_POLICY).await;
+    check("both", [false, true, false, false]).await;
+    for (kind, name, expected) in [
+        ("networkpolicy", "shop/database", [false, true, true, true]),
+        ("clusternetworkpolicy", "first", [true; 4]),
+    ] {
+        cluster.run_cli(&["delete", kind, name]).await.unwrap();
+        shop.converge().await;
+        check(name, expected).await;
+    }
+    // A rule can name the node by its labels, and `explain` knows that it needs one.
+    for (role, expected) in [("edge", true), ("core", false)] {
+        shop.enforce(&NODES_POLICY.replace("ROLE", role)).await;
+        check(role, [false, false, false, expected]).await;
+        let question = ["explain", "n1", "shop/db-a:5432", "-o", "json"];
+        let answer = cluster.run_cli(&question).await.unwrap();
+        let answer: Value = serde_json::from_str(&answer).unwrap();
+        let verdict = if expected { "allowed" } else { "dropped" };
+        assert_eq!(answer["verdict"], verdict, "{answer}");
+    }
+
+    // A policy for the node itself is named, and in force once the node's configuration says so.
+    shop.enforce(HOST_POLICY).await;
+    until("the agent names the policy", || async {
+        let log = std::fs::read_to_string(shop.lab.cluster(0).node(0).agent()?.log())?;
+        let is_named = log.contains("CiliumClusterwideNetworkPolicy host");
+        Ok(is_named.then_some(()))
+    })
+    .await
+    .unwrap();
+    assert!(answers_server(&shop.lab).await);
+    let node = shop.lab.cluster_mut(0).node_mut(0);
+    node.stop_agent(Signal::SIGTERM).await.unwrap();
+    node.edit_config(|text| format!("host_firewall = true\n{text}"));
+    node.start_agent().await.unwrap();
+    until("the node is closed", || async {
+        Ok((!answers_server(&shop.lab).await).then_some(()))
+    })
+    .await
+    .unwrap();
+    assert_eq!(shop.lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_pod_is_under_its_policies_from_its_first_packet_on() {
+    let mut shop = Shop::open().await;
+    let egress = "\
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: jobs, namespace: shop}
+spec:
+  podSelector: {matchLabels: {app: job}}
+  policyTypes: [Egress]
+  egress:
+  - to: [{podSelector: {matchLabels: {app: db}}}]
+";
+    let cluster = shop.lab.cluster(0);
+    cluster.apply(egress).await.unwrap();
+    // No pod with that label has ever been on this node.
+    for round in 0..3 {
+        let name = format!("job-{round}");
+        cluster.apply(&workload(&name, "job")).await.unwrap();
+        let job = cluster.node(1).add_pod(NAMESPACE, &name).await.unwrap();
+        assert!(!connects(&job, &shop.pods["other-near"], DATABASE_PORT, false).await);
+        assert!(connects(&job, &shop.pods["db-a"], DATABASE_PORT, false).await);
+        job.delete().await.unwrap();
+    }
+    // The same if the agent has just started and cannot reach its server.
+    shop.lab
+        .cluster(0)
+        .apply(&workload("job-late", "job"))
+        .await
+        .unwrap();
+    shop.converge().await;
+    until("the agent has stored what it knows", || async {
+        let state = shop.lab.cluster(0).node(1).state_folder();
+        let workloads = std::fs::read_to_string(state.join("workloads.json"))?;
+        Ok(workloads.contains("job-late").then_some(()))
+    })
+    .await
+    .unwrap();
+    let cluster = shop.lab.cluster_mut(0);
+    cluster.stop_server(Signal::SIGKILL).await.unwrap();
+    let node = cluster.node_mut(1);
+    node.stop_agent(Signal::SIGKILL).await.unwrap();
+    node.start_agent().await.unwrap();
+    let cluster = shop.lab.cluster(0);
+    let job = cluster
+        .node(1)
+        .add_pod(NAMESPACE, "job-late")
+        .await
+        .unwrap();
+    assert!(!connects(&job, &shop.pods["other-near"], DATABASE_PORT, false).await);
+    assert_eq!(shop.lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap() {
+    let shop = Shop::open().await;
+    let cluster = shop.lab.cluster(0);
+    let delete = async |name: &str| {
+        let name = format!("{NAMESPACE}/{name}");
+        cluster
+            .run_cli(&["delete", "networkpolicy", &name])
+            .await
+            .unwrap();
+        shop.converge().await;
+    };
+
+    // Connections that are older than the first policy. Those that it does not allow stand still while it is in force.
+    let allowed = shop.open_connection("web-far", "db-a").await;
+    let forbidden = shop.open_connection("other-far", "db-a").await;
+    let own = shop.open_connection("db-a", "other-b").await;
+    shop.enforce(POLICY).await;
+    tokio::time::sleep(HELD).await;
+    delete("database").await;
+    let held_ms = HELD.as_secs_f64() * 1e3;
+    for (stream, stood_still) in [(allowed, false), (forbidden, true), (own, false)] {
+        let report = stream.finish().await.unwrap();
+        assert_eq!(report["broken"], false, "{report}");
+        let longest_ms = report["echo_ms_max"].as_f64().unwrap();
+        assert_eq!(longest_ms > held_ms, stood_still, "{report}");
+    }
+
+    // All pods except one are admitted, on the port with that name.
+    let [v4, v6] = shop.ranges("other-far");
+    let rules = format!(
+        "ingress: [{{from: [{{ipBlock: {{cidr: 0.0.0.0/0, except: [{v4}]}}}}, {{ipBlock: {{cidr: '::/0', except: ['{v6}']}}}}], \
+         ports: [{{port: postgres}}]}}]"
+    );
+    let ranges = policy("database", "db", &rules);
+    shop.enforce(&ranges).await;
+    for (from, port, expected) in [
+        ("web-far", DATABASE_PORT, true),
+        ("other-near", DATABASE_PORT, true),
+        ("other-b", DATABASE_PORT, true),
+        ("other-far", DATABASE_PORT, false),
+        ("web-far", OTHER_PORT, false),
+    ] {
+        assert_eq!(
+            shop.reaches(from, "db-a", port).await,
+            expected,
+            "{from} {port}"
+        );
+    }
+
+    // Two forms of the same policy replace each other again and again. Allowed connections must always succeed, and no
+    // others.
+    let [v4, v6] = shop.ranges("web-far");
+    let rules = format!(
+        "ingress: [{{from: [{{ipBlock: {{cidr: {v4}}}}}, {{ipBlock: {{cidr: '{v6}'}}}}], ports: [{{port: 5000, endPort: 6000}}]}}]"
+    );
+    let one_range = policy("database", "db", &rules);
+    shop.enforce(&one_range).await;
+    let to = format!(
+        "{}:{DATABASE_PORT}",
+        shop.pods["db-a"].address(false).unwrap()
+    );
+    let probe = ["probe", "--to", &to, "--timeout-ms", "900"];
+    let web = shop.pods["web-far"].start("probe", &probe).await.unwrap();
+    let other = shop.pods["other-near"]
+        .start("probe", &probe)
+        .await
+        .unwrap();
+    for turn in 0..CHANGES {
+        let text = if turn % 2 == 0 { POLICY } else { &one_range };
+        shop.enforce(text).await;
+    }
+    let (web, other) = (web.finish().await.unwrap(), other.finish().await.unwrap());
+    assert!(
+        web["ok"].as_u64() > Some(0) && web["ok"] == web["attempts"],
+        "{web}"
+    );
+    assert!(
+        other["ok"] == 0 && other["attempts"].as_u64() > Some(0),
+        "{other}"
+    );
+    delete("database").await;
+
+    // Rules for outgoing connections: to a range, and to a named port of the other pod.
+    let rules = format!(
+        "policyTypes: [Egress]\n  egress: [{{to: [{{ipBlock: {{cidr: {v4}}}}}, {{ipBlock: {{cidr: '{v6}'}}}}]}}, \
+         {{to: [{{podSelector: {{matchLabels: {{app: db}}}}}}], ports: [{{port: postgres}}]}}]"
+    );
+    shop.enforce(&policy("others", "other", &rules)).await;
+    for (to, port, expected) in [
+        ("web-far", OTHER_PORT, true),
+        ("db-a", DATABASE_PORT, true),
+        ("db-a", OTHER_PORT, false),
+        ("other-far", DATABASE_PORT, false),
+    ] {
+        assert_eq!(
+            shop.reaches("other-near", to, port).await,
+            expected,
+            "{to} {port}"
+        );
+    }
+    assert_eq!(shop.lab.remove().await, Vec::<String>::new());
+}
