@@ -16,6 +16,7 @@ use clustermesh_process::{
 use clustermesh_raft::{
     Data, NoTransport, Node, Replica, ReplicaConfig, ReplicaHandler, Transport,
 };
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tracing::{info, warn};
@@ -57,7 +58,13 @@ impl Server {
     ///
     /// # Errors
     /// When data, certificates or addresses cannot be used.
-    pub async fn start(config: &Config) -> anyhow::Result<Self> {
+    pub fn start(config: &Config) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // The crate that awaits an `async fn` compiles it, with all tasks that it spawns and all of openraft. Behind a box,
+        // the program and each test program link this crate's copy.
+        Box::pin(Self::assemble(config))
+    }
+
+    async fn assemble(config: &Config) -> anyhow::Result<Self> {
         install_crypto_provider();
         let tls =
             ServerTls::load_with(config.server_tls_paths(), certificates::client_port(config))?;
