@@ -8,5 +8,6 @@ pub mod judges;
 pub mod kube;
 pub mod lab;
 pub mod older;
+pub mod promise;
 pub mod scenario;
 pub mod traffic;

@@ -26,6 +26,12 @@ use crate::lab::{Lab, LabConfig};
 pub const NAMESPACE: &str = "shop";
 /// Longest time for anything that the tests wait for, unless it is slow by design.
 pub const WAIT_SECONDS_MAX: u64 = 60;
+/// The same as a duration. It only ends a hang: no test may depend on reaching it.
+pub const WAIT: Duration = Duration::from_secs(WAIT_SECONDS_MAX);
+/// The same as an argument, in seconds.
+pub const WAIT_SECONDS: &str = "60";
+/// The same as an argument, in milliseconds.
+pub const WAIT_MS: &str = "60000";
 /// Shortest and longest pause between two looks. Most looks start a large program, which others would have to wait for.
 const PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(250)];
 
@@ -178,14 +184,17 @@ pub fn ip_record(address: &str, identity: u32, host: &str, pod: &str) -> (String
     )
 }
 
-/// Random numbers. The seed is printed, so that a failure can be repeated.
+/// Random numbers. The seed is 1, or the variable `SEED`.
 #[derive(Debug)]
 pub struct Dice(u64);
 
 impl Default for Dice {
     fn default() -> Self {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        let seed = now.map_or(1, |now| now.as_secs() | 1);
+        let given = std::env::var("SEED")
+            .ok()
+            .and_then(|seed| seed.parse().ok());
+        // xorshift stays at zero.
+        let seed = given.unwrap_or(1_u64).max(1);
         println!("seed {seed}");
         Self(seed)
     }

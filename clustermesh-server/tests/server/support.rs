@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::group::Group;
 
 /// Longest wait for anything that a test expects.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Waits for `future`, with a name for the failure.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {

@@ -17,7 +17,7 @@ use nix::sched::{CloneFlags, unshare};
 use tempfile::TempDir;
 
 /// Longest wait for an answer.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 

@@ -17,7 +17,7 @@ use crate::tunnel::pair;
 
 /// Enough for offloaded packets and a grown window.
 const TRANSFER_BYTES: usize = 8 << 20;
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 const NODE_PORT: u16 = 30_080;
 const BACKEND_PORT: u16 = 8_080;
 

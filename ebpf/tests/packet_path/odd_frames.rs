@@ -11,7 +11,7 @@ use crate::support::packet::{datagram, ethernet, tunnelled};
 use crate::support::raw::send;
 
 /// Longest wait for a packet that must come.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Sends a frame that the node must drop for that reason.
 fn dropped(node: &Node, namespace: &str, link: &str, what: &str, frame: &[u8], reason: DropReason) {

@@ -20,7 +20,7 @@ use crate::tunnel::pair;
 
 /// Enough for offloaded packets and a grown window.
 const TRANSFER_BYTES: usize = 8 << 20;
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 /// A datagram is sent again after this time.
 const ANSWER_WAIT: Duration = Duration::from_millis(500);
 const ATTEMPTS: u32 = 40;

@@ -41,8 +41,12 @@ enum Tool {
         until_success: bool,
         #[arg(long, default_value_t = 10)]
         every_ms: u64,
-        #[arg(long, default_value_t = 1000)]
-        timeout_ms: u64,
+        /// An attempt fails after this time (default: when TCP has to send its SYN again)
+        #[arg(long)]
+        timeout_ms: Option<u64>,
+        /// An attempt fails only if a packet is lost, however late it comes
+        #[arg(long, conflicts_with = "timeout_ms")]
+        patient: bool,
     },
     /// Ask all of these at once, and report which of them answer
     Reach {
@@ -163,17 +167,20 @@ async fn main() -> Result<()> {
             until_success,
             every_ms,
             timeout_ms,
+            patient,
         } => {
             let until = match attempts {
                 Some(attempts) => probe::Until::Attempts(attempts),
                 None if until_success => probe::Until::FirstSuccess,
                 None => probe::Until::Signal,
             };
-            let (every, timeout) = (
-                Duration::from_millis(every_ms),
-                Duration::from_millis(timeout_ms),
-            );
-            report(&probe::probe(&to, until, every, timeout).await?)
+            let patience = match timeout_ms {
+                Some(ms) => probe::Patience::Within(Duration::from_millis(ms)),
+                None if patient => probe::Patience::NoLoss,
+                None => probe::Patience::FirstSyn,
+            };
+            let every = Duration::from_millis(every_ms);
+            report(&probe::probe(&to, until, every, patience).await?)
         }
         Tool::Reach {
             tcp,

@@ -23,7 +23,7 @@ const BORINGTUN: &str = "boringtun-0.7.1/bin/boringtun-cli";
 /// Folder in which all devices make their control sockets, whatever their namespace.
 const SOCKET_DIR: &str = "/var/run/wireguard";
 /// Longest wait for a control socket.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_MAX: Duration = crate::scenario::WAIT;
 
 /// Maker of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

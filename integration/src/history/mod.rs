@@ -28,7 +28,7 @@ const OPERATIONS_MAX: usize = 500_000;
 /// Kinds of errors that are counted by name.
 const ERROR_KINDS_MAX: usize = 64;
 /// Longest time after a fault until all replicas acknowledge writes again.
-const GOES_ON_SECONDS_MAX: u64 = 30;
+const GOES_ON_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
 /// Polling interval.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -16,7 +16,7 @@ use crate::lab::cluster::Cluster;
 use crate::lab::replica::Replica;
 
 /// Longest time for a replica to catch up and return all of its data.
-const READ_ALL_SECONDS_MAX: u64 = 30;
+const READ_ALL_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
 /// Errors that are shown, the most frequent ones.
 const ERRORS_SHOWN_MAX: usize = 6;
 /// Polling interval.

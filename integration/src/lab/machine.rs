@@ -211,7 +211,7 @@ impl Machine {
         let begun = Instant::now();
         while !machine.is_up() {
             let tail = machine.holder.log_tail();
-            ensure!(begun.elapsed() < Duration::from_secs(10), "machine: {tail}");
+            ensure!(begun.elapsed() < crate::scenario::WAIT, "machine: {tail}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(machine)
@@ -282,13 +282,18 @@ impl Machine {
         format!("/proc/{}/root", self.first).into()
     }
 
+    /// The lab's traffic tool on the machine, without arguments.
+    #[must_use]
+    pub fn traffic_command(&self) -> Command {
+        self.command(&format!("{TOOLS}/clustermesh-lab-traffic"))
+    }
+
     /// Runs a traffic tool of the lab to its end and returns its JSON report.
     ///
     /// # Errors
     /// When it fails or prints no JSON.
     pub async fn traffic(&self, arguments: &[&str]) -> Result<Value> {
-        let program = format!("{TOOLS}/clustermesh-lab-traffic");
-        let output = run(self.command(&program).args(arguments)).await?;
+        let output = run(self.traffic_command().args(arguments)).await?;
         let text = String::from_utf8_lossy(&output.stdout);
         let last = text.lines().last().context("no report")?;
         serde_json::from_str(last).with_context(|| format!("report: {text}"))
@@ -299,7 +304,7 @@ impl Machine {
     /// # Errors
     /// When it cannot be started.
     pub fn serve(&self, port: u16) -> Result<Process> {
-        let mut command = self.command(&format!("{TOOLS}/clustermesh-lab-traffic"));
+        let mut command = self.traffic_command();
         command.args(["serve", "--name", &self.name, "--tcp", &port.to_string()]);
         let log = self.folder.join("serve.log");
         Process::start(&format!("server on {}", self.name), &mut command, &log)

@@ -146,7 +146,7 @@ pub struct Lab {
     folder: PathBuf,
     config: LabConfig,
     wan: Wan,
-    wan_tasks: Vec<tokio::task::JoinHandle<()>>,
+    joined: Option<wan::Joined>,
     clusters: Vec<Cluster>,
 }
 
@@ -182,7 +182,7 @@ impl Lab {
             folder,
             config,
             wan: Wan::default(),
-            wan_tasks: Vec::new(),
+            joined: None,
             clusters: Vec::new(),
         };
         if let Err(error) = lab.wire().await {
@@ -229,7 +229,7 @@ impl Lab {
             self.clusters.push(cluster);
         }
         if !taps.is_empty() {
-            self.wan_tasks = self.wan.join(taps)?;
+            self.joined = Some(self.wan.join(taps)?);
             for cluster in &self.clusters {
                 cluster.route_to_others(&self.clusters).await?;
             }
@@ -340,9 +340,7 @@ impl Lab {
         for cluster in std::mem::take(&mut self.clusters) {
             cluster.stop().await;
         }
-        for task in self.wan_tasks.drain(..) {
-            task.abort();
-        }
+        self.joined = None;
         teardown::remove_lab(&self.prefix).await
     }
 }

@@ -389,6 +389,12 @@ upstreams = ["127.0.0.1:{UPSTREAM_DNS_PORT}"]
         command_in(&self.netns, Some(&self.cgroup), program)
     }
 
+    /// The lab's traffic tool as a host process, without arguments.
+    #[must_use]
+    pub fn traffic_command(&self) -> tokio::process::Command {
+        self.command(&self.binaries.join("clustermesh-lab-traffic"))
+    }
+
     /// Name of the node.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -266,12 +266,25 @@ impl Pod {
         command
     }
 
+    /// `ping` inside the pod, without arguments. Scenarios start hundreds, so it does without the five processes that set
+    /// up cgroup and resolver.
+    #[must_use]
+    pub fn ping_command(&self) -> Command {
+        command_in(&self.netns, None, Path::new("ping"))
+    }
+
+    /// The lab's traffic tool inside the pod, without arguments.
+    #[must_use]
+    pub fn traffic_command(&self) -> Command {
+        self.command(&self.node.binaries.join("clustermesh-lab-traffic"))
+    }
+
     /// Starts a long-running program of the lab inside the pod, ready when it says so.
     ///
     /// # Errors
     /// When it does not get ready.
     pub async fn start(&self, label: &str, arguments: &[&str]) -> Result<Process> {
-        let mut command = self.command(&self.node.binaries.join("clustermesh-lab-traffic"));
+        let mut command = self.traffic_command();
         command.args(arguments);
         let log = self
             .node
@@ -285,7 +298,7 @@ impl Pod {
     /// # Errors
     /// When it fails or prints no JSON.
     pub async fn traffic(&self, arguments: &[&str]) -> Result<Value> {
-        let mut command = self.command(&self.node.binaries.join("clustermesh-lab-traffic"));
+        let mut command = self.traffic_command();
         let output = run(command.args(arguments)).await?;
         let text = String::from_utf8_lossy(&output.stdout);
         let last = text.lines().last().context("no report")?;
@@ -297,7 +310,7 @@ impl Pod {
     /// # Errors
     /// When no answer comes.
     pub async fn ping(&self, address: &str) -> Result<f64> {
-        let mut command = self.command(Path::new("ping"));
+        let mut command = self.ping_command();
         let output = run(command.args(["-n", "-c", "3", "-i", "0.01", "-W", "2", address])).await?;
         parse_ping_micros(&String::from_utf8_lossy(&output.stdout))
     }

@@ -1,6 +1,7 @@
 //! The wide-area link between clusters: delays, cuts and heals on demand.
 //!
-//! Tasks of the lab move frames between TAP devices, because the kernel may lack netem.
+//! A thread of the lab moves frames between TAP devices, because the kernel may lack netem. It has real-time priority:
+//! to the clusters, a thread that waits for a processor would be a cut link.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,7 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use nix::unistd::gettid;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::tap::poll_tap;
@@ -67,23 +70,45 @@ impl Wan {
         self.shared.dropped_frames.load(Ordering::Relaxed)
     }
 
-    /// Starts to move frames between the devices, until the returned tasks are aborted. Each frame reaches all other
+    /// Starts to move frames between the devices, until the returned value is dropped. Each frame reaches all other
     /// devices, as with a hub.
     ///
     /// # Errors
-    /// When the descriptors cannot be polled.
-    pub fn join(&self, devices: Vec<File>) -> Result<Vec<tokio::task::JoinHandle<()>>> {
-        let devices = devices
-            .into_iter()
-            .map(|device| anyhow::Ok(Arc::new(poll_tap(device)?)));
-        let devices: Vec<Device> = devices.collect::<Result<_>>()?;
-        let pumps = devices.iter().enumerate().map(|(place, from)| {
+    /// When the thread cannot be started, or the descriptors cannot be polled.
+    pub fn join(&self, devices: Vec<File>) -> Result<Joined> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let devices: Vec<Device> = {
+            let _entered = runtime.enter();
+            let polled = devices.into_iter().map(poll_tap);
+            polled
+                .map(|tap| Ok(Arc::new(tap?)))
+                .collect::<Result<_>>()?
+        };
+        for (place, from) in devices.iter().enumerate() {
             let mut others = devices.clone();
             others.remove(place);
-            tokio::spawn(pump(self.shared.clone(), from.clone(), others))
-        });
-        Ok(pumps.collect())
+            runtime.spawn(pump(self.shared.clone(), from.clone(), others));
+        }
+        let (joined, dropped) = oneshot::channel();
+        std::thread::Builder::new()
+            .name("wan".to_owned())
+            .spawn(move || {
+                // A container may forbid it. The link then works as long as the machine is not overloaded.
+                let _ = std::process::Command::new("chrt")
+                    .args(["--fifo", "--pid", "1", &gettid().to_string()])
+                    .output();
+                let _ = runtime.block_on(dropped);
+            })?;
+        Ok(Joined { _alive: joined })
     }
+}
+
+/// Keeps frames moving.
+#[derive(Debug)]
+pub struct Joined {
+    _alive: oneshot::Sender<()>,
 }
 
 type Device = Arc<AsyncFd<File>>;

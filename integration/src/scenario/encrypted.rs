@@ -3,19 +3,21 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
-use super::{NAMESPACE, until, until_after, workload};
+use super::{NAMESPACE, WAIT_SECONDS, until, until_after, workload};
 use crate::lab::Lab;
 use crate::lab::capture::{Capture, PODS_IN_CLEAR, WIREGUARD};
 use crate::lab::host::run;
 use crate::lab::node::Node;
 use crate::lab::pod::Pod;
 use crate::lab::process::Process;
+use crate::promise;
 
 /// Longest that convergence may take.
 const CONVERGED_SECONDS_MAX: u32 = 30;
@@ -30,7 +32,9 @@ const FRAGMENTED_BYTES: &str = "4000";
 /// Connections to the service. They are enough to reach every backend.
 const SERVICE_CONNECTIONS: &str = "40";
 /// Longest time for one echo, milliseconds. It is far shorter than the silence of a broken connection.
-const ECHO_MS_MAX: f64 = 5_000.0;
+pub const ECHO_MS_MAX: u64 = 5_000;
+/// Time between two messages of a stream, milliseconds.
+const EVERY_MS: u64 = 20;
 
 /// ICMP "port unreachable" that quotes a datagram of WireGuard. A host without a device sends it.
 const NO_WIREGUARD: &str = "(icmp[0:2] = 0x0303 and icmp[17] = 17 and icmp[30:2] >= 51871 and icmp[30:2] <= 51872) or \
@@ -198,14 +202,14 @@ pub async fn all_reach_all(pods: &[Pod]) -> Result<()> {
 
 async fn reaches(from: &Pod, to: &Pod, v6: bool) -> Result<()> {
     let address = to.address(v6)?;
-    from.ping(address).await?;
-    // The first request may be answered by "packet too big", because the path has become narrower.
-    let mut ping = from.command(Path::new("ping"));
-    ping.args(["-n", "-c", "3", "-i", "0.1", "-W", "5"]);
-    ping.args(["-s", FRAGMENTED_BYTES, address]);
-    run(&mut ping).await?;
+    // The first long request may be answered by "packet too big", because the path has become narrower.
+    for (bytes, interval) in [("56", "0.01"), (FRAGMENTED_BYTES, "0.1")] {
+        let mut ping = from.ping_command();
+        ping.args(["-n", "-c", "3", "-i", interval, "-W", WAIT_SECONDS]);
+        run(ping.args(["-s", bytes, address])).await?;
+    }
     let server = server_of(to, v6)?;
-    let arguments = ["probe", "--to", &server, "--attempts", "5"];
+    let arguments = ["probe", "--patient", "--to", &server, "--attempts", "5"];
     let report = from.traffic(&arguments).await?;
     ensure!(report["failed"] == 0, "{report}");
     Ok(())
@@ -244,7 +248,16 @@ pub async fn nodes_reach_pods(lab: &Lab, pods: &[Pod]) -> Result<()> {
         for to in pods {
             for v6 in [false, true] {
                 let mut ping = node.command(Path::new("ping"));
-                ping.args(["-n", "-c", "2", "-i", "0.05", "-W", "5", to.address(v6)?]);
+                ping.args([
+                    "-n",
+                    "-c",
+                    "2",
+                    "-i",
+                    "0.05",
+                    "-W",
+                    WAIT_SECONDS,
+                    to.address(v6)?,
+                ]);
                 let pinged = run(&mut ping).await;
                 pinged.with_context(|| format!("{} to {}", node.netns(), to.name()))?;
             }
@@ -276,9 +289,18 @@ pub async fn pods_reach_nodes(lab: &Lab, pods: &[Pod]) -> Result<()> {
             };
             for address in &announced {
                 for bytes in ["56", FRAGMENTED_BYTES] {
-                    let mut ping = from.command(Path::new("ping"));
+                    let mut ping = from.ping_command();
                     ping.args([
-                        "-n", "-c", "2", "-i", "0.05", "-W", "5", "-s", bytes, address,
+                        "-n",
+                        "-c",
+                        "2",
+                        "-i",
+                        "0.05",
+                        "-W",
+                        WAIT_SECONDS,
+                        "-s",
+                        bytes,
+                        address,
                     ]);
                     let pinged = run(&mut ping).await;
                     pinged.with_context(|| format!("{} to {address}", from.name()))?;
@@ -305,7 +327,8 @@ impl Streams {
                 let server = server_of(to, v6)?;
                 for tool in ["stream", "udp"] {
                     let label = format!("{tool}-{v6}");
-                    let arguments = [tool, "--to", &server, "--every-ms", "20"];
+                    let every = EVERY_MS.to_string();
+                    let arguments = [tool, "--to", &server, "--every-ms", &every];
                     let stream = from.start(&label, &arguments).await?;
                     streams.push((stream, format!("{tool} from {} to {server}", from.name())));
                 }
@@ -314,30 +337,53 @@ impl Streams {
         Ok(Self(streams))
     }
 
-    /// Ends them all. No connection may have broken or stood still for long.
+    /// Ends them all. No connection may have broken or stood still for long. Datagrams show the latter without a clock:
+    /// those of a path that was only slow have all arrived.
     ///
     /// # Errors
     /// When a connection has, or nothing came back.
     pub async fn finish(self) -> Result<()> {
-        self.finish_within(ECHO_MS_MAX).await
-    }
-
-    /// As [`Self::finish`], after an outage. TCP waits about as long as the outage was before it tries again.
-    ///
-    /// # Errors
-    /// As [`Self::finish`].
-    pub async fn finish_within(self, echo_ms_max: f64) -> Result<()> {
-        for (stream, what) in self.0 {
-            let report = stream.finish().await?;
-            let echoed = report["echoed"].as_u64().or(report["received"].as_u64());
-            ensure!(echoed > Some(0), "{what}: {report}");
-            if let Some(longest) = report["echo_ms_max"].as_f64() {
-                let is_well = report["broken"] == false && longest < echo_ms_max;
-                ensure!(is_well, "{what}: {report}");
-            }
+        for (report, what) in self.reports(ECHO_MS_MAX).await? {
+            let lost = report["lost_in_a_row_max"].as_u64().unwrap_or_default();
+            ensure!(lost < ECHO_MS_MAX / EVERY_MS, "{what}: {report}");
         }
         Ok(())
     }
+
+    /// Ends them all after an outage. TCP waits about as long as the outage was before it tries again.
+    ///
+    /// # Errors
+    /// When a connection has broken, or nothing came back.
+    pub async fn finish_within(self, echo_ms_max: u64) -> Result<()> {
+        self.reports(echo_ms_max).await.map(drop)
+    }
+
+    async fn reports(self, echo_ms_max: u64) -> Result<Vec<(Value, String)>> {
+        let mut reports = Vec::new();
+        for (stream, what) in self.0 {
+            let report = stream.finish().await?;
+            let echoed = report["echoed"].as_u64().or(report["received"].as_u64());
+            ensure!(
+                echoed > Some(0) && report["broken"] != true,
+                "{what}: {report}"
+            );
+            reports.push((report, what));
+        }
+        let longest = reports
+            .iter()
+            .map(|(report, _)| longest_echo_ms(report))
+            .max();
+        let what = "longest echo on an established connection";
+        promise::check(what, longest.unwrap_or_default(), echo_ms_max)?;
+        Ok(reports)
+    }
+}
+
+/// The longest wait for an echo in the report of a stream; 0 in that of another tool.
+#[must_use]
+pub fn longest_echo_ms(report: &Value) -> u64 {
+    let ms = report["echo_ms_max"].as_f64().unwrap_or_default();
+    promise::ms(Duration::from_secs_f64(ms / 1e3))
 }
 
 /// Waits until the first pod reaches all others by IPv4, and they reach it by IPv6.

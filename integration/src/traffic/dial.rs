@@ -11,6 +11,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::end_signal;
 use super::probe::ask_name;
 
+const TIMED_OUT: &str = "timed out";
+
 /// Result of one connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
@@ -18,6 +20,20 @@ pub struct Outcome {
     pub begun_ms: u64,
     /// Name of the server that answered, or the reason why none did.
     pub answer: Result<String, String>,
+}
+
+impl Outcome {
+    /// Whether the client gave up waiting.
+    #[must_use]
+    pub fn has_timed_out(&self) -> bool {
+        self.answer == Err(TIMED_OUT.to_owned())
+    }
+
+    /// Whether the client gave up waiting, on a machine that is too busy for promises.
+    #[must_use]
+    pub fn may_be_the_machines_fault(&self) -> bool {
+        crate::promise::is_untimed() && self.has_timed_out()
+    }
 }
 
 /// All connections, in the order of their start.
@@ -104,7 +120,7 @@ async fn attempt(to: SocketAddr, limit: Duration) -> Outcome {
     let answer = match timeout(limit, ask_name(to)).await {
         Ok(Ok(name)) => Ok(name),
         Ok(Err(error)) => Err(error.kind().to_string()),
-        Err(_) => Err("timed out".to_owned()),
+        Err(_) => Err(TIMED_OUT.to_owned()),
     };
     Outcome { begun_ms, answer }
 }

@@ -15,6 +15,7 @@ pub mod serve;
 pub mod spin;
 pub mod spread;
 pub mod stream;
+mod tcp_info;
 pub mod udp;
 
 use std::collections::BTreeMap;

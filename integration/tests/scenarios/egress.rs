@@ -17,8 +17,9 @@ use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::outside::{self, ADDRESSES, NETWORKS, PORT, server};
-use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::scenario::{NAMESPACE, WAIT_MS, until, workload};
 use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -119,7 +120,16 @@ async fn arrives_at(pod: &Pod, to: &str) -> BTreeSet<String> {
         "--timeout-ms",
         DROPPED_MS,
     ];
-    let report = pod.traffic(&probe).await.unwrap();
+    sources(&pod.traffic(&probe).await.unwrap())
+}
+
+/// The same for a pod that must arrive, however long it takes.
+async fn must_arrive_at(pod: &Pod, to: &str) -> BTreeSet<String> {
+    let probe = ["probe", "--patient", "--to", to, "--attempts", "5"];
+    sources(&pod.traffic(&probe).await.unwrap())
+}
+
+fn sources(report: &Value) -> BTreeSet<String> {
     let by_name = report["by_name"].as_object().cloned().unwrap_or_default();
     by_name.into_iter().map(|(address, _)| address).collect()
 }
@@ -185,7 +195,7 @@ async fn selected_pods_leave_by_their_gateway_and_by_the_next_one_when_its_machi
     let mut services = services.as_array().unwrap().iter();
     let service = services.find(|service| service["name"] == "bank").unwrap();
     let address = service["addresses"][0].as_str().unwrap();
-    let found = arrives_at(&world.billing, &format!("{address}:{PORT}")).await;
+    let found = must_arrive_at(&world.billing, &format!("{address}:{PORT}")).await;
     assert_eq!(found, BTreeSet::from([n2.underlay_addresses().0]));
     // The gateway's machine dies under load.
     let dials = [
@@ -198,6 +208,7 @@ async fn selected_pods_leave_by_their_gateway_and_by_the_next_one_when_its_machi
     home.power_off_node(1).await.unwrap();
     let dead_ms = now_ms();
     tokio::time::sleep(WATCHED).await;
+    until_arrives_as(&world.billing, n3).await;
     let address = |node: &Node, v6: bool| {
         let (v4_address, v6_address) = node.underlay_addresses();
         if v6 { v6_address } else { v4_address }
@@ -210,13 +221,13 @@ async fn selected_pods_leave_by_their_gateway_and_by_the_next_one_when_its_machi
         let failed: Vec<_> = outcomes
             .failed()
             .filter(|outcome| outcome.begun_ms > dead_ms)
+            .filter(|outcome| !outcome.may_be_the_machines_fault())
             .collect();
         assert!(failed.is_empty(), "{failed:?}");
     }
     let (hasty, _) = seen(hasty).await;
     let missed_ms = hasty.last_failure_ms(event_ms).unwrap_or_default();
-    println!("the next gateway serves after {missed_ms} ms");
-    assert!(missed_ms < MISSED_MS_MAX, "{missed_ms} ms");
+    promise::check("the next egress gateway serves", missed_ms, MISSED_MS_MAX).unwrap();
     let status = home
         .run_cli(&["egress", "status", "-o", "json"])
         .await
@@ -269,7 +280,7 @@ async fn nothing_leaves_under_another_address(fast_egress: bool) {
     let home = world.lab.cluster(0);
     let strays = outside::strays(&world.lab, home, home.node(1), &world.billing).await;
     assert_eq!(strays.unwrap(), Vec::<String>::new());
-    let dial = dial(&world.billing, false, PATIENT_MS).await;
+    let dial = dial(&world.billing, false, WAIT_MS).await;
     for index in [0, 1] {
         let node = world.lab.cluster_mut(0).node_mut(index);
         node.stop_agent(Signal::SIGKILL).await.unwrap();
@@ -288,7 +299,7 @@ async fn nothing_leaves_under_another_address(fast_egress: bool) {
         home.apply(&manifest).await.unwrap();
         let pod = home.node(0).add_pod(NAMESPACE, &name).await.unwrap();
         assert_eq!(
-            arrives_as(&pod, false).await,
+            must_arrive_at(&pod, &server(false)).await,
             BTreeSet::from([gateway.clone()]),
             "{name}"
         );

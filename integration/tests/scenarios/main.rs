@@ -1,4 +1,4 @@
-//! Scenarios: real processes in network namespaces. Each module is an area, which `make test-AREA` runs.
+//! Scenarios: real processes in network namespaces. Each module but `verdict` is an area, which `make test-AREA` runs.
 //!
 //! They are one program, because compiling and linking one takes a fraction of the time that forty take.
 //! `integration/nextest.toml` says which of them `make test` leaves to their area.
@@ -13,3 +13,4 @@ mod package;
 mod policy;
 mod store;
 mod upgrade;
+mod verdict;

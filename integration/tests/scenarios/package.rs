@@ -1,4 +1,4 @@
-//! What users get: the package, its systemd units, the demo.
+//! The package, its systemd units and the demo.
 
 mod demo;
 mod dist;

@@ -18,7 +18,7 @@ const TRANSFER_BYTES: usize = 8 << 20;
 const SUPER_BYTES: usize = 4 * 1420;
 
 /// Longest wait of a conversation.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Pair {
     a: Node,

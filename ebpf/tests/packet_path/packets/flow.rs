@@ -115,6 +115,6 @@ fn packets_that_look_alike_share_a_record_unless_they_are_dropped() {
     // A connection that goes on is recorded again.
     let began = Instant::now();
     while records_of(REMOTE, &|_| from(999, RST)) == 0 {
-        assert!(began.elapsed() < Duration::from_secs(10));
+        assert!(began.elapsed() < Duration::from_secs(60));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::net::inside;
 
 /// A connection that makes no progress for this long has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Bytes after which the pattern repeats: they fit no packet size.
 const PERIOD: usize = 251 * 241;

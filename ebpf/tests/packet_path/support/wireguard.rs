@@ -14,7 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::net::{inside, ip};
 
 /// Longest wait for a packet that must come.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 /// A super-packet and its header.
 const ROOM_BYTES: usize = 70_000;
 /// Largest packet of the device: an underlay of 1,500 less WireGuard's headers over IPv6.

@@ -8,7 +8,7 @@ use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecke
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::{AttachMode, Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{PORT, all_reach_all, pods, until_traffic};
-use clustermesh_integration::scenario::until;
+use clustermesh_integration::scenario::{WAIT_MS, until};
 
 /// The node's address in the other network, and that of a machine there.
 const NODE: &str = "192.0.2.1";
@@ -131,7 +131,7 @@ async fn nothing_of_the_mesh_passes_in_clear_by_another_network_card() {
             "--attempts",
             "1",
             "--timeout-ms",
-            "10000",
+            WAIT_MS,
         ];
         let report = pods[0].traffic(&arguments).await.unwrap();
         let errors = report["errors"].as_object().unwrap();

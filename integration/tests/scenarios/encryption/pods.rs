@@ -11,9 +11,11 @@ use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::{
-    Streams, all_backends_answer, all_reach_all, kill_device, nodes_reach_pods, nothing_in_clear,
-    pods, pods_reach_nodes, serve, until_epoch, until_first_reaches_all, until_traffic,
+    ECHO_MS_MAX, Streams, all_backends_answer, all_reach_all, kill_device, nodes_reach_pods,
+    nothing_in_clear, pods, pods_reach_nodes, serve, until_epoch, until_first_reaches_all,
+    until_traffic,
 };
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use futures_util::future::join_all;
@@ -24,7 +26,7 @@ use serde_json::{Value, json};
 /// Echo requests while keys change: half a minute of them.
 const ECHOES: &str = "1500";
 /// TCP doubles its pauses, so an echo may take twice the outage. This is for the first pause and a busy machine, milliseconds.
-const OUTAGE_SLACK_MS: f64 = 10_000.0;
+const OUTAGE_SLACK_MS: u64 = 10_000;
 
 async fn lab_with(encryption: &'static str, underlay_v6: bool) -> Lab {
     let config = LabConfig {
@@ -191,7 +193,7 @@ async fn a_device_that_dies_is_started_again_and_nothing_leaves_in_clear_meanwhi
     until_traffic(node, "encrypted", 3).await.unwrap();
     until_first_reaches_all(&pods).await.unwrap();
     all_reach_all(&pods).await.unwrap();
-    streams.finish().await.unwrap();
+    streams.finish_within(ECHO_MS_MAX).await.unwrap();
     // Agent and device die together, as when a container ends. Only the kernel's programs are left.
     let streams = Streams::begin(&pods).await.unwrap();
     let device = node.wireguard_pid().unwrap();
@@ -209,7 +211,7 @@ async fn a_device_that_dies_is_started_again_and_nothing_leaves_in_clear_meanwhi
     let node = lab.cluster_mut(0).node_mut(0);
     node.start_agent().await.unwrap();
     until_first_reaches_all(&pods).await.unwrap();
-    let echo_ms_max = 2_000.0 * died.elapsed().as_secs_f64() + OUTAGE_SLACK_MS;
+    let echo_ms_max = 2 * promise::ms(died.elapsed()) + OUTAGE_SLACK_MS;
     all_reach_all(&pods).await.unwrap();
     streams.finish_within(echo_ms_max).await.unwrap();
     nothing_in_clear(taps).await.unwrap();
@@ -252,7 +254,7 @@ async fn who_has_a_key_is_never_sent_to_in_clear_also_without_strict() {
     node.start_agent().await.unwrap();
     pods.insert(0, node.add_pod(NAMESPACE, &name).await.unwrap());
     until_first_reaches_all(&pods).await.unwrap();
-    streams.finish().await.unwrap();
+    streams.finish_within(ECHO_MS_MAX).await.unwrap();
     nothing_in_clear(taps).await.unwrap();
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());

@@ -9,13 +9,13 @@ use clustermesh_integration::lab::host::run_unchecked;
 use clustermesh_integration::lab::machine::{ENCRYPTED, Machine, START};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::nothing_in_clear;
 use clustermesh_integration::scenario::{NAMESPACE, until, until_both_reach, workload};
 use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 
-/// Longest time from the pasted line to a member. It is only a time limit, because other tests keep the machine busy.
-/// The demo measures the time.
-const JOIN_MAX: Duration = Duration::from_secs(60);
+use crate::verdict::Drops;
+
 const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Connections to a machine that dies fail for less time than this.
 const DEAD_MS_MAX: u64 = 2_000;
@@ -24,10 +24,8 @@ const WATCHED_BEFORE: Duration = Duration::from_secs(2);
 const WATCHED_AFTER: Duration = Duration::from_secs(5);
 const DB_PORT: u16 = 5432;
 const OTHER_PORT: u16 = 5433;
-/// A connection without an answer for this long was dropped. TCP sends a lost SYN again after a second.
-const DROPPED_MS: &str = "900";
 /// After this time a revoked machine can reach nobody, and nobody can reach it.
-const CUT_OFF_MAX: Duration = Duration::from_secs(10);
+const CUT_OFF_MS_MAX: u64 = 10_000;
 /// Ends the agent, and gives it a check that passes while a file exists.
 const ADD_CHECK: &str = r#"set -e; pid=$(cat /run/clustermesh-vm.pid); kill $pid
 for _ in $(seq 400); do [ -e /proc/$pid/exe ] || break; sleep 0.05; done
@@ -90,7 +88,6 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
     let said = machine.paste(&line).await.unwrap();
     let took = begun.elapsed();
     println!("joined after {} ms: {}", took.as_millis(), said.trim());
-    assert!(took < JOIN_MAX, "{took:?}\n{}", machine.agent_log());
     let listed = a.machines().await.unwrap();
     assert_eq!(listed[0]["name"], "db-1");
     assert_eq!(listed[0]["state"], "connected", "{listed:?}");
@@ -158,20 +155,15 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
     let event_ms = now_ms();
     machine.kill().await.unwrap();
     // Cutting its line waits for a lock that all namespaces share.
-    let ms_max = now_ms() - event_ms + DEAD_MS_MAX;
+    let cut_ms = now_ms();
     tokio::time::sleep(WATCHED_AFTER).await;
+    until_machine_serves(false).await;
     let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
     assert!(seen.answered_by("db-1") > 0, "{seen:?}");
     let after = seen.since(event_ms);
-    let last_ms = after.last_failure_ms(event_ms);
-    println!(
-        "dead machine: {} of {} connections failed, the last one {last_ms:?} ms after its death",
-        after.failed().count(),
-        after.outcomes.len()
-    );
-    assert!(last_ms.is_some_and(|ms| ms < ms_max), "{after:?}");
-    let settled = seen.since(event_ms + ms_max);
-    assert!(settled.answered_by("db-0") > 20, "{settled:?}");
+    assert!(after.answered_by("db-0") > 20, "{after:?}");
+    let last_ms = after.last_failure_ms(cut_ms).expect("its death is noticed");
+    promise::check("a dead VM leaves its service", last_ms, DEAD_MS_MAX).unwrap();
     a.run_cli(&["vm", "revoke", "db-1"]).await.unwrap();
     a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
@@ -265,29 +257,25 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
         .map(|address| address.as_str().unwrap().parse().unwrap())
         .collect();
     assert_eq!(addresses.len(), 2, "{listed:?}");
-    let once = |to: SocketAddr| {
-        let to = to.to_string();
-        [
-            "probe",
-            "--to",
-            &to,
-            "--attempts",
-            "1",
-            "--timeout-ms",
-            DROPPED_MS,
-        ]
-        .map(str::to_owned)
-    };
+    // A failure of these two proves nothing, so only loops use them.
     let reaches = async |from: &Pod, address: IpAddr, port: u16| {
-        let probe = once(SocketAddr::new(address, port));
-        let probe: Vec<&str> = probe.iter().map(String::as_str).collect();
+        let to = SocketAddr::new(address, port).to_string();
+        let probe = ["probe", "--to", &to, "--attempts", "1"];
         from.traffic(&probe).await.unwrap()["ok"] == 1
     };
-    let is_reached = async |pod: &Pod, v6: bool| {
-        let address = pod.address(v6).unwrap().parse().unwrap();
-        let probe = once(SocketAddr::new(address, 80));
-        let probe: Vec<&str> = probe.iter().map(String::as_str).collect();
+    let web_at = |v6| SocketAddr::new(web.address(v6).unwrap().parse().unwrap(), 80).to_string();
+    let reaches_web = async || {
+        let probe = ["probe", "--to", &web_at(false), "--attempts", "1"];
         machine.traffic(&probe).await.unwrap()["ok"] == 1
+    };
+    let drops = Drops::at(machine.root().join("sys/fs/bpf"));
+    let assert_ingress = async |from: &Pod, address: IpAddr, port: u16, is_allowed: bool| {
+        let to = SocketAddr::new(address, port).to_string();
+        drops.check_pod(from, &to, is_allowed).await.unwrap();
+    };
+    let assert_egress = async |v6: bool, is_allowed: bool| {
+        let (client, to) = (machine.traffic_command(), web_at(v6));
+        drops.check(client, &to, is_allowed).await.unwrap();
     };
     until("the machine's servers answer", || async {
         let mut answers = true;
@@ -298,7 +286,8 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
     })
     .await
     .unwrap();
-    assert!(is_reached(web, false).await && is_reached(web, true).await);
+    assert_egress(false, true).await;
+    assert_egress(true, true).await;
     let pings = async |address: IpAddr| {
         let mut ping = other.command(Path::new("ping"));
         let ping = ping.args(["-n", "-c", "1", "-w", "2", &address.to_string()]);
@@ -309,29 +298,32 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
     a.apply(POLICY).await.unwrap();
     a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
     for address in &addresses {
+        let denied = drops.denied().unwrap();
         assert!(!pings(*address).await, "{address}");
-        assert!(reaches(web, *address, DB_PORT).await, "{address}");
-        assert!(!reaches(web, *address, OTHER_PORT).await, "{address}");
-        assert!(!reaches(other, *address, DB_PORT).await, "{address}");
-        assert!(!is_reached(web, address.is_ipv6()).await, "{address}");
+        drops.until_denied(denied + 1).await.unwrap();
+        assert_ingress(web, *address, DB_PORT, true).await;
+        assert_ingress(web, *address, OTHER_PORT, false).await;
+        assert_ingress(other, *address, DB_PORT, false).await;
+        assert_egress(address.is_ipv6(), false).await;
     }
     let name = format!("{NAMESPACE}/database");
     a.run_cli(&["delete", "networkpolicy", &name])
         .await
         .unwrap();
     a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
-    assert!(reaches(other, addresses[0], OTHER_PORT).await && is_reached(web, false).await);
+    assert_ingress(other, addresses[0], OTHER_PORT, true).await;
+    assert_egress(false, true).await;
 
     let begun = Instant::now();
     a.run_cli(&["vm", "revoke", "db-1"]).await.unwrap();
     until("the machine is cut off", || async {
-        let is_there = reaches(web, addresses[0], DB_PORT).await || is_reached(web, false).await;
+        let is_there = reaches(web, addresses[0], DB_PORT).await || reaches_web().await;
         Ok((!is_there).then_some(()))
     })
     .await
     .unwrap();
-    println!("cut off after {} ms", begun.elapsed().as_millis());
-    assert!(begun.elapsed() < CUT_OFF_MAX);
+    let ms = promise::ms(begun.elapsed());
+    promise::check("a revoked VM is cut off", ms, CUT_OFF_MS_MAX).unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 

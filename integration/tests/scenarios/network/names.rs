@@ -130,8 +130,8 @@ async fn until_answered_by(client: &Pod, to: &str, names: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_reach_services_by_name_also_while_agent_and_server_restart() {
-    let mut scene = scene().await;
+async fn pods_and_nodes_reach_services_by_name() {
+    let scene = scene().await;
     let client = &scene.clients[0];
     for short in ["orders:80", "orders.shop:80"] {
         until_answered_by(client, short, &["web-a", "web-b"]).await;
@@ -159,6 +159,15 @@ async fn pods_reach_services_by_name_also_while_agent_and_server_restart() {
     lookup.args(["--mount", "sh", "-c", script]);
     lookup.arg(node.folder().join("shop-client-a.resolv.conf"));
     run(&mut lookup).await.unwrap();
+    scene.remove().await;
+}
+
+/// Timed by the pods' resolver, which gives up after five seconds.
+#[tokio::test(flavor = "multi_thread")]
+async fn names_resolve_while_agent_and_server_restart() {
+    let mut scene = scene().await;
+    let client = &scene.clients[0];
+    until_answered_by(client, NAME, &["web-a", "web-b"]).await;
 
     // The agent is away for a moment. Still every lookup must succeed.
     let arguments = [

@@ -29,10 +29,10 @@ use tonic_health::pb::health_client::HealthClient;
 
 const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Longest time for a new flow to reach its client.
-const FLOW_MAX: Duration = Duration::from_secs(10);
+const FLOW_MAX: Duration = clustermesh_integration::scenario::WAIT;
 const PORT: u16 = 5432;
 /// Time limits for connections that must succeed, and for those that must fail.
-const REACHED_MS: &str = "20000";
+const REACHED_MS: &str = clustermesh_integration::scenario::WAIT_MS;
 const REFUSED_MS: &str = "300";
 /// Only `web` reaches `db`.
 const POLICY: &str = "\

@@ -7,17 +7,19 @@ use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecke
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
+use clustermesh_integration::scenario::encrypted::longest_echo_ms;
 use clustermesh_integration::scenario::outside::{self, ADDRESSES, PORT};
-use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::scenario::{NAMESPACE, WAIT_MS, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::verdict::Drops;
+
 const CONVERGED_SECONDS_MAX: u32 = 20;
 const DATABASE_PORT: u16 = 5_432;
-/// A connection without an answer for this long was dropped.
-const DROPPED_MS: &str = "400";
-/// An answer may take this long, because other tests share the processors.
-const ANSWERED_MS: &str = "6000";
+/// Time limit of an attempt that a loop repeats.
+const ATTEMPT_MS: &str = "400";
 /// An open connection that a policy forbids stands still for so long.
 const HELD: Duration = Duration::from_secs(4);
 
@@ -58,6 +60,11 @@ async fn reaches(from: &Pod, to: &str, patience_ms: &str) -> bool {
     let probe = ["probe", "--to", to, "--attempts", "1", "--timeout-ms"];
     let report = from.traffic(&[&probe[..], &[patience_ms]].concat()).await;
     report.unwrap()["ok"] == 1
+}
+
+/// Checks that a policy drops the connection.
+async fn assert_denied(lab: &Lab, from: &Pod, to: &str) {
+    Drops::of(lab).check_pod(from, to, false).await.unwrap();
 }
 
 fn file(lab: &Lab, text: &str) -> PathBuf {
@@ -104,11 +111,11 @@ async fn policies_on_trial_drop_nothing_and_their_effect_is_known_beforehand() {
         cluster.apply(&POLICY.replace("MODE", mode)).await.unwrap();
         cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
     };
+    let drops = Drops::of(&lab);
     let assert_reached = async |expected: [bool; 3], when: &str| {
         for (pod, expected) in pods.iter().zip(expected) {
-            let patience_ms = if expected { ANSWERED_MS } else { DROPPED_MS };
-            let found = reaches(pod, &to, patience_ms).await;
-            assert_eq!(found, expected, "{when}: {}", pod.name());
+            let checked = drops.check_pod(pod, &to, expected).await;
+            checked.unwrap_or_else(|error| panic!("{when}: {error:#}"));
         }
     };
     assert_reached([true; 3], "without a policy").await;
@@ -223,24 +230,23 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
     let at = |host: &str| format!("{host}:{PORT}");
     let (allowed, other) = (at(ADDRESSES[0]), at(OTHER));
-    assert!(
-        !reaches(&web, &allowed, DROPPED_MS).await,
-        "nobody asked yet"
-    );
-    assert!(reaches(&web, &at("api-1.example.org"), ANSWERED_MS).await);
-    assert!(reaches(&web, &allowed, ANSWERED_MS).await);
+    // Nobody has asked for the name yet.
+    assert_denied(&lab, &web, &allowed).await;
+    assert!(reaches(&web, &at("api-1.example.org"), WAIT_MS).await);
+    assert!(reaches(&web, &allowed, WAIT_MS).await);
     // A server that answers late delays nobody else, and the pod may connect as soon as it has the answer.
     let (slow, again) = (at("api-slow.example.org"), at("api-1.example.org"));
     let found = tokio::join!(
-        reaches(&web, &slow, ANSWERED_MS),
-        reaches(&web, &again, ANSWERED_MS)
+        reaches(&web, &slow, WAIT_MS),
+        reaches(&web, &again, WAIT_MS)
     );
     assert_eq!(found, (true, true), "one name is resolved slowly");
+    assert_denied(&lab, &web, &at("other.example.org")).await;
+    assert!(!reaches(&web, &at("api-1.example.net"), WAIT_MS).await);
     for name in ["other.example.org", "api-1.example.net"] {
-        assert!(!reaches(&web, &at(name), DROPPED_MS).await, "{name}");
-        assert!(reaches(&free, &at(name), ANSWERED_MS).await, "{name}");
+        assert!(reaches(&free, &at(name), WAIT_MS).await, "{name}");
     }
-    assert!(!reaches(&web, &other, DROPPED_MS).await);
+    assert_denied(&lab, &web, &other).await;
     let mut lookup = web.command(Path::new("getent"));
     lookup.args(["ahosts", "api-1.example.net"]);
     let found = run_unchecked(&mut lookup).await.unwrap();
@@ -264,14 +270,14 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     .unwrap();
     let node = lab.cluster_mut(0).node_mut(0);
     node.stop_agent(Signal::SIGKILL).await.unwrap();
-    assert!(reaches(&web, &allowed, ANSWERED_MS).await, "no agent");
+    assert!(reaches(&web, &allowed, WAIT_MS).await, "no agent");
     let node = lab.cluster_mut(0).node_mut(0);
     node.start_agent().await.unwrap();
     lab.cluster(0)
         .wait_converged(CONVERGED_SECONDS_MAX)
         .await
         .unwrap();
-    assert!(reaches(&web, &allowed, ANSWERED_MS).await, "another agent");
+    assert!(reaches(&web, &allowed, WAIT_MS).await, "another agent");
 
     // Without a proxy, a rule about HTTP closes its port. The status says why.
     let port = "protocol: TCP}]";
@@ -282,7 +288,7 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     let status = cluster.run_cli(&["status", "--wait"]).await.unwrap();
     let named = "shop/api: spec.egress[0].toPorts[0].rules";
     assert!(status.contains(named), "{status}");
-    assert!(!reaches(&web, &allowed, DROPPED_MS).await);
+    assert_denied(&lab, &web, &allowed).await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 
@@ -303,7 +309,7 @@ async fn pods_resolve_names_within_their_limits_while_the_agent_is_away() {
     let resolver =
         Process::start("resolver", standby, &node.folder().join("resolver.log")).unwrap();
     let at = |host: &str| format!("{host}:{PORT}");
-    assert!(reaches(&web, &at("api-1.example.org"), ANSWERED_MS).await);
+    assert!(reaches(&web, &at("api-1.example.org"), WAIT_MS).await);
     until(
         "the stand-by resolver knows the pod and the address",
         || async {
@@ -335,20 +341,20 @@ async fn pods_resolve_names_within_their_limits_while_the_agent_is_away() {
     assert!(resolves(&free, "api-1.example.net").await);
     // Only the agent can allow a new address.
     assert!(resolves(&web, "api-slow.example.org").await);
-    assert!(!reaches(&web, &at(SLOW), DROPPED_MS).await);
+    assert_denied(&lab, &web, &at(SLOW)).await;
     // An address that the kernel allows comes without asking anybody.
     drop(names);
-    assert!(reaches(&web, &at("api-1.example.org"), ANSWERED_MS).await);
+    assert!(reaches(&web, &at("api-1.example.org"), WAIT_MS).await);
 
     let node = lab.cluster_mut(0).node_mut(0);
     node.start_agent().await.unwrap();
     until(
         "the new address is allowed without another query",
-        || async { Ok(reaches(&web, &at(SLOW), DROPPED_MS).await.then_some(())) },
+        || async { Ok(reaches(&web, &at(SLOW), ATTEMPT_MS).await.then_some(())) },
     )
     .await
     .unwrap();
-    assert!(!reaches(&web, &at(OTHER), DROPPED_MS).await);
+    assert_denied(&lab, &web, &at(OTHER)).await;
     drop(resolver);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
@@ -397,15 +403,15 @@ async fn a_node_takes_and_sends_what_policies_for_it_allow_and_never_loses_its_s
         let to = format!("{}:{port}", to.address(false).unwrap());
         let probe = ["probe", "--to", &to, "--attempts", "1", "--timeout-ms"];
         let mut command = node.command(&traffic);
-        let report = run(command.args(probe).arg(DROPPED_MS)).await.unwrap();
+        let report = run(command.args(probe).arg(ATTEMPT_MS)).await.unwrap();
         let report: Value = serde_json::from_slice(&report.stdout).unwrap();
         report["ok"] == 1
     };
     let assert_passing = async |expected: [bool; 4], when: &str| {
         until(when, || async {
             let found = [
-                reaches(web, &own, DROPPED_MS).await,
-                reaches(other, &own, DROPPED_MS).await,
+                reaches(web, &own, ATTEMPT_MS).await,
+                reaches(other, &own, ATTEMPT_MS).await,
                 sends(db).await,
                 sends(other).await,
             ];
@@ -418,18 +424,26 @@ async fn a_node_takes_and_sends_what_policies_for_it_allow_and_never_loses_its_s
     let stream = ["stream", "--to", &own, "--every-ms", "20"];
     let allowed = web.start("stream", &stream).await.unwrap();
     let forbidden = other.start("stream", &stream).await.unwrap();
+    let ended_under_policy = web.start("short stream", &stream).await.unwrap();
     cluster.apply(HOST_POLICY).await.unwrap();
     assert_passing([true, false, true, false], "with a policy").await;
     tokio::time::sleep(HELD).await;
+    let report = ended_under_policy.finish().await.unwrap();
+    assert_eq!(report["broken"], false, "{report}");
     // The node hears of the next change, although no rule names its server.
     let deleted = ["delete", "ciliumclusterwidenetworkpolicy", "host"];
     cluster.run_cli(&deleted).await.unwrap();
     assert_passing([true; 4], "without it again").await;
     for (stream, stood_still) in [(allowed, false), (forbidden, true)] {
         let report = stream.finish().await.unwrap();
-        let longest_ms = report["echo_ms_max"].as_f64().unwrap();
-        let held_ms = HELD.as_secs_f64() * 1e3;
-        assert_eq!(longest_ms > held_ms, stood_still, "{report}");
+        let (longest_ms, held_ms) = (longest_echo_ms(&report), promise::ms(HELD));
+        if stood_still {
+            assert!(longest_ms > held_ms, "{report}");
+        } else {
+            assert_eq!(report["broken"], false, "{report}");
+            let what = "longest echo while a policy for the node comes and goes";
+            promise::check(what, longest_ms, held_ms).unwrap();
+        }
     }
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());

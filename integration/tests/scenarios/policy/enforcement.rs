@@ -11,24 +11,24 @@ use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
-use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::promise;
+use clustermesh_integration::scenario::encrypted::longest_echo_ms;
+use clustermesh_integration::scenario::{NAMESPACE, WAIT, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use crate::verdict::Drops;
 
 const CONVERGED_SECONDS_MAX: u32 = 20;
 const DATABASE_PORT: u16 = 5432;
 const OTHER_PORT: u16 = 5433;
 /// Port of a node that is forwarded to the database.
 const NODE_PORT: u16 = 30_432;
-/// A connection without an answer for this long was dropped. TCP sends a lost SYN again after a second.
-const DROPPED_MS: &str = "900";
 /// How long open connections are watched under a policy.
 const HELD: Duration = Duration::from_secs(4);
 /// How often policies change while pods connect.
 const CHANGES: usize = 12;
-/// Longest wait for a flow record.
-const RECORD_SECONDS_MAX: u64 = 20;
 
 /// A policy in the form for Kubernetes.
 const POLICY: &str = "\
@@ -176,16 +176,23 @@ impl Shop {
         ]
     }
 
-    /// Whether a pod reaches another by TCP. Both families must agree.
-    async fn reaches(&self, from: &str, to: &str, port: u16) -> bool {
-        let (from, to) = (&self.pods[from], &self.pods[to]);
-        let v4 = connects(from, to, port, false).await;
-        assert_eq!(v4, connects(from, to, port, true).await, "both families");
-        v4
+    /// Checks whether a pod may reach another by TCP, in both families.
+    async fn assert_reaches(&self, from: &str, to: &str, port: u16, is_allowed: bool) {
+        for v6 in [false, true] {
+            let to = server_of(&self.pods[to], port, v6);
+            self.assert_connects(&self.pods[from], &to, is_allowed)
+                .await;
+        }
+    }
+
+    async fn assert_connects(&self, from: &Pod, to: &str, is_allowed: bool) {
+        let drops = Drops::of(&self.lab);
+        drops.check_pod(from, to, is_allowed).await.unwrap();
     }
 
     /// Checks that only `web` reaches the database, from every node and cluster, and only on its port.
     async fn assert_enforced(&self, when: &str) {
+        println!("checking the policy: {when}");
         for (from, port, expected) in [
             ("web-far", DATABASE_PORT, true),
             ("web-b", DATABASE_PORT, true),
@@ -194,8 +201,7 @@ impl Shop {
             ("other-far", DATABASE_PORT, false),
             ("other-b", DATABASE_PORT, false),
         ] {
-            let found = self.reaches(from, "db-a", port).await;
-            assert_eq!(found, expected, "{when}: {from} to port {port}");
+            self.assert_reaches(from, "db-a", port, expected).await;
         }
     }
 
@@ -253,22 +259,15 @@ fn policy(name: &str, app: &str, rules: &str) -> String {
     )
 }
 
-async fn connects(from: &Pod, to: &Pod, port: u16, v6: bool) -> bool {
-    let to = SocketAddr::new(to.address(v6).unwrap().parse().unwrap(), port);
-    connects_to(from, &to.to_string()).await
+fn server_of(pod: &Pod, port: u16, v6: bool) -> String {
+    SocketAddr::new(pod.address(v6).unwrap().parse().unwrap(), port).to_string()
 }
 
-async fn connects_to(from: &Pod, to: &str) -> bool {
-    from.traffic(&probe(to)).await.unwrap()["ok"] == 1
-}
-
-/// Whether the node itself reaches a pod, as the kubelet's probes do.
-async fn node_connects(node: &Node, to: &Pod) -> bool {
-    let to = format!("{}:{DATABASE_PORT}", to.address(false).unwrap());
-    let mut command = node.command(&node.binaries().join("clustermesh-lab-traffic"));
-    let report = run(command.args(probe(&to))).await.unwrap();
-    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
-    report["ok"] == 1
+/// One attempt that gives up soon. A failure proves nothing, so only loops use it.
+async fn connects(from: &Pod, to: &Pod) -> bool {
+    let to = server_of(to, DATABASE_PORT, false);
+    let probe = ["probe", "--to", &to, "--attempts", "1"];
+    from.traffic(&probe).await.unwrap()["ok"] == 1
 }
 
 /// Whether a node answers the machine of its cluster's server.
@@ -278,19 +277,6 @@ async fn answers_server(lab: &Lab) -> bool {
     let mut ping = command_in(cluster.server_netns(), None, Path::new("ping"));
     let output = run_unchecked(ping.args(["-c1", "-W1", &address])).await;
     output.unwrap().status.success()
-}
-
-/// Arguments for one attempt.
-fn probe(to: &str) -> [&str; 7] {
-    [
-        "probe",
-        "--to",
-        to,
-        "--attempts",
-        "1",
-        "--timeout-ms",
-        DROPPED_MS,
-    ]
 }
 
 /// Makes the node forward a port of its own to a pod, as kube-proxy does. The pod sees an address of the node.
@@ -336,33 +322,34 @@ async fn denial(node: &Node, source: &Pod, again: impl AsyncFn()) -> Value {
     let record = async {
         tokio::select! { record = found => record, () = traffic => unreachable!() }
     };
-    tokio::time::timeout(Duration::from_secs(RECORD_SECONDS_MAX), record)
-        .await
-        .unwrap()
+    tokio::time::timeout(WAIT, record).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn web_reaches_the_database_from_every_node_and_cluster_and_a_third_pod_does_not() {
     let mut shop = Shop::open().await;
     for from in ["other-near", "other-far", "other-b"] {
-        assert!(shop.reaches(from, "db-a", DATABASE_PORT).await, "{from}");
+        shop.assert_reaches(from, "db-a", DATABASE_PORT, true).await;
     }
     let node_port = lead_to(shop.lab.cluster(0).node(0), &shop.pods["db-a"]).await;
-    assert!(connects_to(&shop.pods["other-near"], &node_port).await);
+    shop.assert_connects(&shop.pods["other-near"], &node_port, true)
+        .await;
     shop.lab.cluster(0).apply(POLICY).await.unwrap();
     shop.converge().await;
     shop.assert_enforced("applied").await;
     shop.assert_explained().await;
     // The node itself is admitted, but not pods whose connections it forwards.
-    assert!(!connects_to(&shop.pods["other-near"], &node_port).await);
+    shop.assert_connects(&shop.pods["other-near"], &node_port, false)
+        .await;
     // The database gets answers to connections that it opens itself.
-    assert!(shop.reaches("db-a", "other-b", OTHER_PORT).await);
+    shop.assert_reaches("db-a", "other-b", OTHER_PORT, true)
+        .await;
 
     // The node's record names the policy and the rule that is missing.
     let node = shop.lab.cluster(0).node(0);
     let (other, database) = (&shop.pods["other-b"], &shop.pods["db-a"]);
     let again = async || {
-        connects(other, database, DATABASE_PORT, false).await;
+        connects(other, database).await;
     };
     let record = denial(node, other, again).await;
     assert_eq!(record["policies"], serde_json::json!(["shop/database"]));
@@ -382,23 +369,20 @@ async fn web_reaches_the_database_from_every_node_and_cluster_and_a_third_pod_do
     for app in ["web", "other"] {
         cluster.apply(&workload("other-near", app)).await.unwrap();
         until(&format!("the pod is judged as {app}"), || async {
-            let reaches = connects(
-                &shop.pods["other-near"],
-                &shop.pods["db-a"],
-                DATABASE_PORT,
-                false,
-            )
-            .await;
+            let reaches = connects(&shop.pods["other-near"], &shop.pods["db-a"]).await;
             Ok((reaches == (app == "web")).then_some(()))
         })
         .await
         .unwrap();
+        shop.assert_reaches("other-near", "db-a", DATABASE_PORT, app == "web")
+            .await;
     }
 
     let deleted = ["delete", "networkpolicy", "shop/database"];
     cluster.run_cli(&deleted).await.unwrap();
     shop.converge().await;
-    assert!(shop.reaches("other-b", "db-a", DATABASE_PORT).await);
+    shop.assert_reaches("other-b", "db-a", DATABASE_PORT, true)
+        .await;
 
     // Cilium's kind of policy. It admits pods of this cluster, except those that are denied.
     shop.enforce(CILIUM_POLICY).await;
@@ -408,14 +392,14 @@ async fn web_reaches_the_database_from_every_node_and_cluster_and_a_third_pod_do
         ("other-near", DATABASE_PORT, false),
         ("web-b", DATABASE_PORT, false),
     ] {
-        let found = shop.reaches(from, "db-a", port).await;
-        assert_eq!(found, expected, "{from} to port {port}");
+        shop.assert_reaches(from, "db-a", port, expected).await;
     }
 
     let deleted = ["delete", "ciliumnetworkpolicy", "shop/database"];
     cluster.run_cli(&deleted).await.unwrap();
     shop.converge().await;
-    assert!(shop.reaches("other-b", "db-a", DATABASE_PORT).await);
+    shop.assert_reaches("other-b", "db-a", DATABASE_PORT, true)
+        .await;
     assert_eq!(shop.lab.remove().await, Vec::<String>::new());
 }
 
@@ -431,13 +415,19 @@ async fn a_policy_for_the_whole_cluster_decides_first_and_policies_may_be_for_th
     let mut shop = Shop::in_lab(lab, &[("db-a", 0, 0), ("web-a", 0, 0), ("other-a", 0, 0)]).await;
     let cluster = shop.lab.cluster(0);
     let check = async |when: &str, expected: [bool; 4]| {
-        let found = [
-            shop.reaches("web-a", "db-a", DATABASE_PORT).await,
-            shop.reaches("other-a", "db-a", DATABASE_PORT).await,
-            shop.reaches("other-a", "db-a", OTHER_PORT).await,
-            node_connects(cluster.node(0), &shop.pods["db-a"]).await,
+        println!("checking the policies: {when}");
+        let ways = [
+            ("web-a", DATABASE_PORT),
+            ("other-a", DATABASE_PORT),
+            ("other-a", OTHER_PORT),
         ];
-        assert_eq!(found, expected, "{when}");
+        for ((from, port), is_allowed) in ways.into_iter().zip(expected) {
+            shop.assert_reaches(from, "db-a", port, is_allowed).await;
+        }
+        // The node itself connects, as the kubelet's probes do.
+        let to = server_of(&shop.pods["db-a"], DATABASE_PORT, false);
+        let (node, drops) = (cluster.node(0).traffic_command(), Drops::of(&shop.lab));
+        drops.check(node, &to, expected[3]).await.unwrap();
     };
     check("without policies", [true; 4]).await;
     shop.enforce(POLICY).await;
@@ -501,13 +491,15 @@ spec:
 ";
     let cluster = shop.lab.cluster(0);
     cluster.apply(egress).await.unwrap();
+    let [allowed, forbidden] =
+        ["db-a", "other-near"].map(|to| server_of(&shop.pods[to], DATABASE_PORT, false));
     // No pod with that label has ever been on this node.
     for round in 0..3 {
         let name = format!("job-{round}");
         cluster.apply(&workload(&name, "job")).await.unwrap();
         let job = cluster.node(1).add_pod(NAMESPACE, &name).await.unwrap();
-        assert!(!connects(&job, &shop.pods["other-near"], DATABASE_PORT, false).await);
-        assert!(connects(&job, &shop.pods["db-a"], DATABASE_PORT, false).await);
+        shop.assert_connects(&job, &forbidden, false).await;
+        shop.assert_connects(&job, &allowed, true).await;
         job.delete().await.unwrap();
     }
     // The same if the agent has just started and cannot reach its server.
@@ -535,7 +527,7 @@ spec:
         .add_pod(NAMESPACE, "job-late")
         .await
         .unwrap();
-    assert!(!connects(&job, &shop.pods["other-near"], DATABASE_PORT, false).await);
+    shop.assert_connects(&job, &forbidden, false).await;
     assert_eq!(shop.lab.remove().await, Vec::<String>::new());
 }
 
@@ -553,19 +545,37 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
     };
 
     // Connections that are older than the first policy. Those that it does not allow stand still while it is in force.
-    let allowed = shop.open_connection("web-far", "db-a").await;
+    let mut allowed = Vec::new();
+    for _ in 0..2 {
+        allowed.push(shop.open_connection("web-far", "db-a").await);
+        allowed.push(shop.open_connection("db-a", "other-b").await);
+    }
     let forbidden = shop.open_connection("other-far", "db-a").await;
-    let own = shop.open_connection("db-a", "other-b").await;
     shop.enforce(POLICY).await;
+    Drops::of(&shop.lab).until_denied(1).await.unwrap();
     tokio::time::sleep(HELD).await;
-    delete("database").await;
-    let held_ms = HELD.as_secs_f64() * 1e3;
-    for (stream, stood_still) in [(allowed, false), (forbidden, true), (own, false)] {
+    let finish = async |stream: Process| {
         let report = stream.finish().await.unwrap();
         assert_eq!(report["broken"], false, "{report}");
-        let longest_ms = report["echo_ms_max"].as_f64().unwrap();
-        assert_eq!(longest_ms > held_ms, stood_still, "{report}");
+        longest_echo_ms(&report)
+    };
+    // A stream waits for its last echo, so these two get one while the policy is in force.
+    let mut longest_ms = 0;
+    for stream in allowed.split_off(2) {
+        longest_ms = longest_ms.max(finish(stream).await);
     }
+    delete("database").await;
+    for stream in allowed {
+        longest_ms = longest_ms.max(finish(stream).await);
+    }
+    let held_ms = promise::ms(HELD);
+    promise::check(
+        "longest echo while a policy comes and goes",
+        longest_ms,
+        held_ms,
+    )
+    .unwrap();
+    assert!(finish(forbidden).await > held_ms);
 
     // All pods except one are admitted, on the port with that name.
     let [v4, v6] = shop.ranges("other-far");
@@ -582,11 +592,7 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
         ("other-far", DATABASE_PORT, false),
         ("web-far", OTHER_PORT, false),
     ] {
-        assert_eq!(
-            shop.reaches(from, "db-a", port).await,
-            expected,
-            "{from} {port}"
-        );
+        shop.assert_reaches(from, "db-a", port, expected).await;
     }
 
     // Two forms of the same policy replace each other again and again. Allowed connections must always succeed, and no
@@ -601,16 +607,19 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
         "{}:{DATABASE_PORT}",
         shop.pods["db-a"].address(false).unwrap()
     );
-    let probe = ["probe", "--to", &to, "--timeout-ms", "900"];
+    let probe = ["probe", "--to", &to];
     let web = shop.pods["web-far"].start("probe", &probe).await.unwrap();
     let other = shop.pods["other-near"]
         .start("probe", &probe)
         .await
         .unwrap();
+    let drops = Drops::of(&shop.lab);
+    let denied = drops.denied().unwrap();
     for turn in 0..CHANGES {
         let text = if turn % 2 == 0 { POLICY } else { &one_range };
         shop.enforce(text).await;
     }
+    drops.until_denied(denied + 1).await.unwrap();
     let (web, other) = (web.finish().await.unwrap(), other.finish().await.unwrap());
     assert!(
         web["ok"].as_u64() > Some(0) && web["ok"] == web["attempts"],
@@ -634,11 +643,7 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
         ("db-a", OTHER_PORT, false),
         ("other-far", DATABASE_PORT, false),
     ] {
-        assert_eq!(
-            shop.reaches("other-near", to, port).await,
-            expected,
-            "{to} {port}"
-        );
+        shop.assert_reaches("other-near", to, port, expected).await;
     }
     assert_eq!(shop.lab.remove().await, Vec::<String>::new());
 }

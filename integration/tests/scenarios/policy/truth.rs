@@ -6,9 +6,11 @@ use std::net::SocketAddr;
 
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
-use clustermesh_integration::scenario::one_cluster;
+use clustermesh_integration::scenario::{WAIT_MS, one_cluster};
 use serde::Deserialize;
 use serde_json::{Value, json};
+
+use crate::verdict::Drops;
 
 const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Pods, in the order of the tables' rows and columns.
@@ -17,11 +19,8 @@ const PODS: [&str; 9] = [
 ];
 /// Ports of each pod, in the order of the marks.
 const PORTS: [(u16, &str); 4] = [(80, "tcp"), (81, "tcp"), (80, "udp"), (81, "udp")];
-/// A connection without an answer for this long was dropped.
-const DROPPED_MS: &str = "400";
-/// Connections that should succeed and did not are tried again with this time limit, because other tests share the
-/// processors.
-const ANSWERED_MS: &str = "8000";
+/// Time limit of the first attempt at all cells. Those that should answer and have not are tried again, without one.
+const ATTEMPT_MS: &str = "400";
 /// Tables that are tried; `TABLES=all` tries every one.
 const TABLES_TRIED: usize = 16;
 
@@ -151,6 +150,7 @@ async fn every_cell_of_the_truth_tables_is_as_connections_find_it() {
         .flat_map(|from| others(from).map(move |to| (from, to)))
         .flat_map(|(from, to)| (0..PORTS.len()).map(move |port| (from, to, port)))
         .collect();
+    let drops = Drops::of(&lab);
     for (number, table) in tables.iter().take(tried).enumerate() {
         let path = lab.folder().join("table.json");
         std::fs::write(&path, world.policies(table)).unwrap();
@@ -158,9 +158,10 @@ async fn every_cell_of_the_truth_tables_is_as_connections_find_it() {
         cluster.run_cli(&["apply", "-f", file]).await.unwrap();
         cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
         let expected = allowed(table);
-        let mut answered = world.ask(&all, DROPPED_MS).await;
+        let denied = drops.denied().unwrap();
+        let mut answered = world.ask(&all, ATTEMPT_MS).await;
         let late: BTreeSet<Cell> = expected.difference(&answered).copied().collect();
-        answered.extend(world.ask(&late, ANSWERED_MS).await);
+        answered.extend(world.ask(&late, WAIT_MS).await);
         let wrong: Vec<String> = answered
             .symmetric_difference(&expected)
             .map(|(from, to, port)| {
@@ -173,6 +174,8 @@ async fn every_cell_of_the_truth_tables_is_as_connections_find_it() {
             .collect();
         let policies = world.policies(table);
         assert!(wrong.is_empty(), "table {number}: {wrong:#?}\n{policies}");
+        let silent = u64::try_from(all.len() - expected.len()).unwrap();
+        drops.until_denied(denied + silent).await.unwrap();
         cluster.run_cli(&["delete", "-f", file]).await.unwrap();
     }
     println!("{tried} tables with {} cells each", all.len());

@@ -13,7 +13,7 @@ use clustermesh_integration::judges::group::own_addresses;
 use clustermesh_integration::lab::binaries_folder;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = clustermesh_integration::scenario::WAIT;
 /// `snapshot restore` adds this to the revision.
 const BUMP: i64 = 1_000_000_000;
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
-use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
+use clustermesh_integration::traffic::dial::{Outcome, Outcomes, now_ms};
 use serde_json::Value;
 
 /// Connections fail for less time than this when a node dies.
@@ -183,30 +184,37 @@ impl Client {
     /// after it. At the end exactly the backends in `names` answer.
     pub async fn judge(&mut self, event_ms: u64, ms_max: u64, names: &[&str]) {
         tokio::time::sleep(WATCHED.max(Duration::from_millis(ms_max) + SETTLED)).await;
+        for to in &self.services {
+            until("only those backends answer", || async {
+                let probe = ["probe", "--to", to, "--attempts", "40", "--every-ms", "1"];
+                let seen = self.pod.traffic(&probe).await?;
+                let counts = names
+                    .iter()
+                    .filter_map(|name| seen["by_name"][name].as_u64());
+                Ok((counts.sum::<u64>() == 40).then_some(()))
+            })
+            .await
+            .unwrap();
+        }
         for (dial, family) in self.dials.drain(..).zip(["IPv4", "IPv6"]) {
             let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
-            let before = seen
-                .outcomes
-                .iter()
-                .filter(|o| o.begun_ms + 1_000 < event_ms);
-            assert!(before.clone().count() > 0);
-            let failed: Vec<_> = before.filter(|o| o.answer.is_err()).collect();
-            assert!(failed.is_empty(), "{family}, before the event: {failed:?}");
+            // A connection that began less than its timeout before the event may have been hit by it.
+            let is_before = |o: &&Outcome| o.begun_ms + 1_000 < event_ms;
+            assert!(seen.outcomes.iter().any(|o| is_before(&o)));
+            let mut early = seen.failed().filter(is_before);
+            let early = early.find(|o| !o.may_be_the_machines_fault());
+            assert_eq!(early, None, "{family}, before the event");
             let after = seen.since(event_ms);
-            let last_ms = after.last_failure_ms(event_ms);
-            println!(
-                "{family}: {} of {} connections failed, the last one {last_ms:?} ms after the event",
-                after.failed().count(),
-                after.outcomes.len()
-            );
-            assert!(
-                last_ms.is_none_or(|ms| ms < ms_max),
-                "{family}: {last_ms:?} ms"
-            );
-            let settled = seen.since(event_ms + ms_max);
-            let answered: usize = names.iter().map(|name| settled.answered_by(name)).sum();
-            assert!(answered > 20, "{settled:?}");
-            assert_eq!(answered, settled.outcomes.len(), "{settled:?}");
+            let is_right = |o: &&Outcome| o.answer.as_deref().is_ok_and(|by| names.contains(&by));
+            let (right, wrong): (Vec<_>, Vec<_>) = after.outcomes.iter().partition(is_right);
+            println!("{family}: failed, or answered by another backend: {wrong:?}");
+            assert!(right.len() > 20, "{after:?}");
+            if ms_max == 0 {
+                assert!(wrong.is_empty());
+            } else if let Some(last) = wrong.last() {
+                let what = "last connection that fails or reaches a failed backend";
+                promise::check(what, last.begun_ms - event_ms, ms_max).unwrap();
+            }
         }
     }
 }

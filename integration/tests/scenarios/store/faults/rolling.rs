@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run;
-use clustermesh_integration::older;
+use clustermesh_integration::scenario::WAIT;
+use clustermesh_integration::{older, promise};
 use nix::sys::signal::Signal;
 use tokio::process::Command;
 
@@ -16,7 +17,7 @@ use super::support::{
 /// Load between two restarts.
 const BETWEEN: Duration = Duration::from_millis(500);
 /// Slightly less than the time that replicas wait for their leader before they elect another one.
-const HANDED_OVER_MAX: Duration = Duration::from_millis(800);
+const HANDED_OVER_MS_MAX: u64 = 800;
 
 /// Whether one of them reports that it is the leader itself. The others may learn of it later.
 async fn one_leads(cluster: &Cluster, among: &[usize]) -> bool {
@@ -43,11 +44,13 @@ async fn rolling_restart_hands_over_and_loses_nothing() -> Result<()> {
                 let ended = Instant::now();
                 while !one_leads(cluster, &rest).await {
                     ensure!(
-                        ended.elapsed() < HANDED_OVER_MAX,
+                        ended.elapsed() < WAIT,
                         "nobody leads: {}",
                         cluster.replica(index).log_text()?
                     );
                 }
+                let ms = promise::ms(ended.elapsed());
+                promise::check("a stopped leader has a successor", ms, HANDED_OVER_MS_MAX)?;
             }
             load.goes_on(&rest).await?;
             cluster.replica_mut(index).start().await?;

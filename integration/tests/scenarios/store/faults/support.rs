@@ -7,14 +7,16 @@ use clustermesh_api::etcd::rpc::StatusResponse;
 use clustermesh_integration::history::{Load, LoadConfig};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
+use clustermesh_integration::scenario::WAIT_SECONDS_MAX;
 
 /// Places of the replicas.
 pub const ALL: [usize; 3] = [0, 1, 2];
 /// Longest time for a group to agree on a leader.
-const LEADER_SECONDS_MAX: u64 = 30;
+const LEADER_SECONDS_MAX: u64 = WAIT_SECONDS_MAX;
 /// Longest time without an acknowledged write while a majority is up and connected. An election takes one to two
 /// seconds. The rest is for a busy machine.
-const GAP_MAX: Duration = Duration::from_secs(12);
+const GAP_MS_MAX: u64 = 12_000;
 /// Polling interval.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -68,8 +70,9 @@ pub async fn load(cluster: &Cluster) -> Result<Load> {
 pub async fn finish(load: Load, cluster: &Cluster, scenario: &str) -> Result<()> {
     let verdict = load.finish(cluster).await?;
     verdict.check(scenario)?;
-    ensure!(verdict.longest_gap < GAP_MAX, "{verdict}");
-    Ok(())
+    let what = format!("longest time without a write: {scenario}");
+    promise::check(&what, promise::ms(verdict.longest_gap), GAP_MS_MAX)
+        .with_context(|| verdict.to_string())
 }
 
 /// The leader on which the replicas in `among` agree.
