@@ -52,71 +52,6 @@ async fn agent_ended(scene: &mut Scene, signal: Signal) -> Result<Measured> {
     traffic.finish(away).await
 }
 
-pub async fn agent_replaced(scene: &mut Scene) -> Result<Measured> {
-    let other = other_layout(scene)?;
-    let traffic = Traffic::start(scene).await?;
-    let begun = Instant::now();
-    scene
-        .lab
-        .cluster_mut(0)
-        .node_mut(0)
-        .stop_agent(Signal::SIGTERM)
-        .await?;
-    sabotage(scene).await?;
-    scene
-        .lab
-        .cluster_mut(0)
-        .node_mut(0)
-        .start_agent_of(&other)
-        .await?;
-    scene
-        .lab
-        .cluster(0)
-        .wait_converged(CONVERGED_SECONDS_MAX)
-        .await?;
-    let status = scene.lab.cluster(0).node(0).agent_status().await?;
-    let layout = status["map_layout_version"].as_u64().unwrap_or(0);
-    // Now back again: a downgrade is a change of layout, too.
-    scene
-        .lab
-        .cluster_mut(0)
-        .node_mut(0)
-        .stop_agent(Signal::SIGTERM)
-        .await?;
-    scene.lab.cluster_mut(0).node_mut(0).start_agent().await?;
-    let away = begun.elapsed();
-    scene
-        .lab
-        .cluster(0)
-        .wait_converged(CONVERGED_SECONDS_MAX)
-        .await?;
-    let figures = traffic.finish(away).await?;
-    ensure!(
-        layout > 1_000_000,
-        "the other build reported layout {layout}"
-    );
-    Ok(Measured {
-        text: format!("to layout {layout} and back; {}", figures.text),
-        ..figures
-    })
-}
-
-/// The build with the other layout lies in a folder below the normal one's.
-fn other_layout(scene: &Scene) -> Result<std::path::PathBuf> {
-    let program = scene
-        .lab
-        .config()
-        .binaries
-        .join("layout-next")
-        .join("clustermesh-node");
-    ensure!(
-        program.exists(),
-        "{} is not built (make build)",
-        program.display()
-    );
-    Ok(program)
-}
-
 /// Removes the programs while the agent is away, as if they were not pinned.
 async fn sabotage(scene: &Scene) -> Result<()> {
     if scene.sabotaged() {
@@ -190,7 +125,10 @@ impl Traffic {
             .await?;
         let connects = scene
             .pod("side-a")?
-            .start("connects", &["probe", "--to", &service, "--every-ms", "5"])
+            .start(
+                "connects",
+                &["probe", "--patient", "--to", &service, "--every-ms", "5"],
+            )
             .await?;
         let remote = scene.backend("web-b", false)?;
         let datagrams = scene

@@ -7,14 +7,17 @@ use anyhow::{Result, bail, ensure};
 use super::report::Measured;
 use super::scene::{NAMESPACE, Scene};
 use crate::lab::cluster::Cluster;
+use crate::promise;
 use crate::scenario::outside::{self, NETWORKS, server};
 use crate::scenario::until;
 use crate::traffic::dial::{Outcomes, now_ms};
 
 /// Longest that a policy may take to be in force everywhere, seconds.
 const IN_FORCE_SECONDS_MAX: u32 = 20;
-/// How long clients go on after the death.
-const WATCHED: Duration = Duration::from_secs(3);
+/// How long clients go on after the death. The next gateway must serve before that.
+const WATCHED_MS: u64 = 3_000;
+/// Timeout of a client that waits for retransmitted SYNs.
+const PATIENT_MS: u64 = 8_000;
 const POLICY: &str = "shop/clients";
 
 pub async fn gateway_dies(scene: &mut Scene) -> Result<Measured> {
@@ -80,7 +83,8 @@ async fn measure(scene: &Scene) -> Result<Measured> {
     .await?;
     let mut dials = Vec::new();
     // One client gives up soon, which shows how long the gateway was away. The other one waits longer.
-    for (label, timeout_ms) in [("hasty", "250"), ("patient", "8000")] {
+    for (label, timeout_ms) in [("hasty", 250), ("patient", PATIENT_MS)] {
+        let timeout_ms = timeout_ms.to_string();
         let dial = [
             "dial",
             "--to",
@@ -88,14 +92,21 @@ async fn measure(scene: &Scene) -> Result<Measured> {
             "--every-ms",
             "20",
             "--timeout-ms",
-            timeout_ms,
+            &timeout_ms,
         ];
         dials.push(client.start(label, &dial).await?);
     }
     let died_ms = now_ms();
     scene.lab.cluster(0).set_line_of(0, false).await?;
     let dead_ms = now_ms();
-    tokio::time::sleep(WATCHED).await;
+    tokio::time::sleep(Duration::from_millis(WATCHED_MS)).await;
+    until("the second gateway serves", || async {
+        let seen = client
+            .traffic(&["probe", "--to", &to, "--attempts", "3"])
+            .await?;
+        Ok((seen["by_name"][&second] == 3).then_some(()))
+    })
+    .await?;
     let mut seen: Vec<Outcomes> = Vec::new();
     for dial in dials {
         seen.push(serde_json::from_value(dial.finish().await?)?);
@@ -104,22 +115,19 @@ async fn measure(scene: &Scene) -> Result<Measured> {
         bail!("two clients were started");
     };
     let missed_ms = hasty.last_failure_ms(died_ms).unwrap_or_default();
-    ensure!(
-        hasty.since(died_ms + missed_ms + 1).answered_by(&second) > 0,
-        "no connection left by the second gateway"
-    );
-    // A connection that was under way through the gateway may fail.
-    let others = patient
+    let is_stray = |address: &String| *address != first && *address != second;
+    let stray = patient
         .outcomes
         .iter()
-        .find(|outcome| match &outcome.answer {
-            Ok(address) => *address != first && *address != second,
-            Err(_) => outcome.begun_ms > dead_ms,
-        });
-    ensure!(
-        others.is_none(),
-        "failed, or left by another way: {others:?}"
-    );
+        .find(|o| o.answer.as_ref().is_ok_and(is_stray));
+    ensure!(stray.is_none(), "left by another way: {stray:?}");
+    // A connection that was under way through the gateway may fail.
+    let later = patient.since(dead_ms + 1);
+    let refused = later.failed().find(|outcome| !outcome.has_timed_out());
+    ensure!(refused.is_none(), "{refused:?}");
+    let what = "the next egress gateway serves";
+    let waited_in_vain_ms = later.failed().next().map_or(0, |_| PATIENT_MS);
+    promise::enforce(what, missed_ms.max(waited_in_vain_ms), WATCHED_MS)?;
     #[expect(clippy::cast_precision_loss, reason = "a few seconds")]
     let number = missed_ms as f64;
     Ok(Measured::new(

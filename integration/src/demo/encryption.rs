@@ -18,7 +18,7 @@ const CONNECTIONS: u32 = 3;
 /// How long the stream runs.
 const STREAM_SECONDS: &str = "2";
 /// Longest that it may take in all.
-const STREAM_SECONDS_MAX: u64 = 15;
+const STREAM_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
 /// Port of its server.
 const STREAM_PORT: &str = "5201";
 

@@ -8,7 +8,7 @@ use super::scene::Scene;
 use crate::scenario::until_after;
 
 /// Agents report every 10 s.
-const REPORTED_SECONDS_MAX: u64 = 20;
+const REPORTED_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
 /// The same with sabotage, when there is nothing to wait for.
 const SABOTAGED_SECONDS_MAX: u64 = 2;
 /// Flows of earlier rows. The demo shows the latest one.

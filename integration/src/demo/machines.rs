@@ -10,12 +10,14 @@ use super::report::Measured;
 use super::scene::{NAMESPACE, Scene, socket_address};
 use crate::lab::machine::Machine;
 use crate::lab::{Lab, LabConfig};
+use crate::promise;
 use crate::scenario::workload;
+use crate::scenario::{WAIT, until};
 use crate::traffic::dial::{Outcomes, now_ms};
 
 const DB_PORT: u16 = 5432;
 /// From the pasted line to the first answer under the service's address.
-const SERVES_MAX: Duration = Duration::from_secs(30);
+const SERVES_MS_MAX: u64 = 30_000;
 /// Clients are watched for this long before the machine dies, and after.
 const WATCHED_BEFORE: Duration = Duration::from_secs(1);
 const WATCHED_AFTER: Duration = Duration::from_secs(4);
@@ -74,9 +76,9 @@ async fn join_in(lab: &mut Lab, sabotaged: bool) -> Result<Measured> {
         if report["by_name"]["db-1"].is_u64() {
             break;
         }
-        ensure!(begun.elapsed() < SERVES_MAX, "not a backend yet: {report}");
+        ensure!(begun.elapsed() < 2 * WAIT, "not a backend yet: {report}");
     }
-    let serves = begun.elapsed().as_secs_f64();
+    let serves = begun.elapsed();
 
     let dial = ["dial", "--to", &to, "--every-ms", "5"];
     let dial = client.start("dial", &dial).await?;
@@ -84,12 +86,18 @@ async fn join_in(lab: &mut Lab, sabotaged: bool) -> Result<Measured> {
     let event_ms = now_ms();
     machine.kill().await?;
     sleep(WATCHED_AFTER).await;
+    until("the pod alone answers", || async {
+        let report = client
+            .traffic(&["probe", "--to", &to, "--attempts", "8"])
+            .await?;
+        Ok((report["by_name"]["db-0"] == 8).then_some(()))
+    })
+    .await?;
     let seen: Outcomes = serde_json::from_value(dial.finish().await?)?;
     let failed_ms = seen.since(event_ms).last_failure_ms(event_ms).unwrap_or(0);
-    ensure!(
-        failed_ms < DEAD_MS_MAX && seen.since(event_ms + DEAD_MS_MAX).answered_by("db-0") > 0,
-        "connections failed until {failed_ms} ms after the machine's death"
-    );
+    promise::enforce("a new VM is a backend", promise::ms(serves), SERVES_MS_MAX)?;
+    promise::enforce("a dead VM leaves its service", failed_ms, DEAD_MS_MAX)?;
+    let serves = serves.as_secs_f64();
     let dead = Duration::from_millis(failed_ms).as_secs_f64();
     Ok(Measured::new(
         serves,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::flows::{hubble_line, latest};
 use super::report::Measured;
 use super::scene::{BACKEND_PORT, NAMESPACE, Scene};
-use crate::scenario::until_after;
+use crate::scenario::{WAIT_MS, until_after};
 
 /// Longest that a policy may take to be in force everywhere, seconds.
 const IN_FORCE_SECONDS_MAX: u32 = 20;
@@ -16,12 +16,6 @@ const IN_FORCE_SECONDS_MAX: u32 = 20;
 const CONNECTIONS: u32 = 5;
 /// A connection without an answer for this long was dropped.
 const DROPPED_MS: &str = "300";
-/// Others have this long: a busy machine may be slow.
-const LET_IN_MS: &str = "5000";
-/// Longest time for a dropped connection to be in the flows.
-const FLOW_SECONDS_MAX: u64 = 20;
-/// The same with sabotage, when nothing is dropped.
-const SABOTAGED_SECONDS_MAX: u64 = 2;
 /// A pod that the policy does not admit.
 const STRANGER: &str = "side-b";
 
@@ -68,12 +62,7 @@ async fn dropped_flow(scene: &Scene) -> Result<Value> {
     let to = scene.backend("web-a", false)?;
     let from = format!("{NAMESPACE}/{STRANGER}");
     let stranger = scene.pod(STRANGER)?;
-    let seconds_max = if scene.sabotaged() {
-        SABOTAGED_SECONDS_MAX
-    } else {
-        FLOW_SECONDS_MAX
-    };
-    until_after(seconds_max, "a drop with its policy", || async {
+    until_after(scene.seconds_max(), "a drop with its policy", || async {
         let once = [
             "probe",
             "--to",
@@ -100,7 +89,7 @@ async fn judge(scene: &Scene) -> Result<()> {
         for v6 in [false, true] {
             let to = scene.backend("web-a", v6)?;
             let attempts = CONNECTIONS.to_string();
-            let patience_ms = if is_let_in { LET_IN_MS } else { DROPPED_MS };
+            let patience_ms = if is_let_in { WAIT_MS } else { DROPPED_MS };
             let probe = [
                 "probe",
                 "--to",

@@ -8,6 +8,8 @@ use nix::sys::signal::Signal;
 use super::report::Measured;
 use super::scene::{PODS, Scene};
 use crate::lab::process::Process;
+use crate::promise;
+use crate::scenario::until_after;
 use crate::traffic::dial::{Outcomes, now_ms};
 
 /// No new connection may fail later than this after a cluster, or the link to it, has died.
@@ -20,40 +22,63 @@ const BEFORE: Duration = Duration::from_millis(500);
 const CONVERGED_SECONDS_MAX: u32 = 30;
 
 /// A client that opens a connection to a global service every 50 ms.
-pub struct Load(Process);
+pub struct Load {
+    dial: Process,
+    pod: &'static str,
+    to: String,
+}
 
 impl Load {
-    pub async fn start(scene: &Scene, pod: &str, cluster: usize, service: &str) -> Result<Self> {
+    pub async fn start(
+        scene: &Scene,
+        pod: &'static str,
+        cluster: usize,
+        service: &str,
+    ) -> Result<Self> {
         let to = scene.service(cluster, service, false).await?;
         let dial = scene
             .pod(pod)?
             .start("dial", &["dial", "--to", &to])
             .await?;
         tokio::time::sleep(BEFORE).await;
-        Ok(Self(dial))
+        Ok(Self { dial, pod, to })
     }
 
-    /// Goes on for a while, then checks that connections failed only shortly after the event, and that `left` alone
-    /// answers from then on.
-    pub async fn judge(self, event_ms: u64, left: &str) -> Result<Measured> {
+    /// Goes on until `left` alone answers, then checks that this was so shortly after the event.
+    pub async fn judge(
+        self,
+        scene: &Scene,
+        what: &str,
+        event_ms: u64,
+        left: &str,
+    ) -> Result<Measured> {
         tokio::time::sleep(Duration::from_millis(FAILURE_MS_MAX) + AFTERWARDS).await;
-        let seen: Outcomes = serde_json::from_value(self.0.finish().await?)?;
-        let (after, settled) = (seen.since(event_ms), seen.since(event_ms + FAILURE_MS_MAX));
+        until_after(
+            scene.seconds_max(),
+            &format!("{left} alone answers"),
+            || async {
+                let report = scene.poll(self.pod, &self.to, 8).await?;
+                ensure!(report["by_name"][left] == 8, "{report}");
+                Ok(Some(()))
+            },
+        )
+        .await?;
+        let seen: Outcomes = serde_json::from_value(self.dial.finish().await?)?;
+        let after = seen.since(event_ms);
+        let wrong = after
+            .outcomes
+            .iter()
+            .rfind(|o| o.answer.as_deref() != Ok(left));
+        promise::enforce(
+            what,
+            wrong.map_or(0, |o| o.begun_ms - event_ms),
+            FAILURE_MS_MAX,
+        )?;
         let last_ms = after.last_failure_ms(event_ms).unwrap_or(0);
         let text = format!(
             "last failed connection after {last_ms} ms, {} of {} failed",
             after.failed().count(),
             after.outcomes.len()
-        );
-        ensure!(
-            last_ms < FAILURE_MS_MAX,
-            "{text}; {FAILURE_MS_MAX} ms are allowed"
-        );
-        let answered = settled.answered_by(left);
-        ensure!(
-            answered > 0 && answered == settled.outcomes.len(),
-            "{text}; then {answered} of {} answered by {left}",
-            settled.outcomes.len()
         );
         let number = last_ms as f64;
         Ok(Measured::new(
@@ -73,7 +98,14 @@ pub async fn cluster_killed(scene: &mut Scene) -> Result<Measured> {
     }
     let event_ms = now_ms();
     scene.lab.cluster_mut(1).power_off().await?;
-    let result = load.judge(event_ms, "web-a").await;
+    let result = load
+        .judge(
+            scene,
+            "a dead cluster leaves the service",
+            event_ms,
+            "web-a",
+        )
+        .await;
     if scene.sabotaged() {
         scene.lab.cluster_mut(0).node_mut(1).start_agent().await?;
     }

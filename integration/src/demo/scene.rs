@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::lab::Lab;
 use crate::lab::pod::Pod;
 use crate::lab::process::Process;
+use crate::scenario::WAIT_SECONDS_MAX;
 
 /// Port of every backend.
 pub const BACKEND_PORT: u16 = 8080;
@@ -171,22 +172,49 @@ impl Scene {
         Ok(socket_address(&address, SERVICE_PORT))
     }
 
-    /// Runs a bounded probe in a pod and returns its counts.
+    /// How long a row waits for something. With sabotage it never comes.
+    #[must_use]
+    pub fn seconds_max(&self) -> u64 {
+        if self.sabotaged() {
+            2
+        } else {
+            WAIT_SECONDS_MAX
+        }
+    }
+
+    /// Opens connections from a pod that must all succeed, and returns their counts. Only a lost packet fails one.
     ///
     /// # Errors
     /// When the tool fails.
     pub async fn probe(&self, pod: &str, to: &str, attempts: u32) -> Result<Value> {
-        self.pod(pod)?
-            .traffic(&[
-                "probe",
-                "--to",
-                to,
-                "--attempts",
-                &attempts.to_string(),
-                "--every-ms",
-                "2",
-            ])
-            .await
+        let patience: &[&str] = if self.sabotaged() {
+            &[]
+        } else {
+            &["--patient"]
+        };
+        self.connect(pod, to, attempts, patience).await
+    }
+
+    /// The same for a loop that waits for a change: an attempt without an answer ends after a second.
+    ///
+    /// # Errors
+    /// When the tool fails.
+    pub async fn poll(&self, pod: &str, to: &str, attempts: u32) -> Result<Value> {
+        self.connect(pod, to, attempts, &[]).await
+    }
+
+    async fn connect(&self, pod: &str, to: &str, attempts: u32, more: &[&str]) -> Result<Value> {
+        let attempts = attempts.to_string();
+        let probe = [
+            "probe",
+            "--to",
+            to,
+            "--attempts",
+            &attempts,
+            "--every-ms",
+            "2",
+        ];
+        self.pod(pod)?.traffic(&[&probe, more].concat()).await
     }
 }
 

@@ -7,13 +7,15 @@ use nix::sys::signal::Signal;
 
 use super::report::Measured;
 use super::scene::Scene;
+use crate::promise;
+use crate::scenario::WAIT;
 
 /// Connections of the spread check.
 const CONNECTIONS: u32 = 200;
 /// Least share that each cluster must get of evenly spread connections, percent.
 const SHARE_PERCENT_MIN: f64 = 30.0;
 /// Longest that a service may need to change over.
-const CHANGE_OVER_SECONDS_MAX: u64 = 10;
+const CHANGE_OVER_MS_MAX: u64 = 10_000;
 
 pub async fn spread(scene: &mut Scene) -> Result<Measured> {
     if scene.sabotaged() {
@@ -63,7 +65,7 @@ pub async fn failover_pod_deleted(scene: &mut Scene) -> Result<Measured> {
     if !scene.sabotaged() {
         scene.delete_pod("web-a").await?;
     }
-    let result = first_answer_of_b(scene, begun).await;
+    let result = first_answer_of_b(scene, "failover from a deleted pod", begun).await;
     if !scene.sabotaged() {
         scene.add_pod("web-a").await?;
     }
@@ -77,7 +79,7 @@ pub async fn failover_process_killed(scene: &mut Scene) -> Result<Measured> {
     if !scene.sabotaged() {
         scene.stop_server("web-a", Signal::SIGKILL).await?;
     }
-    let result = first_answer_of_b(scene, begun).await;
+    let result = first_answer_of_b(scene, "failover from a killed backend", begun).await;
     if !scene.sabotaged() {
         scene.start_server("web-a").await?;
     }
@@ -91,7 +93,7 @@ pub async fn failover_listener_closed(scene: &mut Scene) -> Result<Measured> {
     if !scene.sabotaged() {
         scene.signal_server("web-a", Signal::SIGUSR1)?;
     }
-    let result = first_answer_of_b(scene, begun).await;
+    let result = first_answer_of_b(scene, "failover from a closed listener", begun).await;
     if !scene.sabotaged() {
         scene.stop_server("web-a", Signal::SIGKILL).await?;
         scene.start_server("web-a").await?;
@@ -106,18 +108,15 @@ async fn before_failover(scene: &Scene) -> Result<()> {
 }
 
 /// Connects until the other cluster's backend answers; the time since the fault.
-async fn first_answer_of_b(scene: &Scene, begun: Instant) -> Result<Measured> {
+async fn first_answer_of_b(scene: &Scene, what: &str, begun: Instant) -> Result<Measured> {
     let to = scene.service(0, "pay", false).await?;
     let mut failed = 0;
-    let limit = Duration::from_secs(if scene.sabotaged() {
-        2
-    } else {
-        CHANGE_OVER_SECONDS_MAX
-    });
+    let limit = Duration::from_secs(scene.seconds_max());
     while begun.elapsed() < limit {
-        let report = scene.probe("client-a", &to, 5).await?;
+        let report = scene.poll("client-a", &to, 5).await?;
         failed += report["failed"].as_u64().unwrap_or(0);
         if report["by_name"]["web-b"].as_u64().unwrap_or(0) > 0 {
+            promise::enforce(what, promise::ms(begun.elapsed()), CHANGE_OVER_MS_MAX)?;
             let ms = begun.elapsed().as_secs_f64() * 1e3;
             let text = format!(
                 "first answer of cluster b after {ms:.0} ms, {failed} connects failed before"
@@ -154,8 +153,8 @@ async fn until(
     let to = scene.service(cluster, service, false).await?;
     let begun = Instant::now();
     let mut last = None;
-    while begun.elapsed() < Duration::from_secs(CHANGE_OVER_SECONDS_MAX) {
-        let report = scene.probe(client, &to, 20).await?;
+    while begun.elapsed() < WAIT {
+        let report = scene.poll(client, &to, 20).await?;
         let of = |name: &str| report["by_name"][name].as_u64().unwrap_or(0);
         if report["failed"] == 0 && wanted(of("web-a"), of("web-b")) {
             return Ok(());

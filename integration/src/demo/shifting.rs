@@ -9,6 +9,7 @@ use super::report::Measured;
 use super::scene::{BACKEND_PORT, NAMESPACE, SERVICE_PORT, Scene};
 use crate::lab::pod::Pod;
 use crate::lab::{Lab, LabConfig};
+use crate::promise;
 use crate::scenario::{until, workload};
 
 /// The service of the demo, as pods of every cluster call it.
@@ -16,7 +17,7 @@ const NAME: &str = "cart.shop.svc.clusterset.local:80";
 /// Connections of one check.
 const CONNECTIONS: u32 = 60;
 /// Longest that new connections may go to an evacuated cluster.
-const MOVED_MAX: Duration = Duration::from_secs(2);
+const MOVED_MS_MAX: u64 = 2_000;
 
 /// Backends that answer a pod under the name, sorted; each connection must succeed.
 async fn answering(client: &Pod) -> Result<Vec<String>> {
@@ -80,13 +81,13 @@ pub async fn evacuate(scene: &mut Scene) -> Result<Measured> {
         ..LabConfig::two_by_two()?
     };
     let mut lab = Lab::build(config).await?;
-    let result = evacuate_in(&mut lab, scene.sabotaged()).await;
+    let result = evacuate_in(&mut lab, scene).await;
     let left = lab.remove().await;
     ensure!(left.is_empty(), "clean-up: {left:?}");
     result
 }
 
-async fn evacuate_in(lab: &mut Lab, sabotaged: bool) -> Result<Measured> {
+async fn evacuate_in(lab: &mut Lab, scene: &Scene) -> Result<Measured> {
     lab.start().await?;
     let port = BACKEND_PORT.to_string();
     // Pods and their servers run until the end.
@@ -114,34 +115,45 @@ async fn evacuate_in(lab: &mut Lab, sabotaged: bool) -> Result<Measured> {
         })
         .await?;
     }
-    let probe = ["probe", "--to", NAME, "--every-ms", "5"];
+    let probe = ["probe", "--patient", "--to", NAME, "--every-ms", "5"];
     let load = clients[0].start("evacuation", &probe).await?;
     let begun = Instant::now();
     let ordered = async {
-        if sabotaged {
+        if scene.sabotaged() {
             return Ok(String::new());
         }
         lab.cluster(1).run_cli(&["evacuate", "b"]).await
     };
+    let limit = Duration::from_secs(scene.seconds_max());
     let moved = clients.iter().map(|client| async {
+        // When the last connections that cluster b answered had ended.
+        let mut last = Duration::ZERO;
         while answering(client).await? != ["web-a", "web-c"] {
+            last = begun.elapsed();
             ensure!(
-                begun.elapsed() < MOVED_MAX,
-                "cluster b still gets connections after {} s",
-                MOVED_MAX.as_secs()
+                last < limit,
+                "cluster b still gets connections after {last:.0?}"
             );
         }
-        Ok(())
+        Ok(last)
     });
     let moved = async {
-        try_join_all(moved).await?;
-        anyhow::Ok(begun.elapsed().as_secs_f64() * 1e3)
+        let last = try_join_all(moved).await?.into_iter().max();
+        anyhow::Ok((
+            last.unwrap_or_default(),
+            begun.elapsed().as_secs_f64() * 1e3,
+        ))
     };
     let (ordered, moved) = tokio::join!(ordered, moved);
     let report = load.finish().await?;
     ordered?;
-    let ms = moved?;
+    let (last, ms) = moved?;
     ensure!(report["failed"] == 0, "under load: {report}");
+    promise::enforce(
+        "new connections leave an evacuated cluster",
+        promise::ms(last),
+        MOVED_MS_MAX,
+    )?;
     let text = format!(
         "clients of all clusters use only a and c {ms:.0} ms after the order, {} connections under load, none failed",
         report["attempts"]

@@ -31,7 +31,9 @@ pub async fn cut(scene: &mut Scene) -> Result<Measured> {
     if scene.sabotaged() {
         scene.stop_server("web-a", Signal::SIGKILL).await?;
     }
-    let global = global.judge(cut_ms, "web-a").await;
+    let global = global
+        .judge(scene, "a cut link leaves the service", cut_ms, "web-a")
+        .await;
     // These changes are made during the cut. They must arrive after the link heals.
     scene
         .lab
@@ -110,6 +112,9 @@ async fn records(scene: &Scene) -> Result<Vec<Made>> {
 async fn start_probe(scene: &Scene, pod: &str, to: &str, label: &str) -> Result<Process> {
     scene
         .pod(pod)?
-        .start(label, &["probe", "--to", to, "--every-ms", "5"])
+        .start(
+            label,
+            &["probe", "--patient", "--to", to, "--every-ms", "5"],
+        )
         .await
 }

@@ -9,7 +9,8 @@ use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::store::gone;
 use clustermesh_integration::lab::{AttachMode, Lab, LabConfig};
-use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::scenario::encrypted::{Streams, all_backends_answer, pods};
+use clustermesh_integration::scenario::{NAMESPACE, one_cluster, until, workload};
 use nix::sys::signal::Signal;
 
 /// How long agent and server are away; the session's time to live is 15 s.
@@ -183,4 +184,37 @@ async fn sixty_seconds_without_agent_and_server_break_nothing_with_tcx() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sixty_seconds_without_agent_and_server_break_nothing_with_clsact() {
     agent_and_server_are_away(AttachMode::Clsact, Signal::SIGKILL).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_with_another_map_layout_takes_over_without_a_failed_connection() {
+    let mut lab = one_cluster(2).await.unwrap();
+    let (pods, servers) = pods(&lab).await.unwrap();
+    all_backends_answer(&lab, &pods).await.unwrap();
+    let vip = lab
+        .cluster(0)
+        .service_address(NAMESPACE, "web", false)
+        .await;
+    let vip = socket_address(&vip.unwrap(), 80);
+    let streams = Streams::begin(&pods).await.unwrap();
+    let probe = ["probe", "--patient", "--to", &vip, "--every-ms", "5"];
+    let connects = pods[0].start("connects", &probe).await.unwrap();
+    let mut layouts = Vec::new();
+    // To the other build and back, because a downgrade is a change of layout, too.
+    for program in ["layout-next/clustermesh-node", "clustermesh-node"] {
+        let program = lab.config().binaries.join(program);
+        let node = lab.cluster_mut(0).node_mut(0);
+        node.stop_agent(Signal::SIGTERM).await.unwrap();
+        node.start_agent_of(&program).await.unwrap();
+        let cluster = lab.cluster(0);
+        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        let status = cluster.node(0).agent_status().await.unwrap();
+        layouts.push(status["map_layout_version"].clone());
+    }
+    assert_ne!(layouts[0], layouts[1], "both builds have the same layout");
+    streams.finish().await.unwrap();
+    let report = connects.finish().await.unwrap();
+    assert!(report["failed"] == 0 && report["ok"] != 0, "{report}");
+    drop(servers);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
 }
