@@ -1,15 +1,13 @@
 #!/usr/bin/env bash
-# Builds programs as they were at pinned commits, once, into the cache folder. Upgrades are tested from them.
-# A commit leaves the list when a release no longer supports upgrades from it.
+# Builds the programs of the released commits, once, into the cache directory. Upgrades are tested from them.
 # Usage: build.sh [COMMIT]    prints the folder of its programs, with documents in `tree`; without a commit builds all
 set -euo pipefail
 cd "$(dirname "$0")"
 
 # Commit and programs.
 pinned=(
-    "d58e4b42685f8ddd445251fdb05878ad2972904d clustermesh-server"
     "4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
-    "a72e4844c2dd0ff5a93ade52011d54d12f7942f3 clustermesh clustermesh-server clustermesh-node clustermesh-cni"
+    "b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}

@@ -1,4 +1,4 @@
-//! Programs of earlier commits, for tests of upgrades.
+//! Programs of the released commits, for tests of upgrades.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -9,18 +9,25 @@ use tokio::process::Command;
 
 use crate::lab::binaries_folder;
 
-/// The first server whose store later servers can open.
-pub const FIRST_STORE: &str = "d58e4b42685f";
-/// The whole product with feature level 3 and map layout 4. Everything that worked then must work in every later
-/// release.
-pub const LEVEL_3: &str = "4bbeef8198f4";
-/// The last release with map layout 5. It has egress gateways.
-pub const LAYOUT_5: &str = "a72e4844c2dd";
+/// The release with feature level 3 and map layout 4.
+pub const LAYOUT_4: &str = "4bbeef8198f4";
+/// The release with map layout 6. It has policies, egress gateways and VMs.
+pub const LAYOUT_6: &str = "b9aafbc69427";
+/// Everything that worked in one of these must work in every later release, and their data must open.
+pub const RELEASES: [&str; 2] = [LAYOUT_4, LAYOUT_6];
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;
 /// This program makes traffic in the lab. It is no part of the product, so today's is used.
 const TRAFFIC: &str = "clustermesh-lab-traffic";
+
+/// Directory of what was recorded from a release's programs. Tests that read it need not build them.
+#[must_use]
+pub fn recorded(commit: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("older")
+        .join(commit)
+}
 
 /// Folder with the programs of a commit that `integration/older/build.sh` lists, and its documents in `tree`. `make
 /// setup` has built them.

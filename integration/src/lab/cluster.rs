@@ -40,6 +40,7 @@ pub struct Cluster {
     replicas: Vec<Replica>,
     nodes: Vec<Node>,
     same_pod_range: bool,
+    server_sections: &'static str,
 }
 
 /// Everything that one cluster must know of another to be its peer.
@@ -84,6 +85,7 @@ impl Cluster {
             replicas: Vec::new(),
             nodes: Vec::new(),
             same_pod_range: lab.config().same_pod_range,
+            server_sections: "",
         };
         for number in 1..=lab.config().replicas {
             if lab.config().servers_on_nodes {
@@ -382,7 +384,12 @@ key = "{pki}/{name}/remote.key"
                 endpoints = peer.endpoints,
             )?;
         }
-        Ok(config)
+        Ok(config + self.server_sections)
+    }
+
+    /// Adds sections to the configuration with which the replicas start for the first time.
+    pub const fn set_server_sections(&mut self, sections: &'static str) {
+        self.server_sections = sections;
     }
 
     /// Changes the configuration file of every replica. A server reads it at its next start.

@@ -1,33 +1,29 @@
-//! Agents of the release with map layout 5 are replaced by today's while a connection passes a gateway.
+//! Agents of the last release are replaced by today's while a connection passes a gateway.
 
-use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
 use clustermesh_integration::older;
 use clustermesh_integration::scenario::outside::server;
-use clustermesh_integration::scenario::until;
 use nix::sys::signal::Signal;
 
 use super::log::until_programs_translate;
-use super::{CONVERGED_SECONDS_MAX, World, arrives_as, policy, until_arrives_as};
+use super::{CONVERGED_SECONDS_MAX, World, policy, until_arrives_as};
 
 /// `was_fast`: the earlier programs translate the connection, and not netfilter.
 async fn under_traffic(was_fast: bool) {
     let earlier = tempfile::tempdir().unwrap();
-    older::lab_programs(older::LAYOUT_5, earlier.path())
+    older::lab_programs(older::LAYOUT_6, earlier.path())
         .await
         .unwrap();
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         agents_per_cluster: 1,
+        fast_egress: was_fast,
         ..LabConfig::one_cluster(3).unwrap()
     };
     let mut lab = Lab::running(config).await.unwrap();
-    // The first node numbers the others in the order in which they join. After the upgrade it goes by their names.
+    // They join in another order than that of their names, by which an agent may number them.
     for index in [2, 1] {
         let node = lab.cluster_mut(0).node_mut(index);
-        if was_fast {
-            node.edit_config(|config| format!("{config}\n[egress]\nfast = true\n"));
-        }
         node.start_agent().await.unwrap();
         lab.cluster(0)
             .wait_converged(CONVERGED_SECONDS_MAX)
@@ -39,14 +35,7 @@ async fn under_traffic(was_fast: bool) {
     let gateway = world.lab.cluster(0).node(1);
     until_arrives_as(&world.billing, gateway).await;
     if was_fast {
-        let map = gateway.bpffs().join("clustermesh/outwards_v5");
-        let dump = ["-j", "map", "dump", "pinned", map.to_str().unwrap()];
-        until("the earlier programs translate", || async {
-            arrives_as(&world.billing, false).await;
-            Ok(sh("bpftool", &dump).await?.contains("key").then_some(()))
-        })
-        .await
-        .unwrap();
+        until_programs_translate(&world.billing, gateway, &[false]).await;
     }
     let stream = ["stream", "--to", &server(false)];
     let stream = world.billing.start("stream", &stream).await.unwrap();
@@ -59,6 +48,7 @@ async fn under_traffic(was_fast: bool) {
     for index in 0..3 {
         let node = world.lab.cluster_mut(0).node_mut(index);
         node.stop_agent(Signal::SIGTERM).await.unwrap();
+        node.edit_config(|config| config.replace("fast = false", "fast = true"));
         node.start_agent().await.unwrap();
         let home = world.lab.cluster(0);
         home.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();

@@ -18,16 +18,16 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::interfaces::Reports;
+use super::reports::Reports;
 
 const CONVERGED_SECONDS_MAX: u32 = 30;
-/// Layout of the earlier agent's maps.
-const EARLIER_LAYOUT: u32 = 4;
+/// The releases, and the layouts of their maps.
+const LAYOUTS: [(&str, u32); 2] = [(older::LAYOUT_4, 4), (older::LAYOUT_6, 6)];
 /// Maps that must stay the same, because pods and sockets use them while programs are replaced.
 const MAPS_KEPT: [&str; 3] = ["endpoints", "interfaces", "tcp_choices"];
 /// Fields of a pod in the agent's status that must not change.
 const POD_KEPT: [&str; 4] = ["name", "identity", "addresses", "interface"];
-/// Sections of an agent's configuration that the earlier agent knows.
+/// Sections of an agent's configuration that the agent of 4bbeef8 knows.
 const EARLIER_SECTIONS: [&str; 2] = ["server", "encryption"];
 /// Prefixes of nodes, addresses, identities, services and manifests.
 const PREFIXES: [&str; 3] = [
@@ -103,12 +103,10 @@ async fn made(cluster: &Cluster) -> Made {
     cluster.store().unwrap().made(&PREFIXES).await.unwrap()
 }
 
-/// Starts a lab with the programs of feature level 3. They lie in the folder.
-pub async fn earlier_lab(config: LabConfig) -> (tempfile::TempDir, Lab) {
+/// Starts a lab with the programs of a release. They lie in the folder.
+pub async fn earlier_lab(commit: &str, config: LabConfig) -> (tempfile::TempDir, Lab) {
     let earlier = tempfile::tempdir().unwrap();
-    older::lab_programs(older::LEVEL_3, earlier.path())
-        .await
-        .unwrap();
+    older::lab_programs(commit, earlier.path()).await.unwrap();
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         ..config
@@ -117,7 +115,9 @@ pub async fn earlier_lab(config: LabConfig) -> (tempfile::TempDir, Lab) {
     for cluster in 0..lab.clusters().len() {
         for node in 0..lab.config().nodes_per_cluster {
             let node = lab.cluster_mut(cluster).node_mut(node);
-            node.edit_config(of_that_time);
+            if commit == older::LAYOUT_4 {
+                node.edit_config(of_that_time);
+            }
         }
     }
     lab.start().await.unwrap();
@@ -131,18 +131,18 @@ pub async fn upgrade_server(cluster: &mut Cluster, today: &Path) {
     cluster.restart_server().await.unwrap();
 }
 
-async fn under_traffic(encryption: &'static str) {
+async fn under_traffic((commit, layout): (&str, u32), encryption: &'static str) {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         encryption,
         ..LabConfig::one_cluster(2).unwrap()
     };
-    let (_earlier, mut lab) = earlier_lab(config).await;
+    let (_earlier, mut lab) = earlier_lab(commit, config).await;
     let (pods, servers) = pods(&lab).await.unwrap();
     all_backends_answer(&lab, &pods).await.unwrap();
     let cluster = lab.cluster(0);
     cluster.apply(&workload("late", "late")).await.unwrap();
-    let before = kept(cluster, EARLIER_LAYOUT).await;
+    let before = kept(cluster, layout).await;
     let made_before = made(cluster).await;
     let reports = Reports::of(cluster).await;
 
@@ -198,10 +198,14 @@ async fn under_traffic(encryption: &'static str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_are_replaced_without_a_lost_connection() {
-    under_traffic("").await;
+    for release in LAYOUTS {
+        under_traffic(release, "").await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_that_encrypt_are_replaced_without_a_lost_connection_or_a_new_key() {
-    under_traffic("mode = \"all\"\nstrict = true").await;
+    for release in LAYOUTS {
+        under_traffic(release, "mode = \"all\"\nstrict = true").await;
+    }
 }

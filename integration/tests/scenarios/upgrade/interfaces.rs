@@ -1,100 +1,37 @@
-//! Commands, flags, configuration, JSON, metrics and calls of the earlier release must still exist.
+//! Commands, flags, configuration keys and protobuf fields of the releases must still exist.
+//!
+//! The releases' side is read from recordings, so these tests build no old program.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
 use clustermesh_integration::lab::binaries_folder;
-use clustermesh_integration::lab::cluster::Cluster;
-use clustermesh_integration::lab::host::{command_in, run};
+use clustermesh_integration::lab::host::run;
 use clustermesh_integration::older;
-use clustermesh_integration::scenario::until;
-use serde_json::Value;
 use tokio::process::Command;
 
-const PROGRAMS: [&str; 3] = ["clustermesh", "clustermesh-server", "clustermesh-node"];
+const PROGRAMS: [&str; 4] = [
+    "clustermesh",
+    "clustermesh-server",
+    "clustermesh-node",
+    "clustermesh-vm",
+];
 /// Width at which no line of a help text is wrapped.
 const COLUMNS: &str = "1000";
-/// Commands whose JSON operators read.
-const READ: [&[&str]; 7] = [
-    &["status"],
-    &["get", "nodes"],
-    &["get", "endpoints"],
-    &["get", "services"],
-    &["get", "identities"],
-    &["member", "list"],
-    &["alarm", "list"],
-];
-
 /// Items of `earlier` that are missing in `today`.
-fn missing(earlier: &BTreeSet<String>, today: &BTreeSet<String>) -> Vec<String> {
+pub fn missing(earlier: &BTreeSet<String>, today: &BTreeSet<String>) -> Vec<String> {
     earlier.difference(today).cloned().collect()
 }
 
-/// Names of metrics and of JSON fields that a running cluster reports.
-#[derive(Debug)]
-pub struct Reports(BTreeSet<String>);
-
-impl Reports {
-    pub async fn of(cluster: &Cluster) -> Self {
-        Self(told(cluster).await.unwrap())
-    }
-
-    /// Waits until all are reported, because some metrics appear only after something has happened.
-    pub async fn are_still_told_by(&self, cluster: &Cluster) {
-        let all = until("everything that was told before", || async {
-            let missing = missing(&self.0, &told(cluster).await?);
-            ensure!(missing.is_empty(), "not told any more: {missing:#?}");
-            Ok(Some(()))
-        });
-        all.await.unwrap();
-    }
+/// The lines of a release's recording.
+fn recorded(commit: &str, file: &str) -> BTreeSet<String> {
+    let text = read_to_string(older::recorded(commit).join(file)).unwrap();
+    text.lines().map(str::to_owned).collect()
 }
 
-async fn told(cluster: &Cluster) -> Result<BTreeSet<String>> {
-    let mut told = BTreeSet::new();
-    for arguments in READ {
-        let text = cluster
-            .run_cli(&[arguments, &["-o", "json"]].concat())
-            .await?;
-        add_fields(
-            &arguments.join(" "),
-            &serde_json::from_str(&text)?,
-            &mut told,
-        );
-    }
-    let node = cluster.node(0);
-    add_fields("agent", &node.agent_status().await?, &mut told);
-    add_fields("encryption", &node.encryption_status().await?, &mut told);
-    for (netns, port) in [(cluster.server_netns(), 9_962), (node.netns(), 9_964)] {
-        let mut command = command_in(netns, None, Path::new("curl"));
-        let page = format!("http://127.0.0.1:{port}/metrics");
-        let page = run(command.args(["-sf", &page])).await?;
-        let page = String::from_utf8(page.stdout)?;
-        let samples = page.lines().filter(|line| !line.starts_with('#'));
-        told.extend(samples.filter_map(|line| line.split(['{', ' ']).next().map(str::to_owned)));
-    }
-    Ok(told)
-}
-
-/// Adds the paths of all fields. The members of a list have the same paths.
-fn add_fields(path: &str, value: &Value, fields: &mut BTreeSet<String>) {
-    match value {
-        Value::Object(object) => {
-            for (name, value) in object {
-                let path = format!("{path}.{name}");
-                add_fields(&path, value, fields);
-                fields.insert(path);
-            }
-        }
-        Value::Array(list) => {
-            for member in list {
-                add_fields(path, member, fields);
-            }
-        }
-        _ => {}
-    }
+fn top() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
 async fn help(program: &Path, command: &[String]) -> String {
@@ -140,19 +77,27 @@ async fn words(program: &Path) -> BTreeSet<String> {
     words
 }
 
+/// The words of all programs in a directory, each behind its program's name.
+async fn commands(programs: &Path) -> BTreeSet<String> {
+    let mut commands = BTreeSet::new();
+    for program in PROGRAMS.iter().filter(|name| programs.join(name).exists()) {
+        let words = words(&programs.join(program)).await;
+        let line = |word: &String| format!("{program} {}", word.trim()).trim().to_owned();
+        commands.extend(words.iter().map(line));
+    }
+    commands
+}
+
 #[tokio::test]
 async fn every_command_and_flag_is_still_there() {
-    let earlier = older::programs(older::LEVEL_3).await.unwrap();
-    let today = binaries_folder().unwrap();
-    for program in PROGRAMS {
-        let before = words(&earlier.join(program)).await;
+    let today = commands(&binaries_folder().unwrap()).await;
+    for commit in older::RELEASES {
+        let before = recorded(commit, "commands.txt");
         assert!(
-            before.iter().any(|word| word.ends_with("--config"))
-                || before.contains("dev-ca issue --san"),
-            "{before:?}"
+            before.contains("clustermesh dev-ca issue --san"),
+            "{commit}"
         );
-        let missing = missing(&before, &words(&today.join(program)).await);
-        assert_eq!(missing, Vec::<String>::new(), "{program}");
+        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{commit}");
     }
 }
 
@@ -197,22 +142,28 @@ fn add_statements(text: &str, found: &mut BTreeSet<String>) {
     }
 }
 
-#[tokio::test]
-async fn every_call_and_stored_field_is_still_there() {
-    let earlier = older::programs(older::LEVEL_3).await.unwrap();
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (mut before, mut today) = (BTreeSet::new(), BTreeSet::new());
+/// What goes over the wire and what is stored, according to the protobuf files of a source tree.
+fn messages(tree: &Path) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
     for folder in ["api", "clustermesh-server"] {
-        wire(&earlier.join("tree").join(folder), &mut before);
-        wire(&top.join(folder), &mut today);
+        wire(&tree.join(folder), &mut found);
     }
-    for known in [
-        "etcdserverpb / service KV: rpc Range(RangeRequest) returns (RangeResponse)",
-        "clustermesh.v1 / message Hello: string node = 1",
-    ] {
-        assert!(before.contains(known), "{known}: {before:#?}");
+    found
+}
+
+#[test]
+fn every_call_and_stored_field_is_still_there() {
+    let today = messages(top());
+    for commit in older::RELEASES {
+        let before = recorded(commit, "messages.txt");
+        for known in [
+            "etcdserverpb / service KV: rpc Range(RangeRequest) returns (RangeResponse)",
+            "clustermesh.v1 / message Hello: string node = 1",
+        ] {
+            assert!(before.contains(known), "{commit}: {known}");
+        }
+        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{commit}");
     }
-    assert_eq!(missing(&before, &today), Vec::<String>::new());
 }
 
 /// Splits a configuration into the lines above the first section, and the rest.
@@ -236,16 +187,6 @@ fn dedented(text: &str, by: usize) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Checks that today's program accepts a configuration, which lies beside its certificates.
-async fn taken(program: &str, config: &str, folder: &Path) {
-    let path = folder.join(format!("{program}.toml"));
-    std::fs::write(&path, config).unwrap();
-    let mut command = Command::new(binaries_folder().unwrap().join(program));
-    command.arg("--config").arg(&path).arg("--check-config");
-    let checked = run(command.current_dir(folder)).await;
-    checked.unwrap_or_else(|error| panic!("{error:#}\n{config}"));
-}
-
 /// Key and default of each setting in the reference documentation.
 fn reference(text: &str) -> BTreeSet<String> {
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -254,56 +195,103 @@ fn reference(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-#[tokio::test]
-async fn configurations_that_the_documents_showed_are_taken() {
-    let earlier = older::programs(older::LEVEL_3).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    // The commands in the documents of that time, with the programs of that time.
-    for arguments in [
-        "init --dir .",
-        "issue server server --cluster c1 --san s1 --san 127.0.0.1 --dir .",
-        "issue node w1 --cluster c1 --dir .",
-    ] {
-        let mut command = Command::new(earlier.join("clustermesh"));
-        command.arg("dev-ca").args(arguments.split(' '));
-        run(command.current_dir(folder)).await.unwrap();
-    }
-
-    let store = read_to_string(earlier.join("tree/docs/store.md")).unwrap();
+/// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
+async fn configurations(release: &Path) -> BTreeMap<String, String> {
+    let store = read_to_string(release.join("tree/docs/store.md")).unwrap();
     let blocks = store.split("```toml\n").skip(1);
     let blocks: Vec<&str> = blocks.filter_map(|b| b.split("```").next()).collect();
     assert_eq!(blocks.len(), 4, "{blocks:#?}");
-    taken("clustermesh-server", blocks[0], folder).await;
-    for more in &blocks[1..] {
-        taken("clustermesh-server", &joined(blocks[0], more), folder).await;
-    }
+    let mut server = vec![blocks[0].to_owned()];
+    server.extend(blocks[1..].iter().map(|more| joined(blocks[0], more)));
 
-    let help = help(&earlier.join("clustermesh-node"), &[]).await;
+    let help = help(&release.join("clustermesh-node"), &[]).await;
     let (_, shown) = help.split_once("A small configuration:\n").unwrap();
     let (shown, _) = shown.split_once("\nExit codes").unwrap();
     let (least, defaults) = shown.split_once("\nSettings that").unwrap();
     let least = dedented(least, 2);
     let (_, defaults) = defaults.split_once('\n').unwrap();
-    taken("clustermesh-node", &least, folder).await;
-    taken(
-        "clustermesh-node",
-        &joined(&least, &dedented(defaults, 2)),
-        folder,
-    )
-    .await;
-    let encryption = read_to_string(earlier.join("tree/docs/encryption.md")).unwrap();
+    let encryption = read_to_string(release.join("tree/docs/encryption.md")).unwrap();
     let (_, section) = encryption.split_once("\n    [encryption]\n").unwrap();
     let section = section
         .lines()
         .take_while(|line| line.is_empty() || line.starts_with("    "));
     let section = dedented(&section.collect::<Vec<_>>().join("\n"), 4);
-    let encrypted = joined(&least, &format!("[encryption]\n{section}"));
-    taken("clustermesh-node", &encrypted, folder).await;
+    let node = vec![
+        least.clone(),
+        joined(&least, &dedented(defaults, 2)),
+        joined(&least, &format!("[encryption]\n{section}")),
+    ];
+    let mut files = BTreeMap::new();
+    for (program, texts) in [("clustermesh-server", server), ("clustermesh-node", node)] {
+        let name = |number| format!("{program}.{number}.toml");
+        files.extend((1..).map(name).zip(texts));
+    }
+    files
+}
 
-    let today = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/server.md");
-    let before = reference(&read_to_string(earlier.join("tree/docs/server.md")).unwrap());
-    assert!(before.len() > 40, "{before:#?}");
-    let missing = missing(&before, &reference(&read_to_string(today).unwrap()));
-    assert_eq!(missing, Vec::<String>::new(), "keys or defaults changed");
+#[tokio::test]
+async fn configurations_that_the_documents_showed_are_taken() {
+    let today = binaries_folder().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    // The commands in the documents of that time. Recorded certificates would expire.
+    for arguments in [
+        "init --dir .",
+        "issue server server --cluster c1 --san s1 --san 127.0.0.1 --dir .",
+        "issue node w1 --cluster c1 --dir .",
+    ] {
+        let mut command = Command::new(today.join("clustermesh"));
+        command.arg("dev-ca").args(arguments.split(' '));
+        run(command.current_dir(folder)).await.unwrap();
+    }
+    let keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
+    for commit in older::RELEASES {
+        let files = std::fs::read_dir(older::recorded(commit).join("configurations"));
+        let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
+        assert_eq!(files.len(), 7, "{commit}");
+        for file in files {
+            let name = file.file_name().into_string().unwrap();
+            // Paths in it are relative to the file.
+            std::fs::copy(file.path(), folder.join(&name)).unwrap();
+            let mut command = Command::new(today.join(name.split('.').next().unwrap()));
+            command.arg("--config").arg(folder.join(&name));
+            let checked = run(command.arg("--check-config").current_dir(folder)).await;
+            checked.unwrap_or_else(|error| panic!("{commit}: {error:#}"));
+        }
+        let before = recorded(commit, "server-keys.txt");
+        assert!(before.len() > 40, "{before:#?}");
+        let missing = missing(&before, &keys);
+        assert_eq!(
+            missing,
+            Vec::<String>::new(),
+            "keys or defaults of {commit}"
+        );
+    }
+}
+
+/// `UPDATE=1` writes the recordings.
+#[tokio::test]
+async fn the_recordings_are_what_the_released_programs_show() {
+    for commit in older::RELEASES {
+        let release = older::programs(commit).await.unwrap();
+        let keys = read_to_string(release.join("tree/docs/server.md")).unwrap();
+        let lists = [
+            ("commands.txt", commands(&release).await),
+            ("messages.txt", messages(&release.join("tree"))),
+            ("server-keys.txt", reference(&keys)),
+        ];
+        let text = |lines: BTreeSet<String>| lines.into_iter().map(|line| line + "\n").collect();
+        let lists = lists.map(|(name, lines)| (name.to_owned(), text(lines)));
+        let configurations = configurations(&release).await.into_iter();
+        let configurations =
+            configurations.map(|(name, text)| (format!("configurations/{name}"), text));
+        for (name, text) in configurations.chain(lists) {
+            let path = older::recorded(commit).join(name);
+            if std::env::var_os("UPDATE").is_some() {
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                std::fs::write(&path, &text).unwrap();
+            }
+            assert_eq!(read_to_string(&path).unwrap(), text, "{}", path.display());
+        }
+    }
 }

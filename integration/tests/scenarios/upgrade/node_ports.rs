@@ -1,4 +1,4 @@
-//! An agent that replaces kube-proxy gets a new map layout while the outside uses a node port.
+//! An agent that replaces kube-proxy is upgraded while the outside uses a node port.
 
 use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::process::Process;
@@ -13,9 +13,9 @@ use super::agents::upgrade_server;
 const NODE_PORT: u16 = 30_080;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_to_a_node_port_outlive_layout_5() {
+async fn connections_to_a_node_port_outlive_an_upgrade() {
     let (earlier, today) = (tempfile::tempdir().unwrap(), binaries_folder().unwrap());
-    older::lab_programs(older::LAYOUT_5, earlier.path())
+    older::lab_programs(older::LAYOUT_6, earlier.path())
         .await
         .unwrap();
     let config = LabConfig {

@@ -4,6 +4,7 @@
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
+use clustermesh_integration::older;
 use clustermesh_integration::scenario::encrypted::serve;
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
@@ -45,6 +46,12 @@ async fn publish(a: &Cluster, b: &Cluster, mode: EndpointSlicesExportMode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peers_backends_stay_while_it_publishes_them_differently_and_programs_are_replaced() {
+    for commit in older::RELEASES {
+        backends_stay(commit).await;
+    }
+}
+
+async fn backends_stay(commit: &str) {
     use EndpointSlicesExportMode::{ServicesAndEndpointSlices, ServicesOnly};
     let today = binaries_folder().unwrap();
     let config = LabConfig {
@@ -52,7 +59,7 @@ async fn a_peers_backends_stay_while_it_publishes_them_differently_and_programs_
         agents_per_cluster: 1,
         ..LabConfig::two_by_two().unwrap()
     };
-    let (_earlier, mut lab) = earlier_lab(config).await;
+    let (_earlier, mut lab) = earlier_lab(commit, config).await;
     let (a, b) = (lab.cluster(0), lab.cluster(1));
     a.apply(&workload("web-1", "web")).await.unwrap();
     b.apply(&workload("client", "client")).await.unwrap();

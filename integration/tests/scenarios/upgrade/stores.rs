@@ -12,7 +12,8 @@ use clustermesh_api::etcd::rpc::{
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::store::{Store, gone};
-use clustermesh_integration::lab::{LabConfig, binaries_folder};
+use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
+use clustermesh_integration::older;
 use clustermesh_integration::scenario::{peer, until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -23,7 +24,7 @@ use super::agents::earlier_lab;
 /// Prefixes of all records, including those that the store keeps for other clients.
 const PREFIXES: [&str; 3] = ["cilium/", "clustermesh.io/", "own/"];
 /// The smallest possible limit of the log before a snapshot is taken, bytes.
-const SNAPSHOT_LOG_BYTES: usize = 1 << 20;
+pub const SNAPSHOT_LOG_BYTES: usize = 1 << 20;
 /// Size of each record that fills the log.
 const FILLING_BYTES: usize = 128 << 10;
 const LEASE_SECONDS: i64 = 3_600;
@@ -31,7 +32,7 @@ const USER: &str = "root";
 const PASSWORD: &str = "correct horse";
 
 /// Every kind of manifest that the earlier release took, with all its fields.
-const MANIFESTS: &str = "apiVersion: clustermesh.io/v1
+pub const MANIFESTS: &str = "apiVersion: clustermesh.io/v1
 kind: Workload
 metadata:
   namespace: shop
@@ -69,13 +70,13 @@ spec:
 
 /// All records at a revision, and the store's own hash of them.
 #[derive(Debug, PartialEq)]
-struct Content {
-    records: Vec<KeyValue>,
-    hash: u32,
+pub struct Content {
+    pub records: Vec<KeyValue>,
+    pub hash: u32,
     compact_revision: i64,
 }
 
-async fn content(store: &Store, revision: i64) -> Content {
+pub async fn content(store: &Store, revision: i64) -> Content {
     let asked = store.call(move |client| async move {
         let mut records = Vec::new();
         for prefix in PREFIXES {
@@ -101,7 +102,7 @@ async fn content(store: &Store, revision: i64) -> Content {
 
 /// Writes users, a lease, an older version of a record, a deleted record, and so much data that the log begins with a
 /// snapshot.
-async fn fill(cluster: &Cluster) {
+pub async fn fill(cluster: &Cluster) {
     let store = cluster.store().unwrap();
     store.put("own/history", "before").await.unwrap();
     store.put("own/history", "after").await.unwrap();
@@ -142,15 +143,40 @@ async fn fill(cluster: &Cluster) {
 }
 
 /// Result of `check-data` for a data folder whose server does not run.
-async fn checked(programs: &Path, data: &Path) -> Value {
+pub async fn checked(programs: &Path, data: &Path) -> Value {
     let mut command = Command::new(programs.join("clustermesh-server"));
     command.args(["check-data", "-o", "json", "--data-dir"]);
     let output = run(command.arg(data)).await.unwrap();
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
+pub async fn assert_password_works(store: &Store) {
+    let authenticated = store.call(|client| async move {
+        let mut auth = AuthClient::new(client.channel());
+        auth.auth_enable(AuthEnableRequest::default()).await?;
+        let who = AuthenticateRequest {
+            name: USER.into(),
+            password: PASSWORD.into(),
+        };
+        Ok(auth.authenticate(who).await?.into_inner().token)
+    });
+    assert!(!authenticated.await.unwrap().is_empty());
+}
+
+/// A backup of the earlier release can be restored into a store of today's, with that many keys.
+pub async fn assert_restores(lab: &Lab, backup: &str, keys: &Value) {
+    let today = binaries_folder().unwrap();
+    let restored = lab.folder().join("restored");
+    let mut command = Command::new(today.join("clustermesh"));
+    command.args(["snapshot", "restore", backup, "--cluster", "a"]);
+    run(command.arg("--data-dir").arg(&restored)).await.unwrap();
+    let restored = checked(&today, &restored).await;
+    assert_eq!(restored["good"], true, "{restored}");
+    assert_eq!(restored["keys"], *keys, "{restored}");
+}
+
 /// Waits until a cluster knows a service of another one. A failure shows how the cluster's connection is.
-async fn until_known(cluster: &Cluster, of: &str, name: &str) {
+pub async fn until_known(cluster: &Cluster, of: &str, name: &str) {
     let known = until("the other cluster's service", || async {
         let services = cluster.get("services").await?;
         let mut known = services
@@ -175,13 +201,19 @@ fn service(name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_still_runs_it() {
+    for commit in older::RELEASES {
+        opens_and_shares(commit).await;
+    }
+}
+
+async fn opens_and_shares(commit: &str) {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         nodes_per_cluster: 0,
         agents_per_cluster: 0,
         ..LabConfig::two_by_two().unwrap()
     };
-    let (earlier, mut lab) = earlier_lab(config).await;
+    let (earlier, mut lab) = earlier_lab(commit, config).await;
     // Both servers stop before one starts again. A server of that release may wait for ever if its peer stops while it
     // opens a stream there.
     for place in [0, 1] {
@@ -228,25 +260,8 @@ async fn a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_sti
     until_known(b, "a", "new-of-a").await;
     until_known(a, "b", "new-of-b").await;
 
-    // Passwords still work.
-    let authenticated = store.call(|client| async move {
-        let mut auth = AuthClient::new(client.channel());
-        auth.auth_enable(AuthEnableRequest::default()).await?;
-        let who = AuthenticateRequest {
-            name: USER.into(),
-            password: PASSWORD.into(),
-        };
-        Ok(auth.authenticate(who).await?.into_inner().token)
-    });
-    assert!(!authenticated.await.unwrap().is_empty());
+    assert_password_works(&store).await;
 
-    // A backup of the earlier release can be restored into a store of today's.
-    let restored = lab.folder().join("restored");
-    let mut command = Command::new(today.join("clustermesh"));
-    command.args(["snapshot", "restore", &backup, "--cluster", "a"]);
-    run(command.arg("--data-dir").arg(&restored)).await.unwrap();
-    let restored = checked(&today, &restored).await;
-    assert_eq!(restored["good"], true, "{restored}");
-    assert_eq!(restored["keys"], found["keys"], "{restored}");
+    assert_restores(&lab, &backup, &found["keys"]).await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

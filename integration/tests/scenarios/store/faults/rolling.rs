@@ -64,13 +64,13 @@ async fn rolling_restart_hands_over_and_loses_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_the_first_store_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::FIRST_STORE).await
+async fn rolling_upgrade_from_b9aafbc6_loses_nothing() -> Result<()> {
+    rolling_upgrade(older::LAYOUT_6).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_feature_level_3_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::LEVEL_3).await
+async fn rolling_upgrade_from_4bbeef8_loses_nothing() -> Result<()> {
+    rolling_upgrade(older::LAYOUT_4).await
 }
 
 async fn rolling_upgrade(commit: &str) -> Result<()> {
