@@ -1,7 +1,13 @@
 #!/usr/bin/env bash
 # Builds the programs of Kubernetes that the lab clusters run, once per version, into the cache folder, and prints where.
+# Usage: build.sh [prebuilt]    with `prebuilt`: conda-forge's older version with Helm and etcd, where micromamba exists
 set -euo pipefail
 cd "$(dirname "$0")"
+
+if [ "${1:-}" = prebuilt ]; then
+    ../../deploy/conda.sh kubernetes-{server,node,client}=1.34.3 kubernetes-helm=4.2.0 etcd=3.4.16 && exit
+    ../references/build.sh >/dev/null
+fi
 
 cache=${CLUSTERMESH_KUBE:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/kube}
 version=$(awk '$1 == "require" && $2 == "k8s.io/kubernetes" { print $3 }' go.mod)

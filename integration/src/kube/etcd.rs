@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::family;
+use super::{Tools, family};
 use crate::judges::programs;
 use crate::lab::host::command_in;
 use crate::lab::node::Node;
@@ -12,11 +12,12 @@ use crate::lab::process::Process;
 ///
 /// # Errors
 /// When the program is missing.
-pub fn start(node: &Node) -> Result<Process> {
+pub fn start(tools: &Tools, node: &Node) -> Result<Process> {
     let (name, address) = (node.name(), family::node(node));
     let clients = format!("http://{}", family::with_port(&address, 2379));
     let peers = format!("http://{}", family::with_port(&address, 2380));
-    let mut etcd = command_in(node.netns(), None, &programs::etcd()?);
+    let program = tools.prebuilt("etcd").map_or_else(programs::etcd, Ok)?;
+    let mut etcd = command_in(node.netns(), None, &program);
     etcd.args(["--name", name, "--log-level", "warn"])
         .arg("--listen-client-urls")
         .arg(format!("http://127.0.0.1:2379,{clients}"))

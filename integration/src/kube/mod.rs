@@ -41,6 +41,18 @@ pub struct Tools {
     pub tests: Option<PathBuf>,
 }
 
+impl Tools {
+    /// A program that only conda-forge's Kubernetes comes with.
+    fn prebuilt(&self, name: &str) -> Option<PathBuf> {
+        Some(self.programs.join(name)).filter(|program| program.is_file())
+    }
+
+    fn helm(&self) -> Option<PathBuf> {
+        let built = self.tests.as_ref().map(|tests| tests.join("helm"));
+        built.or_else(|| self.prebuilt("helm"))
+    }
+}
+
 /// Whether nodes run without kube-proxy, whose work the product then does. `node.sh` reads the same variable.
 #[must_use]
 pub fn without_kube_proxy() -> bool {

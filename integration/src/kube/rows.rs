@@ -23,7 +23,7 @@ const REQUESTS_FEW: u64 = 20;
 /// Least share that each cluster must get of evenly spread requests, percent.
 const SHARE_PERCENT_MIN: f64 = 20.0;
 /// Longest that the clusters may need to know of a change.
-pub(super) const CHANGE_SECONDS_MAX: u64 = 30;
+pub(super) const CHANGE_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
 /// The pod that sends requests.
 pub(super) const CLIENT: &str = "deployment/client";
 
@@ -43,7 +43,7 @@ pub async fn up(scene: &mut Scene) -> Result<Measured> {
     let prefix = scene.lab.prefix();
     let nodes = scene.lab.config().agents_per_cluster;
     for node in scene.lab.cluster(0).nodes().iter().take(nodes) {
-        scene.etcds.push(etcd::start(node)?);
+        scene.etcds.push(etcd::start(&scene.tools, node)?);
     }
     let starting = scene.lab.clusters().iter().enumerate();
     let starting = starting.map(|(place, cluster)| {
@@ -104,10 +104,8 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             settings.push_str(&format!("\nmasquerade_except = [\"{server}\"]"));
         }
         values.push(format!("node.config={settings}"));
-        match &scene.tools.tests {
-            Some(tests) if place == 0 => {
-                install_by_helm(cluster, &tests.join("helm"), &scene.tools, &values).await?
-            }
+        match scene.tools.helm() {
+            Some(helm) if place == 0 => install_by_helm(cluster, &helm, &scene.tools, &values).await?,
             _ => install_by_manifest(cluster, &scene.tools, &values).await?,
         }
         if scene.tools.tests.is_none() && place == 0 {
