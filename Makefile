@@ -7,32 +7,37 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/clustermesh/target
 # The same in a make that another one starts: the kernel programs are built again if it changes.
 export PATH := $(HOME)/.cargo/bin:$(patsubst $(HOME)/.cargo/bin:%,%,$(PATH))
 KEEP ?= 0
+# A change must not fail for what another seed finds in older code. `make test-all` takes a new one.
+export PROPTEST_RNG_SEED ?= 1
 # Says what a long step does and how long it took.
 STEP := @deploy/step.sh
 
-.PHONY: help setup setup-demo setup-test references peers older build demo-programs lint test test-all differential fuzz sim faults \
-	power judges judged-1 judged-3 truth demo demo-kube kube-conformance dist hubble cilium ui image kernels bench bench-store bench-kube bench-encryption bench-mesh bench-vm soak clean
+.PHONY: help setup setup-demo setup-test references peers older build demo-programs test-programs lint test test-changed test-loaded test-all \
+	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance dist hubble cilium ui image \
+	kernels bench bench-store bench-kube bench-encryption bench-mesh bench-vm soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
 help: ## Show this list
 	@awk -F':.*#! ' '/^[a-z-]+:.*#! /{printf "  make %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 	@echo
 	@awk -F':.*## ' '/^[a-zA-Z-]+:.*## /{printf "  make %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
-	@printf '  make %-17s %s\n' test-NAME 'One file of scenarios or tests: $(sort $(FOUND:test-%=%))' | fold -s -w 118 | sed '2,$$s/^/                         /'
+	@printf '  make %-17s %s\n' test-AREA 'All tests of an area, with promised times: $(AREAS)' \
+		test-NAME 'The tests whose name contains NAME, or those of the test program NAME'
 
 demo: setup-demo demo-programs #! Two clusters on this machine, every promise tried, a table (KEEP=1 leaves them running)
 	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/debug/clustermesh-demo $(if $(filter 1,$(KEEP)),--keep)
 
-# With CONFORMANCE=1 a few of Kubernetes' own tests run at its end, on the clusters that are there.
+# With CONFORMANCE=1 a few of Kubernetes' own tests run at its end. They need the version that is built from source.
 demo-kube: OWN_TESTS = $(filter 1,$(CONFORMANCE))
+demo-kube: KUBERNETES = integration/kube/build.sh $(if $(OWN_TESTS),,prebuilt)
 demo-kube: setup-demo #! Two Kubernetes clusters on this machine, joined, a service failed over (KEEP=1 leaves them running)
 	$(STEP) "installing what Kubernetes needs" deploy/setup.sh kube $(OWN_TESTS:1=conformance)
-	$(STEP) "building etcd" integration/references/build.sh
-	$(STEP) "building Kubernetes" integration/kube/build.sh
+	$(if $(OWN_TESTS),$(STEP) "building etcd" integration/references/build.sh)
+	$(STEP) "getting Kubernetes" $(KUBERNETES)
 	$(if $(OWN_TESTS),$(STEP) "building its tests" integration/kube/conformance/build.sh)
 	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(LAB) clustermesh-demo-kube)
 	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube \
-		--programs "$$(integration/kube/build.sh)" $(if $(OWN_TESTS),--tests "$$(integration/kube/conformance/build.sh)") \
+		--programs "$$($(KUBERNETES))" $(if $(OWN_TESTS),--tests "$$(integration/kube/conformance/build.sh)") \
 		$(if $(filter 1,$(KEEP)),--keep)
 
 # With KERNEL=6.12 they run in a virtual machine with that kernel, which has cgroups of version 2 alone. An emulated processor is
@@ -50,25 +55,25 @@ kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluste
 		--programs "$$(integration/kube/build.sh)" --tests "$$(integration/kube/conformance/build.sh)" \
 		$(if $(filter 1,$(POLICY)),--policy) $(if $(filter 1,$(RESTARTS)),--restart-agents) $(if $(ONLY),--only "$(ONLY)")
 
-setup: setup-demo setup-test ## Install everything that any target needs on a fresh Debian 12 with rustup; root
+setup: setup-test references older ## Install everything that any target needs on a fresh Debian 12 with rustup; root
 	$(STEP) "installing tools for lint" deploy/setup.sh lint
 
 setup-demo: ## Install what building and the demo need
 	$(STEP) "installing what building and the demo need" deploy/setup.sh build demo
 
-setup-test: older references ## Install what the tests need
+setup-test: setup-demo ## Install what `make test` needs
 	$(STEP) "installing what the tests need" deploy/setup.sh test
 
 references: ## Build the programs of others that tests and benchmarks compare ours with (etcd, wireguard-go, boringtun), or call it with (cnitool)
-	@deploy/setup.sh test
+	@deploy/setup.sh test go
 	$(STEP) "building etcd" integration/references/build.sh
 	$(STEP) "building wireguard-go and boringtun" integration/references/build.sh wireguard
 	$(STEP) "building cnitool" integration/references/build.sh cnitool
 
 peers: references ## The earlier name of references
 
-older: setup-demo ## Build programs of earlier commits, from which upgrades are tested
-	$(STEP) "building programs of earlier commits" integration/older/build.sh
+older: setup-demo ## Build the programs of the released commits, from which upgrades are tested
+	$(STEP) "building the released programs" integration/older/build.sh
 
 WORKSPACE := --locked --workspace --exclude clustermesh-ebpf-programs
 
@@ -90,55 +95,66 @@ PRODUCT := clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireg
 # What the lab's pods run.
 LAB := clustermesh-lab-traffic
 demo-programs: setup-demo ## Build only the programs that the demo uses
-	$(call build,the programs,$(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo))
+	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
+# Scripts that are older than these checks are not in the lists.
+TYPED := integration/links.py
+SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/promises.sh
+ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
 	@cargo fmt --all --check
 	$(STEP) "clippy" cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 	$(STEP) "clippy on the kernel programs" cargo clippy --locked -p clustermesh-ebpf-programs --profile ebpf -- -D warnings
 	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(WORKSPACE) --no-deps --quiet
-	@integration/wording.py --self-test && integration/wording.py
+	@integration/wording.py --self-test && integration/wording.py && integration/links.py
+	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck $(SCRIPTS)'
+	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
 
-# Scenarios wait for most of their time: they run side by side with what computes, the longest begin first. Each test
-# target is one of make's too (`make test-nodes`); new ones are found by where they lie.
-TEST_JOBS ?= 3
-TEST_FILES := $(wildcard $(foreach folder,* */*,$(folder)/tests/*.rs $(folder)/tests/*/main.rs))
-FOUND := $(addprefix test-,$(filter-out mutants,$(notdir $(basename $(patsubst %/main.rs,%.rs,$(TEST_FILES))))))
-LONG := test-encrypted test-encryption test-faults judged-3 judged-1 test-packet_path test-loader test-continuity unit-tests \
-	test-encrypted_nodes test-joining test-upgrade test-server test-demo test-devices test-seeds mutant-tests
-# These hold the product to promised times, such as two seconds for a dead node. They need processors that are not overloaded.
-TIMED := test-egress test-failover test-policy test-names test-machines test-neighbours
-UNTIMED = $(LONG) $(filter-out $(LONG) $(TIMED),$(sort $(FOUND))) doc-tests
-# Built as part of the workspace, they share its libraries.
-MUTANTS := $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
-.PHONY: $(sort $(FOUND)) timed-tests untimed-tests unit-tests doc-tests mutant-tests
-test: setup build #! All that CI runs: unit, property and conformance tests, scenarios in namespaces (TEST_JOBS=3)
-	$(STEP) "building the tests" cargo test --quiet $(WORKSPACE) --no-run
-	$(STEP) "building the simulation with planted faults" cargo test --quiet $(MUTANTS) --no-run
-	$(STEP) "running the tests" $(MAKE) --no-print-directory -k -j1 timed-tests untimed-tests
+# integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
+NEXTEST := cargo nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
+AREAS := egress encryption kube machines network package policy store upgrade
+# No test of the gate needs the benchmarks.
+GATE := $(WORKSPACE) --exclude clustermesh-bench
+RUN_GATE := env CLUSTERMESH_UNTIMED=1 $(NEXTEST) $(GATE)
+.PHONY: $(AREAS:%=test-%) $(AREAS:%=area-%)
 
-timed-tests: ## The scenarios that check promised times, half as many at a time
-	$(STEP) "timed scenarios" $(MAKE) -j$$((($(TEST_JOBS) + 1) / 2)) -Otarget $(TIMED)
+test-programs: setup-test ## Build the programs and tests of the gate
+	$(call build,the programs and their tests,--exclude clustermesh-bench --bins --tests)
 
-untimed-tests: ## All other tests
-	$(STEP) "all other tests" $(MAKE) -j$(TEST_JOBS) -Otarget WHOSE=ours $(UNTIMED)
+test: test-programs #! The gate: unit, property and packet tests, and the main scenarios in network namespaces
+	$(STEP) "running the tests" $(RUN_GATE)
 
-$(sort $(FOUND)): test-%:
-	$(STEP) "test $*" cargo test --quiet $(WORKSPACE) --test $*
+test-loaded: test-programs ## The gate beside busy loops, where it must pass, too (LOOPS=8)
+	$(STEP) "running the tests beside busy loops" integration/busy.sh $(or $(LOOPS),8) $(RUN_GATE)
 
-unit-tests: ## The tests within the crates
-	$(STEP) "unit tests" cargo test --quiet $(WORKSPACE) --lib --bins
+$(AREAS:%=test-%): test-%:
+	@integration/areas.sh run $* $(MAKE) --no-print-directory area-$*
 
-doc-tests: ## The examples in their documentation
-	@cargo test --quiet $(WORKSPACE) --doc
+# Each area builds only what it needs.
+area-encryption area-network area-store: references
+area-egress area-store area-upgrade: older
+area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1
+area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
+	cargo test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
+$(AREAS:%=area-%): area-%: setup-test build
+	$(STEP) "tests of $*" $(NEXTEST) $(WORKSPACE) --profile $*
+	@$(MORE)
 
-mutant-tests: ## The simulation must find planted faults
-	$(STEP) "simulation with planted faults" cargo test --quiet $(MUTANTS)
+test-changed: ## The areas whose inputs have changed since their last pass
+	@integration/areas.sh stale | sed 's/^/test-/' | xargs -r $(MAKE) --no-print-directory -k
 
-test-all: test ## As test, then what only repeats proofs: failover in all combinations, more seeds, longer runs
-	$(STEP) "failover in all combinations" cargo test --quiet $(WORKSPACE) --test failover -- --ignored --test-threads=1
+test-%: setup-test build
+	$(NEXTEST) $(WORKSPACE) --ignore-default-filter -E 'test($*) | (binary(/^($*|scenarios)$$/) - binary(scenarios))'
+
+promises: setup-test build ## Every promised time, alone on the machine: median and worst of 20 trials (TRIALS=n)
+	@integration/promises.sh $(or $(TRIALS),20) $(BUILT)/clustermesh-demo '$(NEXTEST) $(WORKSPACE) --profile promises'
+
+test-all: test $(AREAS:%=test-%) test-loaded promises ## The gate, all areas, the gate under load, promises, then new seeds and longer runs
+	$(STEP) "examples in the documentation" cargo test --quiet $(WORKSPACE) --doc
+	$(STEP) "property tests with new seeds" env -u PROPTEST_RNG_SEED cargo test --quiet $(WORKSPACE) --lib
+	$(STEP) "failover in all combinations" cargo test --quiet $(WORKSPACE) --test scenarios failover::long -- --ignored --test-threads=1
 	$(STEP) "Cilium's clustermesh-apiserver as a peer" $(MAKE) --no-print-directory cilium
 	$(STEP) "random operations on etcd and on ours" $(MAKE) --no-print-directory differential SEEDS=500
 	$(STEP) "simulated groups of replicas" $(MAKE) --no-print-directory sim SEEDS=1000
@@ -148,14 +164,14 @@ test-all: test ## As test, then what only repeats proofs: failover in all combin
 	$(STEP) "Kubernetes' own tests of network policies" $(MAKE) --no-print-directory kube-conformance POLICY=1
 
 differential: setup build ## Random operations on etcd and on ours, answers compared (SEEDS=n, or SEED=n again)
-	@$(if $(SEED),SEED=$(SEED)) SEEDS=$(or $(SEEDS),50) cargo test $(WORKSPACE) --test differential -- --nocapture
+	@$(if $(SEED),SEED=$(SEED)) SEEDS=$(or $(SEEDS),50) cargo test $(WORKSPACE) --test scenarios store::differential -- --nocapture
 
 sim: ## Simulated groups of replicas, seed after seed (SEEDS=1000 SEED=1 STEPS=60 JOBS=all processors)
 	@cargo build --locked --release -p clustermesh-sim
 	@$(CARGO_TARGET_DIR)/release/clustermesh-sim --seed $(or $(SEED),1) --seeds $(or $(SEEDS),1000) --steps $(or $(STEPS),60) $(if $(JOBS),--jobs $(JOBS))
 
 faults: setup build ## Faults under load with real processes (ONLY=leader_alone: one scenario)
-	@cargo test $(WORKSPACE) --test faults -- --nocapture $(ONLY)
+	@cargo test $(WORKSPACE) --test scenarios -- --nocapture $(or $(ONLY),store::faults)
 
 power: ## Power cuts under the Raft log on a FUSE disk (CUTS=1000 SEED=1)
 	@cargo build $(WORKSPACE) --bin clustermesh-power
@@ -170,16 +186,14 @@ judged-1 judged-3: judged-%:
 
 truth: setup build ## Truth tables of network policies: compared with cyclonus, then each cell tried by a connection (JUDGE=0: only tried)
 	$(if $(filter 0,$(JUDGE)),,$(STEP) "comparing the tables with cyclonus" integration/truth/tables.py --judge)
-	@TABLES=all cargo test $(WORKSPACE) --test truth -- --nocapture
+	@TABLES=all cargo test $(WORKSPACE) --test scenarios policy::truth -- --nocapture
 
 fuzz: ## Random inputs for everything that reads bytes of others (TARGET=name, otherwise all; SECONDS=60 for each)
 	@for target in $(or $(TARGET),$(notdir $(wildcard fuzz/corpus/*))); do fuzz/run.sh $$target $(or $(SECONDS),60); done
 
-# Nodes of Kubernetes start the CNI plugin with the C library that they have, or none: it brings its own.
-PLUGIN = cargo rustc --locked --release $(TARGET:%=--target %) -p clustermesh-node --bin clustermesh-cni -- -C target-feature=+crt-static
+RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/deploy/static-cni.sh cargo build --release $(WORKSPACE)
 dist: setup-demo ## Pack programs, units and sample configurations for machines without sources, into dist/
-	$(STEP) "building optimised programs" cargo build --release $(WORKSPACE) $(addprefix --bin ,$(PRODUCT))
-	$(STEP) "building the CNI plugin so that it needs no library" $(PLUGIN)
+	$(STEP) "building optimised programs" $(RELEASE) $(addprefix --bin ,$(PRODUCT))
 	@deploy/dist.sh $(CARGO_TARGET_DIR)/release dist
 	@deploy/deb.sh $(CARGO_TARGET_DIR)/release dist
 
@@ -191,30 +205,29 @@ image: TARGET = $(CROSS:arm64=aarch64-unknown-linux-gnu)
 image: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER = aarch64-linux-gnu-gcc
 image: setup-demo ## Build the container image into dist/, as a file for ctr and docker (IMAGE_NAME=clustermesh:latest ARCH=arm64)
 	@deploy/setup.sh image $(CROSS)
-	$(STEP) "building optimised programs" cargo build --release $(TARGET:%=--target %) $(WORKSPACE) $(addprefix --bin ,$(IMAGE))
-	$(STEP) "building the CNI plugin so that it needs no library" $(PLUGIN)
+	$(STEP) "building optimised programs" $(RELEASE) $(TARGET:%=--target %) $(addprefix --bin ,$(IMAGE))
 	@mkdir -p dist
 	@ARCH=$(ARCH) deploy/image/build.sh $(CARGO_TARGET_DIR)$(TARGET:%=/%)/release dist/clustermesh-image$(CROSS:%=-%).tar $(IMAGE_NAME)
 
 hubble: setup-demo ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten minutes to build them, once)
-	@deploy/setup.sh test
+	@deploy/setup.sh test go
 	$(STEP) "building hubble" integration/hubble/build.sh
 	$(STEP) "building an OpenTelemetry collector" integration/hubble/build.sh collector
 	$(call build,all programs,--bins)
 	@HUBBLE_PROGRAMS="$$(integration/hubble/build.sh)" COLLECTOR="$$(integration/hubble/build.sh collector)/collector" \
-		cargo test --locked -p clustermesh-integration --test observe -- --ignored --nocapture
+		cargo test $(WORKSPACE) --test scenarios network::observe -- --ignored --nocapture
 
 ui: setup-demo ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=folder)
 	@deploy/setup.sh browser
 	@integration/ui/browser.py $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 	$(call build,all programs,--bins)
-	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) cargo test --locked -p clustermesh-integration --test page -- --ignored --nocapture
+	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) cargo test $(WORKSPACE) --test scenarios network::page -- --ignored --nocapture
 
 cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten minutes to build it and Kubernetes, once)
 	$(STEP) "building Cilium's clustermesh-apiserver" integration/hubble/build.sh clustermesh-apiserver
 	$(STEP) "building Kubernetes" integration/kube/build.sh
 	@export CILIUM_PROGRAMS="$$(integration/hubble/build.sh clustermesh-apiserver)" KUBE_PROGRAMS="$$(integration/kube/build.sh)"; \
-		cargo test $(WORKSPACE) --test cilium -- --ignored --nocapture
+		cargo test $(WORKSPACE) --test scenarios network::cilium -- --ignored --nocapture
 
 KERNELS ?= 5.10 6.1 6.12
 kernels: ## Kernel programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian 12 with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, monitoring, lint, kube, conformance, image, arm64, browser)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kube, conformance, image, arm64, browser)
 set -euo pipefail
 
 bpf_linker_version=0.13.0
-cargo_deny_version=0.20.2
+cargo_deny_version=0.19.0
+cargo_nextest_version=0.9.132
+actionlint_version=1.7.12
 # Tools that are compiled here. CI and people keep this folder; ~/.cargo/bin gets links to them.
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/tools
 
@@ -31,9 +33,9 @@ packages() {
 tool() {
     local name=$1 version=$2 begun=$SECONDS
     shift 2
-    if [ "$("$tools/bin/$name" --version 2>/dev/null | awk '{print $2}')" != "$version" ]; then
+    if [ "$("$tools/bin/$name" --version 2>/dev/null | awk 'NR == 1 {print $2}')" != "$version" ]; then
         # Somebody may have it already.
-        [ "$("$name" --version 2>/dev/null | awk '{print $2}')" != "$version" ] || return 0
+        [ "$("$name" --version 2>/dev/null | awk 'NR == 1 {print $2}')" != "$version" ] || return 0
         say "compiling $name $version (a few minutes, once)"
         # These run for seconds: optimising them takes longer than it saves.
         env -u CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
@@ -43,6 +45,18 @@ tool() {
     fi
     mkdir -p "$HOME/.cargo/bin"
     ln -sf "$tools/bin/$name" "$HOME/.cargo/bin/$name"
+}
+
+# Takes conda-forge's build where there is one, because compiling takes minutes.
+# Usage: prebuilt_tool NAME VERSION CARGO-OPTION...
+prebuilt_tool() {
+    local prebuilt
+    if prebuilt=$("$(dirname "$0")/conda.sh" "$1=$2"); then
+        mkdir -p "$HOME/.cargo/bin"
+        ln -sf "$prebuilt/$1" "$HOME/.cargo/bin/$1"
+    else
+        tool "$@"
+    fi
 }
 
 for_build() {
@@ -71,7 +85,7 @@ for_test() {
     packages curl tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv systemd dbus
     for_resolved
     for_monitoring
-    for_go
+    prebuilt_tool cargo-nextest "$cargo_nextest_version" --features default-no-update
 }
 
 # Machines of the lab install it. On this one it would take over /etc/resolv.conf.
@@ -150,13 +164,18 @@ for_browser() {
 }
 
 for_lint() {
-    packages python3
-    tool cargo-deny "$cargo_deny_version"
+    local prebuilt
+    packages python3 mypy shellcheck
+    prebuilt_tool cargo-deny "$cargo_deny_version"
+    mkdir -p "$tools/bin"
+    if prebuilt=$("$(dirname "$0")/conda.sh" "actionlint=$actionlint_version"); then
+        ln -sf "$prebuilt/actionlint" "$tools/bin/actionlint"
+    fi
 }
 
 for purpose in "$@"; do
     case "$purpose" in
-        build | demo | test | monitoring | lint | kube | conformance | image | arm64 | browser) "for_$purpose" ;;
-        *) say "unknown purpose $purpose: build, demo, test, monitoring, lint, kube, conformance, image, arm64 or browser"; exit 2 ;;
+        build | demo | test | go | monitoring | lint | kube | conformance | image | arm64 | browser) "for_$purpose" ;;
+        *) say "unknown purpose $purpose: build, demo, test, go, monitoring, lint, kube, conformance, image, arm64 or browser"; exit 2 ;;
     esac
 done
