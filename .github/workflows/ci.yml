@@ -1,0 +1,66 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    name: ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The setup installs Debian 12's packages. The lab needs root, namespaces, cgroups and eBPF.
+    container:
+      image: debian:12
+      options: --privileged --init --cgroupns=host
+    strategy:
+      fail-fast: false
+      matrix:
+        # Every change passes the gate. The areas run weekly, and on request.
+        target: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["gate"]'
+          || '["egress", "encryption", "kube", "machines", "network", "package", "policy", "store", "upgrade"]') }}
+    steps:
+      - name: Install git, make and rustup
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates curl git make zstd
+          curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain none
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with:
+          # Upgrade tests build the released commits.
+          fetch-depth: 0
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/registry
+            ~/.cache/clustermesh/*
+            !~/.cache/clustermesh/target
+          key: tools-${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'deploy/setup.sh', 'integration/**/go.mod') }}
+          restore-keys: tools-${{ matrix.target }}-
+      - name: Gate
+        if: matrix.target == 'gate'
+        run: bash .ci/run
+      - name: Area
+        if: matrix.target != 'gate'
+        run: make "test-$AREA"
+        env:
+          AREA: ${{ matrix.target }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: results-${{ matrix.target }}
+          path: bench-results
