@@ -16,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use clustermesh_nftables::{Batch, TableId};
 use clustermesh_process::Drain;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -81,14 +82,14 @@ pub trait Machine: Send + Sync {
     /// Why this machine can be no gateway at all; `None` = it can.
     fn refusal(&self) -> Option<String>;
 
-    /// Whether netfilter has a table of that name, for both families.
+    /// Whether netfilter has that table.
     ///
     /// # Errors
     /// The kernel does not answer.
-    fn has_table(&self, name: &str) -> anyhow::Result<bool>;
+    fn has_table(&self, table: TableId) -> anyhow::Result<bool>;
 
-    /// Applies `input`, in the language of `nft`, completely or not at all.
-    fn change_tables(&self, input: &str) -> impl Future<Output = anyhow::Result<()>> + Send;
+    /// Commits the batch, completely or not at all.
+    fn change_tables(&self, batch: Batch) -> impl Future<Output = anyhow::Result<()>> + Send;
 
     /// Ports that connections may get; `None` = any.
     fn ports(&self) -> Option<RangeInclusive<u16>>;
@@ -235,7 +236,7 @@ async fn keep(
         if machine.has_table(TABLE)? {
             // Connections that are translated already stay so.
             machine.set_ready(duty, false);
-            machine.change_tables(&rules::removal()).await?;
+            machine.change_tables(rules::removal()).await?;
         }
         *written = None;
         machine.take(Vec::new()).await?;
@@ -267,7 +268,7 @@ async fn keep(
     };
     if !is_there || written.as_ref() != Some(&table) {
         *written = None;
-        machine.change_tables(&rules::table(&table)).await?;
+        machine.change_tables(rules::table(&table)).await?;
         machine.set_ready(&usable, true);
         *written = Some(table);
     }
@@ -294,7 +295,7 @@ async fn restore(
         addresses: table.addresses.clone(),
         ..duty.clone()
     };
-    machine.change_tables(&rules::table(&table)).await?;
+    machine.change_tables(rules::table(&table)).await?;
     machine.set_ready(&before, true);
     *written = Some(table);
     Ok(true)
@@ -303,12 +304,9 @@ async fn restore(
 /// Removes what a gateway has put into netfilter.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub async fn remove() -> anyhow::Result<()> {
-    if clustermesh_netlink::has_table(TABLE)? {
-        clustermesh_netlink::nft(&rules::removal()).await?;
-    }
-    Ok(())
+    Ok(clustermesh_netlink::delete_table(TABLE).await?)
 }
 
 #[cfg(test)]
@@ -331,8 +329,8 @@ mod tests {
         /// Number of calls of `take` that fail.
         cannot_take: Mutex<u32>,
         /// The table at the time when connections were last forgotten.
-        forgot_by: Mutex<String>,
-        table: Mutex<String>,
+        forgot_by: Mutex<Option<Batch>>,
+        table: Mutex<Option<Batch>>,
     }
 
     impl Machine for Fake {
@@ -340,15 +338,15 @@ mod tests {
             self.refusal.lock().unwrap().clone()
         }
 
-        fn has_table(&self, name: &str) -> anyhow::Result<bool> {
-            assert_eq!(name, TABLE);
+        fn has_table(&self, table: TableId) -> anyhow::Result<bool> {
+            assert_eq!(table, TABLE);
             Ok(*self.has_table.lock().unwrap())
         }
 
-        async fn change_tables(&self, input: &str) -> anyhow::Result<()> {
+        async fn change_tables(&self, batch: Batch) -> anyhow::Result<()> {
             anyhow::ensure!(!self.refuses, "refused");
-            *self.has_table.lock().unwrap() = input != rules::removal();
-            input.clone_into(&mut self.table.lock().unwrap());
+            *self.has_table.lock().unwrap() = batch != rules::removal();
+            *self.table.lock().unwrap() = Some(batch);
             Ok(())
         }
 
@@ -454,12 +452,15 @@ mod tests {
                 addresses: duty.addresses,
                 ports: None,
             };
-            assert_eq!(*machine.forgot_by.lock().unwrap(), rules::table(&table));
+            assert_eq!(
+                *machine.forgot_by.lock().unwrap(),
+                Some(rules::table(&table))
+            );
         }
         keep(&machine, &Duty::default(), &mut written)
             .await
             .unwrap();
-        assert_eq!(*machine.forgot_by.lock().unwrap(), rules::removal());
+        assert_eq!(*machine.forgot_by.lock().unwrap(), Some(rules::removal()));
     }
 
     #[tokio::test]
@@ -469,8 +470,11 @@ mod tests {
         keep(&machine, &gateway(), &mut written).await.unwrap();
         *machine.ports.lock().unwrap() = Some(32_768..=65_535);
         keep(&machine, &gateway(), &mut written).await.unwrap();
-        let table = machine.table.lock().unwrap().clone();
-        assert!(table.contains("masquerade to :32768-65535"), "{table}");
+        let table = Table {
+            ports: Some(32_768..=65_535),
+            ..Table::default()
+        };
+        assert_eq!(*machine.table.lock().unwrap(), Some(rules::table(&table)));
     }
 
     #[tokio::test]

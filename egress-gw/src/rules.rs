@@ -1,31 +1,36 @@
-//! The netfilter table, as input of `nft`.
+//! The gateway's nftables table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use clustermesh_ebpf_abi::{
     EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_MARK_BIT, HOMEWARDS_MARK,
 };
+use clustermesh_nftables::Protocol::{Tcp, Udp};
+use clustermesh_nftables::{
+    self as nftables, Batch, Chain, End, Flow, Hook, Ip, Rule, Set, TableId, ct, priority,
+};
 
 use crate::shares::Greedy;
 
-/// Name of the table, of family `inet`.
-pub const TABLE: &str = "clustermesh_egress";
+/// The table.
+pub const TABLE: TableId = TableId::inet("clustermesh_egress");
 /// Runs before the rules of others (100) and those of the agent for all pods (110), because a connection is translated
 /// only once.
 const PRIORITY: i32 = 90;
 /// Device by which the programs give packets to the host. Others, such as VPNs, use the same bits for their own marks.
-const FROM_PODS: &str = "iifname \"cm_host\"";
+const FROM_PODS: &str = "cm_host";
 /// Connections with other source ports keep a privileged one, which some servers ask for.
-const UNPRIVILEGED: &str = "meta l4proto { tcp, udp } th sport 1024-65535";
+const UNPRIVILEGED: RangeInclusive<u16> = 1_024..=u16::MAX;
 
-/// Sets of pods that get no new connections to a receiver, by family, with the type of addresses.
-const GREEDY: [(&str, &str); 2] = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
+/// Sets of pods that get no new connections to a receiver.
+const GREEDY: &str = "greedy";
 /// Limit of such pods. Others are not kept back.
 const GREEDY_MAX: usize = 1_000;
-/// Seconds after which they get some again, unless [`greedy`] names them anew. So nothing is left without the agent.
-const GREEDY_SECONDS: u32 = 3;
+/// Time after which they get some again, unless [`greedy`] names them anew. So nothing is left without the agent.
+const GREEDY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Contents of the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,133 +43,174 @@ pub struct Table {
 }
 
 impl Table {
-    /// Adds the rules for some packets. `to` is how they are translated, without the port.
-    fn translate(&self, rules: &mut String, packets: &str, to: &str) {
-        if let Some(ports) = &self.ports {
-            let (first, last) = (ports.start(), ports.end());
-            let separator = if to.contains(" to ") { "" } else { " to " };
-            *rules +=
-                &format!("{packets} {UNPRIVILEGED} {to}{separator}:{first}-{last} fully-random\n");
-        }
-        // At random, because two connections that are translated at the same time must not get the same port.
-        *rules += &format!("{packets} {to} fully-random\n");
+    /// Returns the SNAT rules for some packets. `to` is their new address; `None` = that of the outgoing device.
+    fn snat(&self, packets: Rule, to: Option<IpAddr>) -> impl Iterator<Item = Rule> {
+        // Ports are random, because two connections that are translated at the same time must not get the same one.
+        let snat = |rule: Rule, ports| match to {
+            Some(address) => rule.snat_random(address, ports),
+            None => rule.masquerade(ports),
+        };
+        let limited = self.ports.as_ref().map(|ports| {
+            let unprivileged = packets
+                .clone()
+                .port_range(&[Tcp, Udp], End::Source, UNPRIVILEGED);
+            snat(unprivileged, Some(ports))
+        });
+        limited.into_iter().chain([snat(packets, None)])
     }
 }
 
-/// Replaces the table's rules, in one step.
+/// Replaces the table's rules, in one step. The greedy pods stay.
 #[must_use]
-pub fn table(table: &Table) -> String {
+pub fn table(table: &Table) -> Batch {
+    let from_pods = || Rule::new().iif(FROM_PODS);
     let mask = EGRESS_MARK_BIT | EGRESS_ADDRESS_MASK;
-    let marked = |mark: u32| format!("meta mark & {mask:#x} == {mark:#x}");
-    let mut rules = String::new();
-    let packets = format!("{FROM_PODS} {}", marked(EGRESS_MARK_BIT));
-    table.translate(&mut rules, &packets, "masquerade");
+    let mut leaving = Chain::nat("leaving", Hook::Postrouting, PRIORITY)
+        .with(table.snat(from_pods().mark(mask, &[EGRESS_MARK_BIT]), None));
     for (addresses, number) in &table.addresses {
-        let mark = marked(EGRESS_MARK_BIT | u32::from(*number) << EGRESS_ADDRESS_SHIFT);
-        for address in addresses {
-            let (protocol, to) = match address {
-                IpAddr::V4(ip) => ("ipv4", format!("snat ip to {ip}")),
-                IpAddr::V6(ip) => ("ipv6", format!("snat ip6 to [{ip}]")),
-            };
-            let packets = format!("{FROM_PODS} meta nfproto {protocol} {mark}");
-            table.translate(&mut rules, &packets, &to);
+        let mark = EGRESS_MARK_BIT | u32::from(*number) << EGRESS_ADDRESS_SHIFT;
+        for &address in addresses {
+            let packets = from_pods().ip(Ip::of(address)).mark(mask, &[mark]);
+            leaving = leaving.with(table.snat(packets, Some(address)));
         }
     }
+    let any = || from_pods().mark(EGRESS_MARK_BIT, &[EGRESS_MARK_BIT]);
     // Drop the rest: no packet may leave under an address that was not chosen.
-    let any = format!("{FROM_PODS} meta mark & {EGRESS_MARK_BIT:#x} == {EGRESS_MARK_BIT:#x}");
-    rules += &format!("{any} drop\n");
-    let (mut sets, mut limits) = (String::new(), String::new());
-    for (family, kind) in GREEDY {
-        sets += &format!(
-            "set greedy_{family} {{ type {kind} . inet_proto . {kind} . inet_service; flags timeout; size {GREEDY_MAX}; }}\n"
-        );
-        limits += &format!(
-            "{any} ct state new meta l4proto {{ tcp, udp }} \
-             {family} saddr . meta l4proto . {family} daddr . th dport @greedy_{family} drop\n"
-        );
-    }
-    // Netfilter translates no packet that fits no connection, such as the end of one that it has forgotten or that another
-    // gateway had. It would leave under the pod's own address.
-    //
+    let leaving = leaving.with([any().drop()]);
     // Answers that the programs have translated back are not tracked. Packets of the pod would seem to answer them, and get no
     // address either. Fragments are joined before.
-    format!(
-        "add table inet {TABLE}\nflush table inet {TABLE}\ntable inet {TABLE} {{\n{sets}\
-         chain leaving {{\ntype nat hook postrouting priority {PRIORITY};\n{rules}}}\n\
-         chain answers {{\ntype filter hook prerouting priority raw;\n\
-         iifname != \"cm_host\" meta mark {HOMEWARDS_MARK:#x} notrack\n}}\n\
-         chain strays {{\ntype filter hook forward priority filter;\n{any} ct state invalid,untracked drop\n{limits}}}\n}}\n"
-    )
+    let answer = Rule::new()
+        .not_iif(FROM_PODS)
+        .mark(u32::MAX, &[HOMEWARDS_MARK]);
+    let answers =
+        Chain::filter("answers", Hook::Prerouting, priority::RAW).with([answer.notrack()]);
+    // Netfilter translates no packet that fits no connection, such as the end of one that it has forgotten or that another
+    // gateway had. It would leave under the pod's own address.
+    let limit = |ip| {
+        any()
+            .ct_state(ct::NEW)
+            .in_flows(&[Tcp, Udp], ip, GREEDY)
+            .drop()
+    };
+    let strays = Chain::filter("strays", Hook::Forward, priority::FILTER)
+        .with([any().ct_state(ct::INVALID | ct::UNTRACKED).drop()])
+        .with(Ip::BOTH.map(limit));
+    Batch::replace_rules(&nftables::Table {
+        id: TABLE,
+        sets: greedy_sets(&BTreeSet::new()).into(),
+        chains: vec![leaving, answers, strays],
+    })
 }
 
 /// Replaces the pods that get no new connections to a receiver.
 #[must_use]
-pub fn greedy(all: &BTreeSet<Greedy>) -> String {
-    let mut input = String::new();
-    for (family, _) in GREEDY {
-        input += &format!("flush set inet {TABLE} greedy_{family}\n");
-    }
-    for greedy in all.iter().take(GREEDY_MAX) {
-        let Greedy { pod, protocol, to } = greedy;
-        let family = if pod.is_ipv4() { "ip" } else { "ip6" };
-        input += &format!(
-            "add element inet {TABLE} greedy_{family} {{ {pod} . {protocol} . {} . {} timeout {GREEDY_SECONDS}s }}\n",
-            to.ip(),
-            to.port()
-        );
-    }
-    input
+pub fn greedy(all: &BTreeSet<Greedy>) -> Batch {
+    Batch::new(TABLE).refill(&greedy_sets(all))
+}
+
+fn greedy_sets(all: &BTreeSet<Greedy>) -> [Set; 2] {
+    let flows = all.iter().map(|greedy| Flow {
+        from: greedy.pod,
+        protocol: greedy.protocol,
+        to: greedy.to,
+    });
+    Ip::BOTH.map(|ip| Set::flows(GREEDY, ip, GREEDY_MAX, GREEDY_TIMEOUT, flows.clone()))
 }
 
 /// Removes the table.
 #[must_use]
-pub fn removal() -> String {
-    format!("delete table inet {TABLE}\n")
+pub fn removal() -> Batch {
+    Batch::delete(TABLE)
 }
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_netlink::test_support::{
+        add_set_of_newer_nft, assert_ruleset, in_own_namespace, nft,
+    };
+    use clustermesh_netlink::{commit, has_table};
+
     use super::*;
 
+    /// The table with these SNAT rules, and with a greedy pod. Earlier releases gave the same text to `nft`.
+    fn text(snat: &str) -> String {
+        format!(
+            r#"table inet clustermesh_egress {{
+            set greedy_ip {{
+                type ipv4_addr . inet_proto . ipv4_addr . inet_service; flags timeout; size 1000
+                elements = {{ 10.1.1.4 . tcp . 203.0.113.9 . 443 timeout 1h }}
+            }}
+            set greedy_ip6 {{ type ipv6_addr . inet_proto . ipv6_addr . inet_service; flags timeout; size 1000; }}
+            chain leaving {{
+                type nat hook postrouting priority 90
+                {snat}
+                iifname "cm_host" meta mark & 0x1000 == 0x1000 drop
+            }}
+            chain answers {{
+                type filter hook prerouting priority raw
+                iifname != "cm_host" meta mark {HOMEWARDS_MARK} notrack
+            }}
+            chain strays {{
+                type filter hook forward priority filter
+                iifname "cm_host" meta mark & 0x1000 == 0x1000 ct state invalid,untracked drop
+                iifname "cm_host" meta mark & 0x1000 == 0x1000 ct state new meta l4proto {{ tcp, udp }} \
+                    ip saddr . meta l4proto . ip daddr . th dport @greedy_ip drop
+                iifname "cm_host" meta mark & 0x1000 == 0x1000 ct state new meta l4proto {{ tcp, udp }} \
+                    ip6 saddr . meta l4proto . ip6 daddr . th dport @greedy_ip6 drop
+            }}
+            }}"#
+        )
+    }
+
     #[test]
-    fn each_mark_has_its_address() {
-        let addresses = vec![
-            "198.51.100.7".parse().unwrap(),
-            "2001:db8::7".parse().unwrap(),
-        ];
-        let mut wanted = Table {
-            addresses: [(addresses, 2)].into(),
-            ports: None,
-        };
-        let rules = |text: &str| -> Vec<String> {
-            let lines = text.lines().filter(|line| line.contains("meta mark &"));
-            let rules = lines.map(|line| line.strip_prefix(FROM_PODS).unwrap().trim().to_owned());
-            rules.collect()
-        };
-        let any_port = rules(&table(&wanted));
-        let expected = [
-            "meta mark & 0xff1000 == 0x1000 masquerade fully-random",
-            "meta nfproto ipv4 meta mark & 0xff1000 == 0x21000 snat ip to 198.51.100.7 fully-random",
-            "meta nfproto ipv6 meta mark & 0xff1000 == 0x21000 snat ip6 to [2001:db8::7] fully-random",
-            "meta mark & 0x1000 == 0x1000 drop",
-            "meta mark & 0x1000 == 0x1000 ct state invalid,untracked drop",
-        ];
-        assert_eq!(any_port[..5], expected);
-        // A pod must not free its packets from tracking by this mark.
-        let answers = format!("iifname != \"cm_host\" meta mark {HOMEWARDS_MARK:#x} notrack");
-        assert!(table(&wanted).lines().any(|line| line == answers));
-        // Some ports belong to services.
-        wanted.ports = Some(40_000..=50_000);
-        let chosen = rules(&table(&wanted));
-        assert_eq!(chosen.len(), any_port.len() + 3);
-        assert!(any_port.iter().all(|rule| chosen.contains(rule)));
-        for (place, to) in [
-            (0, "masquerade to "),
-            (2, "snat ip to 198.51.100.7"),
-            (4, "snat ip6 to [2001:db8::7]"),
-        ] {
-            let expected = format!("{UNPRIVILEGED} {to}:40000-50000 fully-random");
-            assert!(chosen[place].ends_with(&expected), "{}", chosen[place]);
-        }
+    fn each_mark_has_its_address_and_the_sets_of_an_earlier_release_stay() {
+        in_own_namespace(async {
+            nft(&text("masquerade"));
+            let addresses = ["198.51.100.7", "2001:db8::7"].map(|ip| ip.parse().unwrap());
+            let mut wanted = Table {
+                addresses: [(addresses.into(), 2)].into(),
+                ports: None,
+            };
+            let own = r#"iifname "cm_host" meta mark & 0xff1000 == 0x1000"#;
+            let [v4, v6] = ["ipv4", "ipv6"].map(|ip| {
+                format!(r#"iifname "cm_host" meta nfproto {ip} meta mark & 0xff1000 == 0x21000"#)
+            });
+            commit(table(&wanted)).await.unwrap();
+            assert_ruleset(&text(&format!(
+                "{own} masquerade fully-random
+                {v4} snat ip to 198.51.100.7 fully-random
+                {v6} snat ip6 to 2001:db8::7 fully-random"
+            )));
+            // Some ports belong to services.
+            wanted.ports = Some(40_000..=50_000);
+            commit(table(&wanted)).await.unwrap();
+            let unprivileged = "meta l4proto { tcp, udp } th sport 1024-65535";
+            assert_ruleset(&text(&format!(
+                "{own} {unprivileged} masquerade to :40000-50000 fully-random
+                {own} masquerade fully-random
+                {v4} {unprivileged} snat ip to 198.51.100.7:40000-50000 fully-random
+                {v4} snat ip to 198.51.100.7 fully-random
+                {v6} {unprivileged} snat ip6 to [2001:db8::7]:40000-50000 fully-random
+                {v6} snat ip6 to 2001:db8::7 fully-random"
+            )));
+        });
+    }
+
+    #[test]
+    fn full_sets_are_replaced_beside_a_set_of_a_newer_nft() {
+        in_own_namespace(async {
+            add_set_of_newer_nft();
+            commit(table(&Table::default())).await.unwrap();
+            let pod = |port| Greedy {
+                pod: "fd00::4".parse().unwrap(),
+                protocol: 6,
+                to: format!("[2001:db8::9]:{port}").parse().unwrap(),
+            };
+            for first in [1, 500] {
+                let too_many = (first..).map(pod).take(GREEDY_MAX + 1).collect();
+                commit(greedy(&too_many)).await.unwrap();
+            }
+            assert!(has_table(TABLE).unwrap());
+        });
     }
 }

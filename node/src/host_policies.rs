@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clustermesh_nftables::{Batch, Table, TableId};
 use clustermesh_node_core::policy::{Host, PolicyRef};
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
@@ -13,18 +14,16 @@ use tracing::{info, warn};
 use crate::config::{Config, PolicyMode};
 use crate::context::Node;
 use crate::netlink;
-use crate::netlink::nft;
 use crate::records::Reconciler;
 use crate::signals::Signals;
 use crate::ticks;
 
-/// Name of the table, of family `inet`.
-const TABLE: &str = "clustermesh_host";
-/// Devices by which pods speak to the host begin with it.
-const POD_DEVICES: &str = "cm_";
+const TABLE: TableId = TableId::inet("clustermesh_host");
+/// Devices by which pods speak to the host.
+const POD_DEVICES: &str = "cm_*";
 /// Interval of checks that the table still exists. Firewalls that reload their rules may remove it.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Each change starts `nft`. Those that follow within this time are written together.
+/// Each change rewrites the whole table. Those that follow within this time are written together.
 const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Most policies that one line of the log names.
@@ -39,8 +38,7 @@ enum Wanted {
     Unknown,
     /// No policy is for this node, or it enforces none.
     Nothing,
-    /// Input of `nft`.
-    Table(String),
+    Table(Table),
 }
 
 /// The wanted state, and what its rules need of the records beside policies.
@@ -231,7 +229,7 @@ async fn keep(wanted: &Wanted, written: &mut Wanted) -> anyhow::Result<()> {
         Wanted::Nothing if !exists => {}
         Wanted::Nothing => remove().await?,
         Wanted::Table(_) if exists && *written == *wanted => return Ok(()),
-        Wanted::Table(rules) => nft(rules).await?,
+        Wanted::Table(rules) => netlink::commit(Batch::replace(rules)).await?,
     }
     written.clone_from(wanted);
     Ok(())
@@ -240,12 +238,9 @@ async fn keep(wanted: &Wanted, written: &mut Wanted) -> anyhow::Result<()> {
 /// Removes the table, if it is there.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub async fn remove() -> anyhow::Result<()> {
-    if netlink::has_table(TABLE)? {
-        nft(&format!("delete table inet {TABLE}\n")).await?;
-    }
-    Ok(())
+    Ok(netlink::delete_table(TABLE).await?)
 }
 
 #[cfg(test)]
@@ -260,10 +255,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::netlink::test_support::in_own_namespace;
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, nft, ruleset};
 
     /// The table of node `e9` for one rule.
-    fn rules(rule: &str) -> Option<String> {
+    fn rules(rule: &str) -> Option<Table> {
         let record = NodeRecord {
             underlay: ["192.0.2.1", "2001:db8::1"]
                 .map(|ip| ip.parse().unwrap())
@@ -301,6 +296,18 @@ mod tests {
         })
     }
 
+    /// That table as `nft` lists it, without indentation.
+    fn listed(rule: &str) -> String {
+        let mut text = String::new();
+        in_own_namespace(async {
+            netlink::commit(Batch::replace(&rules(rule).unwrap()))
+                .await
+                .unwrap();
+            text = ruleset().replace('\t', "");
+        });
+        text
+    }
+
     #[test]
     fn the_kernel_takes_the_rules_and_they_go_with_the_policy() {
         let rule = r#"{"nodeSelector":{},"ingress":[{"fromEntities":["cluster"]},
@@ -310,34 +317,14 @@ mod tests {
             "ingressDeny":[{"fromNodes":[{"matchLabels":{"kubernetes.io/hostname":"e9"}}]}],
             "egress":[{"toEndpoints":[{"matchLabels":{"app":"web"}}],"toPorts":[{"ports":[{"port":"443"}]}]}],
             "egressDeny":[{"toCIDR":["203.0.113.0/24"]}]}"#;
-        let text = rules(rule).unwrap();
-        assert!(text.contains("ip saddr 192.0.2.1 drop"), "{text}");
-        assert!(text.contains("\ntcp dport 443 accept"), "{text}");
-        assert!(text.contains("ip6 saddr != @mesh_ip6 icmpv6 type 128 accept"));
-        assert!(!text.contains("ip6 saddr != @mesh_ip6 icmp type"));
         in_own_namespace(async move {
-            let listed = async || {
-                let mut command = tokio::process::Command::new("nft");
-                let output = command.args(["list", "ruleset"]).output().await.unwrap();
-                String::from_utf8(output.stdout).unwrap()
-            };
             let mut written = Wanted::Unknown;
-            let wanted = Wanted::Table(text);
+            let wanted = Wanted::Table(rules(rule).unwrap());
             for _ in 0..2 {
                 keep(&wanted, &mut written).await.unwrap();
-                let found = listed().await;
-                for part in [
-                    "198.51.100.7",
-                    "tcp dport 22",
-                    "udp dport 8000-8100",
-                    "10.1.1.4",
-                    "fd0c:1:1::4",
-                    "hook output",
-                ] {
-                    assert!(found.contains(part), "{found}");
-                }
+                assert_ruleset(include_str!("host_policies/expected.nft"));
                 // Somebody else removes it.
-                nft("flush ruleset\n").await.unwrap();
+                nft("flush ruleset");
             }
             keep(&wanted, &mut written).await.unwrap();
             keep(&Wanted::Unknown, &mut written).await.unwrap();
@@ -348,12 +335,22 @@ mod tests {
     }
 
     #[test]
+    fn a_cidr_may_have_more_exceptions_than_a_rule_has_expressions() {
+        let holes: Vec<String> = (0..200).map(|net| format!("172.16.{net}.0/25")).collect();
+        let cidr = serde_json::json!({"cidr": "172.16.0.0/12", "except": holes});
+        let rule = serde_json::json!({"nodeSelector": {}, "ingress": [{"fromCIDRSet": [cidr]}]});
+        let all = format!("ip saddr != {{ {} }} accept", holes.join(", "));
+        let text = listed(&rule.to_string());
+        assert!(text.contains(&all), "{text}");
+    }
+
+    #[test]
     fn a_policy_for_other_nodes_or_without_rules_for_senders_closes_nothing() {
         let others = r#"{"nodeSelector":{"matchLabels":{"role":"edge"}},"ingress":[{}]}"#;
         assert_eq!(rules(others), None);
         let denial = r#"{"nodeSelector":{},"enableDefaultDeny":{"ingress":false},
             "ingressDeny":[{"fromCIDR":["198.51.100.0/24"]}]}"#;
-        let text = rules(denial).unwrap();
+        let text = listed(denial);
         assert!(!text.contains("counter drop"), "{text}");
         assert!(!text.contains("hook output"), "{text}");
     }
@@ -361,12 +358,12 @@ mod tests {
     #[test]
     fn what_a_node_needs_passes_before_any_rule_about_outgoing_traffic() {
         let rule = r#"{"nodeSelector":{},"egress":[{"toEndpoints":[{"matchLabels":{"app":"db"}}]}],"egressDeny":[{}]}"#;
-        let text = rules(rule).unwrap();
+        let text = listed(rule);
         assert!(!text.contains("hook input"), "{text}");
         let (always, judged) = text.split_once("ip6 daddr @nodes_ip6 accept\n").unwrap();
         for part in [
             "ct state established ct direction reply accept",
-            "tcp dport { 2379 } accept",
+            "tcp dport 2379 accept",
             "ip daddr @nodes_ip accept",
             "oifname \"cm_*\" ip daddr 10.1.9.0/24 accept",
         ] {
@@ -374,7 +371,7 @@ mod tests {
         }
         assert!(!always.contains("drop"), "{text}");
         let api_server = "ct original ip daddr 192.0.2.6 accept\n";
-        let rest = "ip daddr { 10.1.1.5 } accept\ncounter drop\n}\n}\n";
+        let rest = "ip daddr 10.1.1.5 accept\ncounter drop\n}\n}\n";
         assert_eq!(judged, [api_server, rest].concat(), "{text}");
         assert_eq!(port_of("https://192.0.2.1:12379/"), Some(12_379));
     }

@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{EGRESS_MARK_BIT, OUTWARDS_PORT_END};
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::{Tcp, Udp};
+use clustermesh_nftables::{Batch, Chain, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
 use clustermesh_node_core::balance::{SOURCE_PORTS, UNPRIVILEGED_FIRST, source_ports};
 use clustermesh_node_core::ipam::Ipam;
 use clustermesh_process::Drain;
@@ -27,14 +30,15 @@ use crate::records::Reconciler;
 use crate::state_files::NodeFacts;
 use crate::ticks;
 
-/// Name of the table, of family `inet`.
-const TABLE: &str = "clustermesh";
+const TABLE: TableId = TableId::inet("clustermesh");
 /// After the rules of other programs, such as kube-proxy's (100). Packets that they translate are not translated again.
 const PRIORITY: i32 = 110;
 /// Before connection tracking puts fragments together (-400).
 const BEFORE_TRACKING: i32 = -450;
-/// Sets of the mesh's addresses by family, `mesh_ip` and `mesh_ip6`, with the type of their elements.
-const SETS: [(&str, &str); 2] = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
+/// Sets of the addresses of other nodes and their pods.
+const MESH: &str = "mesh";
+/// The agent's devices.
+const OWN_DEVICES: &str = "cm_*";
 /// Pause after each update of the sets, as a multiple of the time that it took, because many nodes may appear one after
 /// the other.
 const MEMBERS_PAUSE: u32 = 50;
@@ -42,17 +46,14 @@ const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Interval of checks that the table still exists. Firewalls that reload their rules may remove it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// At random: two connections that are translated at once must not choose the same port.
-const MASQUERADE: &str = "masquerade fully-random\n";
 
-/// The table, as input of `nft`.
+/// The two parts of the table, which change apart from each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Table {
-    /// The rules, without the elements of the sets.
-    rules: String,
-    /// Addresses of other nodes and their pods. Empty until these have been listed, so that the sets of an earlier run
-    /// stay.
-    members: Arc<str>,
+struct Parts {
+    /// The table, without the elements of the sets.
+    rules: Option<Table>,
+    /// The sets with their elements. Empty until the nodes have been listed, so that the elements of an earlier run stay.
+    members: Arc<[Set]>,
 }
 
 /// Keeps the table in step with the node's pod CIDRs and the records of other nodes.
@@ -71,7 +72,7 @@ pub async fn run(node: Node, drain: Drain) {
     let mut members = Arc::default();
     let mut members_after = Instant::now();
     let mut looks = ticks::every(LOOK_EVERY);
-    let mut written = Table::default();
+    let mut written = Parts::default();
     let mut last_fault = String::new();
     let routed = config
         .translates_pods()
@@ -125,9 +126,11 @@ pub async fn run(node: Node, drain: Drain) {
                 .as_ref()
                 .map(|facts| rules(facts, routed, &devices, dns_port, ports.as_ref()))
         };
-        let Some(rules) = rules else { continue };
+        if rules.is_none() {
+            continue;
+        }
         let members = Arc::clone(&members);
-        let kept = keep(Table { rules, members }, &mut written).await;
+        let kept = keep(Parts { rules, members }, &mut written).await;
         if has_new_members {
             let pause = begun.elapsed() * MEMBERS_PAUSE;
             members_after = Instant::now() + pause.min(MEMBERS_PAUSE_MAX);
@@ -177,34 +180,29 @@ fn free_ports(
 /// Removes the table, if it is there.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub async fn remove() -> anyhow::Result<()> {
-    if netlink::has_table(TABLE)? {
-        netlink::nft(&format!("delete table inet {TABLE}\n")).await?;
-    }
-    Ok(())
+    Ok(netlink::delete_table(TABLE).await?)
 }
 
 /// Writes the parts that differ from those `written` last, or everything if the table is gone.
-async fn keep(wanted: Table, written: &mut Table) -> anyhow::Result<()> {
+async fn keep(wanted: Parts, written: &mut Parts) -> anyhow::Result<()> {
     if !netlink::has_table(TABLE)? {
-        *written = Table::default();
+        *written = Parts::default();
     }
-    let mut input = String::new();
-    if wanted.rules != written.rules {
-        input += &wanted.rules;
-    }
+    let mut batch = match &wanted.rules {
+        Some(rules) if wanted.rules != written.rules => Batch::replace_rules(rules),
+        _ => Batch::new(TABLE),
+    };
     if wanted.members != written.members {
-        input += &wanted.members;
+        batch = batch.refill(&wanted.members);
     }
-    if !input.is_empty() {
-        netlink::nft(&input).await?;
-        *written = wanted;
-    }
+    netlink::commit(batch).await?;
+    *written = wanted;
     Ok(())
 }
 
-/// Puts other rules in the place of those of before, in one step; connections that are translated already stay so.
+/// Returns the table with empty sets. Connections that are translated already stay so when the rules change.
 /// `routed`: what of the world has routes to pods; `None`: all of it. `underlay`: devices by which the mesh comes in.
 /// `dns_port`: where this node answers names. `ports`: which ones connections may get; `None`: any.
 fn rules(
@@ -213,159 +211,218 @@ fn rules(
     underlay: &[String],
     dns_port: Option<u16>,
     ports: Option<&RangeInclusive<u16>>,
-) -> String {
-    let (masquerade, chosen) = match ports {
-        Some(ports) => ("goto chosen\n", from_ports(ports)),
-        None => (MASQUERADE, String::new()),
+) -> Table {
+    // Ports are random: two connections that are translated at once must not choose the same one.
+    let masquerade = |rule: Rule| match ports {
+        Some(_) => rule.goto("chosen"),
+        None => rule.masquerade(None),
     };
     // Packets of the mesh arrive by these devices, also those from pods of other nodes to a port of this one.
-    let mut rules = format!("iifname \"cm_*\" ct status dnat {masquerade}");
-    let underlay = underlay.join("\", \"");
-    let mut sets = String::new();
-    for (family, kind) in SETS {
-        sets += &format!("set mesh_{family} {{ type {kind}; flags interval; auto-merge; }}\n");
+    let mut rules = vec![masquerade(Rule::new().iif(OWN_DEVICES).ct_status(ct::DNAT))];
+    for ip in Ip::BOTH {
         // Other nodes' packets to a port or service of this one arrive by the network, and pods would answer them
         // without the host. Only the underlay is named here, because nothing has checked packets from other devices.
         // Strict mode checks those on the way to the pod, by their source.
-        rules += &format!(
-            "iifname {{ \"{underlay}\" }} oifname \"{HOST_DEVICE}\" ct status dnat {family} saddr @mesh_{family} {masquerade}"
-        );
+        let to_pods = Rule::new().iif_in(underlay).oif(HOST_DEVICE);
+        rules.push(masquerade(
+            to_pods.ct_status(ct::DNAT).in_set(Source, ip, MESH),
+        ));
     }
     for pods in [facts.pod_cidr_v4, facts.pod_cidr_v6].into_iter().flatten() {
-        let family = if pods.is_ipv4() { "ip" } else { "ip6" };
-        let services = facts.service_cidrs.iter();
-        for services in services.filter(|services| services.is_ipv4() == pods.is_ipv4()) {
+        let from_pods = || Rule::new().address(Source, pods);
+        for services in &facts.service_cidrs {
             // With IPVS, the connection's state does not show the translation.
-            rules += &format!(
-                "{family} saddr {pods} ct original {family} daddr {services} {masquerade}"
-            );
+            rules.push(masquerade(from_pods().original_destination(*services)));
         }
         if let Some(routed) = routed {
-            for routed in routed.iter().filter(|to| to.is_ipv4() == pods.is_ipv4()) {
-                rules += &format!("{family} saddr {pods} {family} daddr {routed} return\n");
-            }
+            rules.extend(
+                routed
+                    .iter()
+                    .map(|to| from_pods().address(Destination, *to).ret()),
+            );
             // A machine that is itself a workload uses such an address to talk to itself, and the resolver recognises
             // it by that.
-            rules += &format!(
-                "{family} saddr {pods} oifname != \"cm_*\" oifname != \"lo\" {masquerade}"
-            );
+            rules.push(masquerade(from_pods().not_oif(OWN_DEVICES).not_oif("lo")));
         }
     }
-    // Missing chains and sets are created. If one gets another type, it needs another name.
-    //
     // Packets that the programs leave to the host on the way to a pod must be cut or refused there one by one.
     // Connection tracking would first put fragments together. It would wait for the short ones, which have already gone
     // straight to the pod. Packets that leave by this node as an egress gateway never lead to a pod. Their mark spares them
     // the search for a route.
-    format!(
-        "add table inet {TABLE}\nflush table inet {TABLE}\ntable inet {TABLE} {{\n{sets}{chosen}\
-         chain pieces {{\ntype filter hook prerouting priority {BEFORE_TRACKING};\n\
-         iifname \"{HOST_DEVICE}\" meta mark & {EGRESS_MARK_BIT:#x} == 0 fib daddr oifname \"{HOST_DEVICE}\" notrack\n}}\n\
-         chain postrouting {{\ntype nat hook postrouting priority {PRIORITY};\n{rules}}}\n\
-         chain resolver {{\ntype filter hook output priority filter;\n{}}}\n}}\n",
-        dns_port
-            .map(|port| silence(facts, port))
-            .unwrap_or_default()
-    )
+    let to_pod = Rule::new()
+        .iif(HOST_DEVICE)
+        .mark(EGRESS_MARK_BIT, &[0])
+        .routed_to(HOST_DEVICE);
+    let silence = dns_port.map(|port| silence(facts, port));
+    let mut chains = Vec::from_iter(ports.map(from_ports));
+    chains.extend([
+        Chain::filter("pieces", Hook::Prerouting, BEFORE_TRACKING).with([to_pod.notrack()]),
+        Chain::nat("postrouting", Hook::Postrouting, PRIORITY).with(rules),
+        Chain::filter("resolver", Hook::Output, priority::FILTER).with(silence.unwrap_or_default()),
+    ]);
+    Table {
+        id: TABLE,
+        sets: members_of(&[]).into(),
+        chains,
+    }
 }
 
 /// The chain that gives connections one of `ports`. The kernel leaves privileged ones below the limit, which some servers ask for.
-fn from_ports(ports: &RangeInclusive<u16>) -> String {
-    let (first, last) = (ports.start(), ports.end());
-    let rule = |protocol: &str| {
-        format!(
-            "{protocol} sport {UNPRIVILEGED_FIRST}-{} masquerade to :{first}-{last} fully-random\n",
-            u16::MAX
-        )
+fn from_ports(ports: &RangeInclusive<u16>) -> Chain {
+    let rule = |protocol| {
+        let unprivileged =
+            Rule::new().port_range(&[protocol], Source, UNPRIVILEGED_FIRST..=u16::MAX);
+        unprivileged.masquerade(Some(ports))
     };
-    let (tcp, udp) = (rule("tcp"), rule("udp"));
-    format!("chain chosen {{\n{tcp}{udp}{MASQUERADE}}}\n")
+    Chain::regular("chosen").with([rule(Tcp), rule(Udp), Rule::new().masquerade(None)])
 }
 
 /// While the agent restarts, nobody listens for DNS. The kernel would say so, and resolvers in programs would give up at
 /// once. Without that word they ask again. Programs of this machine that know another resolver hear it, and ask that one.
-fn silence(facts: &NodeFacts, dns_port: u16) -> String {
+fn silence(facts: &NodeFacts, dns_port: u16) -> Vec<Rule> {
     let mut ipam = Ipam::default();
     ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
     let to = match dns::machine_has_others(facts) {
-        true => "oifname \"cm_*\" ",
-        false => "",
+        true => Rule::new().oif(OWN_DEVICES),
+        false => Rule::new(),
     };
     let rule = |router: IpAddr| {
-        // Offset of the refused datagram's port in bits, after the headers of ICMP and IP.
-        let (family, icmp, code, place) = if router.is_ipv4() {
-            ("ip", "icmp", 3, 240)
-        } else {
-            ("ip6", "icmpv6", 4, 400)
+        let ip = Ip::of(router);
+        // Type and code of "port unreachable", and the offset of the refused datagram's port after the ICMP and IP headers.
+        let (kind, code, offset) = match ip {
+            Ip::V4 => (3, 3, 30),
+            Ip::V6 => (1, 4, 50),
         };
-        format!(
-            "{to}{family} saddr {router} {icmp} type destination-unreachable {icmp} code {code} @th,{place},16 {dns_port} drop\n"
-        )
+        let unreachable = to
+            .clone()
+            .address(Source, router)
+            .icmp(ip, &[kind])
+            .transport_bytes(1, [code]);
+        unreachable
+            .transport_bytes(offset, dns_port.to_be_bytes())
+            .drop()
     };
     ipam.routers().into_iter().map(rule).collect()
 }
 
-/// Formats the replacement of the sets' elements, in one step.
-fn members_of(mesh: &[IpNetwork]) -> String {
-    let mut input = String::new();
-    for (family, _) in SETS {
-        let of_family = |prefix: &&IpNetwork| prefix.is_ipv4() == (family == "ip");
-        let members: Vec<String> = mesh
-            .iter()
-            .filter(of_family)
-            .map(ToString::to_string)
-            .collect();
-        input += &format!("flush set inet {TABLE} mesh_{family}\n");
-        if !members.is_empty() {
-            let members = members.join(", ");
-            input += &format!("add element inet {TABLE} mesh_{family} {{ {members} }}\n");
-        }
-    }
-    input
+fn members_of(mesh: &[IpNetwork]) -> [Set; 2] {
+    Ip::BOTH.map(|ip| Set::networks(MESH, ip, mesh.iter().copied()))
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::process::Command;
-
     use super::*;
-    use crate::netlink::test_support::in_own_namespace;
+    use crate::netlink::test_support::{
+        add_set_of_newer_nft, assert_ruleset, in_own_namespace, nft, ruleset,
+    };
+
+    fn facts(pods: &str) -> NodeFacts {
+        NodeFacts {
+            cluster_id: 1,
+            max_connected_clusters: 255,
+            pod_cidr_v4: pods.parse().ok(),
+            pod_cidr_v6: "fd0c:1::/64".parse().ok(),
+            cluster_pod_cidrs: Vec::new(),
+            service_cidrs: ["10.96.0.0/12", "fd60::/112"]
+                .map(|text| text.parse().unwrap())
+                .into(),
+        }
+    }
+
+    fn all_rules() -> Parts {
+        let routed = ["10.0.0.0/8".parse().unwrap()];
+        let underlay = ["eth0", "eth1"].map(str::to_owned);
+        let (facts, ports) = (facts("10.1.0.0/24"), 40_000..=50_000);
+        Parts {
+            rules: Some(rules(
+                &facts,
+                Some(&routed),
+                &underlay,
+                Some(53),
+                Some(&ports),
+            )),
+            members: Arc::default(),
+        }
+    }
+
+    #[test]
+    fn the_table_of_an_earlier_release_gets_new_rules_and_keeps_its_members() {
+        let table = |postrouting: &str| {
+            let own = match dns::machine_has_others(&facts("10.1.0.0/24")) {
+                true => r#"oifname "cm_*""#,
+                false => "",
+            };
+            format!(
+                r#"table inet clustermesh {{
+                set mesh_ip {{ type ipv4_addr; flags interval; auto-merge; elements = {{ 10.9.0.0/16 }}; }}
+                set mesh_ip6 {{ type ipv6_addr; flags interval; auto-merge; elements = {{ fd0c:9::/64 }}; }}
+                chain chosen {{
+                    tcp sport 1024-65535 masquerade to :40000-50000 fully-random
+                    udp sport 1024-65535 masquerade to :40000-50000 fully-random
+                    masquerade fully-random
+                }}
+                chain pieces {{
+                    type filter hook prerouting priority -450
+                    iifname "cm_host" meta mark & 0x1000 == 0 fib daddr oifname "cm_host" notrack
+                }}
+                chain postrouting {{
+                    type nat hook postrouting priority 110
+                    {postrouting}
+                }}
+                chain resolver {{
+                    type filter hook output priority filter
+                    {own} ip saddr 10.1.0.1 icmp type destination-unreachable icmp code 3 @th,240,16 53 drop
+                    {own} ip6 saddr fd0c:1::1 icmpv6 type destination-unreachable icmpv6 code 4 @th,400,16 53 drop
+                }}
+                }}"#
+            )
+        };
+        in_own_namespace(async {
+            nft(&table("ip saddr @mesh_ip goto chosen"));
+            keep(all_rules(), &mut Parts::default()).await.unwrap();
+            assert_ruleset(&table(
+                r#"iifname "cm_*" ct status dnat goto chosen
+                iifname { "eth0", "eth1" } oifname "cm_host" ct status dnat ip saddr @mesh_ip goto chosen
+                iifname { "eth0", "eth1" } oifname "cm_host" ct status dnat ip6 saddr @mesh_ip6 goto chosen
+                ip saddr 10.1.0.0/24 ct original ip daddr 10.96.0.0/12 goto chosen
+                ip saddr 10.1.0.0/24 ip daddr 10.0.0.0/8 return
+                ip saddr 10.1.0.0/24 oifname != "cm_*" oifname != "lo" goto chosen
+                ip6 saddr fd0c:1::/64 ct original ip6 daddr fd60::/112 goto chosen
+                ip6 saddr fd0c:1::/64 oifname != "cm_*" oifname != "lo" goto chosen"#,
+            ));
+        });
+    }
+
+    #[test]
+    fn a_set_of_a_newer_nft_does_not_keep_the_table_away() {
+        in_own_namespace(async {
+            add_set_of_newer_nft();
+            keep(all_rules(), &mut Parts::default()).await.unwrap();
+            assert!(netlink::has_table(TABLE).unwrap());
+        });
+    }
 
     #[test]
     fn the_table_is_put_back_when_somebody_takes_it_away_and_goes_in_the_end() {
         in_own_namespace(async {
             let has_table = || netlink::has_table(TABLE).unwrap();
-            let facts = |pods: &str| NodeFacts {
-                cluster_id: 1,
-                max_connected_clusters: 255,
-                pod_cidr_v4: pods.parse().ok(),
-                pod_cidr_v6: "fd0c:1::/64".parse().ok(),
-                cluster_pod_cidrs: Vec::new(),
-                service_cidrs: ["10.96.0.0/12", "fd60::/112"]
-                    .map(|text| text.parse().unwrap())
-                    .into(),
-            };
-            let listed = async || {
-                let listed = Command::new("nft").args(["list", "ruleset"]).output();
-                String::from_utf8(listed.await.unwrap().stdout).unwrap()
-            };
-            let mut written = Table::default();
+            let mut written = Parts::default();
             assert!(!has_table());
             for _ in 0..2 {
-                let wanted = Table {
-                    rules: rules(
+                let wanted = Parts {
+                    rules: Some(rules(
                         &facts("10.1.0.0/24"),
                         Some(&[]),
                         &["eth0".to_owned()],
                         None,
                         None,
-                    ),
+                    )),
                     members: members_of(&["10.9.0.0/16".parse().unwrap()]).into(),
                 };
                 keep(wanted, &mut written).await.unwrap();
-                assert!(listed().await.contains("10.9.0.0/16"));
+                assert!(ruleset().contains("10.9.0.0/16"));
                 assert!(has_table());
-                netlink::nft("flush ruleset\n").await.unwrap();
+                nft("flush ruleset");
                 assert!(!has_table());
             }
             // Other ranges replace the previous ones. Addresses that a restarted agent does not know yet stay.
@@ -374,23 +431,29 @@ mod tests {
             let mesh = mesh.map(|text| text.parse().unwrap());
             let ports = 40_000..=50_000;
             for (pods, routed, members, ports, translations) in [
-                ("10.1.0.0/24", Some(&routed[..]), members_of(&mesh), None, 7),
-                ("10.2.0.0/24", None, String::new(), None, 5),
-                ("10.2.0.0/24", None, String::new(), Some(&ports), 3),
+                (
+                    "10.1.0.0/24",
+                    Some(&routed[..]),
+                    members_of(&mesh).to_vec(),
+                    None,
+                    7,
+                ),
+                ("10.2.0.0/24", None, Vec::new(), None, 5),
+                ("10.2.0.0/24", None, Vec::new(), Some(&ports), 3),
             ] {
-                let wanted = Table {
-                    rules: rules(
+                let wanted = Parts {
+                    rules: Some(rules(
                         &facts(pods),
                         routed,
                         &["eth0", "eth1"].map(str::to_owned),
                         Some(53),
                         ports,
-                    ),
+                    )),
                     members: members.into(),
                 };
-                written = Table::default();
+                written = Parts::default();
                 keep(wanted, &mut written).await.unwrap();
-                let text = listed().await;
+                let text = ruleset();
                 assert_eq!(text.matches("masquerade").count(), translations, "{text}");
                 for present in [pods, "10.3.0.0/16", "fd00::1"] {
                     assert!(text.contains(present), "{text}");

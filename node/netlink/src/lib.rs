@@ -1,4 +1,4 @@
-//! Access to the kernel's network configuration: links, addresses, routes, neighbours and namespaces.
+//! Access to the kernel's network configuration: links, addresses, routes, neighbours, namespaces and nftables.
 
 mod announce;
 mod changes;
@@ -8,8 +8,7 @@ mod ipsec;
 mod link;
 mod list;
 mod namespace;
-mod netfilter;
-mod nft;
+mod nftables;
 mod offloads;
 mod rate;
 mod route;
@@ -36,8 +35,7 @@ pub use link::{
 };
 pub use list::list;
 pub use namespace::{inside, open as open_namespace};
-pub use netfilter::{has_device_table, has_table};
-pub use nft::nft;
+pub use nftables::{commit, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
 pub use rate::{Rate, limit_rate, limited_devices};
 pub use route::{

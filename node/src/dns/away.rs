@@ -9,6 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::{Tcp, Udp};
+use clustermesh_nftables::{Batch, Chain, Hook, Ip, Rule, Set, Table, TableId};
 use clustermesh_process::Drain;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
@@ -23,8 +26,7 @@ use crate::netlink;
 use crate::state_files::STANDBY_FILE;
 use crate::ticks;
 
-/// Name of the table, of family `inet`.
-const TABLE: &str = "clustermesh_names";
+const TABLE: TableId = TableId::inet("clustermesh_names");
 /// Number of other nodes that are asked whether they answer. All that do get a share of the queries.
 const OTHERS_MAX: usize = 4;
 /// Interval at which they are asked.
@@ -100,7 +102,7 @@ pub(super) async fn run(node: Node, drain: Drain) {
 #[derive(Default)]
 struct Kept {
     orders: Orders,
-    rules: Option<String>,
+    rules: Option<Table>,
     /// Some pods would get no answers.
     leaves_some_out: bool,
 }
@@ -181,71 +183,54 @@ async fn answering(resolvers: Vec<SocketAddr>) -> BTreeSet<SocketAddr> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Returns the table as input of `nft`; `None` if there is nobody to ask, or no pod that may. `own`: this node's resolvers.
+/// Returns the table; `None` if there is nobody to ask, or no pod that may. `own`: this node's resolvers.
 /// All `others` have the same port.
 fn rules(
     port: u16,
     own: &[IpAddr],
     pods: &BTreeSet<IpAddr>,
     others: &BTreeSet<SocketAddr>,
-) -> Option<String> {
+) -> Option<Table> {
     let their_port = others.first()?.port();
     let others: Vec<IpAddr> = others.iter().map(SocketAddr::ip).collect();
-    let (mut sets, mut apart, mut elsewhere) = (String::new(), String::new(), String::new());
-    for router in own {
-        let (family, kind) = match router {
-            IpAddr::V4(_) => ("ip", "ipv4_addr"),
-            IpAddr::V6(_) => ("ip6", "ipv6_addr"),
-        };
-        let of_family = |ip: &&IpAddr| ip.is_ipv4() == router.is_ipv4();
-        let pods: Vec<String> = pods
-            .iter()
-            .filter(of_family)
-            .map(IpAddr::to_string)
-            .collect();
-        let others = others.iter().filter(of_family).enumerate();
-        let others: Vec<String> = others
-            .map(|(place, ip)| format!("{place} : {ip}"))
-            .collect();
-        if pods.is_empty() || others.is_empty() {
+    let mut apart = Chain::filter("apart", Hook::Prerouting, BEFORE_TRACKING);
+    let mut elsewhere = Chain::nat("elsewhere", Hook::Prerouting, BEFORE_OTHERS);
+    let mut sets = Vec::new();
+    for &router in own {
+        let ip = Ip::of(router);
+        let fits = |address: &IpAddr| Ip::of(*address) == ip;
+        if !pods.iter().any(fits) || !others.iter().any(fits) {
             continue;
         }
-        sets += &format!(
-            "set pods_{family} {{ type {kind}; elements = {{ {} }}; }}\n",
-            pods.join(", ")
-        );
-        let query = format!("iifname \"{HOST_DEVICE}\" {family} daddr {router}");
-        // True if somebody listens.
-        let taken = "socket transparent 0 return";
-        apart += &format!(
-            "{query} udp dport {port} {taken}\n{query} udp dport {port} ct original zone set {ZONE}\n"
-        );
-        let (count, others) = (others.len(), others.join(", "));
-        for protocol in ["udp", "tcp"] {
-            elsewhere += &format!(
-                "{query} {protocol} dport {port} {taken}\n\
-                 {query} {protocol} dport {port} {family} saddr @pods_{family} \
-                 dnat {family} to numgen random mod {count} map {{ {others} }} : {their_port}\n"
-            );
+        sets.push(Set::addresses("pods", ip, pods.iter().copied()));
+        let query = |protocol| {
+            let to_router = Rule::new().iif(HOST_DEVICE).address(Destination, router);
+            to_router.ports(&[protocol], Destination, &[port])
+        };
+        let taken = |protocol| query(protocol).has_socket().ret();
+        apart = apart.with([taken(Udp), query(Udp).set_original_zone(ZONE)]);
+        for protocol in [Udp, Tcp] {
+            // The masquerade rules give queries to other nodes this node's address, so that the answers come back here.
+            let of_pods = query(protocol).in_set(Source, ip, "pods");
+            elsewhere = elsewhere.with([
+                taken(protocol),
+                of_pods.dnat_random(ip, &others, their_port),
+            ]);
         }
     }
-    if sets.is_empty() {
-        return None;
-    }
-    // The masquerade rules give queries to other nodes this node's address, so that the answers come back here.
-    Some(format!(
-        "add table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n{sets}\
-         chain apart {{\ntype filter hook prerouting priority {BEFORE_TRACKING};\n{apart}}}\n\
-         chain elsewhere {{\ntype nat hook prerouting priority {BEFORE_OTHERS};\n{elsewhere}}}\n}}\n"
-    ))
+    (!sets.is_empty()).then(|| Table {
+        id: TABLE,
+        sets,
+        chains: vec![apart, elsewhere],
+    })
 }
 
 /// Writes the table if it differs from what was written last, or is gone. `None`: there is to be none.
-async fn keep(wanted: Option<String>, written: &mut Option<String>) -> anyhow::Result<()> {
+async fn keep(wanted: Option<Table>, written: &mut Option<Table>) -> anyhow::Result<()> {
     match &wanted {
         None => remove().await?,
         Some(_) if wanted == *written && netlink::has_table(TABLE)? => return Ok(()),
-        Some(rules) => netlink::nft(rules).await?,
+        Some(rules) => netlink::commit(Batch::replace(rules)).await?,
     }
     *written = wanted;
     Ok(())
@@ -254,21 +239,44 @@ async fn keep(wanted: Option<String>, written: &mut Option<String>) -> anyhow::R
 /// Removes the table, if it is there.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub async fn remove() -> anyhow::Result<()> {
-    if netlink::has_table(TABLE)? {
-        netlink::nft(&format!("delete table inet {TABLE}\n")).await?;
-    }
-    Ok(())
+    Ok(netlink::delete_table(TABLE).await?)
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::net::UdpSocket;
-    use tokio::process::Command;
 
     use super::*;
-    use crate::netlink::test_support::in_own_namespace;
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, nft};
+
+    const EXPECTED: &str = r#"table inet clustermesh_names {
+        set pods_ip { type ipv4_addr; elements = { 10.1.0.5 }; }
+        set pods_ip6 { type ipv6_addr; elements = { fd0c:1::5 }; }
+        chain apart {
+            type filter hook prerouting priority -310
+            iifname "cm_host" ip daddr 10.1.0.1 udp dport 53 socket transparent 0 return
+            iifname "cm_host" ip daddr 10.1.0.1 udp dport 53 ct original zone set 53
+            iifname "cm_host" ip6 daddr fd0c:1::1 udp dport 53 socket transparent 0 return
+            iifname "cm_host" ip6 daddr fd0c:1::1 udp dport 53 ct original zone set 53
+        }
+        chain elsewhere {
+            type nat hook prerouting priority -110
+            iifname "cm_host" ip daddr 10.1.0.1 udp dport 53 socket transparent 0 return
+            iifname "cm_host" ip daddr 10.1.0.1 udp dport 53 ip saddr @pods_ip \
+                dnat ip to numgen random mod 2 map { 0 : 10.1.1.1, 1 : 10.1.2.1 } : 53
+            iifname "cm_host" ip daddr 10.1.0.1 tcp dport 53 socket transparent 0 return
+            iifname "cm_host" ip daddr 10.1.0.1 tcp dport 53 ip saddr @pods_ip \
+                dnat ip to numgen random mod 2 map { 0 : 10.1.1.1, 1 : 10.1.2.1 } : 53
+            iifname "cm_host" ip6 daddr fd0c:1::1 udp dport 53 socket transparent 0 return
+            iifname "cm_host" ip6 daddr fd0c:1::1 udp dport 53 ip6 saddr @pods_ip6 \
+                dnat ip6 to numgen random mod 1 map { 0 : fd0c:1:1::1 } : 53
+            iifname "cm_host" ip6 daddr fd0c:1::1 tcp dport 53 socket transparent 0 return
+            iifname "cm_host" ip6 daddr fd0c:1::1 tcp dport 53 ip6 saddr @pods_ip6 \
+                dnat ip6 to numgen random mod 1 map { 0 : fd0c:1:1::1 } : 53
+        }
+    }"#;
 
     fn addresses<const N: usize>(texts: [&str; N]) -> BTreeSet<IpAddr> {
         texts.map(|text| text.parse().unwrap()).into()
@@ -277,10 +285,6 @@ mod tests {
     #[test]
     fn the_kernel_takes_the_rules_and_they_are_there_only_while_somebody_would_answer() {
         in_own_namespace(async {
-            let listed = async || {
-                let listed = Command::new("nft").args(["list", "ruleset"]).output();
-                String::from_utf8(listed.await.unwrap().stdout).unwrap()
-            };
             let own: [IpAddr; 2] = ["10.1.0.1", "fd0c:1::1"].map(|text| text.parse().unwrap());
             let pods = addresses(["10.1.0.5", "fd0c:1::5"]);
             let others = addresses(["10.1.1.1", "10.1.2.1", "fd0c:1:1::1"]);
@@ -289,17 +293,9 @@ mod tests {
             for _ in 0..2 {
                 let wanted = rules(53, &own, &pods, &others);
                 keep(wanted, &mut written).await.unwrap();
-                let text = listed().await;
-                for part in [
-                    "10.1.0.5",
-                    "1 : 10.1.2.1",
-                    "0 : fd0c:1:1::1",
-                    "original zone set 53",
-                ] {
-                    assert!(text.contains(part), "{text}");
-                }
+                assert_ruleset(EXPECTED);
                 // Somebody else removes it.
-                netlink::nft("flush ruleset\n").await.unwrap();
+                nft("flush ruleset");
             }
             keep(rules(53, &own, &pods, &others), &mut written)
                 .await

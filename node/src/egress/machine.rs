@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clustermesh_egress_gw::{Duty, Faults};
+use clustermesh_nftables::{Batch, TableId};
 use clustermesh_node_core::egress::Service;
 use clustermesh_process::Drain;
 use rtnetlink::Handle;
@@ -163,12 +164,12 @@ impl clustermesh_egress_gw::Machine for Machine {
         is_reduced.then(|| "its kernel takes no programs from the agent".to_owned())
     }
 
-    fn has_table(&self, name: &str) -> anyhow::Result<bool> {
-        Ok(netlink::has_table(name)?)
+    fn has_table(&self, table: TableId) -> anyhow::Result<bool> {
+        Ok(netlink::has_table(table)?)
     }
 
-    async fn change_tables(&self, input: &str) -> anyhow::Result<()> {
-        netlink::nft(input).await
+    async fn change_tables(&self, batch: Batch) -> anyhow::Result<()> {
+        Ok(netlink::commit(batch).await?)
     }
 
     fn ports(&self) -> Option<RangeInclusive<u16>> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::{MARK_MASK, PROBE_MARK};
+use clustermesh_nftables::Batch;
 use clustermesh_node_core::decode::PROTOCOL_UDP;
 use clustermesh_node_core::egress::own::{Machine, PACKET_BYTES_MAX, TABLE, TO_GATEWAY_MARK, Ways};
 use clustermesh_node_core::mesh_prefixes::PrefixKind;
@@ -32,8 +33,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The state of the kernel.
 #[derive(Default)]
 struct Written {
-    /// The table; empty = there is none. `None`: an earlier run may have left one.
-    rules: Option<String>,
+    /// The table that this run has written.
+    rules: Option<clustermesh_nftables::Table>,
+    /// There is no table, not even one of an earlier run.
+    is_removed: bool,
     ways: Ways,
 }
 
@@ -96,7 +99,7 @@ async fn keep(
     written: &mut Written,
 ) -> anyhow::Result<()> {
     if ways.are_plain() {
-        if written.rules.as_deref() == Some("") {
+        if written.is_removed {
             return Ok(());
         }
         // An earlier call may have removed the table and then failed to end the connections.
@@ -105,8 +108,10 @@ async fn keep(
         if had_table {
             forget_others(ways)?;
         }
-        written.rules = Some(String::new());
-        written.ways = Ways::default();
+        *written = Written {
+            is_removed: true,
+            ..Written::default()
+        };
         return Ok(());
     }
     let has_programs = node.signals.reduced.borrow().is_none();
@@ -130,7 +135,8 @@ async fn keep(
         own_marks: &[CONTROL_MARK, encryption::MARK, PROBE_MARK],
     });
     if written.rules.as_ref() != Some(&rules) || !netlink::has_table(TABLE)? {
-        netlink::nft(&rules).await?;
+        written.is_removed = false;
+        netlink::commit(Batch::replace(&rules)).await?;
         written.rules = Some(rules);
     }
     if written.ways != *ways {
@@ -184,7 +190,7 @@ async fn keep_routes(netlink: &Handle, own: &StoredEndpoint) -> anyhow::Result<(
             destination: IpNetwork::new(all, 0)?,
             gateway: None,
             source: None,
-            mtu: PACKET_BYTES_MAX,
+            mtu: PACKET_BYTES_MAX.into(),
             table: Table::Egress,
             tunnel: None,
         };
@@ -196,14 +202,100 @@ async fn keep_routes(netlink: &Handle, own: &StoredEndpoint) -> anyhow::Result<(
 /// Removes the table and its routing rule, if they are there. The routes go with their device.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub async fn remove(netlink: &Handle) -> anyhow::Result<()> {
-    if netlink::has_table(TABLE)? {
-        netlink::nft(&format!("delete table inet {TABLE}\n")).await?;
-    }
+    netlink::delete_table(TABLE).await?;
     if let Err(error) = netlink::set_egress_table(netlink, None).await {
         // Kernels without such rules have none of ours.
         debug!(%error, "the routing rule for egress gateways may be left");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::abi::{
+        EGRESS_ADDRESS_SHIFT, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_OPEN, EGRESS_SERVED,
+        EgressKey, EgressValue, NODE_INDEX_LOCAL, V4_MAPPED_BITS,
+    };
+    use clustermesh_node_core::tables;
+
+    use super::*;
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace};
+
+    #[test]
+    fn the_table_marks_routes_and_translates_connections_by_their_destination() {
+        let here = EGRESS_OPEN | EGRESS_SERVED | 2 << EGRESS_ADDRESS_SHIFT;
+        let entries = [
+            ("203.0.113.0", 24, 7, EGRESS_OPEN),
+            ("198.18.0.0", 24, 7, EGRESS_OPEN),
+            ("203.0.113.128", 25, 7, EGRESS_EXCEPTION),
+            ("0.0.0.0", 0, NODE_INDEX_LOCAL, here),
+        ];
+        let entries = entries.map(|(to, bits, node_index, flags)| {
+            let key = EgressKey {
+                prefix_len_bits: EGRESS_BASE_BITS + V4_MAPPED_BITS + bits,
+                identity: 300,
+                address: tables::address(to.parse().unwrap()),
+            };
+            (key, EgressValue { node_index, flags })
+        });
+        let ways = Ways::of(300, entries.iter().map(|(key, value)| (key, value)));
+        let table = ways.table(&Machine {
+            device: Some(HOST_DEVICE),
+            addresses: &["10.1.7.2", "fd0c:1:7::2"].map(|ip| ip.parse().unwrap()),
+            numbers: &[(vec![[198, 51, 100, 7].into()], 2)].into(),
+            nodes: &["192.0.2.1/32", "192.0.2.5/32"]
+                .map(|ip| ip.parse().unwrap())
+                .into(),
+            resolvers: Some(&[[192, 0, 2, 53].into()].into()),
+            own_marks: &[0x1d3, 0x2d4],
+        });
+        let (ours, others) = (MARK_MASK, !MARK_MASK);
+        let expected = format!(
+            r#"table inet clustermesh_own_egress {{
+            chain way_9d7 {{ ct state invalid drop; ct mark set ct mark & {others} | 0x9d7; }}
+            chain way_b02 {{ ct state invalid drop; ct mark set ct mark & {others} | 0xb02; }}
+            chain choose {{
+                ct status confirmed return
+                ct state new meta l4proto tcp tcp flags & (syn | ack) != syn return
+                oifname "cm_*" return
+                fib daddr type != unicast return
+                udp sport {{ 68, 546 }} return
+                meta mark & {ours} == {{ 0x1d3, 0x2d4 }} return
+                ip daddr {{ 192.0.2.1, 192.0.2.5 }} return
+                ip daddr 192.0.2.53 meta l4proto {{ tcp, udp }} th dport {{ 53, 853 }} return
+                ip daddr 203.0.113.128/25 return
+                ip daddr {{ 198.18.0.0/24, 203.0.113.0/24 }} goto way_9d7
+                ip daddr 0.0.0.0/0 goto way_b02
+            }}
+            chain sent {{
+                type route hook output priority mangle
+                ct state new,invalid jump choose
+                ct direction original ct mark & {ours} == 0x9d7 meta mark set meta mark & {others} | 0x9d7
+            }}
+            chain translated {{
+                type nat hook postrouting priority 90
+                meta nfproto ipv4 ct mark & {ours} == 0xb02 snat ip to 198.51.100.7
+                ct mark & {ours} == 0xb02 drop
+                meta nfproto ipv4 ct mark & {ours} == 0x9d7 snat ip to 10.1.7.2
+                meta nfproto ipv6 ct mark & {ours} == 0x9d7 snat ip6 to fd0c:1:7::2
+                ct mark & {ours} == 0x9d7 drop
+            }}
+            chain guard {{
+                type filter hook postrouting priority 120
+                meta mark & {ours} == 0x9d7 oifname != "cm_host" counter drop
+                meta mark & {ours} == 0x9d7 meta mark set meta mark & {others} | 0
+            }}
+            chain answered {{
+                type filter hook input priority mangle
+                ct mark & {ours} == 0x9d7 tcp flags & syn == syn tcp option maxseg size set 1220
+            }}
+            }}"#
+        );
+        in_own_namespace(async {
+            netlink::commit(Batch::replace(&table)).await.unwrap();
+            assert_ruleset(&expected);
+        });
+    }
 }

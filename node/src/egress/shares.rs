@@ -35,11 +35,11 @@ impl Limits {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         metrics.scarce.set(count(shares.scarce()));
         metrics.greedy.set(count(greedy.len()));
-        match netlink::nft(&rules::greedy(&greedy)).await {
+        match netlink::commit(rules::greedy(&greedy)).await {
             Ok(()) => self.has_failed = false,
             // The table may be missing for a moment.
             Err(error) if !std::mem::replace(&mut self.has_failed, true) => warn!(
-                error = format!("{error:#}"),
+                %error,
                 "cannot keep pods from taking more than their share of an egress gateway's ports; retrying"
             ),
             Err(_) => {}
@@ -56,20 +56,15 @@ mod tests {
     use clustermesh_egress_gw::shares::Way;
 
     use super::*;
-    use crate::netlink::test_support::in_own_namespace;
+    use crate::netlink::test_support::{in_own_namespace, ruleset};
 
     #[test]
     fn netfilter_keeps_greedy_pods_back_until_ports_are_free_again() {
         in_own_namespace(async {
             const PORTS: u32 = 10;
-            netlink::nft(&rules::table(&Table::default()))
+            netlink::commit(rules::table(&Table::default()))
                 .await
                 .unwrap();
-            let listed = async || {
-                let mut nft = tokio::process::Command::new("nft");
-                let listed = nft.args(["list", "ruleset"]).output().await.unwrap();
-                String::from_utf8(listed.stdout).unwrap()
-            };
             let metrics = EgressMetrics::default();
             let (mut shares, mut limits) = (Shares::default(), Limits::default());
             let ends: [(IpAddr, SocketAddr); 2] = [
@@ -97,26 +92,26 @@ mod tests {
             }
             limits.follow(&shares, PORTS, &metrics).await;
             assert!(!limits.has_failed);
-            let text = listed().await;
+            let text = ruleset();
             for pod in [
-                "10.1.1.4 . tcp . 203.0.113.9 . 443",
-                "fd00::4 . tcp . 2001:db8::9 . 443",
+                "10.1.1.4 . tcp . 203.0.113.9 . 443 timeout 3s",
+                "fd00::4 . tcp . 2001:db8::9 . 443 timeout 3s",
             ] {
                 assert!(text.contains(pod), "{text}");
             }
             assert_eq!((metrics.scarce.get(), metrics.greedy.get()), (2, 2));
             // Other rules of the gateway take nothing from this.
-            netlink::nft(&rules::table(&Table::default()))
+            netlink::commit(rules::table(&Table::default()))
                 .await
                 .unwrap();
-            assert!(listed().await.contains("10.1.1.4 . tcp"));
+            assert!(ruleset().contains("10.1.1.4 . tcp"));
             for (pod, way) in ways {
                 for _ in 0..PORTS {
                     shares.end(way, pod, PORTS);
                 }
             }
             limits.follow(&shares, PORTS, &metrics).await;
-            assert!(!listed().await.contains("10.1.1.4"));
+            assert!(!ruleset().contains("10.1.1.4"));
             assert_eq!((metrics.scarce.get(), metrics.greedy.get()), (0, 0));
         });
     }

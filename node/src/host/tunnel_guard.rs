@@ -7,14 +7,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::Udp;
+use clustermesh_nftables::{Batch, Chain, Hook, Ip, Rule, Set, Table, TableId, priority};
 use tracing::{debug, info, warn};
 
 use super::pair::HOST_DEVICE;
 use super::tunnel_sender;
 use crate::netlink;
 
-/// Name of the table, of family `inet`.
-const TABLE: &str = "clustermesh_tunnel";
+const TABLE: TableId = TableId::inet("clustermesh_tunnel");
 
 /// The wanted contents of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,52 +42,38 @@ impl TunnelGuard {
         }
     }
 
-    /// Input of `nft` that replaces the table in one step.
-    fn rules(&self) -> String {
-        let port = self.port;
-        let mut sets = String::new();
-        let (mut from_others, mut to_others) = (String::new(), String::new());
-        for (family, kind) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
-            for (name, addresses) in [("nodes", &self.senders), ("own", &self.own)] {
-                let of_family = addresses
-                    .iter()
-                    .filter(|ip| ip.is_ipv4() == (family == "ip"));
-                let listed: Vec<String> = of_family.map(ToString::to_string).collect();
-                let elements = if listed.is_empty() {
-                    String::new()
-                } else {
-                    format!("elements = {{ {} }}", listed.join(", "))
-                };
-                sets += &format!("set {name}_{family} {{ type {kind}\n{elements}\n}}\n");
-            }
-            from_others += &format!("udp dport {port} {family} saddr != @nodes_{family} drop\n");
-            to_others +=
-                &format!("iifname \"{HOST_DEVICE}\" {family} daddr != @own_{family} drop\n");
-        }
-        let [come, go] = if self.is_closed {
-            ["iifname", "oifname"].map(|way| format!("{way} \"{HOST_DEVICE}\" drop\n"))
-        } else {
-            [const { String::new() }; 2]
+    fn table(&self) -> Table {
+        let sets = |ip| {
+            let all = [("nodes", &self.senders), ("own", &self.own)];
+            all.map(|(name, addresses)| Set::addresses(name, ip, addresses.iter().copied()))
         };
-        let hook = |name: &str| format!("type filter hook {name} priority filter");
-        // Before any translation: ports that the machine hands on to its containers stay open, and so do their answers.
-        format!(
-            "add table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n{sets}\
-             chain coming {{\ntype filter hook prerouting priority raw\n{to_others}}}\n\
-             chain arriving {{\n{}\n{from_others}{come}}}\n\
-             chain passing {{\n{}\n{come}{go}}}\n\
-             chain leaving {{\n{}\n{go}}}\n}}\n",
-            hook("input"),
-            hook("forward"),
-            hook("output"),
-        )
+        let tunnel = || Rule::new().ports(&[Udp], Destination, &[self.port]);
+        let from_others = Ip::BOTH.map(|ip| tunnel().not_in_set(Source, ip, "nodes").drop());
+        let arrived = || Rule::new().iif(HOST_DEVICE);
+        let to_others = Ip::BOTH.map(|ip| arrived().not_in_set(Destination, ip, "own").drop());
+        let come = self.is_closed.then(|| arrived().drop());
+        let go = self.is_closed.then(|| Rule::new().oif(HOST_DEVICE).drop());
+        let filter = |name, hook| Chain::filter(name, hook, priority::FILTER);
+        Table {
+            id: TABLE,
+            sets: Ip::BOTH.into_iter().flat_map(sets).collect(),
+            chains: vec![
+                // Before any translation: ports that the machine hands on to its containers stay open, and so do their answers.
+                Chain::filter("coming", Hook::Prerouting, priority::RAW).with(to_others),
+                filter("arriving", Hook::Input)
+                    .with(from_others)
+                    .with(come.clone()),
+                filter("passing", Hook::Forward).with(come).with(go.clone()),
+                filter("leaving", Hook::Output).with(go),
+            ],
+        }
     }
 
     /// Writes the table if it differs from what was `written` last. `None` = the records are not known yet: then rules of
     /// an earlier run stay. If there are none, nothing passes.
     ///
     /// # Errors
-    /// There is no `nft`, or the kernel refuses the rules.
+    /// The kernel refuses the rules.
     pub async fn keep(
         wanted: Option<Self>,
         port: u16,
@@ -101,7 +89,7 @@ impl TunnelGuard {
         if exists && written.as_ref() == Some(&wanted) {
             return Ok(());
         }
-        netlink::nft(&wanted.rules()).await?;
+        netlink::commit(Batch::replace(&wanted.table())).await?;
         // Somebody may have removed all tables. The start of the agent has logged whether the kernel knows such rules.
         if has_device && let Err(error) = tunnel_sender::put_back().await {
             debug!(%error, "packets for other machines without kernel programs keep their source address");
@@ -123,11 +111,9 @@ impl TunnelGuard {
 /// Removes the table, if it is there.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub async fn remove_tunnel_guard() -> anyhow::Result<()> {
-    if netlink::has_table(TABLE)? {
-        netlink::nft(&format!("delete table inet {TABLE}\n")).await?;
-    }
+    netlink::delete_table(TABLE).await?;
     tunnel_sender::remove().await
 }
 
@@ -135,13 +121,7 @@ pub async fn remove_tunnel_guard() -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use crate::host::{ensure_pair, ensure_tunnel_device};
-    use crate::netlink::test_support::in_own_namespace;
-
-    async fn listed() -> String {
-        let mut command = tokio::process::Command::new("nft");
-        let output = command.args(["list", "ruleset"]).output().await.unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    }
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, ruleset};
 
     #[test]
     fn a_machine_whose_kernel_takes_programs_again_is_not_closed() {
@@ -160,7 +140,7 @@ mod tests {
             let mut written = None;
             TunnelGuard::keep(None, 8_472, &mut written).await.unwrap();
             let drops = format!("iifname \"{HOST_DEVICE}\" drop");
-            assert!(listed().await.contains(&drops));
+            assert!(ruleset().contains(&drops));
             let open = TunnelGuard {
                 port: 8_472,
                 senders: ["192.0.2.7", "2001:db8::7"]
@@ -175,7 +155,7 @@ mod tests {
             TunnelGuard::keep(wanted, 8_472, &mut written)
                 .await
                 .unwrap();
-            let rules = listed().await;
+            let rules = ruleset();
             assert!(!rules.contains(&drops), "{rules}");
             assert!(rules.contains("192.0.2.7") && rules.contains("2001:db8::7"));
             assert!(rules.contains("udp dport 8472 ip saddr != @nodes_ip drop"));
@@ -190,7 +170,7 @@ mod tests {
             // An agent that was restarted does not know the records yet.
             let mut written = None;
             TunnelGuard::keep(None, 8_472, &mut written).await.unwrap();
-            assert_eq!(listed().await, rules);
+            assert_eq!(ruleset(), rules);
             let closed = TunnelGuard {
                 is_closed: true,
                 ..open
@@ -198,10 +178,39 @@ mod tests {
             TunnelGuard::keep(Some(closed), 8_472, &mut written)
                 .await
                 .unwrap();
-            assert_eq!(listed().await.matches(&drops).count(), 2);
+            // Only some kernels accept that table without its device.
+            tunnel_sender::remove().await.unwrap();
+            assert_ruleset(
+                r#"table inet clustermesh_tunnel {
+                set nodes_ip { type ipv4_addr; elements = { 192.0.2.7 }; }
+                set own_ip { type ipv4_addr; elements = { 10.1.7.1 }; }
+                set nodes_ip6 { type ipv6_addr; elements = { 2001:db8::7 }; }
+                set own_ip6 { type ipv6_addr; elements = { 2001:db8:1::1 }; }
+                chain coming {
+                    type filter hook prerouting priority raw
+                    iifname "cm_host" ip daddr != @own_ip drop
+                    iifname "cm_host" ip6 daddr != @own_ip6 drop
+                }
+                chain arriving {
+                    type filter hook input priority filter
+                    udp dport 8472 ip saddr != @nodes_ip drop
+                    udp dport 8472 ip6 saddr != @nodes_ip6 drop
+                    iifname "cm_host" drop
+                }
+                chain passing {
+                    type filter hook forward priority filter
+                    iifname "cm_host" drop
+                    oifname "cm_host" drop
+                }
+                chain leaving {
+                    type filter hook output priority filter
+                    oifname "cm_host" drop
+                }
+                }"#,
+            );
             for _ in 0..2 {
                 remove_tunnel_guard().await.unwrap();
-                assert_eq!(listed().await, "");
+                assert_eq!(ruleset(), "");
             }
         });
     }

@@ -4,29 +4,25 @@
 //! address of its own device, because it takes them for its own. So each machine sends from the address that programs use.
 
 use clustermesh_ebpf::abi::TUNNEL_MAC_SOURCE;
+use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority};
 
 use super::pair::HOST_DEVICE;
 use crate::netlink;
 
-/// Name of the table, of family `netdev`.
-const TABLE: &str = "clustermesh_tunnel";
-
-/// Input of `nft` that replaces the table in one step.
-fn rules() -> String {
-    let source = TUNNEL_MAC_SOURCE.map(|byte| format!("{byte:02x}"));
-    format!(
-        "add table netdev {TABLE}\ndelete table netdev {TABLE}\ntable netdev {TABLE} {{\nchain leaving {{\n\
-         type filter hook egress device \"{HOST_DEVICE}\" priority 0\nether saddr set {}\n}}\n}}\n",
-        source.join(":")
-    )
-}
+const TABLE: TableId = TableId::netdev("clustermesh_tunnel");
 
 /// Changes the source address of all packets that leave by the tunnel's device. The rule may end with the device.
 ///
 /// # Errors
-/// There is no such device, or the kernel or `nft` does not know such rules. They need Linux 5.16 and nftables 1.0.1.
+/// There is no such device, or the kernel does not know such rules. They need Linux 5.16.
 pub(super) async fn write() -> anyhow::Result<()> {
-    netlink::nft(&rules()).await
+    let leaving = Chain::filter("leaving", Hook::Egress(HOST_DEVICE), priority::FILTER);
+    let table = Table {
+        id: TABLE,
+        sets: Vec::new(),
+        chains: vec![leaving.with([Rule::new().set_ether_source(TUNNEL_MAC_SOURCE)])],
+    };
+    Ok(netlink::commit(Batch::replace(&table)).await?)
 }
 
 /// Writes the table again if somebody has removed it.
@@ -34,7 +30,7 @@ pub(super) async fn write() -> anyhow::Result<()> {
 /// # Errors
 /// As [`write`].
 pub(super) async fn put_back() -> anyhow::Result<()> {
-    if netlink::has_device_table(TABLE)? {
+    if netlink::has_table(TABLE)? {
         return Ok(());
     }
     write().await
@@ -43,12 +39,9 @@ pub(super) async fn put_back() -> anyhow::Result<()> {
 /// Removes the table, if it is there.
 ///
 /// # Errors
-/// The kernel or `nft` refused it.
+/// The kernel refused it.
 pub(super) async fn remove() -> anyhow::Result<()> {
-    if netlink::has_device_table(TABLE)? {
-        netlink::nft(&format!("delete table netdev {TABLE}\n")).await?;
-    }
-    Ok(())
+    Ok(netlink::delete_table(TABLE).await?)
 }
 
 #[cfg(test)]
@@ -57,14 +50,13 @@ mod tests {
 
     use super::*;
     use crate::host::ensure_tunnel_device;
-    use crate::netlink::test_support::in_own_namespace;
+    use crate::netlink::test_support::{in_own_namespace, nft, ruleset};
 
     /// Number of rules that change the source address.
-    async fn rules_found() -> usize {
-        let mut command = tokio::process::Command::new("nft");
-        let output = command.args(["list", "ruleset"]).output().await.unwrap();
-        let listed = String::from_utf8(output.stdout).unwrap();
-        listed.matches("ether saddr set 02:63:6d:00:00:01").count()
+    fn rules_found() -> usize {
+        ruleset()
+            .matches("ether saddr set 02:63:6d:00:00:01")
+            .count()
     }
 
     #[test]
@@ -78,15 +70,15 @@ mod tests {
             // With the second port, the device is made anew.
             for port in [8_472, 8_472, 8_473] {
                 ensure_tunnel_device(&handle, port).await.unwrap();
-                assert_eq!(rules_found().await, 1);
+                assert_eq!(rules_found(), 1);
             }
-            netlink::nft("flush ruleset\n").await.unwrap();
+            nft("flush ruleset");
             for _ in 0..2 {
                 put_back().await.unwrap();
-                assert_eq!(rules_found().await, 1);
+                assert_eq!(rules_found(), 1);
             }
             remove().await.unwrap();
-            assert!(!netlink::has_device_table(TABLE).unwrap());
+            assert!(!netlink::has_table(TABLE).unwrap());
         });
     }
 }

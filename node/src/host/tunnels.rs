@@ -96,8 +96,7 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
     if let Err(error) = tunnel_sender::write().await {
         warn!(
             error = format!("{error:#}"),
-            "this machine does not reach other machines whose kernels take no programs; for that, both need Linux 5.16 and \
-             nftables 1.0.1"
+            "this machine does not reach other machines whose kernels take no programs; for that, both need Linux 5.16"
         );
     }
     // Containers often cannot write settings, and rarely need this one.

@@ -1,4 +1,4 @@
-//! Egress policies for the programs of a machine that is itself a workload, as input of `nft`.
+//! Egress policies for the programs of a machine that is itself a workload, as an nftables table.
 //!
 //! These programs send by the machine's own routes, which the kernel programs do not see. So netfilter takes the connections
 //! that a policy means, gives them the machine's address in the mesh, and routes them to the kernel programs. From there they
@@ -13,20 +13,23 @@ use clustermesh_ebpf_abi::{
     EGRESS_OTHERS, EGRESS_SERVED, EgressKey, EgressValue, MARK_MASK, NODE_INDEX_LOCAL,
     V4_MAPPED_BITS,
 };
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::{Tcp, Udp};
+use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Table, TableId, ct, priority, tcp};
 use ipnetwork::IpNetwork;
 
 use crate::tables;
 
-/// Name of the table, of family `inet`.
-pub const TABLE: &str = "clustermesh_own_egress";
+/// The table.
+pub const TABLE: TableId = TableId::inet("clustermesh_own_egress");
 /// Mark of connections and packets that go to a gateway, within [`MARK_MASK`].
 pub const TO_GATEWAY_MARK: u32 = 0x9d7;
 /// Largest packet to a gateway, bytes. Every path takes it, also in the tunnel and encrypted.
-pub const PACKET_BYTES_MAX: u32 = 1_280;
+pub const PACKET_BYTES_MAX: u16 = 1_280;
 /// Mark of connections that leave here under a given address, beside the number of the address.
 const LEAVES_HERE_MARK: u32 = 0xb00;
 /// Bytes of the headers of IPv6 and TCP.
-const HEADERS_BYTES: u32 = 60;
+const HEADERS_BYTES: u16 = 60;
 /// Before the rules of others (100), because a connection is translated only once.
 const TRANSLATION_PRIORITY: i32 = 90;
 /// After all translations.
@@ -116,63 +119,87 @@ impl Ways {
         found.is_some_and(|(_, way)| *way == Way::Gateway)
     }
 
-    /// Returns the input that replaces the table, in one step.
+    /// Returns the table that sends connections these ways.
     #[must_use]
-    pub fn table(&self, machine: &Machine<'_>) -> String {
-        let (exempt, choices) = (exempt(machine), self.choices());
-        let is_marked = format!("mark & {MARK_MASK:#x} == {TO_GATEWAY_MARK:#x}");
-        let (mark, unmark) = (set("meta", TO_GATEWAY_MARK), set("meta", 0));
-        let (ways, translations) = (self.chains(machine), translations(machine));
-        let device = machine.device.unwrap_or("lo");
-        let segment_bytes = PACKET_BYTES_MAX - HEADERS_BYTES;
+    pub fn table(&self, machine: &Machine<'_>) -> Table {
+        let rule = Rule::new;
         // The kernel takes any packet of a connection that is older than its tracking for a new one. Only a SYN proves that the
-        // machine has begun it. The kernel programs route the tunnel's packet by the mark of the inner one, so it must not stay.
-        format!(
-            "add table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n\
-             {ways}chain choose {{\nct status confirmed return\n\
-             ct state new meta l4proto tcp tcp flags & (syn | ack) != syn return\n{exempt}{choices}}}\n\
-             chain sent {{\ntype route hook output priority mangle;\n\
-             ct state new,invalid jump choose\nct direction original ct {is_marked} {mark}\n}}\n\
-             chain translated {{\ntype nat hook postrouting priority {TRANSLATION_PRIORITY};\n{translations}}}\n\
-             chain guard {{\ntype filter hook postrouting priority {GUARD_PRIORITY};\n\
-             meta {is_marked} oifname != \"{device}\" counter drop\nmeta {is_marked} {unmark}\n}}\n\
-             chain answered {{\ntype filter hook input priority mangle;\n\
-             ct {is_marked} tcp flags & syn == syn tcp option maxseg size set {segment_bytes}\n}}\n}}\n"
-        )
+        // machine has begun it.
+        let choose = Chain::regular("choose").with([
+            rule().ct_status(ct::CONFIRMED).ret(),
+            rule()
+                .ct_state(ct::NEW)
+                .not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN)
+                .ret(),
+        ]);
+        let original = rule().ct_direction(Direction::Original);
+        let sent = [
+            rule().ct_state(ct::NEW | ct::INVALID).jump("choose"),
+            original
+                .ct_mark(MARK_MASK, TO_GATEWAY_MARK)
+                .set_mark(MARK_MASK, TO_GATEWAY_MARK),
+        ];
+        let marked = || rule().mark(MARK_MASK, &[TO_GATEWAY_MARK]);
+        let guard = [
+            marked()
+                .not_oif(machine.device.unwrap_or("lo"))
+                .counter()
+                .drop(),
+            // The kernel programs route the tunnel's packet by the mark of the inner one, so it must not stay.
+            marked().set_mark(MARK_MASK, 0),
+        ];
+        let syn = rule()
+            .ct_mark(MARK_MASK, TO_GATEWAY_MARK)
+            .tcp_flags(tcp::SYN, tcp::SYN);
+        let clamp = syn.clamp_mss(PACKET_BYTES_MAX - HEADERS_BYTES);
+        let mut chains = self.chains(machine);
+        chains.extend([
+            choose.with(exempt(machine)).with(self.choices()),
+            Chain::route("sent", priority::MANGLE).with(sent),
+            Chain::nat("translated", Hook::Postrouting, TRANSLATION_PRIORITY)
+                .with(translations(machine)),
+            Chain::filter("guard", Hook::Postrouting, GUARD_PRIORITY).with(guard),
+            Chain::filter("answered", Hook::Input, priority::MANGLE).with([clamp]),
+        ]);
+        Table {
+            id: TABLE,
+            sets: Vec::new(),
+            chains,
+        }
     }
 
     /// One chain for each way that is not plain. Netfilter translates no packet that fits no connection, so these are dropped.
-    fn chains(&self, machine: &Machine<'_>) -> String {
+    fn chains(&self, machine: &Machine<'_>) -> Vec<Chain> {
         let marks: BTreeSet<u32> = self.0.iter().filter_map(|(_, way)| way.mark()).collect();
         let chain = |mark| {
             let action = match machine.device {
-                None if mark == TO_GATEWAY_MARK => "counter drop".to_owned(),
-                _ => set("ct", mark),
+                None if mark == TO_GATEWAY_MARK => Rule::new().counter().drop(),
+                _ => Rule::new().set_ct_mark(MARK_MASK, mark),
             };
-            format!("chain way_{mark:x} {{\nct state invalid drop\n{action}\n}}\n")
+            Chain::regular(&chain_of(mark)).with([Rule::new().ct_state(ct::INVALID).drop(), action])
         };
         marks.into_iter().map(chain).collect()
     }
 
     /// One rule for all destinations of a family, length and way.
-    fn choices(&self) -> String {
+    fn choices(&self) -> impl Iterator<Item = Rule> {
         let alike = |(a, of_a): &(IpNetwork, Way), (b, of_b): &(IpNetwork, Way)| {
             (a.is_ipv4(), a.prefix(), of_a) == (b.is_ipv4(), b.prefix(), of_b)
         };
-        let mut rules = String::new();
-        for group in self.0.chunk_by(alike) {
-            let Some((first, way)) = group.first() else {
-                continue;
-            };
-            let verdict = match way.mark() {
-                Some(mark) => format!("goto way_{mark:x}"),
-                None => "return".to_owned(),
-            };
-            let (family, to) = (family(first.ip()), list(group.iter().map(|(to, _)| to)));
-            rules += &format!("{family} daddr {{ {to} }} {verdict}\n");
-        }
-        rules
+        self.0.chunk_by(alike).filter_map(|group| {
+            let (first, way) = group.first()?;
+            let destinations = group.iter().map(|(to, _)| *to);
+            let rule = Rule::new().address_in(Destination, Ip::of(first.ip()), destinations);
+            Some(match way.mark() {
+                Some(mark) => rule.goto(&chain_of(mark)),
+                None => rule.ret(),
+            })
+        })
     }
+}
+
+fn chain_of(mark: u32) -> String {
+    format!("way_{mark:x}")
 }
 
 /// The destination of an entry.
@@ -186,65 +213,43 @@ fn network(key: &EgressKey) -> Option<IpNetwork> {
 }
 
 /// Rules for what keeps the machine in its network and in the mesh.
-fn exempt(machine: &Machine<'_>) -> String {
-    let marks = list(machine.own_marks.iter().map(|mark| format!("{mark:#x}")));
-    // The ports are those of DHCP's clients.
-    let mut rules = format!(
-        "oifname \"cm_*\" return\nfib daddr type != unicast return\nudp sport {{ 68, 546 }} return\n\
-         meta mark & {MARK_MASK:#x} == {{ {marks} }} return\n"
-    );
-    for name in ["ip", "ip6"] {
-        let nodes = machine.nodes.iter();
-        let nodes = list(nodes.filter(|node| family(node.ip()) == name));
-        if !nodes.is_empty() {
-            rules += &format!("{name} daddr {{ {nodes} }} return\n");
-        }
-    }
+fn exempt(machine: &Machine<'_>) -> impl Iterator<Item = Rule> {
+    let mut exempt = vec![
+        Rule::new().oif("cm_*"),
+        Rule::new().not_unicast(),
+        // DHCP's clients.
+        Rule::new().ports(&[Udp], Source, &[68, 546]),
+        Rule::new().mark(MARK_MASK, machine.own_marks),
+    ];
+    let nodes = machine.nodes.iter().copied();
+    exempt.extend(Ip::BOTH.map(|ip| Rule::new().address_in(Destination, ip, nodes.clone())));
     // The second port is that of DNS over TLS.
-    let query = "meta l4proto { tcp, udp } th dport { 53, 853 } return\n";
-    let Some(resolvers) = machine.resolvers else {
-        return rules + query;
-    };
-    for resolver in resolvers {
-        rules += &format!("{} daddr {resolver} {query}", family(*resolver));
+    let query = |to: Rule| to.ports(&[Tcp, Udp], Destination, &[53, 853]);
+    let query_to = |resolver: &IpAddr| query(Rule::new().address(Destination, *resolver));
+    match machine.resolvers {
+        Some(resolvers) => exempt.extend(resolvers.iter().map(query_to)),
+        None => exempt.push(query(Rule::new())),
     }
-    rules
+    exempt.into_iter().map(Rule::ret)
 }
 
 /// Rules that give marked connections their address. Those of a family without one are dropped.
-fn translations(machine: &Machine<'_>) -> String {
+fn translations(machine: &Machine<'_>) -> Vec<Rule> {
     let given = machine.numbers.iter();
     let given =
         given.map(|(addresses, number)| (&addresses[..], LEAVES_HERE_MARK | u32::from(*number)));
-    let mut rules = String::new();
+    let mut rules = Vec::new();
     for (addresses, mark) in given.chain([(machine.addresses, TO_GATEWAY_MARK)]) {
-        let is_marked = format!("ct mark & {MARK_MASK:#x} == {mark:#x}");
-        for address in addresses {
-            rules += &match address {
-                IpAddr::V4(ip) => format!("meta nfproto ipv4 {is_marked} snat ip to {ip}\n"),
-                IpAddr::V6(ip) => format!("meta nfproto ipv6 {is_marked} snat ip6 to {ip}\n"),
-            };
-        }
-        rules += &format!("{is_marked} drop\n");
+        let snat = |to: &IpAddr| {
+            Rule::new()
+                .ip(Ip::of(*to))
+                .ct_mark(MARK_MASK, mark)
+                .snat(*to)
+        };
+        rules.extend(addresses.iter().map(snat));
+        rules.push(Rule::new().ct_mark(MARK_MASK, mark).drop());
     }
     rules
-}
-
-/// The statement that sets our bits of the mark of a packet (`meta`) or connection (`ct`).
-fn set(whose: &str, mark: u32) -> String {
-    format!(
-        "{whose} mark set {whose} mark & {:#x} | {mark:#x}",
-        !MARK_MASK
-    )
-}
-
-const fn family(address: IpAddr) -> &'static str {
-    if address.is_ipv4() { "ip" } else { "ip6" }
-}
-
-fn list(items: impl Iterator<Item = impl ToString>) -> String {
-    let texts: Vec<String> = items.map(|item| item.to_string()).collect();
-    texts.join(", ")
 }
 
 #[cfg(test)]

@@ -1,13 +1,16 @@
-//! Policies for nodes themselves (`nodeSelector`), as input of `nft`. They judge what comes to the host and what it sends. The
+//! Policies for nodes themselves (`nodeSelector`), as an nftables table. They judge what comes to the host and what it sends. The
 //! kernel's programs see only the mesh's part of that.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clustermesh_api::manifest::{
     CiliumEntity, CiliumRule, CiliumSide, LabelSelector, PolicyPort, PolicyProtocol, PolicyType,
     PortNumberOrName,
 };
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
+use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
 use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
@@ -17,13 +20,13 @@ use crate::mesh_prefixes::{MeshPrefix, PrefixKind};
 /// A node, and everything that passes whatever policies say.
 #[derive(Clone, Copy, Debug)]
 pub struct Host<'a> {
-    /// Name of the table, of family `inet`.
-    pub table: &'a str,
+    /// Its table.
+    pub table: TableId,
     /// Its cluster.
     pub cluster: &'a str,
     /// Its name.
     pub node: &'a str,
-    /// Prefix of the names of the devices by which its pods speak to it.
+    /// Names of the devices by which its pods speak to it, with a final `*`.
     pub pod_devices: &'a str,
     /// Its own pods.
     pub pods: &'a [IpNetwork],
@@ -43,63 +46,60 @@ pub struct Host<'a> {
     pub dns_port: u16,
 }
 
-/// Families as `nft` calls them, with the types of their sets.
-const FAMILIES: [(&str, &str); 2] = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
-/// Echo requests of both.
-const PINGS: [(&str, &str); 2] = [
-    ("ip", "icmp type echo-request"),
-    ("ip6", "icmpv6 type echo-request"),
-];
+/// The sets with the addresses of all nodes, of this cluster's pods, and of everybody in the mesh.
+const NODES: &str = "nodes";
+const OWN: &str = "own";
+const MESH: &str = "mesh";
+/// ICMP types of echo requests.
+const PINGS: [(Ip, u8); 2] = [(Ip::V4, 8), (Ip::V6, 128)];
 /// TCP port at which nodes try whether one lives that answers no echo requests.
 const KNOCK_PORT: u16 = 9;
-/// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed
-/// policy counts for open connections, too. Those that a helper expects, such as FTP's, belong to an allowed one.
-const ANSWERS: &str = "ct state related accept\nct status expected accept\nct state established ct direction reply accept\n";
-/// Messages without which IPv6 does not work.
-const NEIGHBOURS: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, \
-     mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report";
-
-/// A part of a rule. `None`: it fits both families.
-type Condition = (Option<&'static str>, String);
+/// Types of ICMPv6 messages without which IPv6 does not work: MLD (130 to 132, 143) and neighbour discovery (133 to 136).
+const NEIGHBOURS: [u8; 8] = [130, 131, 132, 133, 134, 135, 136, 143];
+/// Link-local multicast groups: IGMP, and programs that share an address (VRRP).
+const OWN_NETWORK: [(IpAddr, u8); 2] = [
+    (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 24),
+    (IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0)), 16),
+];
 
 impl PolicyRecords {
     /// Returns the table for a node; `None` if no policy is for it.
     #[must_use]
-    pub fn host_rules(&self, host: &Host<'_>) -> Option<String> {
+    pub fn host_rules(&self, host: &Host<'_>) -> Option<Table> {
         let rules = self.rules_for_node(host.cluster, host.node);
         let chains = DIRECTIONS.into_iter().filter_map(|direction| {
             let are_for = rules.iter().any(|rule| rule.is_for(direction));
             are_for.then(|| self.chain(host, &rules, direction))
         });
-        let chains: String = chains.collect();
-        if chains.is_empty() {
-            return None;
-        }
-        let (table, sets) = (host.table, self.sets(host));
-        Some(format!(
-            "add table inet {table}\ndelete table inet {table}\ntable inet {table} {{\n{sets}{chains}}}\n"
-        ))
+        let chains: Vec<Chain> = chains.collect();
+        (!chains.is_empty()).then(|| Table {
+            id: host.table,
+            sets: self.sets(host),
+            chains,
+        })
     }
 
-    fn chain(&self, host: &Host<'_>, rules: &[&CiliumRule], direction: PolicyType) -> String {
-        let (mut denied, mut allowed) = (String::new(), String::new());
+    fn chain(&self, host: &Host<'_>, rules: &[&CiliumRule], direction: PolicyType) -> Chain {
+        let (mut denied, mut allowed) = (Vec::new(), Vec::new());
         let sides = rules.iter().flat_map(|rule| rule.sides());
         for side in sides.filter(|side| side.direction == direction) {
-            let (into, verdict) = match side.is_deny {
-                true => (&mut denied, "drop"),
-                false => (&mut allowed, "accept"),
-            };
-            *into += &self.lines(host, &side, verdict);
+            let others = self.others(host, &side).into_iter();
+            let matches = others.flat_map(|other| with_ports(&other, &side));
+            match side.is_deny {
+                true => denied.extend(matches.map(Rule::drop)),
+                false => allowed.extend(matches.map(Rule::accept)),
+            }
         }
         let is_closed = rules.iter().any(|rule| rule.is_default_deny(direction));
-        let last = if is_closed { "counter drop\n" } else { "" };
         let (name, hook, always) = match direction {
-            PolicyType::Ingress => ("coming", "input", always_let_in(host)),
-            PolicyType::Egress => ("going", "output", self.always_let_out(host)),
+            PolicyType::Ingress => ("coming", Hook::Input, always_let_in(host)),
+            PolicyType::Egress => ("going", Hook::Output, self.always_let_out(host)),
         };
-        format!(
-            "chain {name} {{\ntype filter hook {hook} priority filter\n{always}{denied}{allowed}{last}}}\n"
-        )
+        Chain::filter(name, hook, priority::FILTER)
+            .with(always.into_iter().map(Rule::accept))
+            .with(denied)
+            .with(allowed)
+            .with(is_closed.then(|| Rule::new().counter().drop()))
     }
 
     /// Rules of all policies for a node itself.
@@ -156,8 +156,7 @@ impl PolicyRecords {
             .collect()
     }
 
-    /// Addresses of all nodes, of this cluster's pods, and of everybody in the mesh.
-    fn sets(&self, host: &Host<'_>) -> String {
+    fn sets(&self, host: &Host<'_>) -> Vec<Set> {
         let nodes: BTreeSet<IpNetwork> =
             self.nodes.iter().flat_map(|node| node.prefixes()).collect();
         let mut own: BTreeSet<IpNetwork> = host.pods.iter().copied().collect();
@@ -168,212 +167,168 @@ impl PolicyRecords {
                 own.insert(member.prefix);
             }
         }
-        let mut sets = String::new();
-        for (family, kind) in FAMILIES {
-            for (name, members) in [("nodes", &nodes), ("own", &own), ("mesh", &all)] {
-                let of_family = members.iter().filter(|of| family_of(of) == family);
-                let listed: Vec<String> = of_family.map(ToString::to_string).collect();
-                let elements = match listed.is_empty() {
-                    true => String::new(),
-                    false => format!("elements = {{ {} }}\n", listed.join(", ")),
-                };
-                sets += &format!(
-                    "set {name}_{family} {{\ntype {kind}\nflags interval\nauto-merge\n{elements}}}\n"
-                );
-            }
-        }
-        sets
-    }
-
-    /// The lines for one rule: one for each other side and port.
-    fn lines(&self, host: &Host<'_>, side: &CiliumSide<'_>, verdict: &str) -> String {
-        let Some(ports) = ports(side) else {
-            return String::new();
+        let sets = |ip| {
+            let named = [(NODES, &nodes), (OWN, &own), (MESH, &all)];
+            named.map(|(name, members)| Set::networks(name, ip, members.iter().copied()))
         };
-        let mut lines = String::new();
-        for (of_other, other) in self.others(host, side) {
-            for (of_port, port) in &ports {
-                let fits = of_other.is_none() || of_port.is_none() || of_other == *of_port;
-                if fits {
-                    lines += &format!("{other}{port}{verdict}\n");
-                }
-            }
-        }
-        lines
+        Ip::BOTH.into_iter().flat_map(sets).collect()
     }
 
-    /// Senders, or for outgoing traffic receivers.
-    fn others(&self, host: &Host<'_>, side: &CiliumSide<'_>) -> Vec<Condition> {
+    /// Matches for the senders, or for outgoing traffic the receivers.
+    fn others(&self, host: &Host<'_>, side: &CiliumSide<'_>) -> Vec<Rule> {
         let entities = side.entities.unwrap_or_default();
         if !side.names_peers() || entities.contains(&CiliumEntity::All) {
-            return vec![(None, String::new())];
+            return vec![Rule::new()];
         }
-        let address = match side.direction {
-            PolicyType::Ingress => "saddr",
-            PolicyType::Egress => "daddr",
+        let end = match side.direction {
+            PolicyType::Ingress => Source,
+            PolicyType::Egress => Destination,
         };
         let selectors: Vec<&LabelSelector> = side.endpoints.into_iter().flatten().collect();
         let meant = self.identities_of(&selectors);
         let mut others = Vec::new();
-        for (family, _) in FAMILIES {
-            let mut add = |text: String| others.push((Some(family), text));
+        for ip in Ip::BOTH {
+            let among = |set| Rule::new().in_set(end, ip, set);
             for entity in entities {
                 match entity {
-                    CiliumEntity::World => add(format!("{family} {address} != @mesh_{family} ")),
-                    CiliumEntity::RemoteNode => add(format!("{family} {address} @nodes_{family} ")),
-                    CiliumEntity::Cluster => {
-                        add(format!("{family} {address} @nodes_{family} "));
-                        add(format!("{family} {address} @own_{family} "));
-                    }
+                    CiliumEntity::World => others.push(Rule::new().not_in_set(end, ip, MESH)),
+                    CiliumEntity::RemoteNode => others.push(among(NODES)),
+                    CiliumEntity::Cluster => others.extend([among(NODES), among(OWN)]),
                     // The host always reaches itself, and manifests with others are refused.
                     _ => {}
                 }
             }
-            let pods = host.named_pods.iter().filter(|(ip, identity)| {
-                family_of(&IpNetwork::from(**ip)) == family && meant.contains(identity)
-            });
-            let pods: Vec<String> = pods.map(|(ip, _)| ip.to_string()).collect();
-            if !pods.is_empty() {
-                add(format!("{family} {address} {{ {} }} ", pods.join(", ")));
-            }
+            let pods = host.named_pods.iter();
+            let pods = pods.filter_map(|(pod, identity)| meant.contains(identity).then_some(*pod));
+            others.push(Rule::new().address_in(end, ip, pods));
         }
         let blocks = side.blocks().filter_map(|block| block.ranges());
         for (whole, holes) in blocks.chain(self.ranges_of_groups(side)) {
-            let family = family_of(&whole);
+            let ip = Ip::of(whole.ip());
             // Ranges mean the world, as they do for pods.
-            let mut text =
-                format!("{family} {address} {whole} {family} {address} != @mesh_{family} ");
-            let holes = holes.iter().filter(|hole| family_of(hole) == family);
-            for hole in holes {
-                text += &format!("{family} {address} != {hole} ");
-            }
-            others.push((Some(family), text));
+            let world = Rule::new().address(end, whole).not_in_set(end, ip, MESH);
+            others.push(world.address_not_in(end, ip, holes));
         }
         let nodes: Vec<&LabelSelector> = side.nodes.into_iter().flatten().collect();
         for (node, _) in self.ranges_of_nodes(&nodes, side.is_deny) {
-            let family = family_of(&node);
-            others.push((Some(family), format!("{family} {address} {} ", node.ip())));
+            others.push(Rule::new().address(end, node));
         }
         others
     }
 
-    /// Everything that the node may send whatever policies say. With less, it could lose its servers, and then no changed
-    /// policy would reach it.
-    fn always_let_out(&self, host: &Host<'_>) -> String {
-        let mut lines = format!("oifname \"lo\" accept\n{ANSWERS}");
-        lines += &format!("icmpv6 type {{ {NEIGHBOURS} }} accept\n");
-        // The own network: IGMP, and programs that share an address (VRRP).
-        lines += "ip daddr 224.0.0.0/24 accept\nip6 daddr ff02::/16 accept\n";
-        // Addresses for the node itself (DHCP), and names, which its pods ask for, too.
-        lines += "udp dport { 53, 67, 547 } accept\ntcp dport 53 accept\n";
-        if !host.udp_ports.is_empty() {
-            let ports = listed(host.udp_ports);
+    /// Matches for everything that the node may send whatever policies say. With less, it could lose its servers, and then no
+    /// changed policy would reach it.
+    fn always_let_out(&self, host: &Host<'_>) -> Vec<Rule> {
+        let rule = Rule::new;
+        let mut all = vec![rule().oif("lo")];
+        all.extend(answers());
+        all.push(rule().icmp(Ip::V6, &NEIGHBOURS));
+        let groups = OWN_NETWORK
+            .into_iter()
+            .flat_map(|(first, bits)| IpNetwork::new(first, bits));
+        all.extend(groups.map(|groups| rule().address(Destination, groups)));
+        all.extend([
+            // Addresses for the node itself (DHCP), and names, which its pods ask for, too.
+            rule().ports(&[Udp], Destination, &[53, 67, 547]),
+            rule().ports(&[Tcp], Destination, &[53]),
+            rule().ports(&[Udp], Destination, host.udp_ports),
             // Behind a NAT, the other node has another port.
-            lines += &format!("udp dport {{ {ports} }} accept\nudp sport {{ {ports} }} accept\n");
-        }
-        if !host.server_ports.is_empty() {
-            lines += &format!("tcp dport {{ {} }} accept\n", listed(host.server_ports));
-        }
-        for pods in host.pods {
-            let family = family_of(pods);
-            let devices = host.pod_devices;
-            lines += &format!("oifname \"{devices}*\" {family} daddr {pods} accept\n");
-        }
-        for (family, ping) in PINGS {
-            // Nodes ask each other whether they live, at addresses that lie among those of pods.
-            lines += &format!("{family} daddr @mesh_{family} {ping} accept\n");
-            lines += &format!("{family} daddr @mesh_{family} tcp dport {KNOCK_PORT} accept\n");
-            lines += &format!("{family} daddr @nodes_{family} accept\n");
+            rule().ports(&[Udp], Source, host.udp_ports),
+            rule().ports(&[Tcp], Destination, host.server_ports),
+        ]);
+        let to_pods = |pods: &IpNetwork| rule().oif(host.pod_devices).address(Destination, *pods);
+        all.extend(host.pods.iter().map(to_pods));
+        for (ip, ping) in PINGS {
+            let to = |set| rule().in_set(Destination, ip, set);
+            all.extend([
+                // Nodes ask each other whether they live, at addresses that lie among those of pods.
+                to(MESH).icmp(ip, &[ping]),
+                to(MESH).ports(&[Tcp], Destination, &[KNOCK_PORT]),
+                to(NODES),
+            ]);
         }
         // There, people change policies on Kubernetes. Before this chain, kube-proxy replaces the service's address.
         for server in self.names.of(API_SERVER_NAME) {
-            let family = family_of(&server.into());
-            lines += &format!("ct original {family} daddr {server} accept\n");
+            all.push(rule().original_destination(server));
         }
-        lines
+        all
     }
 }
 
-const fn family_of(prefix: &IpNetwork) -> &'static str {
-    match prefix {
-        IpNetwork::V4(_) => "ip",
-        IpNetwork::V6(_) => "ip6",
-    }
+/// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed
+/// policy counts for open connections, too. Those that a helper expects, such as FTP's, belong to an allowed one.
+fn answers() -> [Rule; 3] {
+    [
+        Rule::new().ct_state(ct::RELATED),
+        Rule::new().ct_status(ct::EXPECTED),
+        Rule::new()
+            .ct_state(ct::ESTABLISHED)
+            .ct_direction(Direction::Reply),
+    ]
 }
 
-fn listed(ports: &[u16]) -> String {
-    let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
-    ports.join(", ")
-}
-
-/// Everything that may come to the node whatever policies say.
-fn always_let_in(host: &Host<'_>) -> String {
-    let mut lines = format!("iifname \"lo\" accept\n{ANSWERS}");
-    if !host.server_ports.is_empty() {
+/// Matches for everything that may come to the node whatever policies say.
+fn always_let_in(host: &Host<'_>) -> Vec<Rule> {
+    let rule = Rule::new;
+    let mut all = vec![rule().iif("lo")];
+    all.extend(answers());
+    all.extend([
         // The kernel takes the first packet that it tracks for the beginning. The agent's connection may be older.
-        let ports = listed(host.server_ports);
-        lines += &format!("ct state established tcp sport {{ {ports} }} accept\n");
+        rule()
+            .ct_state(ct::ESTABLISHED)
+            .ports(&[Tcp], Source, host.server_ports),
+        rule().icmp(Ip::V6, &NEIGHBOURS),
+        // Addresses for the node itself (DHCP).
+        rule().ports(&[Udp], Destination, &[68, 546]),
+        rule().ports(&[Udp], Destination, host.udp_ports),
+        rule().ports(&[Tcp], Destination, host.relay_port.as_slice()),
+    ]);
+    let from_pods = |pods: &IpNetwork| rule().iif(host.pod_devices).address(Source, *pods);
+    all.extend(host.pods.iter().map(from_pods));
+    for (ip, ping) in PINGS {
+        let nodes = || rule().in_set(Source, ip, NODES);
+        all.extend([
+            // Nodes ask each other whether they live.
+            nodes().icmp(ip, &[ping]),
+            nodes().ports(&[Tcp], Destination, host.tcp_ports),
+            // A node whose agent restarts lets its pods ask here.
+            nodes().ports(&[Udp], Destination, &[host.dns_port]),
+            nodes().ports(&[Tcp], Destination, &[host.dns_port]),
+        ]);
     }
-    lines += &format!("icmpv6 type {{ {NEIGHBOURS} }} accept\n");
-    // Addresses for the node itself (DHCP).
-    lines += "udp dport { 68, 546 } accept\n";
-    if !host.udp_ports.is_empty() {
-        lines += &format!("udp dport {{ {} }} accept\n", listed(host.udp_ports));
-    }
-    if let Some(port) = host.relay_port {
-        lines += &format!("tcp dport {port} accept\n");
-    }
-    for pods in host.pods {
-        let family = family_of(pods);
-        let devices = host.pod_devices;
-        lines += &format!("iifname \"{devices}*\" {family} saddr {pods} accept\n");
-    }
-    for (family, ping) in PINGS {
-        let nodes = format!("{family} saddr @nodes_{family}");
-        // Nodes ask each other whether they live.
-        lines += &format!("{nodes} {ping} accept\n");
-        if !host.tcp_ports.is_empty() {
-            let ports = listed(host.tcp_ports);
-            lines += &format!("{nodes} tcp dport {{ {ports} }} accept\n");
-        }
-        // A node whose agent restarts lets its pods ask here.
-        for protocol in ["udp", "tcp"] {
-            lines += &format!("{nodes} {protocol} dport {} accept\n", host.dns_port);
-        }
-    }
-    lines
+    all
 }
 
-/// Ports of a rule, or types of ICMP messages. `None`: the rule allows nothing.
-fn ports(side: &CiliumSide<'_>) -> Option<Vec<Condition>> {
+/// Narrows a match to each port or ICMP type of a policy's rule. Empty if the rule allows nothing.
+fn with_ports(other: &Rule, side: &CiliumSide<'_>) -> Vec<Rule> {
     if let Some(types) = side.icmp_types() {
-        let condition = |(protocol, kind): (u8, u8)| match protocol {
-            58 => (Some("ip6"), format!("icmpv6 type {kind} ")),
-            _ => (Some("ip"), format!("icmp type {kind} ")),
+        let with_type = |(protocol, kind): (u8, u8)| match protocol {
+            58 => other.clone().icmp(Ip::V6, &[kind]),
+            _ => other.clone().icmp(Ip::V4, &[kind]),
         };
-        return Some(types.into_iter().map(condition).collect());
+        return types.into_iter().map(with_type).collect();
     }
-    let ports = side.enforced_ports()?;
-    if ports.is_empty() {
-        return Some(vec![(None, String::new())]);
+    match side.enforced_ports().as_deref() {
+        None => Vec::new(),
+        Some([]) => vec![other.clone()],
+        Some(ports) => ports
+            .iter()
+            .filter_map(|port| with_port(other, port))
+            .collect(),
     }
-    Some(ports.iter().filter_map(port).collect())
 }
 
-/// Manifests with names of ports are refused.
-fn port(port: &PolicyPort) -> Option<Condition> {
+/// Manifests with names of ports, or with numbers out of range, are refused.
+fn with_port(other: &Rule, port: &PolicyPort) -> Option<Rule> {
     let protocol = match port.protocol {
-        PolicyProtocol::Tcp => "tcp",
-        PolicyProtocol::Udp => "udp",
-        PolicyProtocol::Sctp => "sctp",
+        PolicyProtocol::Tcp => Tcp,
+        PolicyProtocol::Udp => Udp,
+        PolicyProtocol::Sctp => Sctp,
     };
     let Some(PortNumberOrName::Number(first)) = port.port else {
         return None;
     };
     let last = port.end_port.map_or(first, i64::from);
-    let text = match first == last {
-        true => format!("{protocol} dport {first} "),
-        false => format!("{protocol} dport {first}-{last} "),
-    };
-    Some((None, text))
+    let ports = u16::try_from(first).ok()?..=u16::try_from(last).ok()?;
+    Some(other.clone().port_range(&[protocol], Destination, ports))
 }
