@@ -141,7 +141,7 @@ for_arm64() {
     local target=$tools/arm64 work package options
     packages gcc-aarch64-linux-gnu libc6-dev-arm64-cross
     (cd "$(dirname "$0")/.." && rustup --quiet target add aarch64-unknown-linux-gnu)
-    [ ! -e "$target/usr/sbin/nft" ] || return 0
+    [ ! -d "$target" ] || return 0
     say "unpacking programs for arm64"
     mkdir -p "$tools"
     work=$(mktemp -d "$tools/.arm64-XXXXXX")
@@ -150,7 +150,7 @@ for_arm64() {
     options=(-qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o APT::Sandbox::User=root
         -o "Dir::State::Lists=$work/lists" -o "Dir::State::status=$work/status" -o "Dir::Cache=$work/cache")
     apt-get "${options[@]}" update
-    apt-get "${options[@]}" install --yes --download-only --no-install-recommends nftables iproute2 >/dev/null
+    apt-get "${options[@]}" install --yes --download-only --no-install-recommends iproute2 >/dev/null
     for package in "$work"/cache/archives/*.deb; do
         dpkg-deb -x "$package" "$work/root"
     done

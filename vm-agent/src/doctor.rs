@@ -11,7 +11,7 @@ use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
 use clustermesh_node::command::{self, Output};
 use clustermesh_node::config::Config;
-use clustermesh_node::privileges;
+use clustermesh_node::{netlink, privileges};
 use nix::sys::statvfs::statvfs;
 use tokio::time::{Instant, sleep};
 
@@ -64,7 +64,7 @@ async fn look(config_path: &Path) -> Facts {
         lacks_programs: privileges::lacks_programs(),
         kernel: kernel.trim().to_owned(),
         mounts: std::fs::read_to_string("/proc/self/mounts").unwrap_or_default(),
-        has_nft: is_in_path("nft"),
+        has_nftables: netlink::has_nftables().map_err(|error| error.to_string()),
         free_bytes: free_bytes(&[Path::new(settings::STATE_DIR), config_path]),
         now_unix_s: clock::now_unix_s(),
         log: service::log_hint(),
@@ -102,14 +102,6 @@ async fn settled_status(config: &Config) -> anyhow::Result<AgentStatusResponse> 
         }
         sleep(LOOK_INTERVAL).await;
     }
-}
-
-fn is_in_path(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    // A user's path often lacks these.
-    let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    let mut folders = std::env::split_paths(&path).chain(system);
-    folders.any(|folder| folder.join(program).is_file())
 }
 
 /// Free space where the files are or will be, by folder.

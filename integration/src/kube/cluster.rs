@@ -164,6 +164,21 @@ impl KubeCluster {
         self.machines.iter().map(Machine::name)
     }
 
+    /// Returns the nftables rules of all nodes.
+    ///
+    /// # Errors
+    /// When a node is off, or `nft` fails.
+    pub async fn rulesets(&self) -> Result<String> {
+        let mut text = String::new();
+        for machine in &self.machines {
+            let mut nft = tokio::process::Command::new("nsenter");
+            nft.arg(format!("--net=/proc/{}/ns/net", machine.first_process()?));
+            let listed = run(nft.args(["nft", "list", "ruleset"])).await?;
+            text += &String::from_utf8_lossy(&listed.stdout);
+        }
+        Ok(text)
+    }
+
     /// Cuts the power of a node.
     ///
     /// # Errors

@@ -424,12 +424,9 @@ pub async fn agents_replaced(scene: &mut Scene) -> Result<Measured> {
         asked += REQUESTS;
     }
     let took = begun.elapsed().as_secs_f64();
-    let names = format!(
-        "exec daemonset/clustermesh-node --namespace={PRODUCT_NAMESPACE} -- nft list table inet clustermesh_names"
-    );
     until(
         "the stand-by resolver gets queries while the agent is away",
-        || async { Ok(a.kubectl(&names).await?.contains(":153").then_some(())) },
+        || async { Ok(a.rulesets().await?.contains(":153").then_some(())) },
     )
     .await?;
     let text = format!("{asked} requests in {took:.0} s, none failed");

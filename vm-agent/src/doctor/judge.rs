@@ -42,7 +42,8 @@ pub struct Facts {
     pub kernel: String,
     /// `/proc/self/mounts`.
     pub mounts: String,
-    pub has_nft: bool,
+    /// Whether the kernel supports nftables, or why that is unknown.
+    pub has_nftables: Result<bool, String>,
     /// By folder.
     pub free_bytes: BTreeMap<PathBuf, u64>,
     pub now_unix_s: i64,
@@ -163,10 +164,18 @@ fn machine(facts: &Facts) -> Vec<Check> {
             None => wrong(name, format!("no file system {kind} is mounted"), remedy),
         });
     }
-    checks.push(if facts.has_nft {
-        good("nft", "installed")
-    } else {
-        wrong("nft", "not installed", "install the package nftables")
+    checks.push(match &facts.has_nftables {
+        Ok(true) => good("nft", "the kernel supports nftables"),
+        Ok(false) => wrong(
+            "nft",
+            "the kernel does not support nftables",
+            "run `modprobe nf_tables`, or install a kernel with CONFIG_NF_TABLES",
+        ),
+        // The check of the rights has reported the cause.
+        Err(_) if facts.missing_rights.is_some() && !facts.lacks_programs => {
+            good("nft", "not checked without those rights")
+        }
+        Err(reason) => wrong("nft", reason, ""),
     });
     for (folder, free) in &facts.free_bytes {
         let found = format!("{} MiB free in {}", free >> 20, folder.display());
@@ -362,7 +371,7 @@ mod tests {
             kernel: "6.1.0-32-amd64".to_owned(),
             mounts: "cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\nbpf /sys/fs/bpf bpf rw 0 0\n"
                 .to_owned(),
-            has_nft: true,
+            has_nftables: Ok(true),
             free_bytes: BTreeMap::from([("/var/lib".into(), 1 << 30)]),
             now_unix_s: NOW,
             log: "the log".to_owned(),
@@ -405,7 +414,7 @@ mod tests {
             missing_rights: Some("run it as root".to_owned()),
             kernel: "4.19.0".to_owned(),
             mounts: "tmpfs / tmpfs rw 0 0\n".to_owned(),
-            has_nft: false,
+            has_nftables: Ok(false),
             free_bytes: BTreeMap::from([("/var/lib".into(), 1 << 20)]),
             membership: Membership::HalfWay,
             certificate: None,
