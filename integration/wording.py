@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Finds sentences in the docs and in comments that are hard to read.
 
-    integration/wording.py              checks README.md, ARCHITECTURE.md, CONTRIBUTING.md, docs/*.md
+    integration/wording.py              checks README.md, ARCHITECTURE.md, CONTRIBUTING.md, the pages in docs/
                                         and the comments of all Rust and protobuf files
     integration/wording.py FILE...      checks these files
     integration/wording.py --self-test  checks that planted faults are found
@@ -17,7 +17,7 @@ import subprocess
 import sys
 
 WORDS_MAX = 35
-FILES = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/*.md"]
+FILES = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/**/*.md"]
 RELATIVE = re.compile(r"(Who|What)\b")
 RELATIVE_IN_COMMENTS = re.compile(r"(Who|Whom|Whose|What|Which|Where)\b")
 COMMENT = re.compile(r"\s*//[/!]? ?(.*)$")

@@ -216,7 +216,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// Not TOML, an unknown key or a value of another type.
-    #[error("{path}: {}; docs/server.md lists all keys", said(source))]
+    #[error("{path}: {}; docs/reference/server.md lists all keys", said(source))]
     Parse {
         /// The file.
         path: String,

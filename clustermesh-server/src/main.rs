@@ -62,7 +62,7 @@ A replica that joins a running group, as learner first:
 Environment:
   CLUSTERMESH_LOG   log filter, for example \"info\" or \"clustermesh_server=debug\"
 
-docs/server.md lists all keys.
+docs/reference/server.md lists all keys.
 
 Exit codes: 0 ended in order, 1 failed or check-data found errors, 2 wrong usage, 64 bad configuration.";
 

@@ -22,7 +22,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The store on {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota"
-          description: "At 100 % it refuses writes. See docs/store.md for quota and compaction."
+          description: "At 100 % it refuses writes. See docs/operations/store.md for quota and compaction."
       - alert: ClustermeshStoreDiskLow
         expr: clustermesh_server_disk_free_bytes < clustermesh_server_disk_needed_bytes
         for: 10m

@@ -50,12 +50,12 @@ pub struct Facts {
 pub enum Clash {
     /// One name.
     #[error(
-        "both clusters are called {0}; rename one of them (docs/kubernetes.md, \"Rename a cluster\")"
+        "both clusters are called {0}; rename one of them (docs/install/kubernetes.md, \"Rename a cluster\")"
     )]
     Name(String),
     /// One number.
     #[error(
-        "{a} and {b} both have the id {id}; give one of them another (docs/kubernetes.md, \"Rename a cluster\")"
+        "{a} and {b} both have the id {id}; give one of them another (docs/install/kubernetes.md, \"Rename a cluster\")"
     )]
     Id {
         /// One cluster.
@@ -68,7 +68,7 @@ pub enum Clash {
     /// Pods could have one address.
     #[error(
         "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses; one of them needs another range, or use \
-         --allow-overlap (docs/mesh.md)"
+         --allow-overlap (docs/guides/cluster-mesh.md)"
     )]
     PodCidrs {
         /// One cluster.

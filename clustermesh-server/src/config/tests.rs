@@ -210,10 +210,10 @@ fn a_replica_names_the_group_that_it_begins_or_joins() {
     }
 }
 
-/// Key, default and meaning, as `docs/server.md` lists them.
+/// Key, default and meaning, as `docs/reference/server.md` lists them.
 fn documented() -> Vec<(String, String)> {
     let cell = |text: &str| text.trim().trim_matches('`').to_owned();
-    include_str!("../../../docs/server.md")
+    include_str!("../../../docs/reference/server.md")
         .lines()
         .filter_map(|line| {
             let mut cells = line.strip_prefix("| `")?.split('|');

@@ -19,7 +19,7 @@ kubernetes:
 # know who talks through them.
 services: all
 
-# Agents serve what kube-proxy would, so that nodes can run without it: docs/kubernetes.md, "What comes from outside". It needs
+# Agents serve what kube-proxy would, so that nodes can run without it: docs/install/kubernetes.md, "What comes from outside". It needs
 # kubernetes.host where there is no kube-proxy.
 kubeProxyReplacement: false
 
@@ -39,10 +39,10 @@ server:
     hours: 6
     # Snapshots that are kept
     kept: 12
-  # Further settings, TOML as in docs/server.md
+  # Further settings, TOML as in docs/reference/server.md
   config: ""
 
-# Machines outside Kubernetes can join with a line that `clustermesh vm token create` prints: docs/vm.md, "On Kubernetes".
+# Machines outside Kubernetes can join with a line that `clustermesh vm token create` prints: docs/guides/vms.md, "On Kubernetes".
 machines:
   enabled: false
   # Machines get their certificates here, and so do the cluster's own nodes, whether machines may join or not
@@ -54,14 +54,14 @@ node:
   # Further settings of every agent, TOML as `clustermesh-node --help` shows them
   config: ""
   # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
-  # docs/cilium-policies.md.
+  # docs/guides/cilium-policies.md.
   standbyResolver: false
   # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
   # ready until there is another one.
   removeCNI: false
 
 ui:
-  # A page that says what is wrong with the mesh and who speaks to whom: docs/observability.md, "The page". It listens on its
+  # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "The page". It listens on its
   # pod's loopback address, which `kubectl port-forward` reaches.
   enabled: false
   # Further containers of its pod, a YAML list in a string: your own proxy, which asks for passwords and passes requests on to

@@ -27,7 +27,7 @@ pub fn missing() -> Vec<String> {
         ));
     }
     let kernel = kernel_version();
-    // docs/kernels.md lists which features need which kernel.
+    // docs/install/requirements.md lists which features need which kernel.
     if kernel < KERNEL_MIN {
         missing.push(format!(
             "kernel {}.{} or newer (this is {}.{}); 6.6 for tcx",

@@ -28,7 +28,7 @@ Settings that may stand above [server], with their defaults:
   masquerade = "auto"          # pods leave the mesh with the node's address: "on", "off"; auto: on with a tunnel
   masquerade_except = []       # destinations outside the mesh that have routes to pods
   admin = "127.0.0.1:9964"     # metrics and health
-  kube_proxy_replacement = false # node ports, external addresses, ports for pods; see docs/kubernetes.md
+  kube_proxy_replacement = false # node ports, external addresses, ports for pods; see docs/install/kubernetes.md
   policy_mode = "enforce"      # or "audit": network policies drop nothing, flows say what they would drop
   policies_for_node = false    # true: the node itself, with the kubelet's probes, reaches its pods only as policies allow
   host_firewall = false        # true: policies with a nodeSelector are in force for this node
@@ -41,7 +41,7 @@ Settings that may stand above [server], with their defaults:
 
   [labels]                     # of the node; none
 
-  [encryption]                 # between nodes, by WireGuard; see docs/encryption.md
+  [encryption]                 # between nodes, by WireGuard; see docs/guides/encryption.md
   mode = "off"                 # or "inter-cluster", "all"
   nodes = false                # also encrypt the nodes' own traffic to each other
   strict = false               # drop packets between nodes if they cannot be encrypted
@@ -54,13 +54,13 @@ Settings that may stand above [server], with their defaults:
   control_ports = [2379, 2380] # of servers: nodes reach them without encryption
   strict_cidrs = []            # ranges with nothing but pods and nodes of the mesh, including unknown ones
 
-  [dns]                        # names of services in every cluster, for pods and this machine; see docs/mesh.md
+  [dns]                        # names of services in every cluster, for pods and this machine; see docs/guides/cluster-mesh.md
   enabled = true
   port = 53                    # UDP and TCP, on the node's router addresses
   standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is away
   upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf
 
-  [hubble]                     # flows for `hubble observe`; see docs/observability.md
+  [hubble]                     # flows for `hubble observe`; see docs/guides/observability.md
   enabled = false              # while it is on, the agent records all flows of the node
   socket = ""                  # "" = hubble.sock in run_dir
   port = 4244                  # TCP, for hubble-relay and others with a certificate; the same on all nodes; 0 = none
@@ -73,14 +73,14 @@ Settings that may stand above [server], with their defaults:
   export_files = 5             # files put aside that are kept
   otlp = ""                    # OpenTelemetry collector that gets flows as logs, "http://127.0.0.1:4317"; "" = none
 
-  [egress]                     # where policies name this node as a gateway; see docs/egress-gateway.md
+  [egress]                     # where policies name this node as a gateway; see docs/guides/egress.md
   log_mb = 10                  # log of connections in state_dir/egress-log, rotated at this size; 0 = no log
   log_files = 10               # files put aside that are kept
   hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
   copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
-  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/egress-details.md#speed
+  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/guides/egress-details.md#speed
 
-  [relay]                      # for nodes without a direct way to each other; see docs/vm.md#without-a-direct-way
+  [relay]                      # for nodes without a direct way to each other; see docs/guides/vms.md#without-a-direct-way
   listen = ""                  # "0.0.0.0:443": this node relays for others, TCP; "" = it does not
 
   [relay.servers]              # relays that this node uses, n1 = "relay.example.net:443" by name of the node; none

@@ -7,7 +7,7 @@ chart's own values where `--set` names others than before. Only Helm reads this 
 {{- $known := printf "%s with id %s" .data.name .data.id }}
 {{- $wanted := printf "%s with id %s" $.Values.cluster.name (toString $.Values.cluster.id) }}
 {{- if and (ne $known $wanted) (ne .data.name "default") }}
-{{- fail (printf "this is cluster %s, and the upgrade would make it %s, with an empty store. Name all values again, or use --reset-then-reuse-values. To rename it, see docs/kubernetes.md" $known $wanted) }}
+{{- fail (printf "this is cluster %s, and the upgrade would make it %s, with an empty store. Name all values again, or use --reset-then-reuse-values. To rename it, see docs/install/kubernetes.md" $known $wanted) }}
 {{- end }}
 {{- end }}
 {{- end }}

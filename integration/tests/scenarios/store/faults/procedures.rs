@@ -1,4 +1,4 @@
-//! The procedures for operators in docs/store.md, with the commands that it names.
+//! The procedures for operators in docs/operations/store.md, with the commands that it names.
 
 use std::path::Path;
 

@@ -130,7 +130,7 @@ fn rule_matches(
         let peer_is_meant = |peer| peer_matches(peer, policy_namespace, other);
         return port_is_meant(Some(own)) && (peers.is_empty() || peers.iter().any(peer_is_meant));
     }
-    // Beside a range of addresses a name means nothing: docs/policy.md says so.
+    // Beside a range of addresses a name means nothing: docs/guides/policy.md says so.
     let asked_by = |peer: &PolicyPeer| other.pod.filter(|_| peer.ip_block.is_none());
     (peers.is_empty() && port_is_meant(other.pod))
         || peers.iter().any(|peer| {
