@@ -19,7 +19,7 @@ kubernetes:
 # know who talks through them.
 services: all
 
-# Agents serve what kube-proxy would, so that nodes can run without it: docs/install/kubernetes.md, "What comes from outside". It needs
+# Agents serve what kube-proxy would, so that nodes can run without it: docs/guides/kube-proxy.md. It needs
 # kubernetes.host where there is no kube-proxy.
 kubeProxyReplacement: false
 
@@ -54,14 +54,14 @@ node:
   # Further settings of every agent, TOML as `clustermesh-node --help` shows them
   config: ""
   # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
-  # docs/guides/cilium-policies.md.
+  # docs/guides/dns.md.
   standbyResolver: false
   # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
   # ready until there is another one.
   removeCNI: false
 
 ui:
-  # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "The page". It listens on its
+  # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "Web UI". It listens on its
   # pod's loopback address, which `kubectl port-forward` reaches.
   enabled: false
   # Further containers of its pod, a YAML list in a string: your own proxy, which asks for passwords and passes requests on to

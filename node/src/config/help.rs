@@ -28,7 +28,7 @@ Settings that may stand above [server], with their defaults:
   masquerade = "auto"          # pods leave the mesh with the node's address: "on", "off"; auto: on with a tunnel
   masquerade_except = []       # destinations outside the mesh that have routes to pods
   admin = "127.0.0.1:9964"     # metrics and health
-  kube_proxy_replacement = false # node ports, external addresses, ports for pods; see docs/install/kubernetes.md
+  kube_proxy_replacement = false # node ports, external addresses, ports for pods; see docs/guides/kube-proxy.md
   policy_mode = "enforce"      # or "audit": network policies drop nothing, flows say what they would drop
   policies_for_node = false    # true: the node itself, with the kubelet's probes, reaches its pods only as policies allow
   host_firewall = false        # true: policies with a nodeSelector are in force for this node
@@ -54,7 +54,7 @@ Settings that may stand above [server], with their defaults:
   control_ports = [2379, 2380] # of servers: nodes reach them without encryption
   strict_cidrs = []            # ranges with nothing but pods and nodes of the mesh, including unknown ones
 
-  [dns]                        # names of services in every cluster, for pods and this machine; see docs/guides/cluster-mesh.md
+  [dns]                        # names of services in every cluster, for pods and this machine; see docs/guides/dns.md
   enabled = true
   port = 53                    # UDP and TCP, on the node's router addresses
   standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is away
@@ -78,9 +78,9 @@ Settings that may stand above [server], with their defaults:
   log_files = 10               # files put aside that are kept
   hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
   copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
-  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/guides/egress-details.md#speed
+  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/guides/egress.md#ebpf-and-netfilter-snat
 
-  [relay]                      # for nodes without a direct way to each other; see docs/guides/vms.md#without-a-direct-way
+  [relay]                      # for nodes without a direct way to each other; see docs/guides/vms.md#relays
   listen = ""                  # "0.0.0.0:443": this node relays for others, TCP; "" = it does not
 
   [relay.servers]              # relays that this node uses, n1 = "relay.example.net:443" by name of the node; none

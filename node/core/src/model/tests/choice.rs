@@ -1,5 +1,5 @@
-//! The choice of backends, against a model that is written from the rules for operators (`docs/guides/services.md`,
-//! `docs/guides/cluster-mesh.md`). Three clusters have a hundred services with random backends, readiness, preferences, zones, deaths
+//! The choice of backends, against a model that is written from the rules for operators (`docs/guides/services.md`).
+//! Three clusters have a hundred services with random backends, readiness, preferences, zones, deaths
 //! and evacuations.
 
 use std::collections::{BTreeMap, BTreeSet};
