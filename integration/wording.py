@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Finds sentences in the docs and in comments that are hard to read.
+"""Finds sentences in the docs and in comments that are hard to read, and home-made terms in the docs.
 
-    integration/wording.py              checks README.md, ARCHITECTURE.md, CONTRIBUTING.md, the pages in docs/
-                                        and the comments of all Rust and protobuf files
+    integration/wording.py              checks all Markdown files, and the comments of all Rust and protobuf files
     integration/wording.py FILE...      checks these files
     integration/wording.py --self-test  checks that planted faults are found
 
 A sentence may have 35 words. It may not begin with a relative clause ("Who", "What", in comments also "Whose", "Which",
 "Where") unless it is a question.
+Markdown files use the field's terms, because readers search for them. Code spans and blocks are exempt: they quote programs.
 Exit codes: 0 nothing found, 1 found something, 2 a file cannot be read.
 """
 
@@ -17,7 +17,29 @@ import subprocess
 import sys
 
 WORDS_MAX = 35
-FILES = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/**/*.md"]
+# Home-made terms and what to write instead. Words that also have an ordinary meaning, such as "room", are left to review.
+TERMS = {
+    r"kernel programs?": "eBPF program, datapath",
+    r"kernel maps?": "eBPF map",
+    r"connection tables?": "conntrack table",
+    r"outwards|homewards": "egress SNAT, reply",
+    r"what comes from outside": "external traffic, kube-proxy replacement",
+    r"virtual (IPv[46] )?address(es)?": "VIP, ClusterIP",
+    r"stand-in address(es)?|stand-ins": "mapped address",
+    r"ways? out|direct ways?": "route, uplink, direct path",
+    r"on trial": "in audit mode",
+    r"(is|are|was|were) away": "down, unreachable",
+    r"(?<!certificate )(?<!start of )authorit(y|ies)": "CA",
+    r"pasted line": "join command",
+    r"strangers?": "unauthenticated client",
+    r"rights": "permissions, RBAC",
+    r"folders?": "directory",
+    r"mend(s|ed|ing)?": "fix",
+    r"(speaks?|spoke) to": "connects to; service map",
+    r"played": "simulated",
+}
+# This file may name the terms in order to forbid them.
+TERMS_EXEMPT = "CONTRIBUTING.md"
 RELATIVE = re.compile(r"(Who|What)\b")
 RELATIVE_IN_COMMENTS = re.compile(r"(Who|Whom|Whose|What|Which|Where)\b")
 COMMENT = re.compile(r"\s*//[/!]? ?(.*)$")
@@ -52,10 +74,15 @@ def blocks(text):
         after_blank = not line.strip() or is_code
 
 
-def sentences(block):
-    """Splits a block after its markup is gone; a piece of code counts as one word."""
+def prose(block):
+    """A block without the targets of its links; a piece of code counts as one word."""
     block = re.sub(r"`[^`]*`", "CODE", block)
-    block = re.sub(r"!?\[([^]]*)\]\([^)]*\)", r"\1", block)
+    return re.sub(r"!?\[([^]]*)\]\([^)]*\)", r"\1", block)
+
+
+def sentences(block):
+    """Splits a block after its markup is gone."""
+    block = prose(block)
     # Bold words at the beginning are a title if they end with a full stop or stand alone.
     block = re.sub(r"^\*\*[^*]*([.:?]\*\*|\*\*$)", "", block).replace("*", "")
     return [part for part in re.split(r"(?<=[.!?])[)\"]?\s+", block.strip()) if part]
@@ -76,6 +103,16 @@ def faults(text, relative=RELATIVE):
                 yield line, f"{count} words, at most {WORDS_MAX}: split it", sentence[:60]
             if relative.match(sentence) and not sentence.endswith("?"):
                 yield line, "begins with a relative clause: name the actor first", sentence[:60]
+
+
+def home_made_terms(text):
+    """Yields (line number, what is wrong, the term) for a Markdown file, headings included."""
+    headings_as_cells = re.sub(r"^#+ ", "| ", text, flags=re.M)
+    for line, block in blocks(headings_as_cells):
+        words = prose(block).replace("*", "")
+        for term, instead in TERMS.items():
+            for found in re.finditer(rf"\b(?:{term})\b", words, re.I):
+                yield line, f"home-made term: write {instead}", found.group()
 
 
 def self_test():
@@ -99,9 +136,17 @@ def self_test():
     if [line for line, _, _ in faults(comments(code), RELATIVE_IN_COMMENTS)] != [1]:
         print("self-test: expected one fault in the comments of a Rust file", file=sys.stderr)
         return 1
-    wrong = [(text, wanted) for text, wanted in cases if len(list(faults(text))) != wanted]
-    for text, wanted in wrong:
-        print(f"self-test: expected {wanted} faults, found {len(list(faults(text)))}: {text[:60]!r}", file=sys.stderr)
+    term_cases = [
+        ("## Kernel programs\n\nA virtual\naddress is **on** trial.\n\n| a | [its folder](a.md) |", 4),
+        ("The certificate authority recommends [this](folder.md#on-trial) and `a folder`.", 0),
+        ("Like this:\n\n    cd folder\n\n```\n# kernel programs\n```", 0),
+    ]
+    wrong = False
+    for check, its_cases in [(faults, cases), (home_made_terms, term_cases)]:
+        for text, wanted in its_cases:
+            if (count := len(list(check(text)))) != wanted:
+                wrong = True
+                print(f"self-test: expected {wanted} faults, found {count}: {text[:60]!r}", file=sys.stderr)
     return 1 if wrong else 0
 
 
@@ -115,10 +160,9 @@ def main(arguments):
     paths = [pathlib.Path(name) for name in arguments]
     if not paths:
         # Files that git does not track yet count, too.
-        wanted = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.rs", "*.proto"]
+        wanted = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", "*.rs", "*.proto"]
         sources = subprocess.run(wanted, cwd=root, check=True, capture_output=True, text=True)
-        paths = sorted(path for name in FILES for path in root.glob(name))
-        paths += [path for name in sources.stdout.splitlines() if (path := root / name).exists()]
+        paths = [path for name in sources.stdout.splitlines() if (path := root / name).exists()]
     found = False
     for path in paths:
         try:
@@ -127,7 +171,9 @@ def main(arguments):
             print(f"{path}: {error}", file=sys.stderr)
             return 2
         is_code = path.suffix in (".rs", ".proto")
-        found_here = faults(comments(text), RELATIVE_IN_COMMENTS) if is_code else faults(text)
+        found_here = list(faults(comments(text), RELATIVE_IN_COMMENTS) if is_code else faults(text))
+        if path.suffix == ".md" and path.name != TERMS_EXEMPT:
+            found_here += home_made_terms(text)
         for line, fault, beginning in found_here:
             found = True
             shown = path.relative_to(root) if path.is_relative_to(root) else path
