@@ -255,7 +255,7 @@ fn inside(
     }
     match ipcache(&packet.source) {
         Some(value) if value.node_index == node_index && node_index != NODE_INDEX_LOCAL => {}
-        None if egress::is_answer(config, node, seen) => {}
+        None if egress::is_answer(frame, config, node, seen) => {}
         Some(_) | None => return Err(DropReason::TunnelForgedSource),
     }
     wire.count(packet.length_bytes);

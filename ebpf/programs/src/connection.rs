@@ -2,6 +2,8 @@
 //!
 //! Keys and values lie in a map of this CPU: on the stack there is no room for them beside the programs' own.
 
+mod related;
+
 use core::ptr::null_mut;
 
 use clustermesh_ebpf_abi::{
@@ -13,11 +15,10 @@ use clustermesh_ebpf_abi::{
 use crate::frame::Frame;
 use crate::maps::{BEGUN, CONNECTIONS, KEPT};
 use crate::parse::{
-    Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet,
-    Words,
+    PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words,
 };
 use crate::table::{self, seconds};
-use crate::transport::{ICMP_BYTES, TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
+use crate::transport::{TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
 
 const ICMP_ECHO_REPLY: u8 = 0;
 const ICMP_ECHO: u8 = 8;
@@ -68,7 +69,7 @@ pub struct Known {
 pub struct Place {
     /// It begins a connection, whatever is known of an earlier one with the same ports.
     pub is_first: bool,
-    /// An ICMP error about a packet of the connection.
+    /// An ICMP error. It passes by the connection that it is [related] to, and changes no entry.
     pub is_error: bool,
     /// Port to which the packet goes, as it stands in memory. Policies take the type of an ICMP message for one.
     pub port: u16,
@@ -135,8 +136,13 @@ impl Connection {
         }
         // All of these headers have 8 bytes at least.
         self.load::<2>(frame, packet.transport_offset)?;
+        let ports = self.ports(protocol);
+        self.key.ports = if outwards {
+            ports
+        } else {
+            ports.rotate_right(16)
+        };
         if has_ports {
-            self.set_ports(self.read[0], outwards);
             place.port = (self.read[0] >> 16) as u16;
             if protocol == PROTOCOL_TCP {
                 frame.load(
@@ -149,17 +155,14 @@ impl Connection {
         }
         let kind = self.read[0] as u8;
         place.port = u16::from(kind).to_be();
-        match (protocol, kind) {
-            (PROTOCOL_ICMP, ICMP_ECHO) | (PROTOCOL_ICMPV6, ICMPV6_ECHO) => place.is_first = true,
-            (PROTOCOL_ICMP, ICMP_ECHO_REPLY) | (PROTOCOL_ICMPV6, ICMPV6_ECHO_REPLY) => {}
-            _ => {
-                // A message that quotes no packet is no error about one, but traffic between the two.
-                place.is_error = self.quoted(frame, packet, outwards).is_ok();
-                return Ok(place);
-            }
+        place.is_first = matches!(
+            (protocol, kind),
+            (PROTOCOL_ICMP, ICMP_ECHO) | (PROTOCOL_ICMPV6, ICMPV6_ECHO)
+        );
+        if self.is_error(packet) {
+            place.is_error = true;
+            self.relate(frame, packet, outwards);
         }
-        // The identifier.
-        self.key.ports = (self.read[1] & 0xffff) | (self.read[1] << 16);
         Ok(place)
     }
 
@@ -170,43 +173,17 @@ impl Connection {
         frame.load(offset, into)
     }
 
-    /// Source first, then destination.
+    /// Source and destination port of the transport header that has just been read. An echo's identifier counts as both.
     #[inline(always)]
-    fn set_ports(&mut self, ports: u32, outwards: bool) {
-        self.key.ports = if outwards {
-            ports
-        } else {
-            ports.rotate_right(16)
-        };
-    }
-
-    /// Makes it the connection whose packet an ICMP error quotes. A pod gets errors about what it sent, and sends errors
-    /// about what it got.
-    #[inline(always)]
-    fn quoted(&mut self, frame: Frame, packet: &Packet, outwards: bool) -> Result<(), DropReason> {
-        let offset = packet.transport_offset + ICMP_BYTES;
-        match packet.family {
-            Family::V4 => {
-                // With IP options in the quoted packet the ports are others, and no connection is found.
-                self.load::<6>(frame, offset)?;
-                let other = if outwards { self.read[3] } else { self.read[4] };
-                self.key.other = Words::mapped(other);
-                self.key.protocol = (self.read[2] >> 8) & 0xff;
-                self.set_ports(self.read[5], !outwards);
+    fn ports(&self, protocol: u8) -> u32 {
+        match (protocol, self.read[0] as u8) {
+            (PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_SCTP, _) => self.read[0],
+            (PROTOCOL_ICMP, ICMP_ECHO | ICMP_ECHO_REPLY)
+            | (PROTOCOL_ICMPV6, ICMPV6_ECHO | ICMPV6_ECHO_REPLY) => {
+                (self.read[1] & 0xffff) | (self.read[1] << 16)
             }
-            Family::V6 => {
-                self.load::<11>(frame, offset)?;
-                let r = &self.read;
-                self.key.other = if outwards {
-                    Words([r[2], r[3], r[4], r[5]])
-                } else {
-                    Words([r[6], r[7], r[8], r[9]])
-                };
-                self.key.protocol = (r[1] >> 16) & 0xff;
-                self.set_ports(self.read[10], !outwards);
-            }
+            _ => 0,
         }
-        Ok(())
     }
 
     /// Whether the packet begins a TCP connection while open ones take all room.
@@ -276,8 +253,9 @@ impl Connection {
 
     /// Notes that the first fragment of a datagram passed, so that the others do, too.
     #[inline(always)]
-    pub fn note_datagram(&mut self, packet: &Packet) {
-        self.set_datagram(packet);
+    pub fn note_datagram(&mut self, packet: &Packet, outwards: bool) {
+        // After an ICMP error the key is that of the quoted packet.
+        self.find_datagram(packet, outwards);
         self.store(0);
     }
 

@@ -22,12 +22,12 @@ use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     CONFIG_EGRESS, EGRESS_ADDRESS_MASK, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_GROUP_MASK,
     EGRESS_MARK_BIT, EGRESS_OPEN, EGRESS_OTHERS, EGRESS_SERVED, ENDPOINT_HOST, IDENTITY_WORLD,
-    NODE_GATEWAY, NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
+    NODE_GATEWAY, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
 };
 
 use crate::frame::Frame;
 use crate::maps::{EGRESS, EgressData};
-use crate::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
+use crate::parse::{Packet, Words};
 use crate::route::{endpoint, ipcache};
 use crate::verdict::Seen;
 
@@ -58,14 +58,22 @@ impl Entry {
     #[inline(always)]
     pub fn find(config: &NodeConfig, identity: u32, address: &Words) -> Self {
         if config.flags & CONFIG_EGRESS == 0 {
-            return Self {
-                flags: 0,
-                node_index: NODE_INDEX_LOCAL,
-                is_there: false,
-            };
+            return Self::of(0);
         }
         let [a, b, c, d] = address.0;
-        let found = egress_entry(identity, a, b, c, d);
+        Self::of(egress_entry(identity, a, b, c, d))
+    }
+
+    /// Looks for the entry of the packet that an ICMP error quotes. `identity` is that of the error's receiver, who must
+    /// have sent the quoted packet. Other packets have no such entry.
+    #[inline(always)]
+    pub fn of_quoted(frame: Frame, packet: &Packet, identity: u32) -> Self {
+        Self::of(flow::quoted(frame.skb, packet, identity))
+    }
+
+    /// From the result of [`egress_entry`].
+    #[inline(always)]
+    const fn of(found: u64) -> Self {
         Self {
             flags: (found >> 32) as u32,
             node_index: (found & INDEX_MASK) as u32,
@@ -126,15 +134,15 @@ pub fn arrived(frame: Frame, config: &NodeConfig, packet: &Packet, identity: u32
 /// True if the packet is the answer of an outside address to a pod of this node, by way of one of its gateways. A machine that is
 /// itself a workload counts as a pod.
 #[inline(always)]
-pub fn is_answer(config: &NodeConfig, sender: &NodeValue, seen: &Seen) -> bool {
+pub fn is_answer(frame: Frame, config: &NodeConfig, sender: &NodeValue, seen: &Seen) -> bool {
     if sender.flags & NODE_GATEWAY == 0 || seen.identity != IDENTITY_WORLD {
         return false;
     }
     match endpoint(&seen.packet.destination) {
-        // Routers on the way send errors under their own addresses. The pod's kernel checks what they quote.
         Some(pod) if pod.flags & ENDPOINT_HOST == 0 || pod.identity > RESERVED_IDENTITY_MAX => {
-            matches!(seen.packet.protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
-                || Entry::find(config, pod.identity, &seen.packet.source).is_there()
+            Entry::find(config, pod.identity, &seen.packet.source).is_there()
+                // Routers on the way send errors under their own addresses.
+                || Entry::of_quoted(frame, &seen.packet, pod.identity).is_there()
         }
         _ => false,
     }

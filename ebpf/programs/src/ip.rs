@@ -20,3 +20,8 @@ pub const V6_PROTOCOL: u32 = 6;
 pub const V6_SOURCE: u32 = 8;
 /// Offset of its destination.
 pub const V6_DESTINATION: u32 = 24;
+
+/// Bytes of IPv6's fragment header.
+pub const V6_FRAGMENT_BYTES: u32 = 8;
+/// The fragment's offset in the first word of that header, as it stands in memory.
+pub const V6_OFFSET_MASK: u32 = 0xfff8_u32.to_be();

@@ -182,7 +182,7 @@ pub fn ipv4(frame: Frame, offset: usize, packet: &mut Packet) -> Result<(), Drop
         transport_offset: offset as u32 + header_bytes,
         protocol: byte(protocol, 1),
         tos: byte(first, 1),
-        later_fragment: (fragment >> 16) as u16 & FRAGMENT_OFFSET_MASK != 0,
+        later_fragment: ipv4_is_later_fragment(fragment),
         flags_or_type: 0,
         datagram: if ipv4_is_fragment(fragment) {
             (fragment & 0xffff) | (1 << 16)
@@ -197,6 +197,12 @@ pub fn ipv4(frame: Frame, offset: usize, packet: &mut Packet) -> Result<(), Drop
 #[inline(always)]
 pub const fn ipv4_is_fragment(fragment_word: u32) -> bool {
     (fragment_word >> 16) as u16 & FRAGMENT_MASK != 0
+}
+
+/// As [`ipv4_is_fragment`], but false for the first fragment.
+#[inline(always)]
+pub const fn ipv4_is_later_fragment(fragment_word: u32) -> bool {
+    (fragment_word >> 16) as u16 & FRAGMENT_OFFSET_MASK != 0
 }
 
 /// Parses the IPv6 header at `offset` and walks its extension headers.

@@ -15,6 +15,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::connection::{self, Connection, Standing};
+use crate::egress::Entry;
 use crate::frame::Frame;
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES, ROOM};
 use crate::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
@@ -88,13 +89,12 @@ struct BlockWords {
 /// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `Malformed`.
 #[inline(always)]
 pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), DropReason> {
-    sent_by(frame, config, seen, seen.identity)
+    sent_by(frame, seen, seen.identity, policed(config, seen.identity))
 }
 
-/// Judges what a pod of identity `own` sends.
+/// Judges what a pod of identity `own` sends. `flags` are its `POLICED_*` bits.
 #[inline(always)]
-fn sent_by(frame: Frame, config: &NodeConfig, seen: &Seen, own: u32) -> Result<(), DropReason> {
-    let flags = policed(config, own);
+fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
     if flags == 0 && !connection::begins(frame, &seen.packet) {
         return Ok(());
     }
@@ -115,101 +115,110 @@ pub fn may_enter(
     seen: &Seen,
     is_hosts: bool,
 ) -> Result<Admitted, DropReason> {
-    if is_hosts && policed(config, endpoint.identity) & POLICED_HOST == 0 {
+    let flags = policed(config, endpoint.identity);
+    if is_hosts && flags & POLICED_HOST == 0 {
         return Ok(Admitted(()));
     }
-    sent_to(frame, config, seen, endpoint.identity, seen.identity).map(Admitted)
+    sent_to(frame, seen, endpoint.identity, flags).map(Admitted)
 }
 
-/// Judges what comes to a pod of identity `own`.
+/// Judges what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.
 #[inline(always)]
-fn sent_to(
-    frame: Frame,
-    config: &NodeConfig,
-    seen: &Seen,
-    own: u32,
-    other: u32,
-) -> Result<(), DropReason> {
-    let flags = policed(config, own);
+fn sent_to(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
     if flags == 0 && !connection::begins(frame, &seen.packet) {
         return Ok(());
     }
-    conclude(judge(frame.skb, &seen.packet, own, other, flags))
+    conclude(judge(frame.skb, &seen.packet, own, seen.identity, flags))
 }
 
 /// Judges what the mesh sends to the host, where that is a workload itself.
+///
+/// ICMP with nodes is exempt, because they probe each other's health and path MTU with it. Other probes are allowed
+/// but tracked, so that only their own replies and errors pass.
 ///
 /// # Errors
 /// `PolicyDenied`, `PolicyFragment`, `Malformed`.
 #[inline(always)]
 pub fn may_enter_machine(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), DropReason> {
-    match machine(
-        frame,
-        config,
-        &seen.packet,
-        &seen.packet.destination,
-        || seen.identity,
-    ) {
+    // A host that runs pods is spared the call.
+    if INTERFACES.get_ptr(config.host_ifindex).is_none() {
+        return Ok(());
+    }
+    let [a, b, c, d] = seen.packet.destination.0;
+    let sender = seen.identity << 8 | u32::from(seen.packet.protocol);
+    match machine_ingress(a, b, c, d, sender) {
         0 => Ok(()),
-        own => sent_to(frame, config, seen, own, seen.identity),
+        found => sent_to(frame, seen, found as u32, (found >> 32) as u32),
     }
 }
 
-/// Judges what the host itself sends into the mesh, where it is a workload.
+/// How a packet to that address of the host is evaluated: the host's identity in the lower half, its `POLICED_*` bits in
+/// the upper one; 0 = not at all. `sender` is the protocol, and above it the sender's identity.
+///
+/// It has a symbol of its own, so that the verifier walks it once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn machine_ingress(a: u32, b: u32, c: u32, d: u32, sender: u32) -> u64 {
+    let Some(config) = CONFIG.get(0) else {
+        return 0;
+    };
+    let address = Words([a, b, c, d]);
+    let (own, is_icmp) = (machine(config, &address), is_icmp(sender as u8));
+    if own == 0 || (is_icmp && is_node(sender >> 8)) {
+        return 0;
+    }
+    let mut flags = policed(config, own);
+    // Another machine probes as a workload, but at the health address.
+    if is_icmp && endpoint(&address).is_some_and(|found| found.identity == IDENTITY_HEALTH) {
+        flags &= POLICED_EGRESS;
+    }
+    u64::from(flags) << 32 | u64::from(own)
+}
+
+/// Judges what the host itself sends into the mesh, where it is a workload. For ICMP, see [`may_enter_machine`].
 ///
 /// # Errors
 /// `PolicyDenied`, `PolicyFragment`, `Malformed`.
 #[inline(always)]
 pub fn machine_may_send(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), DropReason> {
-    let receiver = || match frame.mark() & MARK_MASK {
-        // The agent asks pods too, while its server is away.
-        PROBE_MARK => IDENTITY_HEALTH,
-        _ => ipcache(&seen.packet.destination).map_or(IDENTITY_WORLD, |found| found.identity),
-    };
-    match machine(frame, config, &seen.packet, &seen.packet.source, receiver) {
-        0 => Ok(()),
-        own => sent_by(frame, config, seen, own),
+    let packet = &seen.packet;
+    let own = machine(config, &packet.source);
+    if own == 0 {
+        return Ok(());
     }
+    let mut flags = policed(config, own);
+    if flags != 0 && is_icmp(packet.protocol) {
+        let receiver = ipcache(&packet.destination).map_or(IDENTITY_WORLD, |found| found.identity);
+        // A gateway reports errors about the connections that it forwards, which are not tracked as its own.
+        if is_node(receiver) || Entry::of_quoted(frame, packet, receiver).is_served() {
+            return Ok(());
+        }
+        // The agent probes pods too, while its server is down.
+        if frame.mark() & MARK_MASK == PROBE_MARK {
+            flags &= POLICED_INGRESS;
+        }
+    }
+    sent_by(frame, seen, own, flags)
 }
 
-/// Identity of the host, if it is a workload, the packet is one to be judged, and `address` is the host's; else 0. `other` gives
-/// the identity of the packet's other end.
-///
-/// Of ICMP, only questions between workloads are judged. Nodes ask each other by it whether they live and what the path takes. Another
-/// machine asks as a workload, but at the health address.
+/// Identity of the host, if it is a workload and `address` is the host's; else 0.
 #[inline(always)]
-fn machine(
-    frame: Frame,
-    config: &NodeConfig,
-    packet: &Packet,
-    address: &Words,
-    other: impl FnOnce() -> u32,
-) -> u32 {
-    let own = INTERFACES
+fn machine(config: &NodeConfig, address: &Words) -> u32 {
+    INTERFACES
         .get_ptr(config.host_ifindex)
         .filter(|_| is_own_host(config, address))
         // SAFETY: one number, read at once.
-        .map_or(0, |value| unsafe { (*value).identity });
-    let is_exempt = own != 0
-        && matches!(packet.protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
-        && (!is_question(frame, packet)
-            || other() <= RESERVED_IDENTITY_MAX
-            || endpoint(address).is_some_and(|found| found.identity == IDENTITY_HEALTH));
-    if is_exempt { 0 } else { own }
+        .map_or(0, |value| unsafe { (*value).identity })
 }
 
-/// False for ICMP's echo replies and errors. The table lacks the agent's own probes, and the connections that a gateway hands on.
 #[inline(always)]
-fn is_question(frame: Frame, packet: &Packet) -> bool {
-    let mut kind = 0_u8;
-    // A later fragment is of no use without the first one.
-    if packet.later_fragment || frame.load(packet.transport_offset, &mut kind).is_err() {
-        return false;
-    }
-    match packet.protocol {
-        PROTOCOL_ICMP => !matches!(kind, 0 | 3 | 11 | 12),
-        _ => !matches!(kind, 1..=4 | 129),
-    }
+const fn is_icmp(protocol: u8) -> bool {
+    matches!(protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
+}
+
+#[inline(always)]
+const fn is_node(identity: u32) -> bool {
+    identity <= RESERVED_IDENTITY_MAX && identity != IDENTITY_WORLD
 }
 
 /// `POLICED_*` bits of an identity; one flag of the settings spares nodes without policies the question.
@@ -309,7 +318,7 @@ extern "C" fn judge_held(skb: *mut __sk_buff, own: u32, other: u32, how: u32) ->
     }
     connection.note(place, outwards, standing, known);
     if packet.datagram != 0 {
-        connection.note_datagram(packet);
+        connection.note_datagram(packet, outwards);
     }
     PASSES
 }

@@ -10,13 +10,10 @@ use clustermesh_ebpf_abi::{DropReason, NODE_STAND_IN, NodeConfig, NodeValue, sta
 
 use crate::frame::Frame;
 use crate::ip::{IP_OFFSET, V4_CHECKSUM, V4_DESTINATION, V4_SOURCE};
+use crate::maps::CONFIG;
 use crate::parse::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, Words};
-use crate::transport::{ICMP_BYTES, TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET};
+use crate::transport::{ICMP_BYTES, TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET, is_icmp_error};
 
-/// Types of ICMP errors.
-const UNREACHABLE: u8 = 3;
-const TIME_EXCEEDED: u8 = 11;
-const PARAMETER_PROBLEM: u8 = 12;
 /// Both checksum helpers take the size of what changes in their flags.
 const ADDRESS_BYTES: u64 = 4;
 
@@ -77,6 +74,15 @@ pub fn find_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words)
     }
 }
 
+/// Whether `address` is the mapped address of this cluster's pod `pod`.
+#[inline(always)]
+pub fn is_of(address: u32, pod: u32) -> bool {
+    CONFIG.get(0).is_some_and(|config| {
+        let (real, stand_in) = halves(config);
+        turned(pod, real, stand_in) == address
+    })
+}
+
 /// Undoes [`find_real`], for a packet that is answered without being unpacked.
 #[inline(always)]
 pub fn forget_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words) {
@@ -127,9 +133,7 @@ extern "C" fn replace_half(skb: *mut __sk_buff, offset: u32, from: u32, to: u32)
             };
             let quoted = transport + ICMP_BYTES;
             let mut icmp_type = 0_u8;
-            if frame.load(transport, &mut icmp_type).is_ok()
-                && matches!(icmp_type, UNREACHABLE | TIME_EXCEEDED | PARAMETER_PROBLEM)
-            {
+            if frame.load(transport, &mut icmp_type).is_ok() && is_icmp_error(false, icmp_type) {
                 // Nothing can be done for one that is cut off. Its receiver ignores it.
                 let _ = replace(frame, quoted, other, from, to);
             }

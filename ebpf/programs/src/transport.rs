@@ -19,3 +19,16 @@ pub const TCP_SYN: u8 = 1 << 1;
 pub const TCP_RST: u8 = 1 << 2;
 /// The acknowledgement number counts.
 pub const TCP_ACK: u8 = 1 << 4;
+
+/// Types of ICMP errors, as bits: unreachable, time exceeded, parameter problem (RFC 792). Source quench is obsolete
+/// (RFC 6633), and a redirect is valid on one link only.
+const ICMP_ERRORS: u32 = 1 << 3 | 1 << 11 | 1 << 12;
+/// The same, and packet too big, of ICMPv6 (RFC 4443).
+const ICMPV6_ERRORS: u32 = 0b1_1110;
+
+/// Whether an ICMP message of that type is an error, which quotes a packet.
+#[inline(always)]
+pub const fn is_icmp_error(is_v6: bool, kind: u8) -> bool {
+    let errors = if is_v6 { ICMPV6_ERRORS } else { ICMP_ERRORS };
+    kind < 32 && errors >> kind & 1 != 0
+}

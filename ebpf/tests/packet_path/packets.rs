@@ -11,6 +11,7 @@ mod egress;
 mod fixture;
 mod flow;
 mod forward;
+mod icmp;
 mod pass;
 mod policy;
 mod random_policies;

@@ -6,8 +6,9 @@
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{EGRESS_FROM_OUTSIDE, connection_way, way_gateway, way_group};
 
+use super::egress_entry;
 use crate::frame::Frame;
-use crate::parse::{PROTOCOL_TCP, Packet};
+use crate::parse::{PROTOCOL_TCP, Packet, Words};
 use crate::policy::Room;
 
 /// In place of a gateway's index: none lives.
@@ -30,6 +31,27 @@ pub fn arrived(skb: *mut __sk_buff, packet: &Packet) {
         room.packet = *packet;
     }
     egress_arrived(skb);
+}
+
+/// For an ICMP error to the quoted packet's sender, whose identity is `identity`: the entry for that packet, as
+/// [`egress_entry`] gives it. 0 for any other packet.
+#[inline(never)]
+pub(super) fn quoted(skb: *mut __sk_buff, packet: &Packet, identity: u32) -> u64 {
+    if let Some(room) = Room::here() {
+        room.packet = *packet;
+    }
+    egress_quoted(skb, identity)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn egress_quoted(skb: *mut __sk_buff, identity: u32) -> u64 {
+    let Some(room) = Room::here() else { return 0 };
+    let (packet, connection) = room.connection();
+    match connection.quoted_receiver(Frame { skb }, packet) {
+        Some(&Words([a, b, c, d])) => egress_entry(identity, a, b, c, d),
+        None => 0,
+    }
 }
 
 #[unsafe(no_mangle)]

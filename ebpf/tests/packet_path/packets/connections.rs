@@ -39,7 +39,7 @@ fn value(flags: u32, seen_seconds: u32) -> ConnectionValue {
 }
 
 /// Since the machine started, as the programs count.
-fn now_seconds() -> u32 {
+pub fn now_seconds() -> u32 {
     let text = std::fs::read_to_string("/proc/uptime").expect("the kernel's clock");
     let (seconds, _) = text.split_once('.').expect("a fraction");
     seconds.parse().expect("a number")

@@ -277,16 +277,6 @@ fn answers_from_outside_come_in_from_gateways_only() {
     ] {
         dropped(&datapath, "from_network", &frame, forged);
     }
-    // A router on the way says that the packet was too big.
-    let quoted = datagram(V4, SERVERS[0]);
-    let error = packet(
-        "198.51.100.1",
-        V4,
-        ICMP,
-        &[&[3, 4, 0, 0, 0, 0, 5, 0], &quoted[..]].concat(),
-    );
-    let error = tunnelled("192.168.2.1", "192.168.1.1", IDENTITY_WORLD, &error);
-    forwarded(&datapath, "from_network", &error, TrafficPath::TunnelIn);
     // Pods that have no gateway get nothing from it.
     let datapath = selected(POD + 1, 2, EGRESS_OPEN);
     let gateway = node("192.168.2.1", 2, NODE_PRESENT | NODE_GATEWAY | NODE_DIRECT);

@@ -346,13 +346,8 @@ fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings_of_nodes
     assert!(!passes(&datapath, "from_host", &own_ping));
     let probe = datapath.run_marked("from_host", &own_ping, PROBE_MARK);
     assert_eq!(probe.verdict, REDIRECT);
-    let reply = packet(other, own, ICMP, &[0, 0, 0, 0, 7, 7, 0, 1]);
-    assert!(comes_in(&datapath, &reply));
-    // As a gateway it refuses a packet that it was to hand on.
-    let quoted = segment((other, 1000), ("203.0.113.9", 80), SYN);
-    let too_big = [&[3, 4, 0, 0, 0, 0, 5, 0], &quoted[..]].concat();
-    let too_big = ethernet(&packet(own, other, ICMP, &too_big));
-    assert!(passes(&datapath, "from_host", &too_big));
+    let reply = |id| packet(other, own, ICMP, &[0, 0, 0, 0, 7, id, 0, 1]);
+    assert!(comes_in(&datapath, &reply(7)) && !comes_in(&datapath, &reply(8)));
     // A node asks, and then another machine.
     let (router, health) = ("10.2.0.1", "10.1.0.2");
     datapath.set_ipcache(addr(router), 128, IDENTITY_REMOTE_NODE, 2);
@@ -368,6 +363,7 @@ fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings_of_nodes
         flags: ENDPOINT_HOST,
     };
     datapath.set_endpoint(addr(health), &endpoint);
+    assert!(!passes(&datapath, "from_host", &pong(health, other)));
     assert!(comes_in(&datapath, &ping(other, health)));
     assert!(passes(&datapath, "from_host", &pong(health, other)));
     // A policy allows pings.

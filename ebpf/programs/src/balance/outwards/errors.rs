@@ -16,18 +16,15 @@ use crate::ip::{
 };
 use crate::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::table::seconds;
-use crate::transport::ICMP_BYTES;
+use crate::transport::{ICMP_BYTES, is_icmp_error};
 
-/// Types of ICMP messages that quote a packet: unreachable, time exceeded, parameter problem (RFC 792).
-const V4_ERRORS: u32 = 1 << 3 | 1 << 11 | 1 << 12;
-/// The same, and packet too big, of ICMPv6 (RFC 4443).
-const V6_ERRORS: u32 = 0b1_1110;
 const ICMP_CHECKSUM_OFFSET: u32 = 2;
 
 /// Translates an error of this host about an answer that it could not hand on to a pod. The packet is about to leave the machine.
 #[inline(always)]
 pub fn of_host(frame: Frame) {
-    if !is_on() {
+    // A forwarded error is somebody else's, who could quote the connection of any pod.
+    if !is_on() || frame.came_in_on() != 0 {
         return;
     }
     let (place, icmp) = if frame.protocol() == ETHERTYPE_IPV4 {
@@ -103,15 +100,9 @@ impl BalanceRoom {
     #[inline(always)]
     fn read_quotation(&mut self, frame: Frame, kind: u32) -> bool {
         let mut icmp = 0_u8;
-        let errors = if self.is_v6 == 0 {
-            V4_ERRORS
-        } else {
-            V6_ERRORS
-        };
         if self.transport_offset != self.icmp_offset()
             || frame.load(self.transport_offset, &mut icmp).is_err()
-            || icmp >= 32
-            || errors >> icmp & 1 == 0
+            || !is_icmp_error(self.is_v6 != 0, icmp)
         {
             return false;
         }

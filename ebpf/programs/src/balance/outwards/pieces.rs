@@ -9,17 +9,15 @@ use crate::balance::BalanceRoom;
 use crate::balance::known::{forget, recall, write};
 use crate::balance::read::PLAIN_HEADER;
 use crate::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES};
-use crate::ip::{IP_OFFSET, V6_SOURCE};
+use crate::ip::{IP_OFFSET, V6_FRAGMENT_BYTES, V6_OFFSET_MASK, V6_SOURCE};
 use crate::parse::{
     FRAGMENT, PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Words, ipv4_is_fragment,
 };
 use crate::table::{quiet_seconds, seconds};
 use crate::transport::TCP_FLAGS_OFFSET;
 
-/// The offset of a fragment in the second word of an IPv4 header, and in the first one of IPv6's fragment header.
+/// The offset of a fragment in the second word of an IPv4 header.
 const V4_OFFSET_MASK: u32 = 0x1fff_u32.to_be();
-const V6_OFFSET_MASK: u32 = 0xfff8_u32.to_be();
-const V6_FRAGMENT_BYTES: u32 = 8;
 const PIECES_SECONDS: u32 = connection_idle_seconds(0, CONNECTION_PIECES, 0);
 
 /// Reads a packet that is not [`WHOLE`]; 0 = it is no fragment of TCP or UDP, and no ICMP either.
