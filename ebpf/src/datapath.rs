@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
-use nix::net::if_::if_indextoname;
 
 use crate::layout::SPECS;
 use crate::links::{self, AttachMode};
@@ -277,7 +276,8 @@ impl Datapath {
         }
         for (hook, ifindex) in links::attached(&self.pins)? {
             // The pin of a device that is gone stays until the next activation.
-            if !matches!(hook, Hook::Network | Hook::NetworkOut) || if_indextoname(ifindex).is_err()
+            if !matches!(hook, Hook::Network | Hook::NetworkOut)
+                || links::interface_name(ifindex).is_err()
             {
                 continue;
             }

@@ -295,8 +295,9 @@ fn detach_link(path: &Path) -> Result<(), Error> {
     detached.map_err(|e| pins::failed("detach the link", path, e))
 }
 
-fn interface_name(ifindex: u32) -> Result<String, Error> {
-    let name = if_indextoname(ifindex).ok();
+pub(crate) fn interface_name(ifindex: u32) -> Result<String, Error> {
+    // `nix` reports no error for an interface that is gone, but an empty name.
+    let name = if_indextoname(ifindex).ok().filter(|name| !name.is_empty());
     name.as_deref()
         .and_then(|name| CStr::to_str(name).ok())
         .map(str::to_owned)

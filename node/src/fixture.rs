@@ -249,6 +249,7 @@ fn path() -> UnderlayPath {
 fn underlay() -> Underlay {
     Underlay {
         devices: Vec::new(),
+        names: Vec::new(),
         addresses: vec![[192, 0, 2, 1].into()],
         device_address: None,
         path_v4: Some(path()),

@@ -3,6 +3,7 @@
 
 mod checks;
 mod devices;
+mod underlay;
 mod without_programs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +39,6 @@ const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
 const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
 /// Shortest time between two checks when the kernel reports changes.
 const NETWORK_CHECKED_APART: Duration = Duration::from_millis(500);
-/// The agent follows a change of the underlay once it has lasted this long.
-const UNDERLAY_SETTLES: Duration = Duration::from_secs(2);
 /// Interval at which the main loop shows that it is not stuck.
 const BEAT_EVERY: Duration = Duration::from_secs(1);
 /// After encryption was switched off, packets that other nodes still encrypt are accepted for this long.
@@ -50,7 +49,7 @@ pub(super) struct Machine {
     node: Node,
     handles: Handles,
     underlay: Underlay,
-    /// A change of the underlay that a check has found, and when.
+    /// An underlay with other addresses that a check has found, and when the agent is to follow it.
     underlay_next: Option<(Underlay, Instant)>,
     /// True if a change of the underlay has failed halfway. The kernel may then have parts of either one.
     is_underlay_mixed: bool,
@@ -75,6 +74,11 @@ pub(super) struct Machine {
     server_token: Option<ReadyToken>,
     sync_token: Option<ReadyToken>,
     takeover_token: Option<ReadyToken>,
+    /// Held while the underlay that the datapath uses is gone or down.
+    underlay_token: Option<ReadyToken>,
+    /// Held while detached programs cannot be attached again.
+    programs_token: Option<ReadyToken>,
+    startup: Startup,
     /// WireGuard devices of an earlier run that encrypted, if this run does not.
     left_over: Vec<u32>,
     left_over_until: Option<Instant>,
@@ -122,6 +126,9 @@ impl Machine {
             server_token: Some(startup.token("pod CIDR from the server")),
             sync_token: Some(startup.token("first complete listing in the kernel")),
             takeover_token: None,
+            underlay_token: None,
+            programs_token: None,
+            startup: startup.clone(),
             left_over,
             left_over_until: None,
             routes_written: BTreeMap::new(),
@@ -178,9 +185,9 @@ impl Machine {
                 () = tokio::time::sleep_until(check_at.into()) => {
                     self.check_network().await;
                     checked = Instant::now();
-                    check_at = checked + match self.underlay_next {
-                        Some(_) => UNDERLAY_SETTLES,
-                        None => NETWORK_CHECKED_EVERY,
+                    check_at = match self.underlay_next {
+                        Some((_, due)) => due,
+                        None => checked + NETWORK_CHECKED_EVERY,
                     };
                 }
                 Ok(()) = network.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
@@ -299,6 +306,7 @@ impl Machine {
                 drain.clone(),
             ));
             let bits = split.local_bits();
+            self.reroute_unlisted_nodes()?;
             let model = self.model(&facts, bits)?;
             let over_entries = self.layout_changed || !model.actual().is_empty();
             *self.node.reconciler.model() = Some(model);
@@ -364,102 +372,6 @@ impl Machine {
             model.set_wireguard(encryption.state());
         }
         Ok(model)
-    }
-
-    /// Checks the underlay and follows a change that lasts. An unusable underlay is logged once and checked again.
-    async fn check_underlay(&mut self) {
-        let handles = &self.handles;
-        let held = &self.underlay.addresses;
-        let found = match Underlay::find(&handles.netlink, &self.node.config, held).await {
-            Ok(found) => found,
-            Err(error) => return self.underlay_fault(&error),
-        };
-        if found == self.underlay && !self.is_underlay_mixed {
-            self.underlay_next = None;
-            if self.node.metrics.underlay_unusable.set(0) != 0 {
-                info!("the underlay is usable again, with the same devices and addresses");
-            }
-            return;
-        }
-        match &self.underlay_next {
-            Some((next, since)) if *next == found => {
-                if since.elapsed() < UNDERLAY_SETTLES {
-                    return;
-                }
-            }
-            _ => {
-                self.underlay_next = Some((found, Instant::now()));
-                return;
-            }
-        }
-        let before = std::mem::replace(&mut self.underlay, found);
-        let followed = self.follow_underlay().await;
-        self.is_underlay_mixed = followed.is_err();
-        if let Err(error) = followed {
-            self.underlay = before;
-            return self.underlay_fault(&error);
-        }
-        self.underlay_next = None;
-        self.node.metrics.underlay_unusable.set(0);
-        self.node.metrics.underlay_changes.inc();
-        info!(
-            now = ?self.underlay,
-            ?before,
-            "the underlay has changed; traffic now uses its new devices and addresses"
-        );
-    }
-
-    fn underlay_fault(&mut self, error: &anyhow::Error) {
-        self.underlay_next = None;
-        if self.node.metrics.underlay_unusable.set(1) == 0 {
-            error!(
-                fault = format!("{error:#}"),
-                "the underlay has changed and is unusable; traffic still uses the previous devices and addresses. \
-                 Give the devices a usable address, or change underlay_devices and underlay_addresses and restart \
-                 the agent"
-            );
-        }
-    }
-
-    /// Moves everything that depends on the underlay to its new state. Programs come first, so that packets to the new
-    /// address are accepted. Routes and paths follow. The session comes last, because it tells other nodes.
-    async fn follow_underlay(&mut self) -> anyhow::Result<()> {
-        if let Some(facts) = &self.facts {
-            self.node.settings.set_node(self.node_config(facts))?;
-            if !self.layout_changed {
-                self.activate().await?;
-            }
-            self.routes_written.clear();
-            self.ensure_routes().await?;
-        }
-        if let Some(model) = self.node.reconciler.model().as_mut() {
-            let Underlay {
-                addresses,
-                path_v4,
-                path_v6,
-                ..
-            } = &self.underlay;
-            model.change_underlay(addresses.clone(), *path_v4, *path_v6);
-        }
-        let before = self
-            .node
-            .signals
-            .underlay
-            .send_replace(self.underlay.clone());
-        let has_moved = before.device_address != self.underlay.device_address;
-        if has_moved
-            || before
-                .addresses
-                .iter()
-                .any(|held| !self.underlay.addresses.contains(held))
-        {
-            // Connections from an address that is gone get no more answers.
-            self.handles.client.hang_up();
-        }
-        if let (Some(guard), Some(facts)) = (&self.handles.guard, &self.facts) {
-            guard.fill(facts)?;
-        }
-        Ok(())
     }
 
     /// Removes left-over WireGuard devices. By now all nodes know that this node has no key any more.

@@ -186,6 +186,7 @@ mod tests {
     fn underlay() -> Underlay {
         Underlay {
             devices: Vec::new(),
+            names: Vec::new(),
             addresses: vec!["192.0.2.1".parse().unwrap()],
             device_address: None,
             path_v4: None,

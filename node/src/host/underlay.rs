@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
 use clustermesh_node_core::UnderlayPath;
-use nix::net::if_::if_indextoname;
 use rtnetlink::Handle;
 
 use crate::config::{Config, Routing};
@@ -26,6 +25,8 @@ const WIREGUARD_PADDING_BYTES: u32 = 16;
 pub struct Underlay {
     /// Device indices.
     pub devices: Vec<u32>,
+    /// Their names. Those of devices that are gone stay, so that rules which name them fit when they are recreated.
+    pub names: Vec<String>,
     /// Addresses. The first one of each family is the tunnel's end.
     pub addresses: Vec<IpAddr>,
     /// The node's address on its own network, if `addresses` are valid only in the tunnel.
@@ -102,7 +103,10 @@ fn choose(
         );
     }
     if addresses.is_empty() {
-        bail!("the underlay devices have no global address");
+        bail!(
+            "the underlay devices have no global address: if one is a port of a bridge or bond, name the bridge or bond in \
+             underlay_devices"
+        );
     }
     addresses.sort_by_key(IpAddr::is_ipv6);
     Ok((addresses, devices))
@@ -145,6 +149,103 @@ impl Underlay {
             );
             devices.clone_from(&default.devices);
         }
+        Self::on(devices, handle, config, held, &default.sources).await
+    }
+
+    /// Finds what has become of this underlay.
+    ///
+    /// The configured devices or the default route may lead to nothing usable, although this node still has its
+    /// addresses. That happens when a device is renamed or joins a bridge. The underlay is then on the devices that
+    /// have the addresses, and the fault is returned with it.
+    ///
+    /// # Errors
+    /// As [`Self::find`]; or the device of an address is down.
+    pub async fn find_again(
+        &self,
+        handle: &Handle,
+        config: &Config,
+    ) -> anyhow::Result<(Self, Option<anyhow::Error>)> {
+        let configured = async {
+            let found = Self::find(handle, config, &self.addresses).await?;
+            found.if_up(handle).await
+        };
+        let fault = match configured.await {
+            Ok(found) => return Ok((found, None)),
+            Err(fault) => fault,
+        };
+        match self.find_by_addresses(handle, config).await {
+            Ok(found) => Ok((found, Some(fault))),
+            Err(_) => Err(fault),
+        }
+    }
+
+    async fn find_by_addresses(&self, handle: &Handle, config: &Config) -> anyhow::Result<Self> {
+        let held = self.device_addresses();
+        let addressed = netlink::addressed(handle).await?;
+        let mut devices = self.devices.clone();
+        devices.retain(|device| addressed.contains(device));
+        for device in device_facts(handle).await? {
+            let index = device.index;
+            if addressed.contains(&index) && !device.is_loopback && !devices.contains(&index) {
+                let addresses = netlink::link_addresses(handle, index).await?;
+                if addresses.iter().any(|address| held.contains(&address.ip)) {
+                    devices.push(index);
+                }
+            }
+        }
+        let found = Self::on(devices, handle, config, held, &[]).await?;
+        let is_held = |ip| held.contains(ip);
+        ensure!(
+            found.device_addresses().iter().any(is_held),
+            "no device has one of this node's addresses"
+        );
+        found.if_up(handle).await
+    }
+
+    /// Returns the addresses that the underlay's devices have.
+    fn device_addresses(&self) -> &[IpAddr] {
+        match &self.device_address {
+            Some(address) => std::slice::from_ref(address),
+            None => &self.addresses,
+        }
+    }
+
+    /// Returns whether other nodes reach both underlays at the same addresses.
+    #[must_use]
+    pub fn has_addresses_of(&self, other: &Self) -> bool {
+        (&self.addresses, self.device_address) == (&other.addresses, other.device_address)
+    }
+
+    /// Returns whether `next` lacks a device or an address that this underlay uses.
+    #[must_use]
+    pub fn is_lost_in(&self, next: &Self) -> bool {
+        let is_kept = |ip| next.device_addresses().contains(ip);
+        !self.device_addresses().iter().all(is_kept)
+            || !self.devices.iter().all(|held| next.devices.contains(held))
+    }
+
+    /// A device that is down keeps its IPv4 addresses, but carries nothing.
+    async fn if_up(self, handle: &Handle) -> anyhow::Result<Self> {
+        let paths = [self.path_v4, self.path_v6];
+        for device in device_facts(handle).await? {
+            let mut paths = paths.iter().flatten();
+            ensure!(
+                device.is_up || !paths.any(|path| path.egress_ifindex == device.index),
+                "the underlay device {} is down",
+                device.name
+            );
+        }
+        Ok(self)
+    }
+
+    /// Chooses addresses and paths on these devices. `default_sources` are the default routes' source addresses.
+    async fn on(
+        devices: Vec<u32>,
+        handle: &Handle,
+        config: &Config,
+        held: &[IpAddr],
+        default_sources: &[IpAddr],
+    ) -> anyhow::Result<Self> {
         let facts = device_facts(handle).await?;
         let of = |device: u32| facts.iter().find(|facts| facts.index == device);
         if let Some(bare) = devices
@@ -160,7 +261,7 @@ impl Underlay {
         let mut found = Vec::new();
         for device in &devices {
             let mut of_device = netlink::link_addresses(handle, *device).await?;
-            of_device.sort_by_key(|address| preference(address, &default.sources));
+            of_device.sort_by_key(|address| preference(address, default_sources));
             found.extend(of_device.into_iter().map(|address| (*device, address.ip)));
         }
         // The sort is stable, so otherwise the order of the devices decides.
@@ -200,7 +301,9 @@ impl Underlay {
             Routing::Direct if path_v4.is_some() => pod_mtu.saturating_sub(TUNNEL_V4_BYTES),
             Routing::Direct | Routing::Tunnel => pod_mtu,
         };
+        let names = devices.iter().filter_map(|device| of(*device));
         Ok(Self {
+            names: names.map(|facts| facts.name.clone()).collect(),
             devices,
             addresses,
             device_address,
@@ -219,19 +322,16 @@ impl Underlay {
     /// # Errors
     /// A device's setting cannot be written.
     pub fn ask_by_own_addresses(&self) -> anyhow::Result<()> {
-        for name in self.device_names() {
+        for name in &self.names {
             netlink::write_sysctl(&format!("net/ipv4/conf/{name}/arp_announce"), "2")?;
         }
         Ok(())
     }
 
-    /// Returns the names of the devices that still exist.
+    /// Returns the names of the devices.
     #[must_use]
     pub fn device_names(&self) -> Vec<String> {
-        let names = self.devices.iter().map(|device| if_indextoname(*device));
-        names
-            .filter_map(|name| name.ok()?.into_string().ok())
-            .collect()
+        self.names.clone()
     }
 
     /// Returns the addresses as text.
@@ -254,6 +354,8 @@ pub(super) struct DeviceFacts {
     name: String,
     /// Largest packet, bytes.
     mtu: u32,
+    /// True if it is administratively up, with or without a carrier.
+    is_up: bool,
     /// True if the kernel programs can read its packets.
     pub has_ethernet_header: bool,
     /// True for loopback devices.
@@ -263,7 +365,9 @@ pub(super) struct DeviceFacts {
 }
 
 pub(super) async fn device_facts(handle: &Handle) -> anyhow::Result<Vec<DeviceFacts>> {
-    use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType};
+    use rtnetlink::packet_route::link::{
+        InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
+    };
 
     let messages = netlink::list("interfaces", || handle.link().get().execute()).await?;
     Ok(messages
@@ -273,6 +377,7 @@ pub(super) async fn device_facts(handle: &Handle) -> anyhow::Result<Vec<DeviceFa
                 index: message.header.index,
                 name: String::new(),
                 mtu: 1500,
+                is_up: message.header.flags.contains(LinkFlags::Up),
                 has_ethernet_header: matches!(
                     message.header.link_layer_type,
                     LinkLayerType::Ether | LinkLayerType::Loopback

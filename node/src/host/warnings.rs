@@ -14,6 +14,8 @@ pub enum Topic {
     TunnelPort,
     /// Queues of other software at pods' interfaces.
     Queues,
+    /// An underlay that differs from the configured one.
+    Underlay,
 }
 
 /// The present warnings.

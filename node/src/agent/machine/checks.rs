@@ -23,8 +23,14 @@ impl Machine {
                  packets yet; retrying"
             );
         }
+        // The other checks build on the underlay's devices.
+        self.check_underlay().await;
         self.put_back().await;
-        if let Err(error) = self.check_programs().await {
+        let checked = self.check_programs().await;
+        self.programs_token = checked
+            .is_err()
+            .then(|| self.startup.token("eBPF programs on the underlay devices"));
+        if let Err(error) = checked {
             warn!(
                 error = %format!("{error:#}"),
                 "cannot check or reattach the kernel programs; another program may have detached them; retrying"
@@ -33,7 +39,6 @@ impl Machine {
         self.check_tunnel_port().await;
         self.check_queues().await;
         self.check_endpoints().await;
-        self.check_underlay().await;
     }
 
     /// Frees the addresses of pods that ended without a DEL.
@@ -112,7 +117,7 @@ impl Machine {
     }
 
     /// Sets the complete list of warnings on a topic, in status and metric. Each new one is logged once.
-    fn warn(&mut self, topic: Topic, texts: Vec<String>) {
+    pub(super) fn warn(&mut self, topic: Topic, texts: Vec<String>) {
         for warning in self.warnings.set(topic, texts) {
             warn!("{warning}");
         }

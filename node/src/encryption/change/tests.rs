@@ -17,6 +17,7 @@ async fn a_next_key_that_gets_no_device_leaves_no_file() {
     let handle = netlink::connect().unwrap();
     let underlay = Underlay {
         devices: Vec::new(),
+        names: Vec::new(),
         addresses: Vec::new(),
         device_address: None,
         path_v4: None,
