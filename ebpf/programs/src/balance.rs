@@ -189,7 +189,7 @@ extern "C" fn translate_in(skb: *mut __sk_buff) -> u32 {
         return REFUSED;
     }
     let is_known = recall(&room.packet, &mut room.to);
-    if !is_known || !room.is_settled(now) {
+    if !is_known || !room.is_settled(config, came_in_on, now) {
         if is_known {
             room.forget_earlier(now);
         }
@@ -326,14 +326,19 @@ impl BalanceRoom {
     /// Whether a connection that is remembered goes on with its backend. A new one chooses anew. So does UDP when the backends
     /// have changed: most clients get the same one again.
     #[inline(always)]
-    fn is_settled(&mut self, now: u32) -> bool {
+    fn is_settled(&mut self, config: &NodeConfig, came_in_on: u32, now: u32) -> bool {
         if self.begins() {
             return false;
         }
         if self.is_no_news(now) {
             return true;
         }
-        (self.is_tcp() || self.to.list_id == self.list().0) && self.note_request(now, self.end())
+        let goes_on = (self.is_tcp() || self.to.list_id == self.list().0)
+            && self.note_request(now, self.end());
+        if goes_on {
+            self.follow_device(config.host_ifindex, came_in_on);
+        }
+        goes_on
     }
 
     /// Chooses a backend for a connection, and a port under which it knows the client. False: there is none.

@@ -10,7 +10,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::BalanceRoom;
-use super::known::{Value, forget, note, recall, write};
+use super::known::{Value, forget, note, recall, recall_at, write};
 use super::spread::part;
 use crate::parse::Words;
 use crate::table;
@@ -53,6 +53,21 @@ impl BalanceRoom {
         }
         self.note_both(now, end);
         true
+    }
+
+    /// Lets replies, whose entry is in `back`, leave by the device of the client's latest packet. The first one's device
+    /// may have been recreated since. No packet moves a connection between pods and the network.
+    #[inline(always)]
+    pub(super) fn follow_device(&mut self, host_ifindex: u32, came_in_on: u32) {
+        let held = self.back.ifindex;
+        if held != came_in_on
+            && held != host_ifindex
+            && came_in_on != host_ifindex
+            && let Some(entry) = recall_at(&self.answer, &mut self.back)
+        {
+            // SAFETY: the entry is there; a whole word.
+            unsafe { (*entry).ifindex = came_in_on };
+        }
     }
 
     /// As [`Self::note_request`], with the entry of the answers in `back`.

@@ -211,6 +211,24 @@ fn kept(datapath: &Datapath, family: &Family, client: (IpAddr, u16)) -> [bool; 2
 }
 
 #[test]
+fn replies_follow_an_external_client_to_another_device() {
+    const RECREATED: u32 = 3;
+    for (first, next, expected) in [
+        (UNDERLAY, RECREATED, RECREATED),
+        (UNDERLAY, LOOPBACK, UNDERLAY),
+        (LOOPBACK, UNDERLAY, LOOPBACK),
+    ] {
+        let datapath = balancing();
+        open(&datapath, &V4, &V4.backends[..1], 0);
+        let (source, _, payload) = translated(&datapath, &segment(&V4, V4.node, SYN), first);
+        translated(&datapath, &segment(&V4, V4.node, ACK), next);
+        let [_, replies] = keys(&V4, (source, ports(&payload)[0]));
+        let entry = datapath.connection("CONNECTIONS", &replies);
+        assert_eq!(entry.map(|entry| entry.ifindex), Some(expected));
+    }
+}
+
+#[test]
 fn clients_outlive_a_flood_and_new_ones_are_refused_while_there_is_no_room() {
     stay_on_this_cpu();
     let datapath = balancing();
