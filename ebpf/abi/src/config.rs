@@ -45,6 +45,13 @@ pub const MARK_MASK: u32 = 0xfff;
 /// to its own address. Without the bit the host itself is the sender.
 pub const FORWARDED_MARK_BIT: u32 = 1 << 13;
 
+/// Bit in the mark of packets from the underlay that netfilter has translated before `from_network` sees them.
+///
+/// That happens on a bridge with `bridge-nf-call-iptables`, whose ports run the prerouting hook. A reply to a
+/// masqueraded pod then has the pod's address already, as a forged packet would. The agent's masquerade table sets
+/// the bit, and `from_network` clears it.
+pub const TRANSLATED_MARK_BIT: u32 = 1 << 24;
+
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;
 /// Ports of the control plane in [`NodeConfig::control_ports_be`].

@@ -5,7 +5,8 @@ mod kind;
 use clustermesh_ebpf_abi::{
     CONFIG_DIRECT, CONFIG_WORLD, DropReason, ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit, NODE_CLEAR_REFUSED, NODE_DIRECT,
-    NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX, TrafficPath, WireTraffic,
+    NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX, TRANSLATED_MARK_BIT,
+    TrafficPath, WireTraffic,
 };
 
 use crate::answer::{self, Why};
@@ -25,7 +26,7 @@ use crate::policy::{may_enter, may_enter_machine};
 use crate::route::{endpoint, in_pod_cidr, ipcache};
 use crate::stand_in;
 use crate::verdict::{Action, Seen, count_wire, is_guarded};
-use kind::{Kind, Outer, kind};
+use kind::{Kind, Outer, is_translated, kind};
 
 /// Longest IP header of the outside without options, UDP and all inside up to the inner IP header.
 const TUNNEL_FRAME_BYTES: usize = ETHERNET_BYTES + IPV6_BYTES + TUNNEL_BYTES + IPV6_BYTES;
@@ -149,6 +150,11 @@ fn to_stack(
         seen.packet.source = outer.source;
         seen.hold(config);
         clear::received(frame, config, outer.family, seen)?;
+    }
+    if is_translated(frame) {
+        // A redirect would separate the packet from its conntrack entry, and netfilter would take it for a new one.
+        frame.set_mark(frame.mark() & !TRANSLATED_MARK_BIT);
+        return Ok(Action::PASS);
     }
     let is_routed = config.flags & CONFIG_DIRECT != 0;
     if is_routed

@@ -328,6 +328,27 @@ impl Underlay {
         Ok(())
     }
 
+    /// Returns the bridges of the underlay on which netfilter routes translated packets under a strict reverse path
+    /// filter. That drops those of directly routed pods before the eBPF programs see them.
+    ///
+    /// # Errors
+    /// The kernel does not list the devices, or a bridge is gone.
+    pub async fn strict_bridges(&self, handle: &Handle) -> anyhow::Result<Vec<String>> {
+        let mut found = Vec::new();
+        // The setting does not exist without the module br_netfilter.
+        if netlink::read_sysctl("net/bridge/bridge-nf-call-iptables").is_ok_and(|on| on == "1") {
+            for device in device_facts(handle).await? {
+                if device.is_bridge
+                    && self.devices.contains(&device.index)
+                    && !netlink::accepts_other_paths(&device.name)?
+                {
+                    found.push(device.name);
+                }
+            }
+        }
+        Ok(found)
+    }
+
     /// Returns the names of the devices.
     #[must_use]
     pub fn device_names(&self) -> Vec<String> {
@@ -348,6 +369,7 @@ impl Underlay {
 }
 
 /// Properties of a device.
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct DeviceFacts {
     /// Interface index.
     pub index: u32,
@@ -356,6 +378,7 @@ pub(super) struct DeviceFacts {
     mtu: u32,
     /// True if it is administratively up, with or without a carrier.
     is_up: bool,
+    is_bridge: bool,
     /// True if the kernel programs can read its packets.
     pub has_ethernet_header: bool,
     /// True for loopback devices.
@@ -378,6 +401,7 @@ pub(super) async fn device_facts(handle: &Handle) -> anyhow::Result<Vec<DeviceFa
                 name: String::new(),
                 mtu: 1500,
                 is_up: message.header.flags.contains(LinkFlags::Up),
+                is_bridge: false,
                 has_ethernet_header: matches!(
                     message.header.link_layer_type,
                     LinkLayerType::Ether | LinkLayerType::Loopback
@@ -392,6 +416,7 @@ pub(super) async fn device_facts(handle: &Handle) -> anyhow::Result<Vec<DeviceFa
                     // This is part of a bond or bridge, which is checked instead.
                     LinkAttribute::Controller(_) => facts.is_card = false,
                     LinkAttribute::LinkInfo(infos) => {
+                        facts.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
                         facts.is_card &= !infos.iter().any(|info| {
                             matches!(info, LinkInfo::Kind(kind)
                                 if !matches!(kind, InfoKind::Vlan | InfoKind::Bond | InfoKind::Team))

@@ -16,6 +16,8 @@ pub enum Topic {
     Queues,
     /// An underlay that differs from the configured one.
     Underlay,
+    /// Settings of a bridge that is the underlay.
+    Bridges,
 }
 
 /// The present warnings.

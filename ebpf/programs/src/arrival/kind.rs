@@ -1,6 +1,6 @@
 //! Reads the outer headers of a frame from the underlay, and tells what it is for.
 
-use clustermesh_ebpf_abi::{DropReason, NodeConfig};
+use clustermesh_ebpf_abi::{DropReason, NodeConfig, TRANSLATED_MARK_BIT};
 
 use crate::clear;
 use crate::encap::{ECN_MASK, UDP_BYTES};
@@ -23,10 +23,16 @@ pub(super) enum Kind {
     Tunnel,
     /// For a pod address of ours, not in a tunnel.
     Direct,
-    /// For the host's address, not in a tunnel.
+    /// For the host's address, not in a tunnel. Netfilter may have [translated](is_translated) it to any other.
     Host,
     /// The host's own business.
     Other,
+}
+
+/// See [`TRANSLATED_MARK_BIT`].
+#[inline(always)]
+pub(super) fn is_translated(frame: Frame) -> bool {
+    frame.mark() & TRANSLATED_MARK_BIT != 0
 }
 
 #[inline(always)]
@@ -60,7 +66,8 @@ fn kind_v4(
     };
     // SAFETY: `at` has checked the bounds.
     let [first, fragment, protocol, source, destination] = unsafe { *header };
-    if destination == Words::from_value(&config.underlay_v4).0[3] && destination != 0 {
+    let is_own = destination == Words::from_value(&config.underlay_v4).0[3] && destination != 0;
+    if is_own || is_translated(frame) {
         let length = u32::from(((first >> 16) as u16).swap_bytes());
         *outer = Outer {
             family: Family::V4,
@@ -68,7 +75,7 @@ fn kind_v4(
             congested: (first >> 8) as u8 & ECN_MASK == ECN_MASK,
             payload_bytes: length.wrapping_sub(IPV4_BYTES as u32),
         };
-        if (protocol >> 8) as u8 != PROTOCOL_UDP {
+        if !is_own || (protocol >> 8) as u8 != PROTOCOL_UDP {
             return Ok(Kind::Host);
         }
         let header_bytes = (first & 0xf) as usize * 4;
@@ -126,13 +133,18 @@ fn kind_v6(
     let words = unsafe { *header };
     let source = Words([words[2], words[3], words[4], words[5]]);
     let destination = Words([words[6], words[7], words[8], words[9]]);
-    if destination.equals(&Words::from_value(&config.underlay_v6)) && !destination.is_zero() {
+    let is_own =
+        destination.equals(&Words::from_value(&config.underlay_v6)) && !destination.is_zero();
+    if is_own || is_translated(frame) {
         *outer = Outer {
             family: Family::V6,
             source,
             congested: (words[0] >> 12) as u8 & ECN_MASK == ECN_MASK,
             payload_bytes: u32::from((words[1] as u16).swap_bytes()),
         };
+        if !is_own {
+            return Ok(Kind::Host);
+        }
         let protocol = (words[1] >> 16) as u8;
         if protocol == PROTOCOL_UDP {
             return Ok(udp(frame, config, ETHERNET_BYTES + IPV6_BYTES));

@@ -1,5 +1,6 @@
 //! Clear text that comes in or would leave though it is to be encrypted, and what may stay in clear.
 
+mod bridged;
 mod leaving;
 mod narrow;
 mod routed;

@@ -37,8 +37,26 @@ impl Machine {
             );
         }
         self.check_tunnel_port().await;
+        self.check_bridges().await;
         self.check_queues().await;
         self.check_endpoints().await;
+    }
+
+    /// The reverse path filter of the host's own device is the operator's decision, so the agent only warns.
+    async fn check_bridges(&mut self) {
+        if self.node.config.routing != Routing::Direct {
+            return;
+        }
+        let Ok(bridges) = self.underlay.strict_bridges(&self.handles.netlink).await else {
+            return;
+        };
+        let texts = bridges.iter().map(|bridge| {
+            format!(
+                "{bridge}: this bridge's strict reverse path filter drops packets of other nodes' pods that netfilter \
+                 translates, such as those to node ports. Run `sysctl net/ipv4/conf/{bridge}/rp_filter=2`"
+            )
+        });
+        self.warn(Topic::Bridges, texts.collect());
     }
 
     /// Frees the addresses of pods that ended without a DEL.
