@@ -12,10 +12,12 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_ebpf::abi::{EGRESS_MARK_BIT, OUTWARDS_PORT_END};
+use clustermesh_ebpf::abi::{EGRESS_MARK_BIT, OUTWARDS_PORT_END, TRANSLATED_MARK_BIT};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
-use clustermesh_nftables::{Batch, Chain, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
+use clustermesh_nftables::{
+    Batch, Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority,
+};
 use clustermesh_node_core::balance::{SOURCE_PORTS, UNPRIVILEGED_FIRST, source_ports};
 use clustermesh_node_core::ipam::Ipam;
 use clustermesh_process::Drain;
@@ -35,6 +37,8 @@ const TABLE: TableId = TableId::inet("clustermesh");
 const PRIORITY: i32 = 110;
 /// Before connection tracking puts fragments together (-400).
 const BEFORE_TRACKING: i32 = -450;
+/// After DNAT (-100), which also reverses masquerading.
+const AFTER_DNAT: i32 = -90;
 /// Sets of the addresses of other nodes and their pods.
 const MESH: &str = "mesh";
 /// The agent's devices.
@@ -260,11 +264,37 @@ fn rules(
         Chain::nat("postrouting", Hook::Postrouting, PRIORITY).with(rules),
         Chain::filter("resolver", Hook::Output, priority::FILTER).with(silence.unwrap_or_default()),
     ]);
+    chains.extend(bridged(facts, underlay));
     Table {
         id: TABLE,
         sets: members_of(&[]).into(),
         chains,
     }
+}
+
+/// The chains that set [`TRANSLATED_MARK_BIT`] where the underlay is a bridge. A packet that was addressed to a pod on
+/// the wire does not get it, so the datapath checks that one as on any other device.
+fn bridged(facts: &NodeFacts, underlay: &[String]) -> [Chain; 2] {
+    let mut rules = Vec::new();
+    for pods in [facts.pod_cidr_v4, facts.pod_cidr_v6].into_iter().flatten() {
+        for side in [Direction::Original, Direction::Reply] {
+            rules.push(
+                Rule::new()
+                    .ct_direction(side)
+                    .ct_destination(side, pods)
+                    .accept(),
+            );
+        }
+    }
+    rules.push(Rule::new().set_mark(TRANSLATED_MARK_BIT, TRANSLATED_MARK_BIT));
+    let from_bridge = Rule::new().iif_kind("bridge").iif_in(underlay);
+    let translated = from_bridge
+        .ct_status(ct::SNAT | ct::DNAT)
+        .goto("translated");
+    [
+        Chain::regular("translated").with(rules),
+        Chain::filter("bridged", Hook::Prerouting, AFTER_DNAT).with([translated]),
+    ]
 }
 
 /// The chain that gives connections one of `ports`. The kernel leaves privileged ones below the limit, which some servers ask for.
@@ -347,7 +377,7 @@ mod tests {
 
     #[test]
     fn the_table_of_an_earlier_release_gets_new_rules_and_keeps_its_members() {
-        let table = |postrouting: &str| {
+        let table = |postrouting: &str, more: &str| {
             let own = match dns::machine_has_others(&facts("10.1.0.0/24")) {
                 true => r#"oifname "cm_*""#,
                 false => "",
@@ -374,11 +404,12 @@ mod tests {
                     {own} ip saddr 10.1.0.1 icmp type destination-unreachable icmp code 3 @th,240,16 53 drop
                     {own} ip6 saddr fd0c:1::1 icmpv6 type destination-unreachable icmpv6 code 4 @th,400,16 53 drop
                 }}
+                {more}
                 }}"#
             )
         };
         in_own_namespace(async {
-            nft(&table("ip saddr @mesh_ip goto chosen"));
+            nft(&table("ip saddr @mesh_ip goto chosen", ""));
             keep(all_rules(), &mut Parts::default()).await.unwrap();
             assert_ruleset(&table(
                 r#"iifname "cm_*" ct status dnat goto chosen
@@ -389,6 +420,17 @@ mod tests {
                 ip saddr 10.1.0.0/24 oifname != "cm_*" oifname != "lo" goto chosen
                 ip6 saddr fd0c:1::/64 ct original ip6 daddr fd60::/112 goto chosen
                 ip6 saddr fd0c:1::/64 oifname != "cm_*" oifname != "lo" goto chosen"#,
+                r#"chain translated {
+                    ct direction original ct original ip daddr 10.1.0.0/24 accept
+                    ct direction reply ct reply ip daddr 10.1.0.0/24 accept
+                    ct direction original ct original ip6 daddr fd0c:1::/64 accept
+                    ct direction reply ct reply ip6 daddr fd0c:1::/64 accept
+                    meta mark set meta mark | 0x1000000
+                }
+                chain bridged {
+                    type filter hook prerouting priority -90
+                    meta iifkind "bridge" iifname { "eth0", "eth1" } ct status snat,dnat goto translated
+                }"#,
             ));
         });
     }

@@ -105,7 +105,9 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
         }
         values.push(format!("node.config={settings}"));
         match scene.tools.helm() {
-            Some(helm) if place == 0 => install_by_helm(cluster, &helm, &scene.tools, &values).await?,
+            Some(helm) if place == 0 => {
+                install_by_helm(cluster, &helm, &scene.tools, &values).await?
+            }
             _ => install_by_manifest(cluster, &scene.tools, &values).await?,
         }
         if scene.tools.tests.is_none() && place == 0 {

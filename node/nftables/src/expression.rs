@@ -1,9 +1,9 @@
 //! The instructions of the kernel's rule engine. Each function is named after its expression, and lists the attributes
 //! (`NFTA_…`) that it numbers.
 
-use crate::Ip;
 use crate::attributes::Attributes;
 use crate::set::Set;
+use crate::{Direction, Ip};
 
 /// Registers of 16 bytes. Matches use the first one.
 pub const REG_1: u32 = 1;
@@ -37,6 +37,7 @@ pub enum Meta {
     Iftype = 8,
     Nfproto = 15,
     L4proto = 16,
+    Iifkind = 26,
 }
 
 #[derive(Clone, Copy)]
@@ -186,9 +187,9 @@ pub fn ct_set(key: Ct) -> Expression {
     new("ct", numbers([(2, key as u32), (4, REG_1)]))
 }
 
-/// Limits a [`ct`] or [`ct_set`] to the original direction: `DIRECTION`.
-pub fn original(ct: Expression) -> Expression {
-    new(ct.name, ct.attributes.bytes(3, &[0]))
+/// Limits a [`ct`] or [`ct_set`] to one direction: `DIRECTION`.
+pub fn directed(ct: Expression, direction: Direction) -> Expression {
+    new(ct.name, ct.attributes.bytes(3, &[direction as u8]))
 }
 
 /// `DREG`, `BASE`, `OFFSET`, `LEN`.

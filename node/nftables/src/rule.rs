@@ -29,6 +29,8 @@ pub mod ct {
     pub const EXPECTED: u32 = 0x1;
     /// Status: the connection is in the conntrack table.
     pub const CONFIRMED: u32 = 0x8;
+    /// Status: SNAT applies to the connection.
+    pub const SNAT: u32 = 0x10;
     /// Status: DNAT applies to the connection.
     pub const DNAT: u32 = 0x20;
 }
@@ -106,6 +108,11 @@ impl Rule {
         let names = names.iter().map(|name| ifname(name));
         self.then(op::meta(Meta::Iifname, REG_1))
             .one_of(Type::IFNAME, names)
+    }
+
+    /// `meta iifkind KIND`, as `ip link add type KIND` names it.
+    pub fn iif_kind(self, kind: &str) -> Self {
+        self.device(op::meta(Meta::Iifkind, REG_1), Cmp::Equal, kind)
     }
 
     /// `oifname NAME`
@@ -271,6 +278,11 @@ impl Rule {
 
     /// `ct original ip daddr NETWORK`: the destination before DNAT.
     pub fn original_destination(self, network: impl Into<IpNetwork>) -> Self {
+        self.ct_destination(Direction::Original, network)
+    }
+
+    /// `ct DIRECTION ip daddr NETWORK`: the destination with which packets of that direction arrive.
+    pub fn ct_destination(self, direction: Direction, network: impl Into<IpNetwork>) -> Self {
         let network = network.into();
         let (ip, key) = match network {
             IpNetwork::V4(_) => (Ip::V4, Ct::DestinationV4),
@@ -280,7 +292,7 @@ impl Rule {
         if self.ip.is_some_and(|before| before != ip) {
             return self.void();
         }
-        self.then(op::original(op::ct(key)))
+        self.then(op::directed(op::ct(key), direction))
             .prefix(Cmp::Equal, network)
     }
 
@@ -344,7 +356,7 @@ impl Rule {
     /// `ct original zone set ZONE`
     pub fn set_original_zone(self, zone: u16) -> Self {
         self.then(op::immediate(REG_1, &zone.to_ne_bytes()))
-            .then(op::original(op::ct_set(Ct::Zone)))
+            .then(op::directed(op::ct_set(Ct::Zone), Direction::Original))
     }
 
     /// `tcp option maxseg size set BYTES`. The kernel only ever lowers the MSS.
