@@ -17,4 +17,5 @@ mod overlap;
 mod page;
 mod peers;
 mod remote_pods;
+mod underlay;
 mod world;
