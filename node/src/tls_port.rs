@@ -4,11 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clustermesh_process::permits::{Permit, Permits};
-use clustermesh_process::{CertificateSubject, ServerTls};
+use clustermesh_process::{CertificateSubject, ServerTls, TlsConnection};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tracing::{debug, warn};
 
 /// Time limit for the TLS handshake.
@@ -57,22 +55,15 @@ pub async fn handshake(
     remote: SocketAddr,
     tls: &ServerTls,
     place: &str,
-) -> Result<(TlsStream<TcpStream>, CertificateSubject), String> {
+) -> Result<(TlsConnection, CertificateSubject), String> {
     stream
         .set_nodelay(true)
         .map_err(|error| error.to_string())?;
-    let handshake = TlsAcceptor::from(tls.config()).accept(stream);
-    let stream = timeout(HANDSHAKE_TIMEOUT, handshake)
+    let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream))
         .await
         .map_err(|_| "TLS handshake timed out".to_owned())?
         .inspect_err(|error| tls.refused(place, &remote, error))
         .map_err(|error| format!("TLS handshake: {error}"))?;
-    let chain = stream.get_ref().1.peer_certificates();
-    let leaf = chain.and_then(|chain| chain.first());
-    let subject = leaf
-        .ok_or_else(|| "no certificate".to_owned())
-        .and_then(|leaf| {
-            CertificateSubject::from_certificate(leaf).map_err(|error| error.to_string())
-        })?;
+    let subject = stream.peer_subject()?;
     Ok((stream, subject))
 }

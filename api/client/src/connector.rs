@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use clustermesh_process::{ClientTls, dial};
+use clustermesh_process::{ClientTls, TlsConnection, dial};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -20,7 +20,6 @@ use tokio::{
     sync::oneshot,
     time::{Instant, sleep_until, timeout},
 };
-use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint as ChannelSettings};
 use tracing::{debug, info};
 
@@ -227,8 +226,7 @@ impl Connector {
         stream.set_nodelay(true)?;
         match (&endpoint.tls_name, &self.tls) {
             (Some(name), Some(tls)) => {
-                let connector = TlsConnector::from(tls.config());
-                let stream = connector.connect(name.clone(), stream).await?;
+                let stream = tls.connect(name.clone(), stream).await?;
                 Ok(Stream::Tls(Box::new(stream)))
             }
             _ => Ok(Stream::Plain(stream)),
@@ -357,7 +355,7 @@ impl AsyncWrite for Connection {
 /// A connection, in clear or not.
 enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsConnection>),
 }
 
 impl AsyncRead for Stream {

@@ -23,7 +23,7 @@ pub use logging::{LogFormat, LoggingError};
 pub use notify::{notify_ready, notify_starting, notify_stopping};
 pub use startup::{ReadyToken, Startup};
 pub use tls::strangers::KnownAuthority;
-pub use tls::{ClientTls, ServerTls, TlsError, TlsPaths, install_crypto_provider};
+pub use tls::{ClientTls, ServerTls, TlsConnection, TlsError, TlsPaths, install_crypto_provider};
 
 /// Exit code of a process whose configuration is bad (`EX_USAGE` of sysexits.h).
 pub const EXIT_BAD_CONFIGURATION: u8 = 64;

@@ -1,5 +1,6 @@
 //! TLS material from PEM files, read again when the files change, without a restart.
 
+mod connection;
 mod names;
 mod refusals;
 mod revoked;
@@ -21,6 +22,7 @@ use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tracing::{error, info, warn};
 
+pub use connection::TlsConnection;
 pub use names::public_name;
 use refusals::Refusals;
 use revoked::Revoked;
@@ -29,8 +31,6 @@ pub use validity::{CertificateEnds, check_valid_now};
 
 /// Files are looked at for changes at most this often.
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A connection that is open ends so soon after its certificate was revoked.
-const REVOKED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between two warnings about a certificate that ends soon.
 const END_TOLD_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -149,20 +149,6 @@ impl ServerTls {
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
         self.0.current(RELOAD_CHECK_INTERVAL)
-    }
-
-    /// Returns once this certificate of a client, which was accepted before, is revoked.
-    pub async fn revoked(&self, certificate: &CertificateDer<'_>) {
-        let mut known: Option<Arc<Revoked>> = None;
-        loop {
-            let now = self.0.revoked(RELOAD_CHECK_INTERVAL);
-            let is_new = known.is_none_or(|known| !Arc::ptr_eq(&known, &now));
-            if is_new && now.has(certificate) {
-                return;
-            }
-            known = Some(now);
-            tokio::time::sleep(REVOKED_CHECK_INTERVAL).await;
-        }
     }
 
     /// Checks that clients which know this server as `name` accept its certificate.
@@ -287,7 +273,7 @@ impl<T> Reloading<T> {
         })
     }
 
-    /// The lists of revoked certificates that belong to the current configuration.
+    /// The current lists of revoked certificates.
     fn revoked(&self, interval: Duration) -> Arc<Revoked> {
         self.current(interval);
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -316,6 +302,13 @@ impl<T> Reloading<T> {
                         if state.refused.as_ref() != Some(&reason) {
                             warn!(%error, "changed TLS material cannot be used, keeping the old");
                             state.refused = Some(reason);
+                        }
+                        // A fault of our own certificate must not keep a revoked one in use.
+                        if let Ok(revoked) = Revoked::read(&self.paths.ca)
+                            && !revoked.is_empty()
+                            && revoked != *state.revoked
+                        {
+                            state.revoked = Arc::new(revoked);
                         }
                     }
                 }

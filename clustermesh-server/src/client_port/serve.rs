@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_process::identity::{is_machine, public_key_sha256};
-use clustermesh_process::{CertificateSubject, Drain, ServerTls};
+use clustermesh_process::{CertificateSubject, Drain, ServerTls, TlsConnection};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -23,9 +23,8 @@ use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 use tonic::body::Body;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
 use self::call_metrics::{Call, CallMetrics};
 use self::progress::Stuck;
@@ -229,7 +228,7 @@ async fn serve_tls(
     (pending, mut evicted): (PendingConnection, Evicted),
     drain: &Drain,
 ) {
-    let handshake = TlsAcceptor::from(shared.tls.config()).accept(stream);
+    let handshake = shared.tls.accept(stream);
     let handshake = tokio::time::timeout(shared.limits.tls_handshake_timeout(), handshake);
     let shaken = tokio::select! {
         shaken = handshake => shaken,
@@ -250,20 +249,7 @@ async fn serve_tls(
     };
     let caller = Arc::new(caller(shared, &tls, remote));
     let begun = (pending, evicted);
-    let chain = tls.get_ref().1.peer_certificates();
-    let leaf = chain.and_then(|chain| chain.first()).cloned();
-    let revoked = async {
-        match &leaf {
-            Some(leaf) => shared.tls.revoked(leaf).await,
-            None => std::future::pending().await,
-        }
-    };
-    tokio::select! {
-        () = serve_http(shared, tls, remote, caller, Security::Tls, begun, drain) => {}
-        () = revoked => {
-            info!(%remote, "closed a connection, because the client's certificate was revoked");
-        }
-    }
+    serve_http(shared, tls, remote, caller, Security::Tls, begun, drain).await;
 }
 
 async fn serve_http<S>(
@@ -365,16 +351,8 @@ fn builder(limits: &LimitsConfig) -> auto::Builder<TokioExecutor> {
 }
 
 /// Once per connection: the certificate cannot change within it.
-fn caller(
-    shared: &Shared,
-    tls: &tokio_rustls::server::TlsStream<TcpStream>,
-    remote: SocketAddr,
-) -> Caller {
-    let leaf = tls
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(|chain| chain.first());
+fn caller(shared: &Shared, tls: &TlsConnection, remote: SocketAddr) -> Caller {
+    let leaf = tls.peer_certificate();
     let key = leaf.and_then(|leaf| public_key_sha256(leaf).ok());
     let key = key.map_or_else(String::new, |key| hex(&key));
     match leaf.map(CertificateSubject::from_certificate) {

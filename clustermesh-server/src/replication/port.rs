@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_process::{CertificateSubject, Organisation, ServerTls};
+use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsConnection};
 use clustermesh_raft::ReplicaHandler;
 use clustermesh_raft::wire::{
     AppendRequest, AppendResponse, CallRequest, CallResponse, SnapshotPart,
@@ -16,8 +16,6 @@ use hyper_util::service::TowerToHyperService;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, warn};
@@ -141,30 +139,19 @@ async fn open(
     remote: SocketAddr,
     tls: &ServerTls,
     cluster: Option<&str>,
-) -> Result<TlsStream<TcpStream>, String> {
+) -> Result<TlsConnection, String> {
     tcp::prepare(&stream).map_err(|error| error.to_string())?;
-    let handshake = TlsAcceptor::from(tls.config()).accept(stream);
-    let stream = tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, handshake)
+    let stream = tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream))
         .await
         .map_err(|_| "TLS handshake timed out".to_owned())?
         .inspect_err(|error| tls.refused("replicas' port", &remote, error))
         .map_err(|error| format!("TLS handshake: {error}"))?;
-    let certificate = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(|chain| chain.first());
-    let identity = certificate
-        .ok_or_else(|| "no certificate".to_owned())
-        .and_then(|leaf| {
-            CertificateSubject::from_certificate(leaf).map_err(|error| error.to_string())
-        });
-    check(&identity?, cluster)
+    check(&stream.peer_subject()?, cluster)
         .inspect_err(|reason| warn!(reason, "closed a connection on the replicas' port: its certificate is of no replica of this cluster"))?;
     Ok(stream)
 }
 
-async fn serve_one(stream: TlsStream<TcpStream>, routes: Routes) -> Result<(), String> {
+async fn serve_one(stream: TlsConnection, routes: Routes) -> Result<(), String> {
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use clustermesh_process::{ClientTls, said_once};
+use clustermesh_process::{ClientTls, TlsConnection, said_once};
 use clustermesh_raft::wire::{
     AppendRequest, AppendResponse, CallRequest, CallResponse, SnapshotPart,
 };
@@ -19,8 +19,6 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -234,7 +232,7 @@ impl Dial {
 }
 
 impl tower::Service<Uri> for Dial {
-    type Response = TokioIo<Coalesced<TlsStream<TcpStream>>>;
+    type Response = TokioIo<Coalesced<TlsConnection>>;
     type Error = std::io::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -248,8 +246,7 @@ impl tower::Service<Uri> for Dial {
         Box::pin(async move {
             let stream = TcpStream::connect((host.as_str(), port)).await?;
             tcp::prepare(&stream)?;
-            let connecting = TlsConnector::from(tls.config()).connect(name, stream);
-            let stream = connecting.await.inspect_err(|error| {
+            let stream = tls.connect(name, stream).await.inspect_err(|error| {
                 let place = "connection to another replica";
                 tls.refused(place, &format_args!("{host}:{port}"), error);
             })?;

@@ -40,6 +40,8 @@ pub struct Replica {
     child: Option<Child>,
     /// Its configuration file.
     pub config: PathBuf,
+    /// Its certificate files.
+    pub tls: TlsPaths,
     /// Its client port.
     pub address: SocketAddr,
     /// Its port for the other replicas.
@@ -98,11 +100,17 @@ impl Group {
             .zip(&peers)
             .map(|(index, port)| format!("\"r{index}=https://127.0.0.1:{port}\""))
             .collect();
-        let tls = pki.issue("server", "c1", "server");
         let mut replicas: Vec<Replica> = (0..replicas)
             .zip(&peers)
             .map(|(index, peer)| {
                 let port = free_port();
+                // Each has its own files, so that a test can revoke one replica without its knowledge.
+                let mut tls = pki.issue_with("server", "c1", &format!("r{index}"), |params| {
+ params.serial_number = Some(Self::serial(index).into());
+});
+                let ca = dir.path().join(format!("r{index}.ca"));
+                std::fs::copy(&tls.ca, &ca).unwrap();
+                tls.ca = ca;
                 let text = format!(
                     "data_dir = \"data{index}\"\nlisten_client = \"127.0.0.1:{port}\"\nlisten_admin = \"127.0.0.1:0\"\n\
                      [replica]\nname = \"r{index}\"\nlisten_peer = \"127.0.0.1:{peer}\"\ninitial_cluster = [{}]\n\
@@ -117,6 +125,7 @@ impl Group {
                 Replica {
                     child: None,
                     config,
+                    tls,
                     address: SocketAddr::from(([127, 0, 0, 1], port)),
                     peer_address: SocketAddr::from(([127, 0, 0, 1], *peer)),
                 }
@@ -128,6 +137,11 @@ impl Group {
             operator: pki.issue("operator", "c1", "admin-c1"),
             _dir: dir,
         }
+    }
+
+    /// The serial number of a replica's certificate.
+    pub fn serial(index: usize) -> u64 {
+        u64::try_from(index).unwrap() + 1
     }
 
     pub fn client(&self, index: usize) -> Client {

@@ -20,6 +20,7 @@ mod pods;
 mod process;
 mod proofs;
 mod replicas;
+mod revocation;
 mod slow;
 mod strangers;
 mod support;

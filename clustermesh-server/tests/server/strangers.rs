@@ -19,9 +19,9 @@ use crate::group::{Group, Replica};
 use crate::support::{Cluster, Pki, client, http_get, put, shake_hands, soon, tls_stream};
 
 const CLIENT_PORT: &str = "clustermesh_server_client_port_tls_handshakes_failed_total";
-const PEER_PORT: &str = "clustermesh_server_peer_port_handshakes_failed_total";
+pub const PEER_PORT: &str = "clustermesh_server_peer_port_handshakes_failed_total";
 
-async fn handshakes_failed(address: SocketAddr, tls: &TlsPaths, counter: &str) -> u64 {
+pub async fn handshakes_failed(address: SocketAddr, tls: &TlsPaths, counter: &str) -> u64 {
     let page = http_get(address, tls, "/metrics").await;
     page.lines()
         .find_map(|line| line.strip_prefix(counter)?.trim().parse().ok())

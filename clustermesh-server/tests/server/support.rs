@@ -94,6 +94,26 @@ impl Pki {
         std::fs::write(&paths.key, key.serialize_pem()).unwrap();
         paths
     }
+
+    /// Appends a CRL with this serial number to a CA file.
+    pub fn revoke(&self, serial: u64, ca: &Path) {
+        let since = rcgen::date_time_ymd(2020, 1, 1);
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: since,
+            next_update: rcgen::date_time_ymd(2100, 1, 1),
+            crl_number: 1_u64.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: since,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        let list = list.signed_by(&self.issuer).unwrap().pem().unwrap();
+        std::fs::write(ca, std::fs::read_to_string(ca).unwrap() + &list).unwrap();
+    }
 }
 
 /// One cluster whose server can be started again with its data and its port.

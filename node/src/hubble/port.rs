@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls};
+use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls, TlsConnection};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
-use tokio_rustls::server::TlsStream;
 use tonic::service::Routes;
 use tracing::{debug, info, warn};
 
@@ -100,7 +99,7 @@ async fn open(
     remote: SocketAddr,
     tls: &ServerTls,
     cluster: &str,
-) -> Result<TlsStream<TcpStream>, String> {
+) -> Result<TlsConnection, String> {
     let (stream, subject) = handshake(stream, remote, tls, PLACE).await?;
     check(&subject, cluster).inspect_err(|reason| warn!(%remote, reason, "refused"))?;
     Ok(stream)
@@ -125,7 +124,7 @@ fn check(subject: &CertificateSubject, cluster: &str) -> Result<(), String> {
     ))
 }
 
-async fn converse(stream: TlsStream<TcpStream>, remote: SocketAddr, routes: Routes, drain: &Drain) {
+async fn converse(stream: TlsConnection, remote: SocketAddr, routes: Routes, drain: &Drain) {
     let mut builder = auto::Builder::new(TokioExecutor::new()).http2_only();
     builder
         .http2()

@@ -3,12 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use clustermesh_process::{ClientTls, dial};
-use tokio::net::TcpStream;
+use clustermesh_process::{ClientTls, TlsConnection, dial};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tracing::{info, warn};
 
@@ -117,12 +114,12 @@ impl Link {
         }
     }
 
-    async fn connect(&self, tls: &ClientTls, name: &str) -> Result<TlsStream<TcpStream>, String> {
+    async fn connect(&self, tls: &ClientTls, name: &str) -> Result<TlsConnection, String> {
         let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
         let opened = async {
             let stream = dial::connect(self.address.as_str()).await?;
             stream.set_nodelay(true)?;
-            TlsConnector::from(tls.config()).connect(name, stream).await
+            tls.connect(name, stream).await
         };
         match timeout(CONNECT_TIMEOUT, opened).await {
             Ok(Ok(stream)) => Ok(stream),

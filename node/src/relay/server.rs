@@ -10,12 +10,11 @@ use std::time::Duration;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_node_core::relay::Frame;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls};
+use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls, TlsConnection};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use tokio_rustls::server::TlsStream;
 use tracing::{debug, info, warn};
 
 use super::metrics::{Outcome, RelayMetrics};
@@ -133,7 +132,7 @@ async fn open(
     remote: SocketAddr,
     tls: &ServerTls,
     cluster: &str,
-) -> Result<(TlsStream<TcpStream>, String), String> {
+) -> Result<(TlsConnection, String), String> {
     let (stream, subject) = handshake(stream, remote, tls, PLACE).await?;
     let node = node_of(subject, cluster).inspect_err(|reason| warn!(%remote, reason, "refused"))?;
     Ok((stream, node))

@@ -21,10 +21,10 @@ use super::{TlsError, file, pem};
 const REVOKED_MAX: usize = 100_000;
 
 /// The lists of one file.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Revoked(Vec<List>);
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 struct List {
     /// Identifier of the authority's key. An authority that was made anew may have the name of the old one.
     key_id: Option<Vec<u8>>,

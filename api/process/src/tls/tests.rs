@@ -2,6 +2,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
 };
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::*;
@@ -113,6 +114,45 @@ async fn both_sides_refuse_certificates_that_their_ca_file_revokes() {
     assert!(meet(&third).await);
     revoke(&authority, &server.cert, &third.ca);
     assert!(!meet(&third).await);
+}
+
+/// Both ends of a connection: the server's, then the client's.
+async fn connect(server: &ServerTls, client: &ClientTls) -> [TlsConnection<DuplexStream>; 2] {
+    let (left, right) = tokio::io::duplex(64 * 1024);
+    let name = ServerName::try_from("localhost").unwrap();
+    let (server, client) = tokio::join!(server.accept(left), client.connect(name, right));
+    [server.unwrap(), client.unwrap()]
+}
+
+#[tokio::test(start_paused = true)]
+async fn either_side_ends_an_idle_connection_whose_certificate_is_revoked_and_no_other() {
+    let authority = authority();
+    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let [server, client, other] = folders.each_ref().map(|dir| write(dir.path(), &authority));
+    let server_tls = ServerTls::load(server.clone()).unwrap();
+    let client_tls = ClientTls::load(client.clone()).unwrap();
+    let ends = connect(&server_tls, &client_tls).await;
+    let [mut near, mut far] = connect(&server_tls, &ClientTls::load(other).unwrap()).await;
+
+    revoke(&authority, &client.cert, &server.ca);
+    revoke(&authority, &server.cert, &client.ca);
+    // The lists count although the client's other files cannot be used.
+    std::fs::write(&client.key, "damaged").unwrap();
+    server_tls.0.current(Duration::ZERO);
+    client_tls.0.current(Duration::ZERO);
+    let mut kept_open = Vec::new();
+    for mut end in ends {
+        let read = tokio::time::timeout(Duration::from_secs(60), end.read_u8()).await;
+        for error in [
+            read.unwrap().unwrap_err(),
+            end.write_u8(1).await.unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("revoked"), "{error}");
+        }
+        kept_open.push(end);
+    }
+    far.write_u8(7).await.unwrap();
+    assert_eq!(near.read_u8().await.unwrap(), 7);
 }
 
 #[tokio::test]

@@ -7,11 +7,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use clustermesh_process::TlsConnection;
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
-use tokio_rustls::server::TlsStream;
 
 use crate::connections::tcp;
 
@@ -27,9 +27,9 @@ impl OverTcp for TcpStream {
     }
 }
 
-impl OverTcp for TlsStream<TcpStream> {
+impl OverTcp for TlsConnection {
     fn unacknowledged_bytes(&self) -> Option<u32> {
-        self.get_ref().0.unacknowledged_bytes()
+        self.transport().unacknowledged_bytes()
     }
 }
 

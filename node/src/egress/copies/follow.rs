@@ -11,7 +11,6 @@ use clustermesh_process::{ClientTls, Drain};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tracing::{info, warn};
 
@@ -147,8 +146,7 @@ impl Follower {
             .await
             .with_context(|| format!("{to} does not answer"))?
             .with_context(|| to.to_string())?;
-        let handshake = TlsConnector::from(self.tls.config()).connect(name, stream);
-        let mut stream = timeout(ANSWER_WAIT, handshake)
+        let mut stream = timeout(ANSWER_WAIT, self.tls.connect(name, stream))
             .await
             .context("TLS handshake")??;
         let mut is_first = true;

@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use clustermesh_node_core::egress::may_have_next;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls};
+use clustermesh_process::{Drain, Organisation, ServerTls};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
 use super::{ANSWER_WAIT, CONNECTIONS_MAX, Connection, TOLD_EVERY, changes, send};
@@ -177,22 +176,16 @@ impl Source {
         tls: &ServerTls,
     ) -> anyhow::Result<()> {
         stream.set_nodelay(true)?;
-        let handshake = TlsAcceptor::from(tls.config()).accept(stream);
-        let handshake = timeout(ANSWER_WAIT, handshake)
+        let handshake = timeout(ANSWER_WAIT, tls.accept(stream))
             .await
             .context("TLS handshake")?;
         let mut stream = handshake.inspect_err(|error| tls.refused(PLACE, &remote, error))?;
-        let node = {
-            let chain = stream.get_ref().1.peer_certificates();
-            let leaf = chain.and_then(|chain| chain.first());
-            let subject = CertificateSubject::from_certificate(leaf.context("no certificate")?)?;
-            ensure!(
-                subject.organisation == Organisation::Node
-                    && subject.cluster == self.config.cluster,
-                "the certificate is not one of a node of this cluster"
-            );
-            subject.common_name
-        };
+        let subject = stream.peer_subject().map_err(anyhow::Error::msg)?;
+        ensure!(
+            subject.organisation == Organisation::Node && subject.cluster == self.config.cluster,
+            "the certificate is not one of a node of this cluster"
+        );
+        let node = subject.common_name;
         let addresses = self.addresses_for(&node);
         let mut told: Arc<BTreeSet<Connection>> = Arc::default();
         loop {

@@ -1,0 +1,194 @@
+//! TLS connections that end when the other side's certificate is revoked. Every long-lived connection must be one of these,
+//! because the verifiers see a certificate only during the handshake.
+
+use std::fmt::Debug;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rustls_pki_types::{CertificateDer, ServerName};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tracing::info;
+
+use super::revoked::Revoked;
+use super::{ClientTls, RELOAD_CHECK_INTERVAL, Reloading, ServerTls};
+use crate::CertificateSubject;
+
+/// With [`RELOAD_CHECK_INTERVAL`], a connection ends within five seconds of the change of the CA file.
+const REVOKED_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+
+/// The source of the current revocation lists, for either side.
+trait Lists: Debug + Send + Sync {
+    fn latest(&self) -> Arc<Revoked>;
+}
+
+impl<T: Send + Sync> Lists for Reloading<T> {
+    fn latest(&self) -> Arc<Revoked> {
+        self.revoked(RELOAD_CHECK_INTERVAL)
+    }
+}
+
+/// An established connection. Reads and writes fail once the other side's certificate is revoked, also those that are waiting.
+#[derive(Debug)]
+pub struct TlsConnection<S = TcpStream> {
+    stream: TlsStream<S>,
+    lists: Arc<dyn Lists>,
+    /// The lists of the last check. The certificate is parsed again only when they change.
+    checked: Option<Arc<Revoked>>,
+    next_check: Pin<Box<Sleep>>,
+    is_revoked: bool,
+}
+
+impl ServerTls {
+    /// Does the handshake with a client. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// The handshake fails.
+    pub async fn accept<S>(&self, stream: S) -> io::Result<TlsConnection<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let stream = TlsAcceptor::from(self.config()).accept(stream).await?;
+        TlsConnection::new(stream.into(), self.0.clone())
+    }
+}
+
+impl ClientTls {
+    /// Does the handshake with the server `name`. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// The handshake fails.
+    pub async fn connect<S>(
+        &self,
+        name: ServerName<'static>,
+        stream: S,
+    ) -> io::Result<TlsConnection<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let connector = TlsConnector::from(self.config());
+        let stream = connector.connect(name, stream).await?;
+        TlsConnection::new(stream.into(), self.0.clone())
+    }
+}
+
+impl<S> TlsConnection<S> {
+    fn new(stream: TlsStream<S>, lists: Arc<dyn Lists>) -> io::Result<Self> {
+        let mut connection = Self {
+            stream,
+            lists,
+            checked: None,
+            next_check: Box::pin(sleep(REVOKED_CHECK_INTERVAL)),
+            is_revoked: false,
+        };
+        // The lists may have changed during the handshake.
+        connection.check();
+        connection.status().map(|()| connection)
+    }
+
+    /// The other side's leaf certificate.
+    #[must_use]
+    pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.stream.get_ref().1.peer_certificates()?.first()
+    }
+
+    /// The subject of the other side's certificate.
+    ///
+    /// # Errors
+    /// There is no certificate, or its subject is not one of ours.
+    pub fn peer_subject(&self) -> Result<CertificateSubject, String> {
+        let leaf = self.peer_certificate().ok_or("no certificate")?;
+        CertificateSubject::from_certificate(leaf).map_err(|error| error.to_string())
+    }
+
+    /// The stream beneath TLS.
+    #[must_use]
+    pub fn transport(&self) -> &S {
+        self.stream.get_ref().0
+    }
+
+    fn check(&mut self) {
+        let lists = self.lists.latest();
+        let checked = self.checked.as_ref();
+        if checked.is_some_and(|checked| Arc::ptr_eq(checked, &lists)) {
+            return;
+        }
+        if self.peer_certificate().is_some_and(|leaf| lists.has(leaf)) {
+            let subject = self.peer_subject().ok();
+            info!(
+                ?subject,
+                "closing a connection: its certificate was revoked"
+            );
+            self.is_revoked = true;
+        }
+        self.checked = Some(lists);
+    }
+
+    fn status(&self) -> io::Result<()> {
+        if self.is_revoked {
+            let reason = "the other side's certificate was revoked";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
+        }
+        Ok(())
+    }
+
+    /// Returns the stream unless it is revoked. The timer wakes a task that waits on an idle connection.
+    fn usable(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<S>>>
+    where
+        S: Unpin,
+    {
+        while !self.is_revoked && self.next_check.as_mut().poll(context).is_ready() {
+            let next = Instant::now() + REVOKED_CHECK_INTERVAL;
+            self.next_check.as_mut().reset(next);
+            self.check();
+        }
+        self.status()?;
+        Ok(Pin::new(&mut self.stream))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsConnection<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.get_mut().usable(context)?.poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsConnection<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().usable(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let stream = self.get_mut().usable(context)?;
+        stream.poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().usable(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().usable(context)?.poll_shutdown(context)
+    }
+}
