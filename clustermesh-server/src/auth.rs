@@ -12,6 +12,7 @@ use bytes::Bytes;
 use clustermesh_api::etcd::rpc::{Compare, RequestOp, TxnRequest, request_op};
 use clustermesh_api::keys::{ALLOC_PREFIX, CILIUM_PREFIX, OWN_PREFIX};
 use clustermesh_api::limits::MAX_TXN_OPS;
+use clustermesh_mesh::enrolment::NodeCertificate;
 use clustermesh_process::{CertificateSubject, Organisation};
 use tonic::Status;
 
@@ -234,16 +235,14 @@ impl Caller {
         self.address
     }
 
-    /// SHA-256 of the certificate's public key, in hex.
+    /// The certificate of a node or machine; `None` for other roles.
     #[must_use]
-    pub fn key_sha256(&self) -> Option<&str> {
-        self.key_sha256.as_deref()
-    }
-
-    /// Whether the server has issued the certificate to a machine. It counts only as long as the machine has a record.
-    #[must_use]
-    pub const fn is_machine(&self) -> bool {
-        self.is_machine
+    pub fn node_certificate(&self) -> Option<NodeCertificate<'_>> {
+        Some(NodeCertificate {
+            node: self.node()?,
+            key_sha256: self.key_sha256.as_deref()?,
+            is_machine: self.is_machine,
+        })
     }
 
     /// The node whose agent it is.

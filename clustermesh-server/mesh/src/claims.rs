@@ -155,6 +155,38 @@ pub enum ClaimError {
         "machine {0} was revoked: run `clustermesh-vm leave` on it, then join with a new token"
     )]
     Revoked(String),
+    /// A machine with a valid certificate has no record.
+    #[error(
+        "machine {0} is not known here, perhaps because a snapshot was restored: run `clustermesh-vm leave` on it, then join \
+         with a new line of `clustermesh vm token create`"
+    )]
+    UnknownMachine(String),
+    /// A node has the name of a machine that joined before it.
+    #[error(
+        "node {0}: a machine has joined under this name; free it with `clustermesh vm revoke {0}`, or rename the node"
+    )]
+    NameOfMachine(String),
+    /// A node claims a machine's Workload for a pod.
+    #[error(
+        "Workload {namespace}/{name} belongs to machine {name}: rename the pod, or run `clustermesh vm revoke {name}`"
+    )]
+    WorkloadOfMachine {
+        /// Namespace.
+        namespace: String,
+        /// Name.
+        name: String,
+    },
+    /// A pod's Workload has replaced the machine's, or it was deleted.
+    #[error(
+        "Workload {namespace}/{name} is no longer that of machine {name}: run `clustermesh-vm leave` on the machine, then \
+         join again; if a pod has the name, choose another one"
+    )]
+    Displaced {
+        /// Namespace.
+        namespace: String,
+        /// Name.
+        name: String,
+    },
     /// The address record belongs to another node.
     #[error("node {node} may not change {address}: it is held by node {holder}")]
     HeldByOther {
@@ -229,6 +261,10 @@ impl ClaimError {
             | Self::HeldByOther { .. }
             | Self::OnlyItself { .. }
             | Self::Revoked(_)
+            | Self::UnknownMachine(_)
+            | Self::NameOfMachine(_)
+            | Self::WorkloadOfMachine { .. }
+            | Self::Displaced { .. }
             | Self::NoEndpoint { .. } => Reason::NotOwned,
         }
     }

@@ -8,6 +8,8 @@
 
 mod ending;
 mod error;
+mod ownership;
+mod repair;
 mod requests;
 mod signed;
 
@@ -23,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::allocate::Plan;
 use crate::claims::is_connected;
 use crate::draft::Draft;
+use crate::holders::Holders;
 use crate::keys;
 use crate::manifests::apply_workload;
 use crate::reader::{Kv, Reader};
@@ -30,6 +33,11 @@ use crate::settings::ClusterSettings;
 
 pub use ending::{machines_to_forget, plan_forget, plan_leave, plan_revoke_machine};
 pub use error::EnrolmentError;
+pub use ownership::{NodeCertificate, check_certificate};
+pub(crate) use ownership::{
+    guard_machine, is_displaced, is_of_pod, is_reserved, member, stored_workload,
+};
+pub use repair::plan_repair;
 pub use requests::{
     Approval, Approving, Asking, JoinRequest, KEY_LETTERS_MIN, REQUEST_KEPT_MS, approvals,
     is_waiting, network_of, plan_approve, plan_ask, plan_deny, requests,
@@ -190,19 +198,6 @@ pub fn machine(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
     }))
 }
 
-/// Whether the machine was revoked.
-#[must_use]
-pub fn is_revoked(reader: &dyn Reader, node: &str) -> bool {
-    machine(reader, node).is_some_and(|machine| machine.revoked)
-}
-
-/// Whether a certificate for `node` with this public key is no longer valid, because the machine was revoked or another
-/// one has its name.
-#[must_use]
-pub fn is_cut_off(reader: &dyn Reader, node: &str, key_sha256: &str) -> bool {
-    machine(reader, node).is_some_and(|machine| machine.revoked || machine.key_sha256 != key_sha256)
-}
-
 /// The Workload that stands for a machine. Its manifest is checked like any other.
 fn workload(
     namespace: &str,
@@ -219,7 +214,11 @@ fn workload(
             annotations: BTreeMap::new(),
             owner: None,
         },
-        spec: WorkloadSpec::default(),
+        // Other nodes then do not learn of it, and cannot attach a pod of the same name under its identity.
+        spec: WorkloadSpec {
+            node: Some(name.to_owned()),
+            ..WorkloadSpec::default()
+        },
     });
     match Manifest::from_json(&manifest.to_json()) {
         Ok(Manifest::Workload(workload)) => Ok(workload),
@@ -380,7 +379,8 @@ fn admit(
             if !known.revoked
                 && known.token == asked.proof
                 && known.namespace == *namespace
-                && known.key_sha256 == asked.key_sha256 =>
+                && known.key_sha256 == asked.key_sha256
+                && !is_displaced(draft, namespace, node) =>
         {
             Some(known.joined_unix_ms)
         }
@@ -442,6 +442,11 @@ fn check_name_free(
         }
         draft.guard(key);
     }
+    // A pod's endpoints outlive its Workload, and would get the machine's identity.
+    if let Some(holder) = Holders::read(draft, namespace, node).0.keys().next() {
+        let object = format!("pod {namespace}/{node} on node {holder}");
+        return Err(EnrolmentError::NameTaken { object });
+    }
     Ok(())
 }
 
@@ -455,7 +460,7 @@ pub fn plan_renew(
     key_sha256: &str,
     certificate_expires_unix_ms: i64,
 ) -> Result<Plan<String>, EnrolmentError> {
-    let known = machine(reader, node).filter(|machine| !machine.revoked);
+    let known = member(reader, node);
     let mut record = known.ok_or_else(|| EnrolmentError::UnknownMachine(node.to_owned()))?;
     if record.key_sha256 != key_sha256 {
         return Err(EnrolmentError::Invalid(format!(

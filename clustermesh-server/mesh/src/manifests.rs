@@ -25,6 +25,7 @@ use crate::allocate::{
 use crate::claims::{ClaimError, clear_endpoints, remove_node};
 use crate::draft::Draft;
 use crate::egress::EgressError;
+use crate::enrolment::{is_displaced, is_of_pod, is_reserved};
 use crate::holders::Holders;
 use crate::keys;
 use crate::reader::Reader;
@@ -107,6 +108,16 @@ pub enum ApplyError {
         /// Names of their nodes.
         nodes: String,
     },
+    /// A machine has joined under the Workload's name.
+    #[error(
+        "{KIND_WORKLOAD} {namespace}/{name}: the name belongs to machine {name}; choose another one, or free it with `clustermesh vm revoke {name}`. To change the machine's labels, set spec.node to {name}"
+    )]
+    OfMachine {
+        /// Namespace.
+        namespace: String,
+        /// Name.
+        name: String,
+    },
     /// A node that cannot be removed.
     #[error("{object}: {source}")]
     Node {
@@ -150,9 +161,8 @@ pub fn plan_apply(
         }
         let outcome = match manifest {
             Manifest::Service(service) => apply_service(&mut draft, settings, service, now_unix_ms),
-            Manifest::Workload(workload) => {
-                apply_workload(&mut draft, settings, workload, now_unix_ms)
-            }
+            Manifest::Workload(workload) => check_not_reserved(&draft, &workload)
+                .and_then(|()| apply_workload(&mut draft, settings, workload, now_unix_ms)),
             Manifest::PeerView(peer_view) => Ok(apply_peer_view(&mut draft, &peer_view)),
             Manifest::NetworkPolicy(policy) => Ok(apply_policy(&mut draft, &policy)),
             Manifest::CiliumPolicy(policy) => Ok(apply_cilium_policy(&mut draft, &policy)),
@@ -289,6 +299,19 @@ pub(crate) fn object_name(kind: &str, namespace: &str, name: &str) -> String {
     } else {
         format!("{kind} {namespace}/{name}")
     }
+}
+
+/// Under a machine's name, only a Workload that names the machine as its node is meant for it.
+fn check_not_reserved(reader: &dyn Reader, workload: &WorkloadManifest) -> Result<(), ApplyError> {
+    let (namespace, name) = (&workload.metadata.namespace, &workload.metadata.name);
+    let is_for_machine = workload.spec.node.is_some() && !is_of_pod(workload);
+    if is_for_machine || !is_reserved(reader, namespace, name) {
+        return Ok(());
+    }
+    Err(ApplyError::OfMachine {
+        namespace: namespace.clone(),
+        name: name.clone(),
+    })
 }
 
 pub(crate) fn apply_workload(
@@ -500,6 +523,12 @@ fn delete(
     let object = || object_name(kind, namespace, name);
     match kind.as_str() {
         KIND_WORKLOAD => {
+            if is_reserved(draft, namespace, name) && !is_displaced(draft, namespace, name) {
+                return Err(ApplyError::OfMachine {
+                    namespace: namespace.clone(),
+                    name: name.clone(),
+                });
+            }
             // The Workload's endpoints keep their records until their node deletes them.
             let key = keys::workload(namespace, name);
             draft.guard(key.clone());

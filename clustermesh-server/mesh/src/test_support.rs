@@ -7,6 +7,7 @@ use clustermesh_api::v1::{
 
 use crate::allocate::Plan;
 use crate::claims::{NodeMemo, plan_hello_from, plan_readiness, plan_upsert};
+use crate::enrolment::{NodeCertificate, check_certificate};
 use crate::manifests::plan_apply;
 use crate::reader::MapReader;
 use crate::settings::{ClusterSettings, example};
@@ -20,6 +21,16 @@ pub(crate) fn commit<T>(reader: &mut MapReader, plan: Plan<T>) -> T {
     );
     reader.apply(plan.txn.writes().clone());
     plan.result
+}
+
+/// Whether a machine's certificate with this key is refused.
+pub(crate) fn is_cut_off(reader: &MapReader, node: &str, key_sha256: &str) -> bool {
+    let certificate = NodeCertificate {
+        node,
+        key_sha256,
+        is_machine: true,
+    };
+    check_certificate(reader, certificate).is_err()
 }
 
 pub(crate) fn workload(name: &str, labels: &[(&str, &str)]) -> Bytes {

@@ -11,7 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_mesh::enrolment::{is_cut_off, machine};
+use clustermesh_mesh::claims::ClaimError;
+use clustermesh_mesh::enrolment::check_certificate;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Frame;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -55,8 +56,9 @@ impl Services {
             needs_leader: needs_leader(request.headers()),
             node: caller.cloned().filter(|caller| caller.node().is_some()),
         };
-        // This replica may be behind, and the machine new.
-        if conditions.lacks_record(&self.store)
+        // This replica may be behind, and the machine new or just revoked.
+        if let Err(ClaimError::UnknownMachine(_) | ClaimError::NameOfMachine(_)) =
+            conditions.check_node(&self.store)
             && let Err(status) = self.store.linearize().await
         {
             return status.into_http();
@@ -98,30 +100,17 @@ impl Conditions {
         if self.needs_leader {
             store.check_leader()?;
         }
-        let caller = self.node.as_deref();
-        let Some((node, key)) = caller.and_then(|of| of.node().zip(of.key_sha256())) else {
-            return Ok(());
-        };
-        if store.read(|state| is_cut_off(&StateReader(state), node, key)) {
-            return Err(Status::permission_denied(format!(
-                "machine {node} was revoked, or another machine has its name"
-            )));
-        }
-        if self.lacks_record(store) {
-            return Err(Status::permission_denied(format!(
-                "machine {node} is not known here, perhaps because a snapshot was restored: run `clustermesh-vm leave` \
-                 on it, then join with a new line of `clustermesh vm token create`"
-            )));
-        }
-        Ok(())
+        let checked = self.check_node(store);
+        checked.map_err(|error| Status::permission_denied(error.to_string()))
     }
 
-    /// Whether a machine calls that has no record. Without this check, it would count as a node that runs pods.
-    fn lacks_record(&self, store: &Store) -> bool {
-        let caller = self.node.as_deref().filter(|caller| caller.is_machine());
-        caller
-            .and_then(Caller::node)
-            .is_some_and(|node| store.read(|state| machine(&StateReader(state), node).is_none()))
+    fn check_node(&self, store: &Store) -> Result<(), ClaimError> {
+        match self.node.as_deref().and_then(Caller::node_certificate) {
+            Some(certificate) => {
+                store.read(|state| check_certificate(&StateReader(state), certificate))
+            }
+            None => Ok(()),
+        }
     }
 }
 

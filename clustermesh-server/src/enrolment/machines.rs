@@ -82,7 +82,11 @@ fn shown(id: String, record: TokenRecord) -> Token {
 
 /// Describes a machine from the store's records.
 fn describe(reader: &dyn Reader, cluster: &str, name: String, record: &MachineRecord) -> Machine {
-    let get = |key: RecordKey| reader.get(&key.to_bytes()).map(|kv| kv.value);
+    // Records under the name of a revoked machine are those of a node or a pod.
+    let get = |key: RecordKey| {
+        let kv = reader.get(&key.to_bytes());
+        kv.filter(|_| !record.revoked).map(|kv| kv.value)
+    };
     let session = get(RecordKey::Session { node: name.clone() })
         .and_then(|value| Session::decode(&value).ok());
     let node = get(RecordKey::Node {

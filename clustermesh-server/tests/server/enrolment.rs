@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use clustermesh_api::v1::enrol_request::Proof;
+use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::session_response::Message as Answer;
-use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Hello, machine};
+use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Heartbeat, Hello, machine};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, WayBack, enrol, keep_renewed, renew};
 use clustermesh_client::{Client, JoinToken};
 use clustermesh_process::tls::strangers::stranger_config;
@@ -161,6 +162,37 @@ async fn a_token_gives_one_machine_a_certificate_for_its_own_name() {
         operator.machines().await.unwrap()[0].state(),
         machine::State::Revoked
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_was_a_machine_becomes_a_node_under_its_name() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki, 1).await;
+    let operator = cluster.operator(&pki);
+    let own = files(&folder, "w3");
+    let made = token(&operator, 1).await;
+    enrol(&asking(&made, "w3"), &own).await.unwrap();
+    let (machine, node) = (cluster.client(own), cluster.node(&pki, "w3"));
+    let mut session = machine.node_session(greeting("w3", "vm")).await.unwrap();
+    soon("an answer", session.responses.next()).await.unwrap();
+    let error = node.agent_watch(0, 0).await.map(drop).unwrap_err();
+    assert!(error.to_string().contains("vm revoke w3"), "{error}");
+
+    // The machine keeps its side of the session open and goes on sending.
+    operator.revoke_machine("w3".to_owned()).await.unwrap();
+    soon("the node's session", async {
+        while !matches!(hello(&node, "w3").await, Some(Answer::Welcome(_))) {
+            let _ = session
+                .sender
+                .send(Asked::Heartbeat(Heartbeat::default()))
+                .await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    let error = machine.agent_watch(0, 0).await.map(drop).unwrap_err();
+    assert!(error.to_string().contains("was revoked"), "{error}");
+    assert_eq!(operator.machines().await.unwrap()[0].addresses, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

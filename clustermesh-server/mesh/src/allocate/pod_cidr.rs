@@ -9,7 +9,7 @@ use crate::address::{
     FAMILIES, Family, bounds, canonical, covers, family_bits, from_number, overlaps,
 };
 use crate::draft::Draft;
-use crate::enrolment::machine;
+use crate::enrolment::member;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
@@ -172,7 +172,7 @@ fn block(
         draft.guard(keys::pod_cidr(*cidr));
         return Ok(*cidr);
     }
-    let is_machine = machine(draft, node).is_some();
+    let is_machine = member(draft, node).is_some();
     let mask = settings.node_mask(family);
     let free = |cidr: IpNetwork| !given.iter().any(|(taken, _)| overlaps(*taken, cidr));
     let cidr = held

@@ -16,7 +16,9 @@ use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, node, parse_all};
 use crate::address::{bounds, number};
 use crate::allocate::Plan;
 use crate::draft::Draft;
-use crate::enrolment::{MachineRecord, machine};
+use crate::enrolment::{
+    MachineRecord, is_displaced, is_of_pod, is_reserved, member, stored_workload,
+};
 use crate::holders::Holders;
 use crate::keys;
 use crate::reader::Reader;
@@ -61,11 +63,23 @@ pub(super) fn upsert(
         &claim.addresses,
         MAX_ADDRESSES_PER_ENDPOINT,
     )?;
-    if let Some(machine) = machine(draft, &node.name) {
+    if let Some(machine) = member(draft, &node.name) {
         check_is_itself(node, &machine, claim, &addresses)?;
+        if stored_workload(draft, namespace, name).is_none_or(|stored| is_of_pod(&stored.object)) {
+            return Err(ClaimError::Displaced {
+                namespace: namespace.clone(),
+                name: name.clone(),
+            });
+        }
     } else {
         for address in &addresses {
             check_owned(node, *address)?;
+        }
+        if is_reserved(draft, namespace, name) && !is_displaced(draft, namespace, name) {
+            return Err(ClaimError::WorkloadOfMachine {
+                namespace: namespace.clone(),
+                name: name.clone(),
+            });
         }
     }
     let held = Holders::read(draft, namespace, name);
@@ -177,8 +191,7 @@ fn check_is_itself(
     addresses: &[IpAddr],
 ) -> Result<(), ClaimError> {
     let own: Vec<IpAddr> = node.addresses_of(&AddressType::CiliumInternalIP).collect();
-    let is_itself = !machine.revoked
-        && claim.namespace == machine.namespace
+    let is_itself = claim.namespace == machine.namespace
         && claim.name == node.name
         && addresses.iter().all(|address| own.contains(address));
     if is_itself {

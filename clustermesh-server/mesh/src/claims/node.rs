@@ -22,7 +22,7 @@ use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
 use crate::allocate::{NodePodCidrs, Plan, assign_pod_cidrs, release_pod_cidrs};
 use crate::draft::Draft;
-use crate::enrolment::{MachineRecord, is_revoked, machine};
+use crate::enrolment::{MachineRecord, guard_machine, member};
 use crate::holders::Holders;
 use crate::keys;
 use crate::reader::{Kv, Reader};
@@ -55,7 +55,8 @@ pub fn plan_hello(
     plan_hello_from(reader, settings, hello, None)
 }
 
-/// As [`plan_hello`]; `seen` is the session's source address as the server sees it.
+/// As [`plan_hello`]; `seen` is the session's source address as the server sees it. The session's certificate must have passed
+/// [`check_certificate`](crate::enrolment::check_certificate) on the same reader.
 ///
 /// # Errors
 /// As [`plan_hello`].
@@ -67,9 +68,6 @@ pub fn plan_hello_from(
 ) -> Result<Plan<NodePodCidrs>, ClaimError> {
     let node = &hello.node;
     check_dns_subdomain(node).map_err(|error| ClaimError::Name(error.to_string()))?;
-    if is_revoked(reader, node) {
-        return Err(ClaimError::Revoked(node.clone()));
-    }
     let object = format!("node {node}");
     let underlay = parse_all(
         &object,
@@ -99,7 +97,8 @@ pub fn plan_hello_from(
     let key = keys::node(&settings.name, node);
     draft.guard(key.clone());
     let mut record = record(settings, hello, &underlay, cidrs);
-    if let Some(machine) = machine(&draft, node) {
+    guard_machine(&mut draft, node);
+    if let Some(machine) = member(&draft, node) {
         record.labels = labels_of_machine(&draft, &machine, hello);
     }
     if let Some(extension) = &mut record.extension {

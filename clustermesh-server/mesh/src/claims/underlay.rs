@@ -8,7 +8,7 @@ use clustermesh_api::records::{AddressType, Node};
 use clustermesh_api::v1::Hello;
 
 use super::ClaimError;
-use crate::enrolment::machine;
+use crate::enrolment::member;
 use crate::keys;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
@@ -51,7 +51,7 @@ pub(super) fn accepted(
 ) -> Result<Vec<IpAddr>, ClaimError> {
     let node = &hello.node;
     check_underlay(reader, settings, node, &named)?;
-    if machine(reader, node).is_none() {
+    if member(reader, node).is_none() {
         return Ok(named);
     }
     let seen = seen.map(|seen| seen.to_canonical());

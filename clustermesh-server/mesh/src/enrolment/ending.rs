@@ -3,7 +3,8 @@
 use clustermesh_api::records::{Session, SessionState};
 
 use super::{
-    EnrolmentError, JOINING_KEPT_SECONDS, MachineRecord, machine, machine_key, machines, write,
+    EnrolmentError, JOINING_KEPT_SECONDS, MachineRecord, is_displaced, machine, machine_key,
+    machines, write,
 };
 use crate::allocate::{Plan, release_pod_cidrs};
 use crate::claims::clear_endpoints;
@@ -138,12 +139,15 @@ pub fn plan_revoke_machine(
 ) -> Result<Plan<()>, EnrolmentError> {
     let mut record =
         machine(reader, node).ok_or_else(|| EnrolmentError::UnknownMachine(node.to_owned()))?;
-    record.revoked = true;
     let mut draft = Draft::new(reader);
     let key = machine_key(node);
     draft.guard(key.clone());
+    // After an earlier revocation, records under its name are those of a node or a pod. A damaged record has no key.
+    if !record.revoked || record.key_sha256.is_empty() {
+        clear_records(&mut draft, settings, node, &record.namespace)?;
+    }
+    record.revoked = true;
     draft.put(key, write(&record));
-    clear_records(&mut draft, settings, node, &record.namespace)?;
     Ok(Plan {
         txn: draft.into_txn(),
         result: (),
@@ -159,11 +163,12 @@ pub(super) fn clear_records(
 ) -> Result<(), EnrolmentError> {
     clear_endpoints(draft, node, usize::MAX);
     release_pod_cidrs(draft, node).map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
-    for key in [
-        keys::session(node),
-        keys::node(&settings.name, node),
-        keys::workload(namespace, node),
-    ] {
+    let workload = keys::workload(namespace, node);
+    draft.guard(workload.clone());
+    if !is_displaced(draft, namespace, node) {
+        draft.delete(workload);
+    }
+    for key in [keys::session(node), keys::node(&settings.name, node)] {
         draft.guard(key.clone());
         draft.delete(key);
     }

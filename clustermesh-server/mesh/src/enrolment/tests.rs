@@ -4,7 +4,9 @@ use clustermesh_api::records::SessionState;
 use super::*;
 use crate::allocate::pod_cidrs;
 use crate::claims::plan_session;
-use crate::test_support::{Lab, commit, workload as pod};
+use crate::test_support::{Lab, commit, is_cut_off, workload as pod};
+
+mod ownership;
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -43,6 +45,15 @@ fn lab(uses: u32) -> Lab {
 fn join(lab: &mut Lab, asked: &Redemption) -> Result<String, EnrolmentError> {
     let plan = plan_redeem(&lab.reader, &lab.settings, asked, lab.now_unix_ms)?;
     Ok(commit(&mut lab.reader, plan))
+}
+
+fn is_revoked(reader: &dyn Reader, node: &str) -> bool {
+    machine(reader, node).unwrap().revoked
+}
+
+fn repair(lab: &mut Lab) -> Vec<String> {
+    let plan = plan_repair(&lab.reader);
+    commit(&mut lab.reader, plan)
 }
 
 #[test]
@@ -123,7 +134,7 @@ fn a_revoked_machine_loses_its_records_and_its_successor_has_another_key() {
     let plan = plan_renew(&lab.reader, "db-1", "k1", 1_000_000 + 30 * HOUR_MS).unwrap();
     commit(&mut lab.reader, plan);
     assert!(plan_renew(&lab.reader, "db-1", "k2", i64::MAX).is_err());
-    assert!(!is_cut_off(&lab.reader, "db-1", "k1") && !is_cut_off(&lab.reader, "worker-1", "any"));
+    assert!(!is_cut_off(&lab.reader, "db-1", "k1"));
     let plan = plan_revoke_machine(&lab.reader, &lab.settings, "db-1").unwrap();
     commit(&mut lab.reader, plan);
     assert!(is_cut_off(&lab.reader, "db-1", "k1"));

@@ -93,7 +93,7 @@ impl NodeSession for NodeSessionService {
         };
         let (responses, stream) = mpsc::channel(SESSION_QUEUE_MESSAGES);
         let shared = Arc::clone(&self.shared);
-        let task = task::SessionTask::new(shared, name.clone(), caller.address(), responses);
+        let task = task::SessionTask::new(shared, name.clone(), Arc::clone(&caller), responses);
         tokio::spawn(task.run(request.into_inner()));
         Ok(Response::new(ReceiverStream::new(stream)))
     }

@@ -1,11 +1,11 @@
 //! Machines that have been gone for as long as their owner allows lose their records, and those that never came. Signed
-//! tokens that were used are forgotten once they have ended.
+//! tokens that were used are forgotten once they have ended. Records that earlier releases wrote for machines are repaired.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_mesh::enrolment::{
-    EnrolmentError, machines_to_forget, plan_forget, plan_forget_signed,
+    EnrolmentError, machines_to_forget, plan_forget, plan_forget_signed, plan_repair,
 };
 use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::Drain;
@@ -21,6 +21,8 @@ use crate::store::Store;
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// Used signed tokens are looked through this often. There may be thousands.
 const SIGNED_INTERVAL: Duration = Duration::from_secs(300);
+/// Repairs repeat, because a replica of an earlier release may still write records.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 /// After the servers were away, a machine has this long to open a session again, or its own time if that is shorter.
 const RETURN_GRACE: Duration = Duration::from_secs(120);
 
@@ -35,6 +37,7 @@ pub async fn forget(
     let mut tick = tokio::time::interval(LOOK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut leads_since: Option<Instant> = None;
+    let mut repaired: Option<Instant> = None;
     let mut signed_seen: Option<Instant> = None;
     loop {
         tokio::select! {
@@ -49,6 +52,10 @@ pub async fn forget(
         if signed_seen.is_none_or(|seen| seen.elapsed() >= SIGNED_INTERVAL) {
             signed_seen = Some(Instant::now());
             forget_signed(&planner, &metrics).await;
+        }
+        if repaired.is_none_or(|at| at.elapsed() >= REPAIR_INTERVAL) {
+            repaired = Some(Instant::now());
+            repair(&planner, &metrics).await;
         }
         let now_unix_ms = clustermesh_raft::wall_clock();
         let gone = store.read(|state| machines_to_forget(&StateReader(state), now_unix_ms));
@@ -77,6 +84,26 @@ pub async fn forget(
                         "records of a dead machine stay; trying again"
                     );
                 }
+            }
+        }
+    }
+}
+
+async fn repair(planner: &Planner, metrics: &ControllerMetrics) {
+    loop {
+        let planned =
+            planner.commit(|reader: &dyn Reader, _| Ok::<_, EnrolmentError>(plan_repair(reader)));
+        match planned.await {
+            Ok(done) if done.result.is_empty() => return,
+            Ok(done) => info!(machines = ?done.result, "updated the records of machines"),
+            Err(error) => {
+                metrics.count_failure("machines");
+                let error = tonic::Status::from(error);
+                warn!(
+                    error = error.message(),
+                    "cannot update the records of machines; retrying"
+                );
+                return;
             }
         }
     }

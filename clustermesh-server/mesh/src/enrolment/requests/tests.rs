@@ -3,8 +3,9 @@ use std::collections::BTreeMap;
 use clustermesh_api::manifest::StoredWorkload;
 
 use super::*;
-use crate::enrolment::{is_cut_off, plan_revoke_machine};
+use crate::enrolment::plan_revoke_machine;
 use crate::keys;
+use crate::test_support::is_cut_off;
 use crate::test_support::{Lab, commit};
 
 const HOUR_MS: i64 = 3_600_000;

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +21,7 @@ use clustermesh_mesh::claims::{
     ClaimError, NodeMemo, SyncProgress, is_connected, plan_delete_endpoint, plan_hello_from,
     plan_readiness, plan_session, plan_sync, plan_upsert,
 };
+use clustermesh_mesh::enrolment::check_certificate;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use parking_lot::Mutex;
@@ -31,6 +31,7 @@ use tonic::{Status, Streaming};
 use tracing::{info, warn};
 
 use super::Shared;
+use crate::auth::Caller;
 use crate::mesh::agents::registry::OpenSession;
 use crate::mesh::agents::report::Report;
 use crate::mesh::planner::{CommitError, Done};
@@ -53,8 +54,7 @@ pub(super) struct SessionTask {
     shared: Arc<Shared>,
     /// From the certificate.
     node: String,
-    /// Address that the connection comes from.
-    address: Option<IpAddr>,
+    caller: Arc<Caller>,
     responses: Responses,
 }
 
@@ -85,13 +85,13 @@ impl SessionTask {
     pub(super) fn new(
         shared: Arc<Shared>,
         node: String,
-        address: Option<IpAddr>,
+        caller: Arc<Caller>,
         responses: Responses,
     ) -> Self {
         Self {
             shared,
             node,
-            address,
+            caller,
             responses,
         }
     }
@@ -241,11 +241,14 @@ impl SessionTask {
         ttl: Duration,
     ) -> Result<Result<(), (Reason, String)>, Status> {
         let settings = Arc::clone(&self.shared.settings);
-        let (claim, seen) = (hello.clone(), self.address);
+        let (claim, caller) = (hello.clone(), Arc::clone(&self.caller));
         let cidrs = match self
             .shared
             .planner
-            .commit(move |reader: &dyn Reader, _| plan_hello_from(reader, &settings, &claim, seen))
+            .commit(move |reader: &dyn Reader, _| {
+                check_caller(reader, &caller)?;
+                plan_hello_from(reader, &settings, &claim, caller.address())
+            })
             .await
         {
             Ok(done) => done.result,
@@ -337,6 +340,10 @@ impl SessionTask {
 
     /// Queues a claim; its answers come in the order of the claims.
     async fn take(&self, open: &Open, message: Option<Asked>) -> Result<Option<Pending>, Status> {
+        // The end of the responses does not stop a revoked machine from sending. Its name may be a node's by now.
+        let store = &self.shared.store;
+        let checked = store.read(|state| check_caller(&StateReader(state), &self.caller));
+        checked.map_err(|error| Status::permission_denied(error.to_string()))?;
         let settings = Arc::clone(&self.shared.settings);
         let node = self.node.clone();
         let planner = &self.shared.planner;
@@ -424,6 +431,11 @@ impl SessionTask {
             }
         })
     }
+}
+
+fn check_caller(reader: &dyn Reader, caller: &Caller) -> Result<(), ClaimError> {
+    let certificate = caller.node_certificate();
+    certificate.map_or(Ok(()), |certificate| check_certificate(reader, certificate))
 }
 
 /// After the time to live without a successor the node is marked stale. Nothing is deleted.
