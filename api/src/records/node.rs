@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use base64::Engine as _;
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -245,6 +247,19 @@ impl Node {
             })
             .min_by_key(rank)
             .map(|address| address.ip)
+    }
+
+    /// The current and the next WireGuard key, as far as they are valid. Go ignores the unused bits of the last base64 character,
+    /// so one key has four spellings.
+    pub fn wireguard_keys(&self) -> impl Iterator<Item = [u8; 32]> + '_ {
+        const BASE64: GeneralPurpose = GeneralPurpose::new(
+            &base64::alphabet::STANDARD,
+            GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+        );
+        let extension = self.extension.as_ref();
+        let next = extension.and_then(|own| own.wireguard.as_ref()?.next.as_ref());
+        let texts = std::iter::once(&self.wireguard_pub_key).chain(next.map(|next| &next.pub_key));
+        texts.filter_map(|text| BASE64.decode(text).ok()?.try_into().ok())
     }
 
     /// Addresses with this role.

@@ -4,6 +4,7 @@ mod endpoint;
 mod node;
 mod sync;
 mod underlay;
+mod wireguard;
 
 use std::net::IpAddr;
 
@@ -20,6 +21,7 @@ pub use node::{
     plan_remove_node, plan_session, remove_node,
 };
 pub use sync::{SyncProgress, plan_sync};
+pub(crate) use wireguard::rivals;
 
 /// First host number of a node's pod CIDR that a pod may have; below are network, router and health addresses.
 pub const FIRST_POD_INDEX: u128 = 4;
@@ -114,6 +116,19 @@ pub enum ClaimError {
     /// A node gave an invalid WireGuard key or port.
     #[error("{0}: a WireGuard key is 44 characters of base64, with a UDP port above 0")]
     WireguardKey(String),
+    /// Another node has the WireGuard key.
+    #[error(
+        "node {node}: its WireGuard key belongs to node {cluster}/{holder}. If {node} is a copy, delete wireguard.key from its \
+         state directory and restart its agent. Otherwise remove {holder} with `clustermesh delete node` or `clustermesh vm revoke`"
+    )]
+    KeyTaken {
+        /// The node that asks.
+        node: String,
+        /// Cluster of the node that has it.
+        cluster: String,
+        /// The node that has it.
+        holder: String,
+    },
     /// No pod CIDR for the node.
     #[error(transparent)]
     Allocate(#[from] AllocateError),
@@ -251,6 +266,7 @@ impl ClaimError {
             Self::Count { .. } | Self::TooLong { .. } | Self::Allocate(_) => Reason::Limit,
             Self::UnderlayInRange { .. }
             | Self::UnderlayTaken { .. }
+            | Self::KeyTaken { .. }
             | Self::NameTaken { .. }
             | Self::Connected(_) => Reason::Conflict,
             Self::UnknownWorkload { .. } => Reason::UnknownWorkload,

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 
-use crate::keys::{OWN_ADDRESSES_PREFIX, own_address};
+use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
 use crate::reader::{Kv, Reader};
 use crate::step::{MAX_STEP_GUARDS, MAX_STEP_WRITES};
 use crate::txn::{Guard, Txn};
@@ -180,6 +180,17 @@ impl Reader for Draft<'_> {
                 .filter_map(|(key, _)| std::str::from_utf8(&key[prefix.len()..]).ok())
                 .map(str::to_owned),
         );
+        found
+    }
+
+    fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<Bytes> {
+        let mut found = self.base.nodes_with_key(key);
+        for prefix in ALL_NODES_PREFIXES {
+            found.extend(
+                self.pending_under(prefix.as_bytes())
+                    .map(|(key, _)| key.clone()),
+            );
+        }
         found
     }
 }

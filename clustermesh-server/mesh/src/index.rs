@@ -6,13 +6,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
-use crate::keys::{OWN_ADDRESSES_PREFIX, own_address};
+use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, is_of_node, own_address};
 use crate::reader::Reader;
 
-/// Nodes by underlay address, and addresses by the node that holds them, as of one revision.
+/// Nodes by underlay address and by WireGuard key, and addresses by the node that holds them, as of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterIndex {
     nodes_prefix: String,
@@ -21,6 +22,9 @@ pub struct ClusterIndex {
     node_addresses: HashMap<String, Vec<IpAddr>>,
     held: HashMap<String, BTreeSet<IpAddr>>,
     holders: HashMap<IpAddr, String>,
+    /// WireGuard keys with the keys of the node records that have them, and the reverse.
+    key_holders: BTreeSet<([u8; 32], Bytes)>,
+    node_keys: HashMap<Bytes, Vec<[u8; 32]>>,
 }
 
 impl ClusterIndex {
@@ -37,7 +41,7 @@ impl ClusterIndex {
     #[must_use]
     pub fn of(cluster: &str, reader: &dyn Reader) -> Self {
         let mut index = Self::new(cluster);
-        for prefix in [index.nodes_prefix.clone(), OWN_ADDRESSES_PREFIX.to_owned()] {
+        for prefix in ALL_NODES_PREFIXES.into_iter().chain([OWN_ADDRESSES_PREFIX]) {
             reader.scan(prefix.as_bytes(), &mut |kv| {
                 index.apply(&kv.key, Some(&kv.value));
                 ControlFlow::Continue(())
@@ -66,14 +70,28 @@ impl ClusterIndex {
                 .and_then(|value| IpIdentityPair::decode(value).ok())
                 .and_then(|pair| pair.node().map(str::to_owned));
             self.set_holder(address, node);
-        } else if let Some(name) = key.strip_prefix(self.nodes_prefix.as_bytes())
-            && let Ok(name) = std::str::from_utf8(name)
-        {
-            let addresses = value
-                .and_then(|value| Node::decode(value).ok())
-                .map(|node| node.addresses_of(&AddressType::InternalIP).collect())
-                .unwrap_or_default();
-            self.set_node(name, addresses);
+        } else if is_of_node(key) {
+            let node = value.and_then(|value| Node::decode(value).ok());
+            let keys = node.iter().flat_map(Node::wireguard_keys).collect();
+            self.set_keys(Bytes::copy_from_slice(key), keys);
+            if let Some(name) = key.strip_prefix(self.nodes_prefix.as_bytes())
+                && let Ok(name) = std::str::from_utf8(name)
+            {
+                let addresses =
+                    node.map(|node| node.addresses_of(&AddressType::InternalIP).collect());
+                self.set_node(name, addresses.unwrap_or_default());
+            }
+        }
+    }
+
+    fn set_keys(&mut self, record: Bytes, keys: Vec<[u8; 32]>) {
+        for key in self.node_keys.remove(&record).unwrap_or_default() {
+            self.key_holders.remove(&(key, record.clone()));
+        }
+        if !keys.is_empty() {
+            self.key_holders
+                .extend(keys.iter().map(|key| (*key, record.clone())));
+            self.node_keys.insert(record, keys);
         }
     }
 
@@ -119,6 +137,14 @@ impl ClusterIndex {
         self.held.get(node).cloned().unwrap_or_default()
     }
 
+    /// Keys of the node records, also of peers, that have this WireGuard key.
+    #[must_use]
+    pub fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<Bytes> {
+        let from = self.key_holders.range((*key, Bytes::new())..);
+        let holders = from.take_while(|(held, _)| held == key);
+        holders.map(|(_, record)| record.clone()).collect()
+    }
+
     /// Names of the nodes with this underlay address, in order.
     #[must_use]
     pub fn nodes_at(&self, address: IpAddr) -> BTreeSet<String> {
@@ -162,7 +188,9 @@ mod tests {
                         lab.node(&format!("n{node}"), &format!("192.0.2.{ip}"));
                         let key = format!("cilium/state/nodes/v1/c1/n{node}");
                         let value = lab.reader.get(key.as_bytes()).unwrap().value;
-                        (key, Some(value))
+                        let mut record = Node::decode(&value).unwrap();
+                        record.wireguard_pub_key = format!("{ip}{}=", "A".repeat(42));
+                        (key, Some(record.encode()))
                     }
                     Step::Address(ip, node) => {
                         let address: IpAddr = format!("10.1.0.{ip}").parse().unwrap();
@@ -183,6 +211,10 @@ mod tests {
             for number in 0_u8..6 {
                 let (node, address) = (format!("n{number}"), format!("192.0.2.{number}").parse().unwrap());
                 prop_assert_eq!(index.addresses_of(&node), reader.addresses_of(&node));
+                let mut key = [0; 32];
+                // Digits are the base64 characters from 52 on.
+                key[0] = (52 + number) << 2;
+                prop_assert_eq!(index.nodes_with_key(&key), reader.nodes_with_key(&key));
                 prop_assert_eq!(index.nodes_at(address), reader.nodes_at("c1", address));
             }
             index.advance(reader.revision());

@@ -44,6 +44,16 @@ pub(crate) fn own_address(key: &[u8]) -> Option<IpAddr> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
+/// The node records of this cluster, and the copies of those of all peers.
+pub(crate) const ALL_NODES_PREFIXES: [&str; 2] =
+    ["cilium/state/nodes/v1/", "cilium/cache/nodes/v1/"];
+
+pub(crate) fn is_of_node(key: &[u8]) -> bool {
+    ALL_NODES_PREFIXES
+        .iter()
+        .any(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
 pub(crate) fn node(cluster: &str, name: &str) -> Bytes {
     bytes(&RecordKey::Node {
         tree: Tree::State,

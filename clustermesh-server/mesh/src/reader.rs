@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
-use crate::keys::{OWN_ADDRESSES_PREFIX, own_address};
+use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
 
 /// One key of the keyspace with the revision of its last change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +54,18 @@ pub trait Reader {
     /// reading all records.
     fn nodes_at(&self, cluster: &str, address: IpAddr) -> BTreeSet<String> {
         scan_nodes_at(self, cluster, address)
+    }
+
+    /// Keys of the node records, also of peers, that have this WireGuard key. There may be some others. An index saves reading
+    /// all records.
+    fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<Bytes> {
+        let has_key = |node: Node| node.wireguard_keys().any(|held| held == *key);
+        let all = ALL_NODES_PREFIXES
+            .iter()
+            .flat_map(|prefix| self.list(prefix.as_bytes()));
+        all.filter(|kv| Node::decode(&kv.value).is_ok_and(has_key))
+            .map(|kv| kv.key)
+            .collect()
     }
 }
 
@@ -113,6 +125,10 @@ impl<V: Reader + ?Sized> Reader for &V {
 
     fn nodes_at(&self, cluster: &str, address: IpAddr) -> BTreeSet<String> {
         (**self).nodes_at(cluster, address)
+    }
+
+    fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<Bytes> {
+        (**self).nodes_with_key(key)
     }
 }
 

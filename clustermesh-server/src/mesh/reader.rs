@@ -123,4 +123,8 @@ impl Reader for IndexedReader<'_> {
         debug_assert_eq!(cluster, self.cluster);
         self.asked(|index| index.nodes_at(address))
     }
+
+    fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<Bytes> {
+        self.asked(|index| index.nodes_with_key(key))
+    }
 }

@@ -18,6 +18,7 @@ use clustermesh_api::records::{
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
 
 use super::underlay::{accepted, is_for_tunnels_only, is_unusable};
+use super::wireguard::check_keys;
 use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
 use crate::allocate::{NodePodCidrs, Plan, assign_pod_cidrs, release_pod_cidrs};
@@ -46,7 +47,7 @@ const SOURCE: &str = "clustermesh";
 /// Plans a session's first message: pod CIDRs for the node and its node record.
 ///
 /// # Errors
-/// The name or an address is wrong, another node has one of the addresses, or no pod CIDR is free.
+/// The name or an address is wrong, another node has one of the addresses or keys, or no pod CIDR is free.
 pub fn plan_hello(
     reader: &dyn Reader,
     settings: &ClusterSettings,
@@ -92,14 +93,15 @@ pub fn plan_hello_from(
 
     let mut draft = Draft::new(reader);
     let cidrs = assign_pod_cidrs(&mut draft, settings, node, &held)?;
-    // Another node with the same address may introduce itself at the same time.
+    // Another node with the same address or WireGuard key may introduce itself at the same time.
     draft.guard_prefix(Kind::Nodes.state_prefix(&settings.name));
     let key = keys::node(&settings.name, node);
     draft.guard(key.clone());
     let mut record = record(settings, hello, &underlay, cidrs);
     guard_machine(&mut draft, node);
-    if let Some(machine) = member(&draft, node) {
-        record.labels = labels_of_machine(&draft, &machine, hello);
+    let machine = member(&draft, node);
+    if let Some(machine) = &machine {
+        record.labels = labels_of_machine(&draft, machine, hello);
     }
     if let Some(extension) = &mut record.extension {
         // Some clouds give their machines addresses of that range. Those say nothing of another one.
@@ -122,6 +124,7 @@ pub fn plan_hello_from(
             extension.wireguard = Some(Box::new(keys.more));
         }
     }
+    check_keys(reader, &record, machine.is_some())?;
     draft.put(key, record.encode());
     Ok(Plan {
         txn: draft.into_txn(),

@@ -1,17 +1,20 @@
 //! Brings the records of machines into the form that this release writes. Earlier releases trusted a machine with more, and a
 //! machine that does not connect again would keep it.
 
+use clustermesh_api::records::Node;
+
 use super::ownership::{is_of_pod, stored_workload};
-use super::{MachineRecord, guard_machine, machines};
+use super::{MachineRecord, guard_machine, machines, member};
 use crate::allocate::Plan;
-use crate::claims::clear_endpoints;
+use crate::claims::{clear_endpoints, rivals};
 use crate::draft::Draft;
 use crate::keys;
 use crate::reader::Reader;
+use crate::settings::ClusterSettings;
 
 /// Plans the repair of as many machines as fit into one step. The result has their names; call it again until that is empty.
 #[must_use]
-pub fn plan_repair(reader: &dyn Reader) -> Plan<Vec<String>> {
+pub fn plan_repair(reader: &dyn Reader, settings: &ClusterSettings) -> Plan<Vec<String>> {
     let mut draft = Draft::new(reader);
     let mut repaired = Vec::new();
     for (name, machine) in machines(reader) {
@@ -23,6 +26,7 @@ pub fn plan_repair(reader: &dyn Reader) -> Plan<Vec<String>> {
         }
         let before = draft.writes();
         repair_workload(&mut draft, &name, &machine);
+        repair_node(&mut draft, settings, &name);
         if draft.writes() > before {
             guard_machine(&mut draft, &name);
             draft.guard(keys::workload(&machine.namespace, &name));
@@ -45,5 +49,31 @@ fn repair_workload(draft: &mut Draft<'_>, name: &str, machine: &MachineRecord) {
     if stored.object.spec.node.is_none() {
         stored.object.spec.node = Some(name.to_owned());
         draft.put(keys::workload(&machine.namespace, name), stored.encode());
+    }
+}
+
+fn repair_node(draft: &mut Draft<'_>, settings: &ClusterSettings, name: &str) {
+    let key = keys::node(&settings.name, name);
+    let Some(stored) = draft.get(&key).and_then(|kv| Node::decode(&kv.value).ok()) else {
+        return;
+    };
+    let mut record = stored.clone();
+    let is_node = |(cluster, rival): (String, String)| {
+        cluster == settings.name && member(draft, &rival).is_none()
+    };
+    let has_nodes_key = stored
+        .wireguard_keys()
+        .flat_map(|key| rivals(draft, &stored, key))
+        .any(is_node);
+    if has_nodes_key {
+        record.wireguard_pub_key.clear();
+        record.encryption_key = 0;
+        if let Some(extension) = &mut record.extension {
+            extension.wireguard = None;
+        }
+    }
+    if record != stored {
+        draft.guard(key.clone());
+        draft.put(key, record.encode());
     }
 }

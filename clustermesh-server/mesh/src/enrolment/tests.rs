@@ -7,6 +7,7 @@ use crate::claims::plan_session;
 use crate::test_support::{Lab, commit, is_cut_off, workload as pod};
 
 mod ownership;
+mod wireguard;
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -52,7 +53,7 @@ fn is_revoked(reader: &dyn Reader, node: &str) -> bool {
 }
 
 fn repair(lab: &mut Lab) -> Vec<String> {
-    let plan = plan_repair(&lab.reader);
+    let plan = plan_repair(&lab.reader, &lab.settings);
     commit(&mut lab.reader, plan)
 }
 

@@ -1,5 +1,5 @@
 //! The owner of each pod CIDR in the mesh, as this cluster sees it. Our own ranges come first, then the earliest
-//! claim wins.
+//! claim wins. The earliest claim also decides between peers that name one WireGuard key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,6 +30,11 @@ pub struct CidrOwners {
     cluster: String,
     blocks: BTreeMap<Block, BTreeSet<Holder>>,
     nodes: BTreeMap<Holder, BTreeSet<Block>>,
+    /// WireGuard keys of peers' nodes, and the reverse.
+    key_holders: BTreeSet<([u8; 32], Holder)>,
+    node_keys: BTreeMap<Holder, BTreeSet<[u8; 32]>>,
+    /// Held keys for which another peer's node was refused.
+    contested: BTreeSet<[u8; 32]>,
     releases: u64,
     seizures: u64,
 }
@@ -49,6 +54,9 @@ impl CidrOwners {
             cluster: settings.name.clone(),
             blocks: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            key_holders: BTreeSet::new(),
+            node_keys: BTreeMap::new(),
+            contested: BTreeSet::new(),
             releases: 0,
             seizures: 0,
         }
@@ -90,7 +98,7 @@ impl CidrOwners {
         self.seizures
     }
 
-    /// Counts how often a range became free. After a change, a refused claim may be acceptable.
+    /// Counts how often a range or key became free. After a change, a refused claim may be acceptable.
     #[must_use]
     pub fn releases(&self) -> u64 {
         self.releases
@@ -158,16 +166,44 @@ impl CidrOwners {
         Ok(())
     }
 
-    /// Frees all CIDRs of a node of a cluster.
+    /// Cluster and name of a node of another peer that has this WireGuard key. The key's release then counts in
+    /// [`Self::releases`].
+    pub(super) fn contest_key(&mut self, cluster: &str, key: [u8; 32]) -> Option<Holder> {
+        let first = self.key_holders.range((key, Holder::default())..).next();
+        // All holders of a key are of one cluster.
+        let (_, holder) = first.filter(|(held, holder)| *held == key && holder.0 != cluster)?;
+        self.contested.insert(key);
+        Some(holder.clone())
+    }
+
+    /// Replaces the WireGuard keys of a peer's node. No other peer may have one, see [`Self::contest_key`].
+    pub(super) fn set_keys(&mut self, cluster: &str, node: &str, keys: BTreeSet<[u8; 32]>) {
+        let holder = (cluster.to_owned(), node.to_owned());
+        let had = self.node_keys.remove(&holder).unwrap_or_default();
+        for key in had.difference(&keys) {
+            self.key_holders.remove(&(*key, holder.clone()));
+            // A release can make all peers list their records again, so a plain key rotation is none.
+            self.releases += u64::from(self.contested.remove(key));
+        }
+        if !keys.is_empty() {
+            self.key_holders
+                .extend(keys.iter().map(|key| (*key, holder.clone())));
+            self.node_keys.insert(holder, keys);
+        }
+    }
+
+    /// Frees all CIDRs and keys of a node of a cluster.
     pub fn release(&mut self, cluster: &str, node: &str) {
+        self.set_keys(cluster, node, BTreeSet::new());
         self.set(cluster, node, BTreeSet::new());
     }
 
-    /// Frees all CIDRs of a cluster.
+    /// Frees all CIDRs and keys of a cluster.
     pub fn release_cluster(&mut self, cluster: &str) {
         let nodes: Vec<_> = self
             .nodes
             .keys()
+            .chain(self.node_keys.keys())
             .filter(|(holder, _)| holder == cluster)
             .cloned()
             .collect();

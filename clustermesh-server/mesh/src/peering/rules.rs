@@ -42,6 +42,16 @@ pub enum Refusal {
         /// The owner and its range.
         conflict: Conflict,
     },
+    /// A node of another peer has the WireGuard key.
+    #[error("{object}: its WireGuard key belongs to node {cluster}/{holder}")]
+    KeyTaken {
+        /// The record's key.
+        object: String,
+        /// Cluster of the node that has it.
+        cluster: String,
+        /// The node that has it.
+        holder: String,
+    },
     /// No node can have this range or address.
     #[error("{object}: {range} cannot belong to a node")]
     UnusableRange {
@@ -106,6 +116,7 @@ impl Refusal {
             Self::Malformed(_) => "malformed",
             Self::Invalid(error) => error.violation.reason(),
             Self::Conflict { .. } => "overlap",
+            Self::KeyTaken { .. } => "duplicate-key",
             Self::UnusableRange { .. } => "unusable-range",
             Self::NotOwned { .. } => "not-owned",
             Self::UnknownHost { .. } => "unknown-host",
@@ -313,9 +324,24 @@ impl Rules {
         if let Some(conflict) = taken {
             return Err(Refusal::Conflict { object, conflict });
         }
+        let mut keys = node.wireguard_keys();
+        if let Some((cluster, holder)) =
+            keys.find_map(|key| owners.contest_key(&self.peer.cluster, key))
+        {
+            return Err(Refusal::KeyTaken {
+                object,
+                cluster,
+                holder,
+            });
+        }
         owners
             .claim(&self.peer.cluster, &node.name, &ranges)
             .map_err(|conflict| Refusal::Conflict { object, conflict })?;
+        owners.set_keys(
+            &self.peer.cluster,
+            &node.name,
+            node.wireguard_keys().collect(),
+        );
         self.nodes.set(&node.name, addresses);
         Ok(Taken {
             instead,

@@ -55,7 +55,7 @@ pub async fn forget(
         }
         if repaired.is_none_or(|at| at.elapsed() >= REPAIR_INTERVAL) {
             repaired = Some(Instant::now());
-            repair(&planner, &metrics).await;
+            repair(&planner, &settings, &metrics).await;
         }
         let now_unix_ms = clustermesh_raft::wall_clock();
         let gone = store.read(|state| machines_to_forget(&StateReader(state), now_unix_ms));
@@ -89,10 +89,12 @@ pub async fn forget(
     }
 }
 
-async fn repair(planner: &Planner, metrics: &ControllerMetrics) {
+async fn repair(planner: &Planner, settings: &Arc<ClusterSettings>, metrics: &ControllerMetrics) {
     loop {
-        let planned =
-            planner.commit(|reader: &dyn Reader, _| Ok::<_, EnrolmentError>(plan_repair(reader)));
+        let settings = Arc::clone(settings);
+        let planned = planner.commit(move |reader: &dyn Reader, _| {
+            Ok::<_, EnrolmentError>(plan_repair(reader, &settings))
+        });
         match planned.await {
             Ok(done) if done.result.is_empty() => return,
             Ok(done) => info!(machines = ?done.result, "updated the records of machines"),

@@ -104,9 +104,9 @@ pub struct ProvableNode {
     pub endpoint: Option<IpAddr>,
 }
 
-/// The nodes that have each key.
+/// The nodes that name each key, in the order of their claims.
 #[derive(Debug, Default)]
-pub(super) struct KeyHolders(HashMap<WireguardKey, BTreeSet<(SourceId, Box<str>)>>);
+pub(super) struct KeyHolders(HashMap<WireguardKey, Vec<(SourceId, Box<str>)>>);
 
 impl KeyHolders {
     fn of(&self, key: &WireguardKey) -> impl Iterator<Item = &(SourceId, Box<str>)> {
@@ -350,8 +350,8 @@ impl Model {
         }
     }
 
-    /// Whether only that node has the key. Claims of our own cluster's nodes go before those of other clusters. If two
-    /// nodes of equal rank claim it, neither has it.
+    /// Whether the key belongs to that node. Claims of our own cluster's nodes go before those of other clusters, then the
+    /// earliest wins. The order is lost when the agent restarts, so servers refuse later claims, too.
     fn is_holder(&self, source: SourceId, name: &str, key: &WireguardKey) -> bool {
         if self.wireguard.own_keys.contains(key) {
             return false;
@@ -362,11 +362,9 @@ impl Model {
                 .of(key)
                 .filter(|(source, _)| self.sources.cluster_id(*source).is_some())
         };
-        let has_own = accepted().any(|(source, _)| *source == OWN);
-        let mut best = accepted().filter(|(source, _)| !has_own || *source == OWN);
-        let first = best.next();
-        best.next().is_none()
-            && first.is_some_and(|(holder, held)| *holder == source && **held == *name)
+        let own = accepted().find(|(source, _)| *source == OWN);
+        let first = own.or_else(|| accepted().next());
+        first.is_some_and(|(holder, held)| *holder == source && **held == *name)
     }
 
     /// Looks anew at the nodes that share a key with another: who may speak for a cluster has changed.
@@ -397,7 +395,7 @@ impl Model {
         let mut disputed = BTreeSet::new();
         for key in before.iter().filter(|key| !after.contains(*key)) {
             if let Some(holders) = self.nodes.keys.0.get_mut(key) {
-                holders.remove(&node);
+                holders.retain(|holder| *holder != node);
                 disputed.extend(holders.iter().cloned());
                 if holders.is_empty() {
                     self.nodes.keys.0.remove(key);
@@ -406,7 +404,7 @@ impl Model {
         }
         for key in after.iter().filter(|key| !before.contains(key)) {
             let holders = self.nodes.keys.0.entry(*key).or_default();
-            holders.insert(node.clone());
+            holders.push(node.clone());
             if holders.len() > 1 {
                 disputed.extend(holders.iter().cloned());
                 let names: Vec<String> = holders

@@ -124,6 +124,29 @@ fn reserved_identities_are_taken_on_the_addresses_of_their_role() {
     assert_eq!(reasons(&state), [""; 0]);
 }
 
+#[test]
+fn among_peers_the_earlier_holder_keeps_a_wireguard_key_also_after_a_restart() {
+    let with_key = |(key, value): Event| {
+        let mut node: serde_json::Value = serde_json::from_slice(&value.unwrap()).unwrap();
+        node["WireguardPubKey"] = format!("{}=", "A".repeat(43)).into();
+        (key, Some(Bytes::from(node.to_string())))
+    };
+    let (mut state, mut owners) = c2();
+    let holder = with_key(node("n1", "192.0.2.21", "10.2.0.0/24"));
+    let mut reader = MapReader::new();
+    write(&mut reader, &state.ingest(&mut owners, &[holder]).changes);
+
+    let mut owners = CidrOwners::new(&example());
+    let (mut state, _) = PeerCopyState::restore(peer("c2", 2), &mut owners, &reader);
+    let mut later = PeerCopyState::new(peer("c3", 3));
+    let thief = with_key(node_of("c3", 3, "n1", "192.0.2.31", "10.3.0.0/24"));
+    later.ingest(&mut owners, &[thief]);
+    assert_eq!(reasons(&later), ["duplicate-key"]);
+    state.ingest(&mut owners, &[node("n1", "192.0.2.21", "10.2.0.0/24")]);
+    let copied = ("cilium/cache/nodes/v1/c3/n1".to_owned(), true);
+    assert_eq!(keys_of(&later.reconsider(&mut owners)), [copied]);
+}
+
 fn listing(events: &[Event]) -> Vec<(Bytes, Bytes)> {
     events
         .iter()

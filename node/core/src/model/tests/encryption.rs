@@ -310,16 +310,16 @@ fn machines_behind_nats_look_for_each_other_at_the_nats_or_in_their_own_network(
 }
 
 #[test]
-fn a_key_that_two_nodes_have_is_nobodys_and_both_are_named() {
+fn the_earlier_of_two_nodes_keeps_a_key_and_both_are_named() {
     let settings = encrypting(EncryptionMode::All, false);
     let mut changes = world();
     changes.push(node_with("west", "w333", &["192.0.2.23"], &[key(21, 0)]));
     let mut model = list(Model::new(settings, Tables::default()), changes);
     model.set_wireguard(knows(&[(21, DEVICE, true)]));
     settle(&mut model);
-    assert_eq!(path(&model, "192.0.2.21"), AWAITED);
+    assert_eq!(path(&model, "192.0.2.21"), ENCRYPTED);
     assert_eq!(path(&model, "192.0.2.23"), AWAITED);
-    assert_eq!(model.wireguard_peers().len(), 1, "only e2");
+    assert_eq!(model.wireguard_peers().len(), 2, "e2 and w1");
     let refused = model.refused().take_newest();
     let [refusal] = refused.as_slice() else {
         panic!("{refused:?}");
@@ -341,6 +341,11 @@ fn a_key_that_two_nodes_have_is_nobodys_and_both_are_named() {
     }
     assert_eq!(path(&model, "192.0.2.2"), ENCRYPTED);
     assert_eq!(model.wireguard_peers().len(), 1, "only e2");
+    // Also if the peer has named it first.
+    model.apply(node_with("east", "e2", &["192.0.2.2"], &[]));
+    model.apply(node_with("east", "e2", &["192.0.2.2"], &[key(2, 0)]));
+    settle(&mut model);
+    assert_eq!(path(&model, "192.0.2.2"), ENCRYPTED);
 }
 
 #[test]
@@ -463,7 +468,7 @@ proptest! {
             // Strict: no node is sent to in clear.
             prop_assert!(!strict || is_encrypted || node.flags & NODE_WITHHELD != 0);
         }
-        // The order of changes does not matter: a listing of the present records gives the same.
+        // A listing of the present records gives the same keys. Only the holder of a disputed one depends on the order.
         let mut last = BTreeMap::new();
         for (place, change) in all.iter().enumerate() {
             if let Change::Node { cluster, name, .. } = change {
