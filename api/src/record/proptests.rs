@@ -55,6 +55,7 @@ fn any_node() -> impl Strategy<Value = Node> {
     let extension = option::of(text().prop_map(|agent_version| NodeExtension {
         wireguard: None,
         egress: None,
+        machine: None,
         agent_version,
         unknown: serde_json::Map::new(),
         tunnel_port: 8_472,

@@ -14,6 +14,11 @@ use super::{
 };
 use crate::address::{self, Cidr};
 
+/// Kubernetes' label with the name of a node. Selectors imply it for nodes, but not for machines, which choose their own names.
+pub const HOST_NAME_LABEL: &str = "kubernetes.io/hostname";
+/// Kubernetes' label with the zone of a node.
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
 /// A machine of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -140,12 +145,26 @@ pub struct NodeExtension {
     /// Reasons not to choose it as an egress gateway; `None` = there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<Box<NodeEgress>>,
+    /// Set by the server for a machine that has joined by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Box<NodeMachine>>,
     /// In a copy: its pods have stand-in addresses, because their range is also the reader's own.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_in: bool,
     /// Fields of newer writers, passed through.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
+}
+
+/// The part of a node record that only machines have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeMachine {
+    /// SHA-256 of its certificate's public key, in hex. It tells the machine from earlier ones of its name.
+    pub key_sha256: String,
+    /// The zone that it declares itself. This is no label, because selectors grant access by labels.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// An egress gateway that others should not choose for new connections.
@@ -219,6 +238,19 @@ impl Node {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         json::encode(self)
+    }
+
+    /// `None` for a node whose certificate an operator or Kubernetes vouches for.
+    #[must_use]
+    pub fn machine(&self) -> Option<&NodeMachine> {
+        self.extension.as_ref()?.machine.as_deref()
+    }
+
+    /// The zone for preferences among backends. A label goes before a machine's own declaration.
+    #[must_use]
+    pub fn zone(&self) -> Option<&str> {
+        let label = self.labels.get(ZONE_LABEL).map(String::as_str);
+        label.or_else(|| self.machine()?.zone.as_deref())
     }
 
     /// Every pod CIDR, primary ones first.

@@ -3,6 +3,7 @@
 //! The list includes dead nodes. Each node finds out for itself which gateways are dead and uses the next one in the
 //! list. So a gateway that only part of the mesh can reach still serves that part.
 
+mod machines;
 mod pool;
 mod sharing;
 
@@ -17,7 +18,7 @@ use clustermesh_api::manifest::{
     EgressIpPoolManifest, EgressIpPoolSpec, KIND_EGRESS_IP_POOL, LabelSelector, PlannedGateway,
     StoredEgressGatewayPolicy,
 };
-use clustermesh_api::records::Node;
+use clustermesh_api::records::{HOST_NAME_LABEL, Node};
 use clustermesh_api::v1::ObjectOutcome;
 use clustermesh_api::v1::object_outcome::Action;
 use ipnetwork::IpNetwork;
@@ -29,15 +30,49 @@ use crate::keys;
 use crate::manifests::{ApplyError, object_name};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
+use machines::NamedMachines;
 use pool::GatewayAddresses;
 use sharing::{Sharing, holder};
 
-/// Label of Kubernetes with a node's name.
-const HOST_NAME_LABEL: &str = "kubernetes.io/hostname";
 /// A gateway: cluster and node.
 type Name = (String, String);
-/// Name and labels of a node.
-type Labelled = (String, BTreeMap<String, String>);
+
+/// A node as policies see it.
+struct Labelled {
+    name: String,
+    labels: BTreeMap<String, String>,
+    /// The key of a machine that has chosen its name itself.
+    self_named: Option<String>,
+}
+
+impl Labelled {
+    fn new(name: &str, node: Node) -> Self {
+        let is_granted = node
+            .labels
+            .get(HOST_NAME_LABEL)
+            .is_some_and(|label| label == name);
+        let machine = node.machine().filter(|_| !is_granted);
+        Self {
+            name: name.to_owned(),
+            self_named: machine.map(|machine| machine.key_sha256.clone()),
+            labels: node.labels,
+        }
+    }
+
+    /// Whether its name may make it a gateway.
+    fn has_name(&self, cluster: &str, machines: &NamedMachines) -> bool {
+        let key = self.self_named.as_ref();
+        key.is_none_or(|key| machines.contains(cluster, &self.name, key))
+    }
+
+    /// A name that does not count can still exclude it.
+    fn is_selected(&self, selector: &LabelSelector, has_name: bool) -> bool {
+        let label = |key: &str| self.labels.get(key).map(String::as_str);
+        let name = |key: &str| (key == HOST_NAME_LABEL).then_some(self.name.as_str());
+        selector.matches(|key| label(key).or_else(|| name(key)))
+            && (has_name || selector.matches(label))
+    }
+}
 
 /// Policies that one call of [`plan_gateways`] writes at most: the rest has its turn with the next one.
 pub const MAX_POLICIES_PER_PLAN: usize = 100;
@@ -128,8 +163,19 @@ pub(crate) fn apply(
         // Two policies at once must not give one address to two gateways.
         draft.guard_prefix(EGRESS_POLICIES_PREFIX);
     }
-    let existed = draft.get(&key).is_some();
-    let planned = plan_policy(draft, settings, &key, &manifest);
+    let before = draft.get(&key);
+    let existed = before.is_some();
+    let before = before.and_then(|kv| StoredEgressGatewayPolicy::decode(&kv.value).ok());
+    let machines = NamedMachines::plan(draft, settings, &manifest.spec, before.as_ref());
+    // A map of strings, which serde_json always takes.
+    let encoded = serde_json::to_vec(&machines).unwrap_or_default();
+    let planned = plan_policy(
+        draft,
+        settings,
+        &key,
+        &manifest,
+        &NamedMachines::Keys(machines),
+    );
     let status = planned.map_err(|source| ApplyError::Egress {
         object: object_name(&kind, &namespace, &name),
         source,
@@ -138,6 +184,7 @@ pub(crate) fn apply(
         status,
         object: manifest,
     };
+    draft.put(machines::key(&namespace, &name), encoded);
     let is_written = draft.put(key, stored.encode());
     Ok(outcome(kind, namespace, name, existed, is_written))
 }
@@ -148,6 +195,7 @@ fn plan_policy(
     settings: &ClusterSettings,
     key: &Bytes,
     manifest: &EgressGatewayPolicyManifest,
+    machines: &NamedMachines,
 ) -> Result<EgressGatewayPolicyStatus, EgressError> {
     let named = manifest.spec.gateways.iter();
     let mut clusters = named.map(|of| of.cluster.as_deref().unwrap_or(&settings.name));
@@ -155,7 +203,14 @@ fn plan_policy(
     if !manifest.spec.addresses.is_empty() && clusters.any(|cluster| Some(cluster) != first) {
         return Err(EgressError::Clusters);
     }
-    let planned = gateways(reader, settings, &mut Memo::default(), &manifest.spec, None)?;
+    let planned = gateways(
+        reader,
+        settings,
+        &mut Memo::default(),
+        &manifest.spec,
+        machines,
+        None,
+    )?;
     let stored = reader.get(key);
     let namespace = manifest.namespace();
     let of_namespace = format!("{EGRESS_POLICIES_PREFIX}{namespace}/");
@@ -290,6 +345,7 @@ fn check_addresses(
 
 /// Deletes a policy; false if there was none.
 pub(crate) fn delete(draft: &mut Draft<'_>, namespace: &str, name: &str) -> bool {
+    draft.delete(machines::key(namespace, name));
     let key = keys::egress_policy(namespace, name);
     draft.guard(key.clone());
     draft.delete(key)
@@ -300,7 +356,7 @@ pub(crate) fn delete(draft: &mut Draft<'_>, namespace: &str, name: &str) -> bool
 pub struct Followed {
     /// The policies that changed.
     pub changed: Vec<String>,
-    /// For each node that is no gateway because its pool is empty, a sentence that says so.
+    /// For each node that is no gateway because its pool is empty or its name does not count, a sentence that says so.
     pub left_out: BTreeSet<String>,
 }
 
@@ -321,8 +377,9 @@ pub fn plan_gateways(
     }
     for (key, mut stored) in policies {
         let (spec, held) = (&stored.object.spec, &stored.status.gateways);
+        let machines = NamedMachines::read(reader, &stored);
         // Without its pool the policy keeps the gateways that it has.
-        let Ok(planned) = gateways(&draft, settings, &mut memo, spec, Some(held)) else {
+        let Ok(planned) = gateways(&draft, settings, &mut memo, spec, &machines, Some(held)) else {
             continue;
         };
         let mut planned = holder(
@@ -398,6 +455,7 @@ fn gateways(
     settings: &ClusterSettings,
     memo: &mut Memo,
     spec: &EgressGatewayPolicySpec,
+    machines: &NamedMachines,
     held: Option<&[PlannedGateway]>,
 ) -> Result<Vec<PlannedGateway>, EgressError> {
     let mut planned: Vec<PlannedGateway> = Vec::new();
@@ -407,7 +465,7 @@ fn gateways(
             Some(name) => Some((name, read_pool(reader, name, spec)?)),
             None => None,
         };
-        let mut nodes = named(reader, settings, memo, cluster, gateway);
+        let mut nodes = named(reader, settings, memo, cluster, gateway, machines);
         if !gateway.addresses.is_empty() {
             // The addresses belong to one machine.
             nodes.truncate(1);
@@ -474,6 +532,7 @@ fn named(
     memo: &mut Memo,
     cluster: &str,
     gateway: &EgressGateway,
+    machines: &NamedMachines,
 ) -> Vec<String> {
     let tree = if cluster == settings.name {
         Tree::State
@@ -487,13 +546,29 @@ fn named(
                 cluster: cluster.to_owned(),
                 name: name.clone(),
             });
-            reader.get(&key).map(|_| name.clone()).into_iter().collect()
+            let Some(node) = reader.get(&key).and_then(|kv| Node::decode(&kv.value).ok()) else {
+                return Vec::new();
+            };
+            if !Labelled::new(name, node).has_name(cluster, machines) {
+                memo.left_out.insert(format!(
+                    "machine {cluster}/{name} joined after an egress policy named it: to accept it, delete the policy and \
+                     apply it again, or give the machine the label {HOST_NAME_LABEL}={name}"
+                ));
+                return Vec::new();
+            }
+            vec![name.clone()]
         }
         (None, Some(selector)) => {
             let prefix = Kind::Nodes.prefix(tree, cluster);
             let nodes = memo.nodes.entry(prefix);
             let nodes = nodes.or_insert_with_key(|prefix| labelled(reader, prefix));
-            selected(nodes, selector)
+            let is_meant =
+                |node: &&Labelled| node.is_selected(selector, node.has_name(cluster, machines));
+            nodes
+                .iter()
+                .filter(is_meant)
+                .map(|node| node.name.clone())
+                .collect()
         }
         (None, None) => Vec::new(),
     }
@@ -504,25 +579,9 @@ fn labelled(reader: &dyn Reader, prefix: &str) -> Vec<Labelled> {
     let nodes = reader.list(prefix.as_bytes()).into_iter().filter_map(|kv| {
         let node = Node::decode(&kv.value).ok()?;
         let name = std::str::from_utf8(kv.key.get(prefix.len()..)?).ok()?;
-        Some((name.to_owned(), node.labels))
+        Some(Labelled::new(name, node))
     });
     nodes.collect()
-}
-
-/// Names of those that have such labels.
-fn selected(nodes: &[Labelled], selector: &LabelSelector) -> Vec<String> {
-    let mut names = Vec::new();
-    for (name, labels) in nodes {
-        let is_meant = selector.matches(|key| {
-            let label = labels.get(key).map(String::as_str);
-            // Every node of Kubernetes has that one.
-            label.or_else(|| (key == HOST_NAME_LABEL).then_some(name.as_str()))
-        });
-        if is_meant {
-            names.push(name.clone());
-        }
-    }
-    names
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub use ending::{machines_to_forget, plan_forget, plan_leave, plan_revoke_machin
 pub use error::EnrolmentError;
 pub use ownership::{NodeCertificate, check_certificate};
 pub(crate) use ownership::{
-    guard_machine, is_displaced, is_of_pod, is_reserved, member, stored_workload,
+    guard_machine, is_displaced, is_of_pod, is_reserved, mark_as_machine, member, stored_workload,
 };
 pub use repair::plan_repair;
 pub use requests::{

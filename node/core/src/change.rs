@@ -206,6 +206,8 @@ pub struct NodeRecord {
     pub zone: Zone,
     /// Its labels, sorted by key.
     pub labels: Arc<[(Box<str>, Box<str>)]>,
+    /// For a machine that has joined by itself: SHA-256 of its certificate's public key, in hex.
+    pub machine_key: Option<Box<str>>,
 }
 
 /// A zone, by a number made of its name: names would cost memory for each backend. The default is that none is known.

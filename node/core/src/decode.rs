@@ -24,8 +24,6 @@ use crate::change::{
 use crate::refused::{Reason, Refusal};
 use crate::rotation::EPOCH_ANY;
 
-/// Label of a node that names its zone.
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// IP protocol number of TCP.
 pub const PROTOCOL_TCP: u8 = 6;
 /// IP protocol number of UDP.
@@ -202,10 +200,8 @@ fn node_record(node: &records::Node) -> NodeRecord {
         device_address: node.extension.as_ref().and_then(|own| own.device_address),
         egress: node.extension.as_ref().and_then(|own| own.egress.clone()),
         has_stand_ins: node.extension.as_ref().is_some_and(|own| own.stand_in),
-        zone: node
-            .labels
-            .get(ZONE_LABEL)
-            .map_or_else(Zone::default, |name| Zone::named(name)),
+        zone: node.zone().map_or_else(Zone::default, Zone::named),
+        machine_key: node.machine().map(|own| own.key_sha256.as_str().into()),
         labels: node
             .labels
             .iter()

@@ -1,6 +1,5 @@
 //! The machine itself: its record, pod CIDRs and session state.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bytes::Bytes;
@@ -9,7 +8,6 @@ use clustermesh_api::keys::{Kind, READINESS_PREFIX};
 use clustermesh_api::limits::{
     MAX_EGRESS_FAULT_CHARACTERS, MAX_EGRESS_FAULTS, MAX_LABELS_PER_OBJECT,
 };
-use clustermesh_api::manifest::StoredWorkload;
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::records::{
     AddressType, IpIdentityPair, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension,
@@ -23,7 +21,7 @@ use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
 use crate::allocate::{NodePodCidrs, Plan, assign_pod_cidrs, release_pod_cidrs};
 use crate::draft::Draft;
-use crate::enrolment::{MachineRecord, guard_machine, member};
+use crate::enrolment::{guard_machine, mark_as_machine, member};
 use crate::holders::Holders;
 use crate::keys;
 use crate::reader::{Kv, Reader};
@@ -39,8 +37,6 @@ const WIREGUARD_KEY_CHARACTERS: usize = 44;
 const MAX_CIDRS_HELD: usize = 16;
 /// Addresses of its own that a machine may name.
 const MAX_LOCAL_ADDRESSES: usize = 64;
-/// Labels for zone and region begin with it.
-const TOPOLOGY_PREFIX: &str = "topology.kubernetes.io/";
 /// `Source` of our node records: which component knows the node.
 const SOURCE: &str = "clustermesh";
 
@@ -101,7 +97,7 @@ pub fn plan_hello_from(
     guard_machine(&mut draft, node);
     let machine = member(&draft, node);
     if let Some(machine) = &machine {
-        record.labels = labels_of_machine(&draft, machine, hello);
+        mark_as_machine(&draft, machine, &mut record);
     }
     if let Some(extension) = &mut record.extension {
         // Some clouds give their machines addresses of that range. Those say nothing of another one.
@@ -258,25 +254,6 @@ impl NodeMemo {
         };
         Ok(&self.0.insert(known).1)
     }
-}
-
-/// Labels of a machine that joined by a token: those that the token gave it, and its own word on where it stands. Policies choose
-/// gateways by labels, so it must not choose them itself.
-fn labels_of_machine(
-    reader: &dyn Reader,
-    machine: &MachineRecord,
-    hello: &Hello,
-) -> BTreeMap<String, String> {
-    let workload = reader
-        .get(&keys::workload(&machine.namespace, &hello.node))
-        .and_then(|kv| StoredWorkload::decode(&kv.value).ok());
-    let mut labels = workload.map_or_else(BTreeMap::new, |stored| stored.object.metadata.labels);
-    for (key, value) in &hello.labels {
-        if key.starts_with(TOPOLOGY_PREFIX) {
-            labels.entry(key.clone()).or_insert_with(|| value.clone());
-        }
-    }
-    labels
 }
 
 fn record(

@@ -233,14 +233,9 @@ mod tests {
             plan_hello_from(&lab.reader, &lab.settings, &asks, seen).unwrap(),
         );
         let kv = reader.get(&keys::node(&lab.settings.name, "db-1")).unwrap();
-        let labels = Node::decode(&kv.value).unwrap().labels;
-        let expected = [("app", "db"), (zone, "north")];
-        assert_eq!(
-            labels,
-            expected
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .into()
-        );
+        let record = Node::decode(&kv.value).unwrap();
+        assert_eq!(record.labels, [("app".to_owned(), "db".to_owned())].into());
+        assert_eq!(record.zone(), Some("north"));
     }
 
     #[test]

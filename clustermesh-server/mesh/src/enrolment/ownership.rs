@@ -1,11 +1,12 @@
-//! Who owns a name. A machine shares the space of node names with nodes, and the space of Workload names with pods.
+//! The owners of names. A machine shares the space of node names with nodes, and the space of Workload names with pods.
 //!
 //! The first owner keeps a name. A machine holds both of its names until it is revoked; after that its record only blocks its
 //! own certificates.
 
 use clustermesh_api::manifest::{StoredWorkload, WorkloadManifest};
+use clustermesh_api::records::{HOST_NAME_LABEL, Node, NodeMachine, ZONE_LABEL};
 
-use super::{MachineRecord, machine, machine_key};
+use super::{MachineRecord, machine, machine_key, requests};
 use crate::claims::ClaimError;
 use crate::draft::Draft;
 use crate::keys;
@@ -75,4 +76,24 @@ pub(crate) fn stored_workload(
 /// Whether a pod's Workload has replaced the machine's.
 pub(crate) fn is_displaced(reader: &dyn Reader, namespace: &str, name: &str) -> bool {
     stored_workload(reader, namespace, name).is_some_and(|stored| is_of_pod(&stored.object))
+}
+
+/// Makes a node record that of a machine. Selectors grant access by labels, so it has only those that the operator gave it.
+pub(crate) fn mark_as_machine(reader: &dyn Reader, machine: &MachineRecord, record: &mut Node) {
+    let declared = record.zone().map(str::to_owned);
+    let workload = stored_workload(reader, &machine.namespace, &record.name);
+    let own = workload.filter(|stored| !is_of_pod(&stored.object));
+    record.labels = own
+        .map(|stored| stored.object.metadata.labels)
+        .unwrap_or_default();
+    if machine.token == requests::PROOF {
+        // An approval is for one name.
+        let label = record.labels.entry(HOST_NAME_LABEL.to_owned());
+        label.or_insert_with(|| record.name.clone());
+    }
+    let zone = declared.filter(|_| !record.labels.contains_key(ZONE_LABEL));
+    record.extension.get_or_insert_default().machine = Some(Box::new(NodeMachine {
+        key_sha256: machine.key_sha256.clone(),
+        zone,
+    }));
 }

@@ -1,13 +1,14 @@
 //! Brings the records of machines into the form that this release writes. Earlier releases trusted a machine with more, and a
-//! machine that does not connect again would keep it.
+//! machine that does not connect again would keep it. This also carries changed labels from a machine's Workload to its node record.
 
 use clustermesh_api::records::Node;
 
 use super::ownership::{is_of_pod, stored_workload};
-use super::{MachineRecord, guard_machine, machines, member};
+use super::{MachineRecord, guard_machine, machines, mark_as_machine, member};
 use crate::allocate::Plan;
 use crate::claims::{clear_endpoints, rivals};
 use crate::draft::Draft;
+use crate::holders::Holders;
 use crate::keys;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
@@ -26,7 +27,7 @@ pub fn plan_repair(reader: &dyn Reader, settings: &ClusterSettings) -> Plan<Vec<
         }
         let before = draft.writes();
         repair_workload(&mut draft, &name, &machine);
-        repair_node(&mut draft, settings, &name);
+        repair_node(&mut draft, settings, &name, &machine);
         if draft.writes() > before {
             guard_machine(&mut draft, &name);
             draft.guard(keys::workload(&machine.namespace, &name));
@@ -40,24 +41,36 @@ pub fn plan_repair(reader: &dyn Reader, settings: &ClusterSettings) -> Plan<Vec<
 }
 
 fn repair_workload(draft: &mut Draft<'_>, name: &str, machine: &MachineRecord) {
-    let stored = stored_workload(draft, &machine.namespace, name);
-    let Some(mut stored) = stored.filter(|stored| !is_of_pod(&stored.object)) else {
+    let namespace = &machine.namespace;
+    let mut stored = stored_workload(draft, namespace, name);
+    if let Some(stored) = &mut stored
+        && stored.object.spec.node.is_none()
+        && !is_of_pod(&stored.object)
+    {
+        // A pod may have started under this Workload while the machine was away.
+        let holders = Holders::read(draft, namespace, name).0;
+        let of_pod = holders.into_keys().find(|holder| holder != name);
+        stored.object.spec.node = Some(of_pod.unwrap_or_else(|| name.to_owned()));
+        draft.put(keys::workload(namespace, name), stored.encode());
+    }
+    if stored.is_none_or(|stored| is_of_pod(&stored.object)) {
         // The machine's addresses may have a pod's identity, and keep the pod's node from claiming it.
         clear_endpoints(draft, name, usize::MAX);
-        return;
-    };
-    if stored.object.spec.node.is_none() {
-        stored.object.spec.node = Some(name.to_owned());
-        draft.put(keys::workload(&machine.namespace, name), stored.encode());
     }
 }
 
-fn repair_node(draft: &mut Draft<'_>, settings: &ClusterSettings, name: &str) {
+fn repair_node(
+    draft: &mut Draft<'_>,
+    settings: &ClusterSettings,
+    name: &str,
+    machine: &MachineRecord,
+) {
     let key = keys::node(&settings.name, name);
     let Some(stored) = draft.get(&key).and_then(|kv| Node::decode(&kv.value).ok()) else {
         return;
     };
     let mut record = stored.clone();
+    mark_as_machine(draft, machine, &mut record);
     let is_node = |(cluster, rival): (String, String)| {
         cluster == settings.name && member(draft, &rival).is_none()
     };

@@ -33,7 +33,7 @@ const APPROVALS_MAX: usize = 10_000;
 /// Old records that one plan deletes.
 const DELETED_AT_ONCE_MAX: usize = 100;
 /// Proof of machines that an operator has approved.
-const PROOF: &str = "by-approval";
+pub(super) const PROOF: &str = "by-approval";
 
 /// A request as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,9 +22,6 @@ use crate::settings::ClusterSettings;
 /// change.
 pub const SERVICE_RECORD_INTERVAL_MS: i64 = 1000;
 
-/// Node label that names the zone.
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-
 /// One key to write; `None` deletes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
@@ -250,7 +247,7 @@ impl ServiceJoin {
                 record,
             ) if cluster == self.settings.name => {
                 let zone = match record {
-                    Some(Record::Node(mut node)) => node.labels.remove(ZONE_LABEL),
+                    Some(Record::Node(node)) => node.zone().map(str::to_owned),
                     _ => None,
                 };
                 self.set_zone(name, zone);

@@ -4,20 +4,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{LabelSelector, cilium_label_key};
-use clustermesh_api::records::CLUSTER_LABEL;
+use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
 use ipnetwork::IpNetwork;
 
 use super::{PolicyRecords, value};
 use crate::change::NodeRecord;
-
-/// Every node of Kubernetes has that label, with its name.
-const HOST_NAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// A node as rules see it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyNode {
     cluster: Box<str>,
     name: Box<str>,
+    /// A machine has chosen its name itself.
+    is_machine: bool,
     /// Sorted by key.
     labels: Arc<[(Box<str>, Box<str>)]>,
     /// Addresses from which it sends to pods. `false`: somebody else has this one, too.
@@ -37,6 +36,7 @@ impl PolicyNode {
         Self {
             cluster: cluster.into(),
             name: name.into(),
+            is_machine: record.machine_key.is_some(),
             labels: Arc::clone(&record.labels),
             addresses: addresses.map(|ip| (*ip, is_its_own(*ip))).collect(),
         }
@@ -53,13 +53,24 @@ impl PolicyNode {
         addresses.map(|(ip, _)| IpNetwork::from(*ip))
     }
 
+    /// Whether a selector that grants something means it. A machine's name can exclude it, but not include it.
     pub(crate) fn is_selected(&self, selector: &LabelSelector) -> bool {
+        self.matches(selector, true) && (!self.is_machine || self.matches(selector, false))
+    }
+
+    /// Whether the selector of a denial means it. A machine's name can include it, but not exclude it.
+    fn is_denied(&self, selector: &LabelSelector) -> bool {
+        self.matches(selector, true) || (self.is_machine && self.matches(selector, false))
+    }
+
+    fn matches(&self, selector: &LabelSelector, with_name: bool) -> bool {
         selector.matches(|key| {
             let key = cilium_label_key(key);
             if key == CLUSTER_LABEL {
                 return Some(&*self.cluster);
             }
-            value(&self.labels, key).or_else(|| (key == HOST_NAME_LABEL).then_some(&*self.name))
+            let is_name = with_name && key == HOST_NAME_LABEL;
+            value(&self.labels, key).or_else(|| is_name.then_some(&*self.name))
         })
     }
 }
@@ -72,8 +83,12 @@ impl PolicyRecords {
         selectors: &[&LabelSelector],
         is_deny: bool,
     ) -> Vec<(IpNetwork, Vec<IpNetwork>)> {
-        let is_meant =
-            |node: &&PolicyNode| selectors.iter().any(|selector| node.is_selected(selector));
+        let means = if is_deny {
+            PolicyNode::is_denied
+        } else {
+            PolicyNode::is_selected
+        };
+        let is_meant = |node: &&PolicyNode| selectors.iter().any(|selector| means(node, selector));
         let addresses = self
             .nodes
             .iter()

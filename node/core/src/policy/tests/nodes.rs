@@ -129,6 +129,46 @@ fn a_tier_denies_some_nodes_and_names_the_policy() {
 }
 
 #[test]
+fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
+    let named = r#"{"matchLabels":{"kubernetes.io/hostname":"bastion"}}"#;
+    let others = r#"{"matchExpressions":[{"key":"kubernetes.io/hostname","operator":"NotIn","values":["bastion"]}]}"#;
+    let node = record("worker", CONTROL);
+    let machine = NodeRecord {
+        machine_key: Some("k1".into()),
+        ..node.clone()
+    };
+    let granted = NodeRecord {
+        labels: Arc::new([("kubernetes.io/hostname".into(), "bastion".into())]),
+        ..machine.clone()
+    };
+    // Whether an allowing rule means it, and whether a denial does.
+    for (record, selector, expected) in [
+        (&node, named, [true, true]),
+        (&node, others, [false, false]),
+        (&machine, named, [false, true]),
+        (&machine, others, [false, true]),
+        (&granted, named, [true, true]),
+        (&granted, others, [false, false]),
+    ] {
+        let mut records = records();
+        records.nodes = Arc::new([PolicyNode::new("here", "bastion", record, |_| true)]);
+        let parsed = serde_json::from_str(selector).unwrap();
+        let is_meant = |is_deny| !records.ranges_of_nodes(&[&parsed], is_deny).is_empty();
+        assert_eq!(
+            [false, true].map(is_meant),
+            expected,
+            "{record:?} {selector}"
+        );
+        let rule = format!(r#"{{"nodeSelector":{selector},"ingress":[{{}}]}}"#);
+        let rule: CiliumRule = serde_json::from_str(&rule).unwrap();
+        records
+            .cilium
+            .insert(name("/host"), CiliumRules::from([rule]));
+        assert_eq!(!records.for_node("here", "bastion").is_empty(), expected[0]);
+    }
+}
+
+#[test]
 fn an_address_that_two_claim_is_denied_and_never_allowed() {
     let claimant = PolicyNode::new("west", "w", &record("worker", CONTROL), |_| false);
     for (rules, direction) in [
