@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use clustermesh_process::identity::{is_machine, public_key_sha256};
 use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_process::{CertificateSubject, ServerTls, TlsConnection};
 use tokio::net::{TcpListener, TcpStream};
@@ -66,4 +67,13 @@ pub async fn handshake(
         .map_err(|error| format!("TLS handshake: {error}"))?;
     let subject = stream.peer_subject()?;
     Ok((stream, subject))
+}
+
+/// The key of a client that is a machine, as its node record has it; `None` for other certificates.
+pub fn machine_key(connection: &TlsConnection) -> Option<String> {
+    let leaf = connection
+        .peer_certificate()
+        .filter(|leaf| is_machine(leaf))?;
+    let key = public_key_sha256(leaf).unwrap_or_default();
+    Some(key.iter().map(|byte| format!("{byte:02x}")).collect())
 }

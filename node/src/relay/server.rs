@@ -20,7 +20,7 @@ use tracing::{debug, info, warn};
 use super::metrics::{Outcome, RelayMetrics};
 use super::wire::{self, QUEUE_FRAMES_MAX, Room, Share, Waiting};
 use crate::context::Node;
-use crate::tls_port::{TlsPort, handshake};
+use crate::tls_port::{TlsPort, handshake, machine_key};
 
 /// Name of the port in the log.
 const PLACE: &str = "relay's port";
@@ -105,8 +105,9 @@ async fn attend(
             return;
         }
     };
+    let key = machine_key(&stream);
     let begun = Instant::now();
-    while !is_member(own, &node) {
+    while !is_member(own, &node, key.as_deref()) {
         if begun.elapsed() >= RECORD_WAIT {
             info!(node, %remote, "the relay refuses a client: the records have no such node in this cluster");
             return;
@@ -114,7 +115,7 @@ async fn attend(
         sleep(RECORD_AWAITED_EVERY).await;
     }
     let until_gone = async {
-        while is_member(own, &node) {
+        while is_member(own, &node, key.as_deref()) {
             sleep(MEMBER_CHECKED_EVERY).await;
         }
     };
@@ -151,14 +152,14 @@ fn node_of(subject: CertificateSubject, cluster: &str) -> Result<String, String>
     ))
 }
 
-/// Returns whether the records have the node. A machine that was revoked has a valid certificate, but no record. Until all
-/// records are known, the certificate is enough: a relay works on while its server is away, or has lost its store.
-fn is_member(own: &Node, node: &str) -> bool {
+/// Returns whether the records have the node. A machine that was revoked has a valid certificate, but no record with its key. Until all
+/// records are known, the certificate is enough for a name that has none: a relay works on while its server is away, or has lost its store.
+fn is_member(own: &Node, node: &str, machine_key: Option<&str>) -> bool {
     let model = own.reconciler.model();
     let listed = model
         .as_ref()
-        .filter(|model| model.is_listed() && !model.is_distrusted());
-    listed.is_none_or(|model| model.is_member(node))
+        .filter(|model| model.has_node(node) || (model.is_listed() && !model.is_distrusted()));
+    listed.is_none_or(|model| model.is_member(node, machine_key))
 }
 
 /// The connected nodes. Clones share them.
@@ -325,15 +326,17 @@ mod tests {
     #[test]
     fn a_server_that_has_lost_its_store_ends_no_connection() {
         let fixture = Fixture::new("");
-        assert!(!is_member(&fixture, "n2"));
+        assert!(!is_member(&fixture, "n2", None));
         fixture.add_node(2);
-        assert!(is_member(&fixture, "n2"));
+        assert!(is_member(&fixture, "n2", None));
         if let Some(model) = fixture.reconciler.model().as_mut() {
             model.begin_listing();
             model.distrust_absence(0);
             model.end_listing();
         }
-        assert!(is_member(&fixture, "n2"));
+        assert!(is_member(&fixture, "n2", None));
+        fixture.add_node(2);
+        assert!(!is_member(&fixture, "n2", Some("key of a revoked machine")));
     }
 
     #[test]

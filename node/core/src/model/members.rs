@@ -11,9 +11,17 @@ use super::sources::OWN;
 use crate::tables::host_key;
 
 impl Model {
-    /// Whether this cluster has a node of that name.
+    /// Whether the holder of a certificate for `node` is a node of this cluster. `machine_key` is the key of a machine's
+    /// certificate. That stays valid after a revocation, when another machine or a node may have the name.
     #[must_use]
-    pub fn is_member(&self, node: &str) -> bool {
+    pub fn is_member(&self, node: &str, machine_key: Option<&str>) -> bool {
+        let known = self.nodes.by_name.get(&(OWN, node.into()));
+        known.is_some_and(|known| known.record.machine_key.as_deref() == machine_key)
+    }
+
+    /// Whether this cluster has a node record of that name.
+    #[must_use]
+    pub fn has_node(&self, node: &str) -> bool {
         self.nodes.by_name.contains_key(&(OWN, node.into()))
     }
 

@@ -21,6 +21,7 @@ use crate::context::Node;
 use crate::egress::outwards::entries::all_translations;
 use crate::metrics::Metrics;
 use crate::records::Reconciler;
+use crate::tls_port::machine_key;
 
 /// Name of the port in the log.
 const PLACE: &str = "the port for the next egress gateways";
@@ -185,14 +186,14 @@ impl Source {
             subject.organisation == Organisation::Node && subject.cluster == self.config.cluster,
             "the certificate is not one of a node of this cluster"
         );
-        let node = subject.common_name;
-        let addresses = self.addresses_for(&node);
+        let (node, key) = (subject.common_name, machine_key(&stream));
+        let addresses = self.addresses_for(&node, key.as_deref());
         let mut told: Arc<BTreeSet<Connection>> = Arc::default();
         loop {
             let now = self.connections().await?;
             // A gateway that gives an address up forgets its connections. The next one must not.
             if addresses.is_empty()
-                || addresses != self.addresses_for(&node)
+                || addresses != self.addresses_for(&node, key.as_deref())
                 || !addresses.is_subset(&self.reconciler.egress.shared())
             {
                 return Ok(());
@@ -208,9 +209,12 @@ impl Source {
     }
 
     /// Returns the addresses of this gateway that a node may have next.
-    fn addresses_for(&self, node: &str) -> BTreeSet<IpAddr> {
+    fn addresses_for(&self, node: &str, machine_key: Option<&str>) -> BTreeSet<IpAddr> {
         let model = self.reconciler.model();
-        let Some(model) = model.as_ref() else {
+        let Some(model) = model
+            .as_ref()
+            .filter(|model| model.is_member(node, machine_key))
+        else {
             return BTreeSet::new();
         };
         let mut next = may_have_next(model.egress_policies(), &self.config.cluster, node);

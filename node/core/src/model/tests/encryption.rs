@@ -494,7 +494,23 @@ proptest! {
 #[test]
 fn only_nodes_of_the_own_cluster_are_members() {
     let model = listed(world(), Tables::default());
-    assert!(model.is_member("e2"));
-    assert!(!model.is_member("w1"));
-    assert!(!model.is_member("e3"));
+    assert!(model.is_member("e2", None));
+    assert!(!model.is_member("w1", None));
+    assert!(!model.is_member("e3", None));
+}
+
+#[test]
+fn a_revoked_machine_is_no_member_when_its_name_is_used_again() {
+    let mut model = listed(world(), Tables::default());
+    let mut successor = node_with("east", "vm", &["192.0.2.9"], &[]);
+    if let Change::Node {
+        node: Some(record), ..
+    } = &mut successor
+    {
+        record.machine_key = Some("new".into());
+    }
+    model.apply(successor);
+    assert!(model.is_member("vm", Some("new")));
+    assert!(!model.is_member("vm", Some("old")));
+    assert!(!model.is_member("e2", Some("old")));
 }
