@@ -30,7 +30,6 @@ const PATIENCE_MS: &str = "300";
 /// Clients are watched before a death, and after.
 const WATCHED_BEFORE: Duration = Duration::from_millis(500);
 const WATCHED_AFTER: Duration = Duration::from_secs(3);
-const CONVERGED_SECONDS_MAX: u32 = 30;
 
 /// Measures the rows.
 ///
@@ -66,7 +65,7 @@ async fn measure(
     home.apply(&(workload("client", "billing") + &policy()))
         .await?;
     let pod = home.node(0).add_pod(NAMESPACE, "client").await?;
-    home.wait_converged(CONVERGED_SECONDS_MAX).await?;
+    home.wait_converged().await?;
     until_used(&pod, home, 1).await?;
     let mut figures = Vec::new();
     if wanted.has("egress-tcp") || wanted.has("egress-rate") {

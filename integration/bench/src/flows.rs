@@ -43,7 +43,6 @@ const FLOWS_PER_SECOND: u32 = 20_000;
 /// Time before a measurement, so that the history is full, and its duration.
 const WARM_UP: Duration = Duration::from_secs(3);
 const MEASURED: Duration = Duration::from_secs(10);
-const CONVERGED_SECONDS_MAX: u32 = 30;
 
 /// Goals: share of the throughput and of the packet rate without records, processors, bytes, ms.
 const TCP_RATIO_MIN: f64 = 0.97;
@@ -115,7 +114,7 @@ async fn pods(cluster: &Cluster, name: &'static str) -> Result<(Pair, [Pod; 2])>
     cluster.apply(&manifests).await?;
     let client = cluster.node(0).add_pod(NAMESPACE, names[0]).await?;
     let server = cluster.node(1).add_pod(NAMESPACE, names[1]).await?;
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await?;
+    cluster.wait_converged().await?;
     let pair = Pair::of_pods(name, &client, &server)?;
     Ok((pair, [client, server]))
 }

@@ -37,7 +37,7 @@ const POLICIES: usize = 1_000;
 /// Manifests of one call.
 const MANIFESTS: usize = 100;
 /// Longest wait until the load is in the kernels.
-const LOADED_SECONDS_MAX: u32 = 120;
+const LOADED_SECONDS_MAX: u64 = 120;
 /// Port of the server to which connections are made.
 const PORT: u16 = 8_080;
 /// Changes of one round, one after the other. Each allows another port.
@@ -70,7 +70,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     progress("policy: writing 10,000 workloads and 1,000 policies");
     load(lab.cluster(0)).await?;
     for cluster in lab.clusters() {
-        cluster.wait_converged(LOADED_SECONDS_MAX).await?;
+        cluster.converged_within(LOADED_SECONDS_MAX).await?;
     }
 
     let pairs = [with, without];

@@ -42,7 +42,7 @@ const LATE_IN_A_ROW: u32 = 4;
 /// Pause between two passes. A reader that spins would take a CPU from the measured processes.
 const LOOK_PAUSE: Duration = Duration::from_micros(100);
 /// Longest wait until the load is in the kernels.
-const LOADED_SECONDS_MAX: u32 = 60;
+const LOADED_SECONDS_MAX: u64 = 60;
 /// Share of the addresses that must be there.
 const PERCENTILE: usize = 99;
 /// Goal of the first two rows, ms.
@@ -70,7 +70,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     progress("propagate: writing 10,000 endpoints");
     load::workloads(lab.cluster(0), BURST).await?;
     let loaded = load::endpoints(lab.cluster(0)).await?;
-    lab.cluster(1).wait_converged(LOADED_SECONDS_MAX).await?;
+    lab.cluster(1).converged_within(LOADED_SECONDS_MAX).await?;
     let reader = Reader::open(lab)?;
     let absent = reader.missing(&loaded)?;
     ensure!(

@@ -215,7 +215,7 @@ async fn our_pods(lab: &Lab) -> Result<([Pod; 2], Pair)> {
         .await?;
     let client = cluster.node(0).add_pod("bench", "client").await?;
     let server = cluster.node(1).add_pod("bench", "server").await?;
-    cluster.wait_converged(20).await?;
+    cluster.wait_converged().await?;
     let pair = Pair::of_pods("ours", &client, &server)?;
     Ok(([client, server], pair))
 }

@@ -13,8 +13,6 @@ use crate::lab::store::gone;
 
 /// How long traffic runs without the agent.
 const AWAY_MS: u64 = 700;
-/// Longest that convergence may take afterwards.
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Records that a killed server must still have: those of both clusters, and the applied manifests.
 const KEPT: [&str; 3] = [
     "cilium/",
@@ -44,11 +42,7 @@ async fn agent_ended(scene: &mut Scene, signal: Signal) -> Result<Measured> {
     tokio::time::sleep(Duration::from_millis(AWAY_MS)).await;
     scene.lab.cluster_mut(0).node_mut(0).start_agent().await?;
     let away = begun.elapsed();
-    scene
-        .lab
-        .cluster(0)
-        .wait_converged(CONVERGED_SECONDS_MAX)
-        .await?;
+    scene.lab.cluster(0).wait_converged().await?;
     traffic.finish(away).await
 }
 
@@ -97,7 +91,7 @@ pub async fn server_killed(scene: &mut Scene) -> Result<Measured> {
         ))
         .await?;
     for cluster in scene.lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
     let converged_ms = begun.elapsed().as_secs_f64() * 1e3;
     let text = format!(

@@ -12,8 +12,6 @@ use crate::scenario::outside::{self, NETWORKS, server};
 use crate::scenario::until;
 use crate::traffic::dial::{Outcomes, now_ms};
 
-/// Longest that a policy may take to be in force everywhere, seconds.
-const IN_FORCE_SECONDS_MAX: u32 = 20;
 /// How long clients go on after the death. The next gateway must serve before that.
 const WATCHED_MS: u64 = 3_000;
 /// Timeout of a client that waits for retransmitted SYNs.
@@ -41,7 +39,7 @@ pub async fn gateway_dies(scene: &mut Scene) -> Result<Measured> {
         cluster.apply(&policy).await?;
     }
     for cluster in scene.lab.clusters() {
-        cluster.wait_converged(IN_FORCE_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
     let measured = measure(scene).await;
     // The rows that follow need every machine.
@@ -58,7 +56,7 @@ pub async fn gateway_dies(scene: &mut Scene) -> Result<Measured> {
     })
     .await?;
     for cluster in scene.lab.clusters() {
-        cluster.wait_converged(IN_FORCE_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
     drop(hosts);
     measured

@@ -11,8 +11,7 @@ use super::scene::{NAMESPACE, Scene, socket_address};
 use crate::lab::machine::Machine;
 use crate::lab::{Lab, LabConfig};
 use crate::promise;
-use crate::scenario::workload;
-use crate::scenario::{WAIT, until};
+use crate::scenario::{WAIT, until, workload};
 use crate::traffic::dial::{Outcomes, now_ms};
 
 const DB_PORT: u16 = 5432;

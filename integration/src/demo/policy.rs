@@ -10,8 +10,6 @@ use super::report::Measured;
 use super::scene::{BACKEND_PORT, NAMESPACE, Scene};
 use crate::scenario::{WAIT_MS, until_after};
 
-/// Longest that a policy may take to be in force everywhere, seconds.
-const IN_FORCE_SECONDS_MAX: u32 = 20;
 /// Connections of each pod.
 const CONNECTIONS: u32 = 5;
 /// A connection without an answer for this long was dropped.
@@ -31,7 +29,7 @@ pub async fn enforced(scene: &mut Scene) -> Result<Measured> {
     let cluster = scene.lab.cluster(0);
     let begun = Instant::now();
     cluster.apply(&policy).await?;
-    cluster.wait_converged(IN_FORCE_SECONDS_MAX).await?;
+    cluster.wait_converged().await?;
     let in_force_ms = begun.elapsed().as_secs_f64() * 1e3;
     judge(scene).await?;
     Ok(Measured::new(
@@ -49,7 +47,7 @@ pub async fn named(scene: &mut Scene) -> Result<Measured> {
     let name = format!("{NAMESPACE}/web");
     let cluster = scene.lab.cluster(0);
     cluster.run_cli(&["delete", "networkpolicy", &name]).await?;
-    cluster.wait_converged(IN_FORCE_SECONDS_MAX).await?;
+    cluster.wait_converged().await?;
     let flow = found?;
     let summary = flow["flow"]["Summary"].as_str().unwrap_or_default();
     let text = format!("{STRANGER} of cluster b: {summary}");

@@ -18,8 +18,6 @@ const FAILURE_MS_MAX: u64 = 3_000;
 const AFTERWARDS: Duration = Duration::from_secs(2);
 /// The client starts this long before the event.
 const BEFORE: Duration = Duration::from_millis(500);
-/// Longest that convergence may take when the cluster is back.
-const CONVERGED_SECONDS_MAX: u32 = 30;
 
 /// A client that opens a connection to a global service every 50 ms.
 pub struct Load {
@@ -116,7 +114,7 @@ pub async fn cluster_killed(scene: &mut Scene) -> Result<Measured> {
         }
     }
     for cluster in scene.lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
     result
 }

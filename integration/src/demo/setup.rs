@@ -8,26 +8,18 @@ use anyhow::{Result, ensure};
 use super::report::Measured;
 use super::scene::{BACKEND_PORT, NAMESPACE, PODS, SERVICE_PORT, Scene};
 
-/// Longest that a convergence may take, seconds.
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// The same with sabotage, when the clusters cannot converge.
-const SABOTAGED_SECONDS_MAX: u32 = 5;
+const SABOTAGED_SECONDS_MAX: u64 = 5;
 
 pub async fn up(scene: &mut Scene) -> Result<Measured> {
-    let mut seconds_max = CONVERGED_SECONDS_MAX;
+    let mut seconds_max = crate::scenario::WAIT_SECONDS_MAX;
     if scene.sabotaged() {
         scene.lab.wan().cut();
         seconds_max = SABOTAGED_SECONDS_MAX;
     }
-    let waited = scene.lab.cluster(0).wait_converged(seconds_max).await;
+    let waited = scene.lab.cluster(0).converged_within(seconds_max).await;
     let waited = match waited {
-        Ok(()) => {
-            scene
-                .lab
-                .cluster(1)
-                .wait_converged(CONVERGED_SECONDS_MAX)
-                .await
-        }
+        Ok(()) => scene.lab.cluster(1).wait_converged().await,
         error => error,
     };
     scene.lab.wan().heal();
@@ -53,7 +45,7 @@ pub async fn attach(scene: &mut Scene) -> Result<Measured> {
         slowest_ms = slowest_ms.max(begun.elapsed().as_secs_f64() * 1e3);
     }
     for cluster in scene.lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
     if scene.sabotaged() {
         // No Workload has this name, so another attempt would not help.

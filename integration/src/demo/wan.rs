@@ -12,9 +12,6 @@ use crate::lab::process::Process;
 use crate::lab::store::{Made, gone};
 use crate::traffic::dial::now_ms;
 
-/// Longest that convergence may take after the link heals.
-const CONVERGED_SECONDS_MAX: u32 = 20;
-
 pub async fn cut(scene: &mut Scene) -> Result<Measured> {
     let before = records(scene).await?;
     let inside = start_probe(scene, "client-a", &scene.backend("web-a", false)?, "inside").await?;
@@ -76,14 +73,9 @@ pub async fn healed(scene: &mut Scene) -> Result<Measured> {
         scene.lab.wan().heal();
     }
     let begun = Instant::now();
-    let seconds_max = if scene.sabotaged() {
-        2
-    } else {
-        CONVERGED_SECONDS_MAX
-    };
     let mut result = Ok(());
     for cluster in scene.lab.clusters() {
-        result = cluster.wait_converged(seconds_max).await;
+        result = cluster.converged_within(scene.seconds_max()).await;
         if result.is_err() {
             break;
         }

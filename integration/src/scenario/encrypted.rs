@@ -19,8 +19,6 @@ use crate::lab::pod::Pod;
 use crate::lab::process::Process;
 use crate::promise;
 
-/// Longest that convergence may take.
-const CONVERGED_SECONDS_MAX: u32 = 30;
 /// Longest time for a change of keys. It takes ten seconds by design, in which every node writes its keys to disk.
 const KEYS_CHANGED_SECONDS_MAX: u64 = 90;
 /// Port of the pods' servers.
@@ -162,7 +160,7 @@ pub async fn pods(lab: &Lab) -> Result<(Vec<Pod>, Vec<Process>)> {
         cluster.apply(&service).await?;
     }
     for cluster in lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
     Ok((pods, servers))
 }

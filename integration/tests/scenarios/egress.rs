@@ -26,7 +26,6 @@ use serde_json::Value;
 
 use self::log::until_programs_translate;
 
-const CONVERGED_SECONDS_MAX: u32 = 30;
 /// Time between two new connections of a client.
 const DIAL_EVERY_MS: &str = "20";
 /// Enough for two retransmissions of a SYN: the first after one second, the next after two more.
@@ -94,7 +93,7 @@ impl World {
             cluster.apply(manifest).await.unwrap();
         }
         for cluster in self.lab.clusters() {
-            cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+            cluster.wait_converged().await.unwrap();
         }
     }
 
@@ -326,7 +325,7 @@ async fn a_gateway_of_another_cluster_serves_pods_of_an_encrypted_mesh() {
     let policy = policy(&["b/n2"]);
     let [a, b] = [0, 1].map(|index| world.lab.cluster(index));
     a.apply(&policy).await.unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     assert_eq!(arrives_as(&world.billing, false).await, BTreeSet::new());
     b.apply(&policy).await.unwrap();
     until_programs_translate(&world.billing, b.node(1), &[false, true]).await;

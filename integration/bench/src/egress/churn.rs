@@ -28,7 +28,6 @@ const RUN_MILLIS: &str = "2000";
 /// The client shares a processor with the pods that come and go.
 const SERVER_CPU: &str = "1";
 const CLIENT_CPU: &str = "0";
-const CONVERGED_SECONDS_MAX: u32 = 60;
 
 /// Returns the number of packets that left under a wrong address.
 ///
@@ -41,7 +40,7 @@ pub(super) async fn churn(lab: &Lab, client: &Pod, progress: &dyn Fn(&str)) -> R
         .map(|number| workload(&format!("churn-{number}"), "billing"))
         .collect();
     home.apply(&manifests).await?;
-    home.wait_converged(CONVERGED_SECONDS_MAX).await?;
+    home.wait_converged().await?;
     let traffic = home.binaries().join("clustermesh-lab-traffic");
     let listen = format!("0.0.0.0:{BACKEND_PORT}");
     let mut serve = command_in(home.router_netns(), None, &traffic);

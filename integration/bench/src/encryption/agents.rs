@@ -181,7 +181,7 @@ async fn pods(lab: &Lab) -> Result<Pods> {
     cluster.apply(&both).await?;
     let client = cluster.node(0).add_pod(NAMESPACE, "client").await?;
     let server = cluster.node(1).add_pod(NAMESPACE, "server").await?;
-    cluster.wait_converged(20).await?;
+    cluster.wait_converged().await?;
     for node in cluster.nodes() {
         until("the other node is reached encrypted", || async {
             let status = node.encryption_status().await?;

@@ -28,8 +28,6 @@ const ATTEMPT_MAX: Duration = Duration::from_millis(20);
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(1);
 /// Longest time until a pod is reached.
 const REACHED_MAX: Duration = Duration::from_secs(20);
-/// Longest wait until policy and workloads are known everywhere.
-const CONVERGED_SECONDS_MAX: u32 = 60;
 /// Goals, ms.
 const ADD_MS_MAX: f64 = 50.0;
 const REACHED_MS_MAX: f64 = 250.0;
@@ -68,7 +66,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     let free = node.add_pod(NAMESPACE, "free").await?;
     let careful = node.add_pod(NAMESPACE, "careful").await?;
     for cluster in lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await?;
+        cluster.wait_converged().await?;
     }
 
     let mut series = [(); IDS.len()].map(|()| Series::new());

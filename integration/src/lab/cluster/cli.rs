@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use super::Cluster;
 use crate::lab::host::{command_in, run, run_unchecked};
+use crate::scenario::WAIT_SECONDS_MAX;
 
 impl Cluster {
     /// The operator's command against this cluster, not yet started.
@@ -92,8 +93,16 @@ impl Cluster {
     /// Waits until every node of this cluster has applied everything that all clusters have at this moment.
     ///
     /// # Errors
-    /// When that takes longer than `seconds_max`; the message names the laggards.
-    pub async fn wait_converged(&self, seconds_max: u32) -> Result<()> {
+    /// When that hangs; the message names the laggards.
+    pub async fn wait_converged(&self) -> Result<()> {
+        self.converged_within(WAIT_SECONDS_MAX).await
+    }
+
+    /// The same with another limit.
+    ///
+    /// # Errors
+    /// When it takes longer than `seconds_max`.
+    pub async fn converged_within(&self, seconds_max: u64) -> Result<()> {
         self.run_cli(&["status", "--wait", "--timeout", &format!("{seconds_max}s")])
             .await?;
         Ok(())

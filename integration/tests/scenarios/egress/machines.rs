@@ -12,7 +12,7 @@ use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::outside::{self, ADDRESSES, NETWORKS, server};
 use clustermesh_integration::scenario::{NAMESPACE, until};
 
-use super::{CONVERGED_SECONDS_MAX, DROPPED_MS, policy};
+use super::{DROPPED_MS, policy};
 
 /// An address that a policy gives the machine as its own gateway.
 const GIVEN: &str = "172.30.1.231";
@@ -192,7 +192,7 @@ async fn a_machine_that_encrypts_leaves_by_its_gateway_too() {
     let home = lab.cluster(0);
     let outside = outside::open(&lab, home).await.unwrap();
     home.apply(&for_everything(&["a/n2"])).await.unwrap();
-    home.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    home.wait_converged().await.unwrap();
     until_arrives_as(&machine, home.node(1)).await;
     drop((machine, outside));
     assert_eq!(lab.remove().await, Vec::<String>::new());

@@ -6,7 +6,7 @@ use clustermesh_integration::scenario::outside::server;
 use nix::sys::signal::Signal;
 
 use super::log::until_programs_translate;
-use super::{CONVERGED_SECONDS_MAX, World, policy, until_arrives_as};
+use super::{World, policy, until_arrives_as};
 
 /// `was_fast`: the earlier programs translate the connection, and not netfilter.
 async fn under_traffic(was_fast: bool) {
@@ -25,10 +25,7 @@ async fn under_traffic(was_fast: bool) {
     for index in [2, 1] {
         let node = lab.cluster_mut(0).node_mut(index);
         node.start_agent().await.unwrap();
-        lab.cluster(0)
-            .wait_converged(CONVERGED_SECONDS_MAX)
-            .await
-            .unwrap();
+        lab.cluster(0).wait_converged().await.unwrap();
     }
     let mut world = World::within(lab).await;
     world.apply(&policy(&["a/n2", "a/n3"])).await;
@@ -51,7 +48,7 @@ async fn under_traffic(was_fast: bool) {
         node.edit_config(|config| config.replace("fast = false", "fast = true"));
         node.start_agent().await.unwrap();
         let home = world.lab.cluster(0);
-        home.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        home.wait_converged().await.unwrap();
         until_arrives_as(&world.billing, home.node(1)).await;
     }
     until_programs_translate(&world.billing, world.lab.cluster(0).node(1), &[false]).await;

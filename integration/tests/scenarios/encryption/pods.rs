@@ -316,7 +316,7 @@ async fn an_agent_with_another_map_layout_takes_over_without_a_new_key_or_clear_
         .await
         .unwrap();
         late.delete().await.unwrap();
-        lab.cluster(0).wait_converged(30).await.unwrap();
+        lab.cluster(0).wait_converged().await.unwrap();
         let status = lab.cluster(0).node(0).agent_status().await.unwrap();
         layouts.push(status["map_layout_version"].clone());
         all_reach_all(&pods).await.unwrap();

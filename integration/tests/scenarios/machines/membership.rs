@@ -16,7 +16,6 @@ use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 
 use crate::verdict::Drops;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Connections to a machine that dies fail for less time than this.
 const DEAD_MS_MAX: u64 = 2_000;
 /// How long a client is watched before a machine dies, and after.
@@ -165,7 +164,7 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
     let last_ms = after.last_failure_ms(cut_ms).expect("its death is noticed");
     promise::check("a dead VM leaves its service", last_ms, DEAD_MS_MAX).unwrap();
     a.run_cli(&["vm", "revoke", "db-1"]).await.unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 
@@ -296,7 +295,7 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
     assert!(pings(addresses[0]).await && pings(addresses[1]).await);
 
     a.apply(POLICY).await.unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     for address in &addresses {
         let denied = drops.denied().unwrap();
         assert!(!pings(*address).await, "{address}");
@@ -310,7 +309,7 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
     a.run_cli(&["delete", "networkpolicy", &name])
         .await
         .unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     assert_ingress(other, addresses[0], OTHER_PORT, true).await;
     assert_egress(false, true).await;
 

@@ -145,7 +145,7 @@ async fn connections_outlive_a_black_hole(encryption: &'static str, device_bytes
         pod_with_server(&lab, 1).await,
     );
     for cluster in lab.clusters() {
-        cluster.wait_converged(30).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     }
     let transfers = [
         transfer(&pod_a, &pod_b, false).await,

@@ -15,8 +15,6 @@ use nix::sys::signal::Signal;
 
 /// How long agent and server are away; the session's time to live is 15 s.
 const AWAY: Duration = Duration::from_secs(60);
-/// Longest that convergence may take.
-const CONVERGED_SECONDS_MAX: u32 = 30;
 /// Longest time for one echo, milliseconds. It is far shorter than any outage that this test looks for. Without its
 /// programs the node is cut off all the time. Without its records it is cut off once the time to live has passed.
 const ECHO_MS_MAX: f64 = 5_000.0;
@@ -86,7 +84,7 @@ async fn agent_and_server_are_away(attach_mode: AttachMode, signal: Signal) {
     }
     for cluster in lab.clusters() {
         cluster.apply(&service).await.unwrap();
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     }
     let virtual_address = lab
         .cluster(0)
@@ -160,7 +158,7 @@ async fn agent_and_server_are_away(attach_mode: AttachMode, signal: Signal) {
     let a = lab.cluster_mut(0);
     a.node_mut(0).start_agent().await.unwrap();
     for cluster in lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     }
     let own_after = lab.cluster(0).store().unwrap().made(&own).await.unwrap();
     let copies_after = lab.cluster(1).store().unwrap().made(&copies).await.unwrap();
@@ -207,7 +205,7 @@ async fn an_agent_with_another_map_layout_takes_over_without_a_failed_connection
         node.stop_agent(Signal::SIGTERM).await.unwrap();
         node.start_agent_of(&program).await.unwrap();
         let cluster = lab.cluster(0);
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
         let status = cluster.node(0).agent_status().await.unwrap();
         layouts.push(status["map_layout_version"].clone());
     }

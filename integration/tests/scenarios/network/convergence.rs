@@ -15,8 +15,6 @@ use serde_json::Value;
 const CHANGES: usize = 100;
 /// Number of labels between which a workload changes.
 const APPS: u64 = 8;
-/// Longest that one change may take to be applied everywhere.
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// IP protocol number of TCP.
 const TCP: u8 = 6;
 
@@ -59,7 +57,7 @@ async fn lab_with_pods() -> (Lab, Vec<clustermesh_integration::lab::pod::Pod>) {
         pods.push(a.node(node).add_pod(NAMESPACE, name).await.unwrap());
     }
     for cluster in lab.clusters() {
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     }
     (lab, pods)
 }
@@ -86,7 +84,7 @@ async fn when_the_wait_returns_every_nodes_maps_hold_each_of_100_random_changes(
                 port = 80 + dice.below(1_000);
             }
             b.apply(&service("s", port, 8080)).await.unwrap();
-            b.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+            b.wait_converged().await.unwrap();
             for bpffs in map_folders(&lab, 1) {
                 let new = bpftool_lookup(&bpffs, "frontends", &frontend(address, port)).await;
                 let gone = bpftool_lookup(&bpffs, "frontends", &frontend(address, old)).await;
@@ -104,7 +102,7 @@ async fn when_the_wait_returns_every_nodes_maps_hold_each_of_100_random_changes(
         a.apply(&workload(pod.name(), &app)).await.unwrap();
         let identity = a.workload_identity(NAMESPACE, pod.name()).await.unwrap();
         seen_identities.insert(identity);
-        b.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        b.wait_converged().await.unwrap();
         for bpffs in map_folders(&lab, 1) {
             for v6 in [false, true] {
                 let address = pod.address(v6).unwrap().parse().unwrap();
@@ -154,7 +152,7 @@ async fn an_agent_that_stands_still_is_named_and_never_counts_until_it_goes_on()
     assert_ne!(behind(&status, "n2"), Some(0), "{status}");
 
     b.node(1).agent().unwrap().signal(Signal::SIGCONT).unwrap();
-    b.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    b.wait_converged().await.unwrap();
     assert_eq!(held(1).await, Some(after));
     until("the agent's session", || async {
         let status = b.status().await?;

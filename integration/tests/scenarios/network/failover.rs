@@ -13,7 +13,7 @@ use clustermesh_integration::traffic::dial::now_ms;
 use serde_json::Value;
 use tokio::process::Command;
 
-use world::{CLUSTER_MS_MAX, CONVERGED_SECONDS_MAX, NODE_MS_MAX, World};
+use world::{CLUSTER_MS_MAX, NODE_MS_MAX, World};
 
 fn config() -> LabConfig {
     LabConfig::two_by_two().unwrap()
@@ -53,7 +53,7 @@ async fn a_local_service_moves_to_the_other_cluster_when_the_node_with_its_backe
     })
     .await
     .unwrap();
-    b.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    b.wait_converged().await.unwrap();
     let status = b.status().await.unwrap();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 1, "{status}");
     world.remove().await;

@@ -14,9 +14,6 @@ use clustermesh_integration::scenario::{
 };
 use serde_json::{Value, json};
 
-/// Meanwhile maps of thousands of entries are read and cleared.
-const CONVERGED_SECONDS_MAX: u32 = 60;
-
 async fn refused(cluster: &Cluster) -> Value {
     let status = cluster.status().await.unwrap();
     status["nodes"][0]["refusedRecords"].clone()
@@ -95,11 +92,11 @@ async fn services_beyond_the_map_are_named_counted_and_taken_when_there_is_room(
     for batch in big_services(fitting) {
         a.apply(&batch).await.unwrap();
     }
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     assert_eq!(refused(a).await, json!({}));
     let late = big_services(1).concat().replace("name: s0", "name: late");
     a.apply(&late).await.unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     until_refused(a).await;
     let log = std::fs::read_to_string(a.node(0).agent().unwrap().log()).unwrap();
     assert!(
@@ -114,7 +111,7 @@ async fn services_beyond_the_map_are_named_counted_and_taken_when_there_is_room(
 
     // One service is deleted. The refused one gets its room without being changed.
     a.run_cli(&["delete", "service", "shop/s7"]).await.unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     assert!(holds_first_port(&lab, "late").await);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
@@ -239,7 +236,7 @@ async fn a_map_that_somebody_else_has_filled_is_named_counted_and_cleared() {
     })
     .await
     .unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     let said = format!("the map frontends is full: it holds {FRONTENDS_MAX} entries at most");
     assert!(log(a).contains(&said), "{}", log(a));
     assert!(holds_first_port(&lab, "web").await);

@@ -218,7 +218,7 @@ async fn names_work_while_no_agent_runs(scene: &mut Scene) {
     cluster.apply(&manifests).await.unwrap();
     let node = cluster.node(1);
     let limited = node.add_pod(NAMESPACE, "limited").await.unwrap();
-    cluster.wait_converged(20).await.unwrap();
+    cluster.wait_converged().await.unwrap();
     let full = |name: &str| format!("{name}.shop.svc.clusterset.local.");
     let (may, may_not) = (full("abroad"), full("orders"));
     assert!(resolves(&limited, &may).await);

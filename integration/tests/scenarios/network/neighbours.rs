@@ -33,7 +33,7 @@ async fn cluster(nodes: usize) -> (Lab, Vec<Pod>, Vec<Process>) {
         servers.push(serve(&pod, "serve").await.unwrap());
         pods.push(pod);
     }
-    lab.cluster(0).wait_converged(60).await.unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
     (lab, pods, servers)
 }
 

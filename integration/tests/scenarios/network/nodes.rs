@@ -14,8 +14,6 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::scenario::{NAMESPACE, one_cluster, until, workload};
 use nix::sys::signal::Signal;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
-
 async fn metric(lab: &Lab, line_start: &str) -> f64 {
     let mut command = command_in(lab.cluster(0).server_netns(), None, Path::new("curl"));
     let output = run(command.args(["-sf", "http://127.0.0.1:9962/metrics"]))
@@ -57,7 +55,7 @@ async fn a_node_gets_no_address_that_is_not_its_own() {
     let lab = one_cluster(1).await.unwrap();
     let a = lab.cluster(0);
     a.apply(&workload("web", "web")).await.unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     let (n1_v4, _) = a.node(0).underlay_addresses();
     let (n2_v4, _) = a.node(1).underlay_addresses();
     let hello = |underlay: &str| Hello {
@@ -197,7 +195,7 @@ async fn a_second_agent_of_a_node_gives_way_to_the_first() {
     // The original goes on and keeps its addresses.
     let status = node.agent_status().await.unwrap();
     assert_eq!(status["server_connected"], true, "{status}");
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     let status = a.status().await.unwrap();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 1, "{status}");
     assert_eq!(
@@ -257,10 +255,7 @@ async fn an_agent_without_a_bpffs_or_with_foreign_pins_says_so_and_touches_nothi
     assert!(!Path::new(&pin).exists());
     let mut lab = lab;
     lab.cluster_mut(0).node_mut(0).start_agent().await.unwrap();
-    lab.cluster(0)
-        .wait_converged(CONVERGED_SECONDS_MAX)
-        .await
-        .unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 
@@ -349,7 +344,7 @@ async fn the_cni_plugin_answers_in_the_specifications_form_whatever_is_down() {
     a.apply(&(workload("web", "web") + &workload("cached", "web")))
         .await
         .unwrap();
-    a.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    a.wait_converged().await.unwrap();
     let mut pod = a.node(0).prepare_pod(NAMESPACE, "web").await.unwrap();
     let version = pod.cni("VERSION").await.unwrap();
     assert_eq!(

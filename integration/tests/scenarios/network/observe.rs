@@ -27,7 +27,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Longest time for a new flow to reach its client.
 const FLOW_MAX: Duration = clustermesh_integration::scenario::WAIT;
 const PORT: u16 = 5432;
@@ -93,7 +92,7 @@ impl Shop {
         let server = db.start("serve", &arguments).await.unwrap();
         cluster.apply(POLICY).await.unwrap();
         cluster.apply(SERVICE).await.unwrap();
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
         Self {
             lab,
             db,

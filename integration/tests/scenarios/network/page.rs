@@ -8,7 +8,6 @@ use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, workload};
 use nix::sys::signal::Signal;
 
-const CONVERGED_SECONDS_MAX: u32 = 60;
 const SERVICES: usize = 200;
 const FLOWS_PER_SECOND: &str = "2000";
 /// Port of the services' only backend.
@@ -46,7 +45,7 @@ async fn three_clusters_two_hundred_services_and_two_thousand_flows_a_second() {
     let server = node.add_pod(NAMESPACE, names[1]).await.unwrap();
     let serve = ["serve", "--name", "server", "--tcp", PORT];
     let _server = server.start("serve", &serve).await.unwrap();
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    cluster.wait_converged().await.unwrap();
     let to = server.address(false).unwrap();
     let spread = ["spread", "--to", to, "--per-second", FLOWS_PER_SECOND];
     let sender = client.start("spread", &spread).await.unwrap();

@@ -9,7 +9,6 @@ use clustermesh_integration::scenario::{ipcache_identity, until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-const CONVERGED_SECONDS_MAX: u32 = 30;
 /// A connection attempt that takes longer has failed.
 const CONNECT_MS_MAX: &str = "5000";
 
@@ -73,7 +72,7 @@ async fn pods_are_reached_without_their_addresses_until_a_policy_needs_these() {
     lab.cluster(0).apply(POLICY).await.unwrap();
     let is_pod = |identity| identity > RESERVED_IDENTITY_MAX;
     until_identity(&lab, address, "the pod has its identity", is_pod).await;
-    let converged = lab.cluster(0).wait_converged(CONVERGED_SECONDS_MAX).await;
+    let converged = lab.cluster(0).wait_converged().await;
     converged.unwrap();
     all_backends_answer(&lab, &pods).await.unwrap();
     let report = connects.finish().await.unwrap();

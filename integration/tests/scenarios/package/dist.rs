@@ -8,7 +8,6 @@ use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
 use clustermesh_integration::scenario::{NAMESPACE, workload};
 use tokio::process::Command;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Programs of a debug build have hundreds of megabytes. Beside other tests, packing them takes minutes.
 const PACKING_MAX: Duration = Duration::from_secs(600);
 
@@ -59,7 +58,7 @@ async fn a_server_and_an_agent_run_from(package: &Path) {
     let cluster = lab.cluster(0);
     cluster.apply(&workload("w", "app")).await.unwrap();
     cluster.node(0).add_pod(NAMESPACE, "w").await.unwrap();
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    cluster.wait_converged().await.unwrap();
     lab.remove().await;
 }
 

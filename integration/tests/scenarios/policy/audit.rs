@@ -16,7 +16,6 @@ use serde_json::Value;
 
 use crate::verdict::Drops;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
 const DATABASE_PORT: u16 = 5_432;
 /// Time limit of an attempt that a loop repeats.
 const ATTEMPT_MS: &str = "400";
@@ -109,7 +108,7 @@ async fn policies_on_trial_drop_nothing_and_their_effect_is_known_beforehand() {
     let enforce = async |lab: &Lab, mode: &str| {
         let cluster = lab.cluster(0);
         cluster.apply(&POLICY.replace("MODE", mode)).await.unwrap();
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     };
     let drops = Drops::of(&lab);
     let assert_reached = async |expected: [bool; 3], when: &str| {
@@ -169,10 +168,7 @@ async fn policies_on_trial_drop_nothing_and_their_effect_is_known_beforehand() {
     node.stop_agent(Signal::SIGTERM).await.unwrap();
     node.edit_config(|text| format!("policy_mode = \"audit\"\n{text}"));
     node.start_agent().await.unwrap();
-    lab.cluster(0)
-        .wait_converged(CONVERGED_SECONDS_MAX)
-        .await
-        .unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
     assert_reached([true; 3], "a node on trial").await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
@@ -227,7 +223,7 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     let (web, free) = (pod(&lab, 0, "web").await, pod(&lab, 0, "free").await);
     let cluster = lab.cluster(0);
     cluster.apply(NAMES_POLICY).await.unwrap();
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    cluster.wait_converged().await.unwrap();
     let at = |host: &str| format!("{host}:{PORT}");
     let (allowed, other) = (at(ADDRESSES[0]), at(OTHER));
     // Nobody has asked for the name yet.
@@ -273,10 +269,7 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     assert!(reaches(&web, &allowed, WAIT_MS).await, "no agent");
     let node = lab.cluster_mut(0).node_mut(0);
     node.start_agent().await.unwrap();
-    lab.cluster(0)
-        .wait_converged(CONVERGED_SECONDS_MAX)
-        .await
-        .unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
     assert!(reaches(&web, &allowed, WAIT_MS).await, "another agent");
 
     // Without a proxy, a rule about HTTP closes its port. The status says why.
@@ -300,7 +293,7 @@ async fn pods_resolve_names_within_their_limits_while_the_agent_is_away() {
     let (web, free) = (pod(&lab, 0, "web").await, pod(&lab, 0, "free").await);
     let cluster = lab.cluster(0);
     cluster.apply(NAMES_POLICY).await.unwrap();
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    cluster.wait_converged().await.unwrap();
     let node = cluster.node(0);
     let mut standby = node.command(&node.binaries().join("clustermesh-node"));
     let standby = standby

@@ -20,7 +20,6 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use crate::verdict::Drops;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
 const DATABASE_PORT: u16 = 5432;
 const OTHER_PORT: u16 = 5433;
 /// Port of a node that is forwarded to the database.
@@ -146,7 +145,7 @@ impl Shop {
 
     async fn converge(&self) {
         for cluster in self.lab.clusters() {
-            cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+            cluster.wait_converged().await.unwrap();
         }
     }
 

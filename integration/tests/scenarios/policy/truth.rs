@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 use crate::verdict::Drops;
 
-const CONVERGED_SECONDS_MAX: u32 = 20;
 /// Pods, in the order of the tables' rows and columns.
 const PODS: [&str; 9] = [
     "x/a", "x/b", "x/c", "y/a", "y/b", "y/c", "z/a", "z/b", "z/c",
@@ -156,7 +155,7 @@ async fn every_cell_of_the_truth_tables_is_as_connections_find_it() {
         std::fs::write(&path, world.policies(table)).unwrap();
         let file = path.to_str().unwrap();
         cluster.run_cli(&["apply", "-f", file]).await.unwrap();
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
         let expected = allowed(table);
         let denied = drops.denied().unwrap();
         let mut answered = world.ask(&all, ATTEMPT_MS).await;

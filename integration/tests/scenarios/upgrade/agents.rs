@@ -20,7 +20,6 @@ use tokio::process::Command;
 
 use super::reports::Reports;
 
-const CONVERGED_SECONDS_MAX: u32 = 30;
 /// The releases, and the layouts of their maps.
 const LAYOUTS: [(&str, u32); 2] = [(older::LAYOUT_4, 4), (older::LAYOUT_6, 6)];
 /// Maps that must stay the same, because pods and sockets use them while programs are replaced.
@@ -164,7 +163,7 @@ async fn under_traffic((commit, layout): (&str, u32), encryption: &'static str) 
     })
     .await
     .unwrap();
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    cluster.wait_converged().await.unwrap();
 
     for (index, signal) in [(0, Signal::SIGTERM), (1, Signal::SIGKILL)] {
         let node = lab.cluster_mut(0).node_mut(index);
@@ -173,7 +172,7 @@ async fn under_traffic((commit, layout): (&str, u32), encryption: &'static str) 
         node.start_agent_of(&program).await.unwrap();
         // One node runs the earlier agent, the other one today's.
         let cluster = lab.cluster(0);
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
         all_reach_all(&pods).await.unwrap();
     }
     lab.cluster_mut(0).set_programs(&today);
@@ -181,7 +180,7 @@ async fn under_traffic((commit, layout): (&str, u32), encryption: &'static str) 
     late.set_programs(&today);
     late.delete().await.unwrap();
     let cluster = lab.cluster(0);
-    cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    cluster.wait_converged().await.unwrap();
 
     streams.finish().await.unwrap();
     let connects = connects.finish().await.unwrap();

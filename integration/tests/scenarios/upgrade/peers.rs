@@ -11,7 +11,6 @@ use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
 
-const CONVERGED_SECONDS_MAX: u32 = 60;
 const CONFIG: &str = "cilium/cluster-config/a";
 const SERVICE: &str = "cilium/state/services/v1/a/shop/web";
 const SLICES: &str = "cilium/cache/endpointslices/v1/a/";
@@ -41,7 +40,7 @@ async fn publish(a: &Cluster, b: &Cluster, mode: EndpointSlicesExportMode) {
     })
     .await
     .unwrap();
-    b.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+    b.wait_converged().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -102,7 +102,7 @@ async fn opens(commit: &str) {
     let revision = expected["kept"]["revision"].as_i64().unwrap();
     assert_eq!(kept(a, revision).await, expected["kept"]);
     let pod = a.node(0).add_pod(NAMESPACE, "web-0").await.unwrap();
-    a.wait_converged(60).await.unwrap();
+    a.wait_converged().await.unwrap();
     let status = a.node(0).agent_status().await.unwrap();
     assert_eq!(status["refused_records"], json!({}), "{status}");
     assert_eq!(
@@ -154,7 +154,7 @@ async fn record() {
             a.apply(LATER_MANIFESTS).await.unwrap();
         }
         until_known(a, "b", "web").await;
-        a.wait_converged(60).await.unwrap();
+        a.wait_converged().await.unwrap();
         let identity = a.workload_identity(NAMESPACE, "web-0").await.unwrap();
         let backup = lab.folder().join("backup");
         a.run_cli(&["snapshot", "save", text(&backup)])

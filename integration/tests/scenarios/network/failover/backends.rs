@@ -8,7 +8,7 @@ use clustermesh_integration::traffic::resolver::ResolverReport;
 use nix::sys::signal::Signal;
 
 use super::config;
-use super::world::{CONVERGED_SECONDS_MAX, Client, NODE_MS_MAX, PORT, UDP_PORT, World, service};
+use super::world::{Client, NODE_MS_MAX, PORT, UDP_PORT, World, service};
 
 /// Connections to a program that hangs fail for less time than this. A program counts as hanging after two seconds.
 pub const HANG_MS_MAX: u64 = 5_000;
@@ -124,7 +124,7 @@ async fn a_failing_check_costs_no_connection(world: &World, client: &Client) {
         format!("  checks:\n    - type: HTTP\n      port: {HEALTH_PORT}\n      path: /healthz\n");
     for cluster in world.lab.clusters() {
         cluster.apply(&service("none", &check)).await.unwrap();
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     let event_ms = now_ms();
@@ -147,7 +147,7 @@ async fn a_failing_check_costs_no_connection(world: &World, client: &Client) {
     // The health pages end with this function.
     for cluster in world.lab.clusters() {
         cluster.apply(&service("none", "")).await.unwrap();
-        cluster.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        cluster.wait_converged().await.unwrap();
     }
 }
 
@@ -160,7 +160,7 @@ async fn clusters_get_their_shares(world: &World, client: &Client) {
     ] {
         let preference = format!("  clusters:\n    {preference}\n");
         home.apply(&service("none", &preference)).await.unwrap();
-        home.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        home.wait_converged().await.unwrap();
         let to = &client.services[0];
         let probe = ["probe", "--to", to, "--attempts", "600", "--every-ms", "1"];
         let seen = client.pod.traffic(&probe).await.unwrap();

@@ -20,8 +20,6 @@ pub const WATCHED: Duration = Duration::from_secs(6);
 pub const BEFORE: Duration = Duration::from_secs(2);
 /// They are watched for at least this long after the last failure that is allowed.
 const SETTLED: Duration = Duration::from_secs(4);
-/// Longest that convergence may take.
-pub const CONVERGED_SECONDS_MAX: u32 = 30;
 pub const PORT: u16 = 8080;
 /// UDP port of the backends.
 pub const UDP_PORT: u16 = 5353;
@@ -73,7 +71,7 @@ impl World {
     /// uses both families of the service.
     pub async fn client(&mut self, cluster: usize, names: &[&str]) -> Client {
         let home = self.lab.cluster(cluster);
-        home.wait_converged(CONVERGED_SECONDS_MAX).await.unwrap();
+        home.wait_converged().await.unwrap();
         let pod = home.node(0).add_pod(NAMESPACE, "client").await.unwrap();
         let mut services = Vec::new();
         for v6 in [false, true] {

@@ -86,9 +86,6 @@ async fn sigstop_of_the_leader_gives_no_stale_read_when_it_goes_on() -> Result<(
     .await
 }
 
-/// Longest time for agents and peers to get everything that was written while a replica was away.
-const CONVERGED_SECONDS_MAX: u32 = 30;
-
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_and_peers_move_on_whichever_replica_is_killed() -> Result<()> {
     let config = LabConfig {
@@ -114,7 +111,7 @@ async fn agents_and_peers_move_on_whichever_replica_is_killed() -> Result<()> {
             .await?;
             let added = lab.cluster(0).node(0).add_pod(NAMESPACE, &name).await;
             added.with_context(|| format!("without the replica at place {index}"))?;
-            lab.cluster(0).wait_converged(CONVERGED_SECONDS_MAX).await?;
+            lab.cluster(0).wait_converged().await?;
             until("the other cluster's copy", || async {
                 let known = lab.cluster(1).endpoint_count().await?;
                 Ok((known > index).then_some(()))
@@ -122,7 +119,7 @@ async fn agents_and_peers_move_on_whichever_replica_is_killed() -> Result<()> {
             .await?;
             lab.cluster_mut(0).replica_mut(index).start().await?;
         }
-        lab.cluster(1).wait_converged(CONVERGED_SECONDS_MAX).await
+        lab.cluster(1).wait_converged().await
     })
     .await
 }
