@@ -107,7 +107,8 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	$(STEP) "clippy" cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 	$(STEP) "clippy on the kernel programs" cargo clippy --locked -p clustermesh-ebpf-programs --profile ebpf -- -D warnings
 	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(WORKSPACE) --no-deps --quiet
-	@integration/wording.py --self-test && integration/wording.py && integration/links.py
+	@integration/wording.py --self-test && integration/wording.py
+	@integration/links.py --self-test && integration/links.py
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck $(SCRIPTS)'
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
