@@ -15,7 +15,7 @@ const SEGS_IN: usize = 35;
 /// TCP sends an unanswered SYN or SYN-ACK again after this time (RFC 6298, 2.1).
 pub const FIRST_RETRANSMISSION: Duration = Duration::from_secs(1);
 
-/// What the kernel has counted of a connection.
+/// The kernel's counts of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct TcpInfo {
     round_trip: Duration,

@@ -142,7 +142,7 @@ fn add_statements(text: &str, found: &mut BTreeSet<String>) {
     }
 }
 
-/// What goes over the wire and what is stored, according to the protobuf files of a source tree.
+/// The calls and the sent and stored fields, according to the protobuf files of a source tree.
 fn messages(tree: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for folder in ["api", "clustermesh-server"] {

@@ -53,7 +53,7 @@ fn config() -> LabConfig {
     }
 }
 
-/// What an upgrade must keep. `revision` is the store's at the time of the recording.
+/// The state that an upgrade must keep. `revision` is the store's at the time of the recording.
 async fn kept(cluster: &Cluster, revision: i64) -> Value {
     let content = content(&cluster.store().unwrap(), revision).await;
     let records = content.records.iter().map(|record| {
