@@ -1,9 +1,11 @@
 //! Replicas of one group as real processes on loopback.
 
 use std::net::{SocketAddr, TcpListener};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self, UnixListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use clustermesh_api::etcd::rpc::maintenance_client::MaintenanceClient;
@@ -20,19 +22,17 @@ pub const REPLICAS: usize = 3;
 /// choice and its use.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// A free port, never the same twice in this process.
+/// A free port that no other test has been given, in this process or in another one that still runs.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let span = PORTS.end - PORTS.start;
-    // Other processes of this test start at other ports.
-    let begin = u16::try_from(std::process::id() % u32::from(span)).unwrap();
-    loop {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + begin.wrapping_add(step) % span;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
+    static RESERVED: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
+    let reserve = |port: &u16| {
+        let name =
+            net::SocketAddr::from_abstract_name(format!("clustermesh-test-port-{port}")).unwrap();
+        let reservation = UnixListener::bind_addr(&name).ok()?;
+        RESERVED.lock().unwrap().push(reservation);
+        TcpListener::bind(("127.0.0.1", *port)).ok()
+    };
+    PORTS.clone().find(|port| reserve(port).is_some()).unwrap()
 }
 
 /// One replica as a process.
