@@ -6,7 +6,7 @@ use clustermesh_client::Client;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::support::{PATIENCE, put};
+use crate::support::{PATIENCE, is_untimed, put};
 
 /// Longest time for one put. This is far more than a put takes on a quiet server, and far less than on a stuck
 /// one.
@@ -53,16 +53,14 @@ impl Bystander {
         }
     }
 
-    /// Fails if a put failed or took too long, or if puts took far longer than before. `make test` may run on a busy
-    /// machine and leaves the times to `make test-store`.
+    /// Fails if a put failed or took too long, or if puts took far longer than before.
     pub async fn was_not_disturbed(self) {
         let _gone = self.stop.send(());
         let mut taken = self.task.await.unwrap();
         let half = median(&mut taken);
         let (quiet, worst) = (self.quiet, taken.last().unwrap());
-        let is_untimed = std::env::var_os("CLUSTERMESH_UNTIMED").is_some();
         assert!(
-            is_untimed || *worst < WORST_PUT && half < SLOWED * quiet + SLOWED_BY,
+            is_untimed() || *worst < WORST_PUT && half < SLOWED * quiet + SLOWED_BY,
             "of {} puts half took {half:?}, {quiet:?} before, and one {worst:?}",
             taken.len()
         );

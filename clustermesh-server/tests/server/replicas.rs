@@ -98,7 +98,10 @@ async fn kill_9_of_the_leader_loses_nothing_that_was_acknowledged() {
         acknowledged.len(),
         longest.as_millis()
     );
-    assert!(longest < Duration::from_secs(15), "{longest:?}");
+    assert!(
+        crate::support::is_untimed() || longest < Duration::from_secs(15),
+        "{longest:?}"
+    );
     for index in all {
         let client = group.client(index);
         for key in &acknowledged {

@@ -20,6 +20,11 @@ use crate::group::Group;
 /// Longest wait for anything that a test expects.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
+/// `make test` may run on a busy machine. It leaves measured times to `make test-store`.
+pub fn is_untimed() -> bool {
+    std::env::var_os("CLUSTERMESH_UNTIMED").is_some()
+}
+
 /// Waits for `future`, with a name for the failure.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future)

@@ -55,7 +55,10 @@ pub async fn across_clusters(scene: &mut Scene) -> Result<Measured> {
 async fn pair(scene: &Scene, from: &str, to: &str) -> Result<Measured> {
     let mut figures = Vec::new();
     for v6 in [false, true] {
-        let ping = scene.pod(from)?.ping(&target(scene, to, v6)?).await?;
+        let ping = scene
+            .pod(from)?
+            .ping_within(&target(scene, to, v6)?, scene.seconds_max())
+            .await?;
         let report = scene
             .probe(from, &scene.backend(to, v6)?, CONNECTIONS)
             .await?;

@@ -308,10 +308,20 @@ impl Pod {
     /// Pings an address three times, fast. Returns the average round trip in microseconds.
     ///
     /// # Errors
-    /// When no answer comes.
+    /// When no answer comes within two seconds.
     pub async fn ping(&self, address: &str) -> Result<f64> {
+        self.ping_within(address, 2).await
+    }
+
+    /// As [`Self::ping`]. Outside a loop, a path through a process needs a limit that only ends a hang.
+    ///
+    /// # Errors
+    /// When no answer comes within `seconds`.
+    pub async fn ping_within(&self, address: &str, seconds: u64) -> Result<f64> {
+        let seconds = seconds.to_string();
         let mut command = self.ping_command();
-        let output = run(command.args(["-n", "-c", "3", "-i", "0.01", "-W", "2", address])).await?;
+        let output =
+            run(command.args(["-n", "-c", "3", "-i", "0.01", "-W", &seconds, address])).await?;
         parse_ping_micros(&String::from_utf8_lossy(&output.stdout))
     }
 

@@ -12,7 +12,7 @@ use clustermesh_integration::scenario::encrypted::{
     Streams, all_backends_answer, all_reach_all, nodes_reach_pods, nothing_in_clear, pods,
     pods_reach_nodes, until_epoch,
 };
-use clustermesh_integration::scenario::{NAMESPACE, until};
+use clustermesh_integration::scenario::{NAMESPACE, WAIT_SECONDS_MAX, until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -130,7 +130,7 @@ async fn direct_routing_is_encrypted(underlay_v6: bool) {
         })
         .await
         .unwrap();
-        pods[1].ping(target).await.unwrap();
+        pods[1].ping_within(target, WAIT_SECONDS_MAX).await.unwrap();
     }
     for cluster in lab.clusters() {
         for node in cluster.nodes() {

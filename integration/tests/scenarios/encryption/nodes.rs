@@ -17,7 +17,7 @@ use clustermesh_integration::scenario::encrypted::{
     all_reach_all, kill_device, nodes_in_clear, nothing_in_clear, pods, until_epoch,
     until_first_reaches_all, until_traffic,
 };
-use clustermesh_integration::scenario::{until, until_after};
+use clustermesh_integration::scenario::{WAIT_SECONDS, until, until_after};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -40,11 +40,16 @@ async fn two_nodes(encryption: &'static str) -> Lab {
     Lab::build(config).await.unwrap()
 }
 
+/// For loops, and for nodes that must not answer.
 async fn ping(from: &Node, to: &Node) -> anyhow::Result<()> {
+    ping_within(from, to, "1").await
+}
+
+async fn ping_within(from: &Node, to: &Node, seconds: &str) -> anyhow::Result<()> {
     let (v4, v6) = to.underlay_addresses();
     for address in [v4, v6] {
         let mut command = from.command(Path::new("ping"));
-        command.args(["-n", "-c", "2", "-i", "0.05", "-W", "1", &address]);
+        command.args(["-n", "-c", "2", "-i", "0.05", "-W", seconds, &address]);
         run(&mut command).await?;
     }
     Ok(())
@@ -85,17 +90,26 @@ async fn all_talk(lab: &Lab) {
     let program = nodes[0].binaries().join("clustermesh-lab-traffic");
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.netns() != from.netns()) {
-            ping(from, to).await.unwrap();
+            ping_within(from, to, WAIT_SECONDS).await.unwrap();
             let (v4, v6) = to.underlay_addresses();
             for address in [v4, v6] {
                 let mut fragments = from.command(Path::new("ping"));
                 fragments.args([
-                    "-n", "-c", "2", "-i", "0.05", "-W", "5", "-s", "4000", &address,
+                    "-n",
+                    "-c",
+                    "2",
+                    "-i",
+                    "0.05",
+                    "-W",
+                    WAIT_SECONDS,
+                    "-s",
+                    "4000",
+                    &address,
                 ]);
                 run(&mut fragments).await.unwrap();
                 let to = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
                 let mut command = from.command(&program);
-                command.args(["probe", "--to", &to, "--attempts", "5"]);
+                command.args(["probe", "--patient", "--to", &to, "--attempts", "5"]);
                 let output = run(&mut command).await.unwrap();
                 let text = String::from_utf8_lossy(&output.stdout).into_owned();
                 let report: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();

@@ -17,7 +17,7 @@ use clustermesh_integration::scenario::encrypted::{
     nothing_in_clear, pods, pods_reach_nodes, serve, until_epoch, until_first_reaches_all,
     until_traffic,
 };
-use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::scenario::{NAMESPACE, WAIT_SECONDS, until, workload};
 use futures_util::future::join_all;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -464,11 +464,11 @@ async fn a_node_that_boots_while_its_server_is_away_sends_nothing_in_clear() {
         pod.address(false).unwrap().to_owned(),
     );
     let mut ping = node.command(Path::new("ping"));
-    run(ping.args(["-n", "-c", "1", "-W", "5", &router]))
+    run(ping.args(["-n", "-c", "1", "-W", WAIT_SECONDS, &router]))
         .await
         .unwrap();
     let mut ping = node.command(Path::new("ping"));
-    run(ping.args(["-n", "-c", "1", "-W", "5", &own]))
+    run(ping.args(["-n", "-c", "1", "-W", WAIT_SECONDS, &own]))
         .await
         .unwrap();
     let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();

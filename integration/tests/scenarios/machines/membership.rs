@@ -11,7 +11,9 @@ use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::nothing_in_clear;
-use clustermesh_integration::scenario::{NAMESPACE, until, until_both_reach, workload};
+use clustermesh_integration::scenario::{
+    NAMESPACE, ipcache_identity, until, until_both_reach, workload,
+};
 use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 
 use crate::verdict::Drops;
@@ -111,8 +113,7 @@ async fn a_pasted_line_makes_a_machine_a_member_a_client_and_a_backend() {
     let own = listed[0]["addresses"][0].as_str().unwrap();
     let seen = until("the machine's identity on the node", || async {
         let bpffs = a.node(0).bpffs();
-        let seen =
-            clustermesh_integration::scenario::ipcache_identity(&bpffs, own.parse()?).await?;
+        let seen = ipcache_identity(&bpffs, own.parse()?).await?;
         Ok(seen.filter(|seen| u64::from(*seen) == identity))
     });
     seen.await.unwrap();
@@ -323,6 +324,11 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
     .unwrap();
     let ms = promise::ms(begun.elapsed());
     promise::check("a revoked VM is cut off", ms, CUT_OFF_MS_MAX).unwrap();
+    // A busy machine may have been silent, too. But now the node has applied the revocation.
+    a.wait_converged().await.unwrap();
+    let seen = ipcache_identity(&a.node(0).bpffs(), addresses[0]).await;
+    assert_ne!(seen.unwrap().map(u64::from), listed[0]["identity"].as_u64());
+    assert!(!reaches(web, addresses[0], DB_PORT).await && !reaches_web().await);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 

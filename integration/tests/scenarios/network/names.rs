@@ -7,6 +7,7 @@ use clustermesh_integration::lab::host::{run, run_unchecked};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 use nix::sys::signal::Signal;
@@ -299,7 +300,7 @@ async fn new_connections_leave_an_evacuated_cluster_and_established_ones_live() 
     let mut took = Duration::MAX;
     for attempt in 1..=ATTEMPTS_MAX {
         took = evacuate_b(&scene, &abroad).await;
-        if took < EVACUATED_MAX || attempt == ATTEMPTS_MAX {
+        if took < EVACUATED_MAX || promise::is_trial() || attempt == ATTEMPTS_MAX {
             break;
         }
         b.run_cli(&["evacuate", "b", "--undo"]).await.unwrap();
@@ -308,7 +309,8 @@ async fn new_connections_leave_an_evacuated_cluster_and_established_ones_live() 
             until_answered_by(client, NAME, &["web-a", "web-b"]).await;
         }
     }
-    assert!(took < EVACUATED_MAX, "new connections moved after {took:?}");
+    let what = "new connections leave an evacuated cluster";
+    promise::check(what, promise::ms(took), promise::ms(EVACUATED_MAX)).unwrap();
     for client in &scene.clients {
         let report = probe(client, NAME, 200).await;
         assert_eq!(

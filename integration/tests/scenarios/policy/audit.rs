@@ -420,6 +420,17 @@ async fn a_node_takes_and_sends_what_policies_for_it_allow_and_never_loses_its_s
     let ended_under_policy = web.start("short stream", &stream).await.unwrap();
     cluster.apply(HOST_POLICY).await.unwrap();
     assert_passing([true, false, true, false], "with a policy").await;
+    until("both directions count drops", || async {
+        // Once more, in case a busy machine was silent before the policy came.
+        sends(other).await;
+        let mut list = node.command(Path::new("nft"));
+        let table = run(list.args(["list", "table", "inet", "clustermesh_host"])).await?;
+        let table = String::from_utf8(table.stdout)?;
+        let counts = |line: &&str| line.contains("counter packets") && !line.contains("packets 0 ");
+        Ok((table.lines().filter(counts).count() == 2).then_some(()))
+    })
+    .await
+    .unwrap();
     tokio::time::sleep(HELD).await;
     let report = ended_under_policy.finish().await.unwrap();
     assert_eq!(report["broken"], false, "{report}");

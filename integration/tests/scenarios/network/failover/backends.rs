@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::{NAMESPACE, until};
 use clustermesh_integration::traffic::dial::{Outcomes, now_ms};
 use clustermesh_integration::traffic::resolver::ResolverReport;
@@ -211,7 +212,8 @@ async fn connected_sockets_follow(world: &World, client: &Client) {
         println!("{seen:?}");
         for socket in &seen.sockets {
             assert_eq!(socket.names.last().unwrap(), "web-a2", "{seen:?}");
-            assert!(socket.silence_ms_max < SOCKET_MS_MAX, "{seen:?}");
+            let what = "a connected UDP socket follows its service";
+            promise::check(what, socket.silence_ms_max, SOCKET_MS_MAX).unwrap();
         }
     }
 }
