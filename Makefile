@@ -146,7 +146,7 @@ $(AREAS:%=area-%): area-%: setup-test build
 test-changed: ## The areas whose inputs have changed since their last pass
 	@integration/areas.sh stale | sed 's/^/test-/' | xargs -r $(MAKE) --no-print-directory -k
 
-test-%: setup-test build
+test-%: setup-test references build
 	$(NEXTEST) $(WORKSPACE) --ignore-default-filter -E 'test($*) | (binary(/^($*|scenarios)$$/) - binary(scenarios))'
 
 promises: setup-test build ## Every promised time, alone on the machine: median and worst of 20 trials (TRIALS=n)

@@ -7,8 +7,7 @@ cd "$(dirname "$0")/.."
 passed=integration/areas.passed
 
 # Every file is an input of every area, unless it is named here: an unknown path makes all areas stale, not none.
-never=('*.md' docs .github .ci LICENSE fuzz "$passed" 'integration/*.py')
-agent=(node ebpf egress-gw encryption vm-agent)
+never=({README,ARCHITECTURE,CHANGELOG,CONTRIBUTING,SECURITY}.md docs .github .ci LICENSE fuzz "$passed" integration/{links,wording}.py)
 declare -A unrelated=(
     [egress]="clustermesh-server/kubernetes deploy/kubernetes"
     [encryption]="clustermesh-server/kubernetes deploy/kubernetes vm-agent"
@@ -17,7 +16,7 @@ declare -A unrelated=(
     [network]="clustermesh-server/kubernetes deploy/kubernetes vm-agent"
     [package]=""
     [policy]="clustermesh-server/kubernetes deploy/kubernetes encryption vm-agent"
-    [store]="clustermesh-server/kubernetes deploy ${agent[*]}"
+    [store]="clustermesh-server/kubernetes deploy egress-gw encryption vm-agent"
     [upgrade]="clustermesh-server/kubernetes deploy/kubernetes"
 )
 

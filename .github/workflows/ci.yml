@@ -35,7 +35,7 @@ jobs:
       - name: Install git, make and rustup
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates curl git make zstd
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git make zstd
           curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain none
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -43,6 +43,9 @@ jobs:
         with:
           # Upgrade tests build the released commits.
           fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - uses: actions/cache@v4
         with:
           path: |
