@@ -97,6 +97,8 @@ def main(arguments: list[str]) -> int:
     root = Path(__file__).resolve().parent.parent
     # Files that git does not track yet count, too.
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    # Recordings of releases name the pages of their time.
+    command += ["--", ".", ":!integration/older/*/*"]
     names = subprocess.run(command, cwd=root, check=True, capture_output=True, text=True).stdout.split("\0")
     files = {name: (root / name).read_text("utf-8", "replace") for name in names if (root / name).is_file()}
     found = list(faults(files))
