@@ -47,7 +47,7 @@ pub(super) fn selects(
     });
     let places = selectors.map(|pods| match &pods.node_selector {
         None => Whose::All,
-        Some(nodes) if node.is_none_or(|node| node.is_selected(nodes)) => Whose::Own,
+        Some(nodes) if node.is_none_or(|node| node.is_subject_to(nodes)) => Whose::Own,
         Some(_) => Whose::Others,
     });
     places.min()

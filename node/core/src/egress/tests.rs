@@ -307,6 +307,24 @@ fn a_gateway_serves_pods_of_other_nodes_though_the_policy_is_not_for_its_own() {
 }
 
 #[test]
+fn a_policy_for_the_pods_of_a_named_node_also_holds_on_a_machine() {
+    let spec = r#"{"destinationCIDRs":["203.0.113.0/24"],"selectors":[
+        {"podSelector":{"matchLabels":{"app":"billing"}},"nodeSelector":{"matchLabels":{"kubernetes.io/hostname":"vm"}}}]}"#;
+    let machine = NodeRecord {
+        machine_key: Some("k1".into()),
+        ..NodeRecord::default()
+    };
+    let is_dropped = |node| {
+        let (mut name, policy) = policy("p", spec, &[]);
+        name.namespace = "".into();
+        let mut world = World::new([(name, policy)]);
+        world.node = Some(PolicyNode::new("a", node, &machine, |_| true));
+        world.way(BILLING, "203.0.113.9") == Err("no gateway")
+    };
+    assert_eq!(["vm", "other"].map(is_dropped), [true, false]);
+}
+
+#[test]
 fn the_address_of_a_device_is_known_to_its_gateway() {
     let spec = r#"{"destinationCIDRs":["203.0.113.0/24"]}"#;
     let (name, policy) = policy("p", spec, &["here"]);

@@ -105,7 +105,7 @@ impl PolicyRecords {
     /// Rules of all policies for a node itself.
     fn rules_for_node(&self, cluster: &str, name: &str) -> Vec<&CiliumRule> {
         let node = self.nodes.iter().find(|node| node.is(cluster, name));
-        let is_for = |nodes: &LabelSelector| node.is_some_and(|node| node.is_selected(nodes));
+        let is_for = |nodes: &LabelSelector| node.is_some_and(|node| node.is_subject_to(nodes));
         let rules = self.cilium.values().flat_map(|rules| rules.iter());
         rules
             .filter(|rule| rule.node_selector.as_ref().is_some_and(is_for))
@@ -145,7 +145,7 @@ impl PolicyRecords {
     #[must_use]
     pub fn for_node(&self, cluster: &str, name: &str) -> Vec<PolicyRef> {
         let node = self.nodes.iter().find(|node| node.is(cluster, name));
-        let is_for = |nodes: &LabelSelector| node.is_some_and(|node| node.is_selected(nodes));
+        let is_for = |nodes: &LabelSelector| node.is_some_and(|node| node.is_subject_to(nodes));
         let has_rule = |rules: &CiliumRules| {
             let mut selectors = rules.iter().filter_map(|rule| rule.node_selector.as_ref());
             selectors.any(is_for)

@@ -53,8 +53,14 @@ impl PolicyNode {
         addresses.map(|(ip, _)| IpNetwork::from(*ip))
     }
 
+    /// Whether a policy that the node enforces on itself means it. A machine's name counts here: the machine could ignore the
+    /// policy anyway, and without its name it would lose a restriction.
+    pub(crate) fn is_subject_to(&self, selector: &LabelSelector) -> bool {
+        self.matches(selector, true)
+    }
+
     /// Whether a selector that grants something means it. A machine's name can exclude it, but not include it.
-    pub(crate) fn is_selected(&self, selector: &LabelSelector) -> bool {
+    fn is_selected(&self, selector: &LabelSelector) -> bool {
         self.matches(selector, true) && (!self.is_machine || self.matches(selector, false))
     }
 

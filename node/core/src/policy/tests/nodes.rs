@@ -164,7 +164,11 @@ fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
         records
             .cilium
             .insert(name("/host"), CiliumRules::from([rule]));
-        assert_eq!(!records.for_node("here", "bastion").is_empty(), expected[0]);
+        // A host policy goes by the name, for a machine as for a node.
+        let is_for_it = selector == named;
+        assert_eq!(!records.for_node("here", "bastion").is_empty(), is_for_it);
+        let ingress = clustermesh_api::manifest::PolicyType::Ingress;
+        assert_eq!(records.judge_node("here", "bastion", ingress), is_for_it);
     }
 }
 
