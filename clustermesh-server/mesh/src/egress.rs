@@ -167,15 +167,7 @@ pub(crate) fn apply(
     let existed = before.is_some();
     let before = before.and_then(|kv| StoredEgressGatewayPolicy::decode(&kv.value).ok());
     let machines = NamedMachines::plan(draft, settings, &manifest.spec, before.as_ref());
-    // A map of strings, which serde_json always takes.
-    let encoded = serde_json::to_vec(&machines).unwrap_or_default();
-    let planned = plan_policy(
-        draft,
-        settings,
-        &key,
-        &manifest,
-        &NamedMachines::Keys(machines),
-    );
+    let planned = plan_policy(draft, settings, &key, &manifest, &machines);
     let status = planned.map_err(|source| ApplyError::Egress {
         object: object_name(&kind, &namespace, &name),
         source,
@@ -184,7 +176,7 @@ pub(crate) fn apply(
         status,
         object: manifest,
     };
-    draft.put(machines::key(&namespace, &name), encoded);
+    machines.store(draft, &stored);
     let is_written = draft.put(key, stored.encode());
     Ok(outcome(kind, namespace, name, existed, is_written))
 }
@@ -354,7 +346,7 @@ pub(crate) fn delete(draft: &mut Draft<'_>, namespace: &str, name: &str) -> bool
 /// The result of [`plan_gateways`].
 #[derive(Debug, Default)]
 pub struct Followed {
-    /// The policies that changed.
+    /// The policies whose gateways or machine keys changed.
     pub changed: Vec<String>,
     /// For each node that is no gateway because its pool is empty or its name does not count, a sentence that says so.
     pub left_out: BTreeSet<String>,
@@ -377,7 +369,7 @@ pub fn plan_gateways(
     }
     for (key, mut stored) in policies {
         let (spec, held) = (&stored.object.spec, &stored.status.gateways);
-        let machines = NamedMachines::read(reader, &stored);
+        let machines = NamedMachines::read(reader, settings, &stored);
         // Without its pool the policy keeps the gateways that it has.
         let Ok(planned) = gateways(&draft, settings, &mut memo, spec, &machines, Some(held)) else {
             continue;
@@ -396,7 +388,8 @@ pub fn plan_gateways(
             .gateways
             .retain(|gateway| !sharing.is_elsewhere(gateway));
         sharing.settle(&planned.gateways);
-        if planned == stored.status {
+        let has_adopted = machines.store(&mut draft, &stored);
+        if planned == stored.status && !has_adopted {
             continue;
         }
         if let Some(holders) = &mut memo.holders
@@ -550,10 +543,7 @@ fn named(
                 return Vec::new();
             };
             if !Labelled::new(name, node).has_name(cluster, machines) {
-                memo.left_out.insert(format!(
-                    "machine {cluster}/{name} joined after an egress policy named it: to accept it, delete the policy and \
-                     apply it again, or give the machine the label {HOST_NAME_LABEL}={name}"
-                ));
+                memo.left_out.insert(joined_later(cluster, name));
                 return Vec::new();
             }
             vec![name.clone()]
@@ -562,16 +552,25 @@ fn named(
             let prefix = Kind::Nodes.prefix(tree, cluster);
             let nodes = memo.nodes.entry(prefix);
             let nodes = nodes.or_insert_with_key(|prefix| labelled(reader, prefix));
-            let is_meant =
-                |node: &&Labelled| node.is_selected(selector, node.has_name(cluster, machines));
-            nodes
-                .iter()
-                .filter(is_meant)
-                .map(|node| node.name.clone())
-                .collect()
+            let mut meant = Vec::new();
+            for node in nodes.iter().filter(|node| node.is_selected(selector, true)) {
+                if node.has_name(cluster, machines) || node.is_selected(selector, false) {
+                    meant.push(node.name.clone());
+                } else {
+                    memo.left_out.insert(joined_later(cluster, &node.name));
+                }
+            }
+            meant
         }
         (None, None) => Vec::new(),
     }
+}
+
+fn joined_later(cluster: &str, name: &str) -> String {
+    format!(
+        "machine {cluster}/{name} joined after an egress policy named it: to accept it, delete the policy and \
+         apply it again, or give the machine the label {HOST_NAME_LABEL}={name}"
+    )
 }
 
 /// The nodes below a prefix, in order.

@@ -3,44 +3,64 @@
 //! A machine chooses its own name, so the name alone must not make it a gateway. It counts if the machine was there when the
 //! policy first named it: the operator then meant this machine. Its key is stored beside the policy, so that neither a successor
 //! nor a repeated Apply changes that.
+//!
+//! Earlier releases let every name count, and stored no keys. The machines that count at an upgrade, ours or a peer's, are adopted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use clustermesh_api::keys::{ALLOC_PREFIX, Kind};
-use clustermesh_api::manifest::{EgressGatewayPolicySpec, StoredEgressGatewayPolicy};
-use clustermesh_api::records::Node;
+use clustermesh_api::manifest::{
+    EgressGateway, EgressGatewayPolicySpec, LabelOperator, StoredEgressGatewayPolicy,
+};
+use clustermesh_api::records::{HOST_NAME_LABEL, Node};
 
+use crate::draft::Draft;
 use crate::enrolment::member;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
-/// The machines of one policy, by `CLUSTER/NAME`.
-pub(super) enum NamedMachines {
-    /// SHA-256 of the public key of each.
-    Keys(BTreeMap<String, String>),
-    /// An earlier release has stored the policy. These are its present gateways, which it keeps.
-    Earlier(BTreeSet<String>),
-}
+/// Stands for the key of a peer's node that is not marked as a machine. The peer's upgrade may still show that it is one.
+const UNMARKED: &str = "";
+
+/// The machines of one policy: SHA-256 of the public key of each, by `CLUSTER/NAME`.
+pub(super) struct NamedMachines(BTreeMap<String, String>);
 
 pub(super) fn key(namespace: &str, name: &str) -> Bytes {
     format!("{ALLOC_PREFIX}egress-machines/{namespace}/{name}").into()
 }
 
+fn key_of(stored: &StoredEgressGatewayPolicy) -> Bytes {
+    key(stored.object.namespace(), &stored.object.metadata.name)
+}
+
 impl NamedMachines {
-    pub(super) fn read(reader: &dyn Reader, stored: &StoredEgressGatewayPolicy) -> Self {
-        match reader.get(&key(
-            stored.object.namespace(),
-            &stored.object.metadata.name,
-        )) {
-            // A damaged record names nobody.
-            Some(kv) => Self::Keys(serde_json::from_slice(&kv.value).unwrap_or_default()),
-            None => Self::Earlier(
-                gateways(stored)
-                    .map(|(cluster, node)| id(cluster, node))
-                    .collect(),
-            ),
+    /// The stored keys, and those that are adopted now.
+    pub(super) fn read(
+        reader: &dyn Reader,
+        settings: &ClusterSettings,
+        stored: &StoredEgressGatewayPolicy,
+    ) -> Self {
+        let record = reader.get(&key_of(stored));
+        let is_earlier = record.is_none();
+        // A damaged record names nobody.
+        let before: BTreeMap<String, String> = record
+            .and_then(|kv| serde_json::from_slice(&kv.value).ok())
+            .unwrap_or_default();
+        let mut keys = before.clone();
+        // Once an unmarked node is gone, its name is vacant.
+        keys.retain(|_, key| key != UNMARKED);
+        for (cluster, node) in names(settings, &stored.object.spec).chain(gateways(stored)) {
+            let id = id(cluster, node);
+            let has_counted = is_earlier || before.contains_key(&id);
+            if !keys.contains_key(&id)
+                && let Some(key) = present_key(reader, settings, cluster, node)
+                && (has_counted || key == UNMARKED)
+            {
+                keys.insert(id, key);
+            }
         }
+        Self(keys)
     }
 
     /// The keys for a policy that is being applied over `stored`.
@@ -49,8 +69,8 @@ impl NamedMachines {
         settings: &ClusterSettings,
         spec: &EgressGatewayPolicySpec,
         stored: Option<&StoredEgressGatewayPolicy>,
-    ) -> BTreeMap<String, String> {
-        let before = stored.map(|stored| Self::read(reader, stored));
+    ) -> Self {
+        let before = stored.map(|stored| Self::read(reader, settings, stored));
         let mut new: BTreeSet<(&str, &str)> = names(settings, spec).collect();
         for known in stored
             .iter()
@@ -62,22 +82,28 @@ impl NamedMachines {
         let keys = candidates.filter_map(|(cluster, node)| {
             let id = id(cluster, node);
             let key = match before.as_ref().filter(|_| !new.contains(&(cluster, node))) {
-                Some(Self::Keys(keys)) => keys.get(&id).cloned(),
-                Some(Self::Earlier(held)) if !held.contains(&id) => None,
-                _ => present_key(reader, settings, cluster, node),
+                Some(Self(keys)) => keys.get(&id).cloned(),
+                None => present_key(reader, settings, cluster, node),
             };
             Some((id, key?))
         });
-        keys.collect()
+        Self(keys.collect())
+    }
+
+    /// Stores the keys beside their policy. Returns whether they have changed.
+    pub(super) fn store(&self, draft: &mut Draft<'_>, stored: &StoredEgressGatewayPolicy) -> bool {
+        // A map of strings, which serde_json always takes.
+        let encoded = serde_json::to_vec(&self.0).unwrap_or_default();
+        let is_written = draft.put(key_of(stored), encoded);
+        if is_written {
+            draft.guard(key_of(stored));
+        }
+        is_written
     }
 
     pub(super) fn contains(&self, cluster: &str, node: &str, key_sha256: &str) -> bool {
-        match self {
-            Self::Keys(keys) => keys
-                .get(&id(cluster, node))
-                .is_some_and(|key| key == key_sha256),
-            Self::Earlier(held) => held.contains(&id(cluster, node)),
-        }
+        let key = self.0.get(&id(cluster, node));
+        key.is_some_and(|key| key == key_sha256)
     }
 }
 
@@ -89,10 +115,22 @@ fn names<'a>(
     settings: &'a ClusterSettings,
     spec: &'a EgressGatewayPolicySpec,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    spec.gateways.iter().filter_map(|gateway| {
+    spec.gateways.iter().flat_map(|gateway| {
         let cluster = gateway.cluster.as_deref().unwrap_or(&settings.name);
-        Some((cluster, gateway.node.as_deref()?))
+        names_in(gateway).map(move |name| (cluster, name))
     })
+}
+
+/// The `node` of an entry, or the host names that its selector lists.
+fn names_in(gateway: &EgressGateway) -> impl Iterator<Item = &str> {
+    let selected = gateway.node_selector.iter().flat_map(|selector| {
+        let terms = selector.match_expressions.iter();
+        let terms =
+            terms.filter(|term| term.key == HOST_NAME_LABEL && term.operator == LabelOperator::In);
+        let listed = terms.flat_map(|term| &term.values);
+        listed.chain(selector.match_labels.get(HOST_NAME_LABEL))
+    });
+    gateway.node.iter().chain(selected).map(String::as_str)
 }
 
 fn gateways(stored: &StoredEgressGatewayPolicy) -> impl Iterator<Item = (&str, &str)> {
@@ -111,11 +149,7 @@ fn present_key(
         return member(reader, node).map(|machine| machine.key_sha256);
     }
     let copy = reader.get((Kind::Nodes.cache_prefix(cluster) + node).as_bytes())?;
-    Some(
-        Node::decode(&copy.value)
-            .ok()?
-            .machine()?
-            .key_sha256
-            .clone(),
-    )
+    let copy = Node::decode(&copy.value).ok()?;
+    let key = copy.machine().map(|machine| machine.key_sha256.as_str());
+    Some(key.unwrap_or(UNMARKED).to_owned())
 }

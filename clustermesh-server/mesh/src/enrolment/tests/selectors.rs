@@ -76,11 +76,7 @@ fn selectors_see_only_the_labels_that_the_operator_gave() {
     let others = json!({"nodeSelector": {"matchExpressions": [
         {"key": HOST_NAME_LABEL, "operator": "NotIn", "values": ["gw"]}
     ]}});
-    for gateway in [
-        by_label(ZONE_LABEL, "dmz"),
-        by_label(HOST_NAME_LABEL, "gw"),
-        others,
-    ] {
+    for gateway in [by_label(ZONE_LABEL, "dmz"), others] {
         assert_eq!(apply(&mut lab, &gateway), NONE, "{gateway}");
     }
     assert_eq!(apply(&mut lab, &by_label("app", "db")), ["gw"]);
@@ -171,5 +167,74 @@ fn after_an_upgrade_a_gateway_keeps_its_name_and_loses_its_own_labels() {
         assert_eq!(record(&lab), present);
         assert_eq!(gateways(&mut lab), expected, "{gateway}");
         assert_eq!(apply(&mut lab, &gateway), expected, "{gateway}");
+    }
+}
+
+#[test]
+fn a_host_name_in_a_selector_counts_like_the_field_node() {
+    let listed = json!({"nodeSelector": {"matchExpressions": [
+        {"key": HOST_NAME_LABEL, "operator": "In", "values": ["other", "gw"]}
+    ]}});
+    for gateway in [by_label(HOST_NAME_LABEL, "gw"), listed] {
+        let mut lab = lab(2);
+        arrive(&mut lab, "k1");
+        assert_eq!(apply(&mut lab, &gateway), ["gw"], "{gateway}");
+
+        let plan = plan_revoke_machine(&lab.reader, &lab.settings, "gw").unwrap();
+        commit(&mut lab.reader, plan);
+        arrive(&mut lab, "k2");
+        assert_eq!(apply(&mut lab, &gateway), NONE, "{gateway}");
+        let plan = plan_gateways(&lab.reader, &lab.settings, &Default::default());
+        let told = plan.result.left_out.first().unwrap();
+        assert!(told.contains("machine c1/gw"), "{told}");
+    }
+}
+
+#[test]
+fn a_policy_of_an_earlier_release_keeps_its_machine_over_an_absence() {
+    let mut lab = lab(2);
+    arrive(&mut lab, "k1");
+    apply(&mut lab, &json!({"node": "gw"}));
+    lab.reader
+        .delete(b"clustermesh.io/alloc/egress-machines/shop/billing");
+    assert_eq!(gateways(&mut lab), ["gw"]);
+    let plan = plan_gateways(&lab.reader, &lab.settings, &Default::default());
+    assert_eq!(plan.result.changed, NONE);
+
+    let present = record(&lab).encode();
+    lab.reader.delete(&keys::node("c1", "gw"));
+    assert_eq!(gateways(&mut lab), NONE);
+    lab.reader.put(keys::node("c1", "gw"), present);
+    assert_eq!(gateways(&mut lab), ["gw"]);
+
+    let plan = plan_revoke_machine(&lab.reader, &lab.settings, "gw").unwrap();
+    commit(&mut lab.reader, plan);
+    arrive(&mut lab, "k2");
+    assert_eq!(gateways(&mut lab), NONE);
+}
+
+#[test]
+fn a_machine_of_a_peer_stays_a_gateway_when_the_peer_upgrades() {
+    const COPY: &str = "cilium/cache/nodes/v1/c2/gw";
+    for (was_vacant, expected) in [(false, &["gw"][..]), (true, &[])] {
+        let mut lab = lab(1);
+        arrive(&mut lab, "k1");
+        let (present, mut earlier) = (record(&lab), record(&lab));
+        earlier.extension.as_mut().unwrap().machine = None;
+        lab.reader.put(COPY, earlier.encode());
+        let named = json!({"cluster": "c2", "node": "gw"});
+        assert_eq!(apply(&mut lab, &named), ["gw"]);
+        if was_vacant {
+            lab.reader.delete(COPY.as_bytes());
+            assert_eq!(gateways(&mut lab), NONE);
+        }
+        lab.reader.put(COPY, present.encode());
+        assert_eq!(gateways(&mut lab), expected);
+
+        let mut successor = present;
+        let machine = successor.extension.as_mut().unwrap().machine.as_mut();
+        machine.unwrap().key_sha256 = "another".to_owned();
+        lab.reader.put(COPY, successor.encode());
+        assert_eq!(gateways(&mut lab), NONE);
     }
 }
