@@ -282,7 +282,7 @@ impl Rules {
         node.ip_addresses.retain(|address| {
             address.address_type != AddressType::CiliumInternalIP || !is_link_local(address.ip)
         });
-        let instead = (node.ip_addresses.len() != count).then(|| node.encode());
+        let is_shortened = node.ip_addresses.len() != count;
         let role = |addresses: [Option<IpAddr>; 2], role| {
             addresses.into_iter().flatten().map(move |ip| (ip, role))
         };
@@ -324,15 +324,26 @@ impl Rules {
         if let Some(conflict) = taken {
             return Err(Refusal::Conflict { object, conflict });
         }
-        let mut keys = node.wireguard_keys();
-        if let Some((cluster, holder)) =
-            keys.find_map(|key| owners.contest_key(&self.peer.cluster, key))
-        {
-            return Err(Refusal::KeyTaken {
-                object,
+        let mut contest = |node: &Node| {
+            let mut keys = node.wireguard_keys();
+            let (cluster, holder) =
+                keys.find_map(|key| owners.contest_key(&self.peer.cluster, key))?;
+            Some(Refusal::KeyTaken {
+                object: object.clone(),
                 cluster,
                 holder,
-            });
+            })
+        };
+        let left_out = contest(&node);
+        if left_out.is_some() {
+            let extension = node.extension.as_mut();
+            if let Some(wireguard) = extension.and_then(|own| own.wireguard.as_mut()) {
+                wireguard.next = None;
+            }
+            // The node works without its next key. Without its current one, agents might send to it in plaintext.
+            if let Some(refusal) = contest(&node) {
+                return Err(refusal);
+            }
         }
         owners
             .claim(&self.peer.cluster, &node.name, &ranges)
@@ -344,8 +355,8 @@ impl Rules {
         );
         self.nodes.set(&node.name, addresses);
         Ok(Taken {
-            instead,
-            left_out: None,
+            instead: (is_shortened || left_out.is_some()).then(|| node.encode()),
+            left_out,
         })
     }
 

@@ -83,6 +83,10 @@ impl PeerCopyState {
                     left_out: Some(refusal),
                 }) => self.refuse_again(&key, refusal, instead, copy, changes),
                 Err(refusal) => {
+                    if let RecordKey::Node { name, .. } = &key {
+                        // A node that was copied in part has owned its ranges until now.
+                        self.rules.release_node(owners, name);
+                    }
                     self.usage.remove(&copy);
                     self.refuse_again(&key, refusal, None, copy, changes);
                 }

@@ -147,6 +147,43 @@ fn among_peers_the_earlier_holder_keeps_a_wireguard_key_also_after_a_restart() {
     assert_eq!(keys_of(&later.reconsider(&mut owners)), [copied]);
 }
 
+#[test]
+fn a_node_whose_next_key_is_taken_is_copied_without_it() {
+    use clustermesh_api::records::{NextWireguardKey, Node};
+
+    let text = |letter: char| format!("{letter}{}=", "A".repeat(42));
+    let with_keys = |(key, value): Event, current, next: Option<char>| {
+        let mut node = Node::decode(&value.unwrap()).unwrap();
+        node.wireguard_pub_key = text(current);
+        let extension = node.extension.get_or_insert_default();
+        extension.wireguard.get_or_insert_default().next = next.map(|next| NextWireguardKey {
+            pub_key: text(next),
+            ..NextWireguardKey::default()
+        });
+        (key, Some(node.encode()))
+    };
+    let of_c2 = |key| with_keys(node("n1", "192.0.2.21", "10.2.0.0/24"), key, None);
+    let of_c3 = |current, next| {
+        let node = node_of("c3", 3, "n1", "192.0.2.31", "10.3.0.0/24");
+        with_keys(node, current, next)
+    };
+    let (mut state, mut owners) = c2();
+    state.ingest(&mut owners, &[of_c2('B')]);
+    let mut later = PeerCopyState::new(peer("c3", 3));
+    let outcome = later.ingest(&mut owners, &[of_c3('C', Some('B'))]);
+    assert_eq!(outcome.changes[0].value, of_c3('C', None).1);
+    assert_eq!(reasons(&later), ["duplicate-key"]);
+    assert!(owners.holds("c3", "10.3.0.0/24".parse().unwrap()));
+
+    state.ingest(&mut owners, &[of_c2('D')]);
+    let changes = later.reconsider(&mut owners);
+    assert_eq!(changes[0].value, of_c3('C', Some('B')).1);
+    assert_eq!(reasons(&later), [""; 0]);
+
+    let outcome = later.ingest(&mut owners, &[of_c3('D', Some('B'))]);
+    assert_eq!(outcome.changes[0].value, None);
+}
+
 fn listing(events: &[Event]) -> Vec<(Bytes, Bytes)> {
     events
         .iter()
