@@ -40,6 +40,8 @@ pub(super) fn check_keys(
 ) -> Result<(), ClaimError> {
     let stored = reader.get(&keys::node(&record.cluster, &record.name));
     let stored = stored.and_then(|kv| Node::decode(&kv.value).ok());
+    // An earlier release did not check the keys of a machine, nor mark its record.
+    let stored = stored.filter(|stored| !is_machine || stored.machine().is_some());
     let held: Vec<[u8; 32]> = stored.iter().flat_map(Node::wireguard_keys).collect();
     let new = record.wireguard_keys().filter(|key| !held.contains(key));
     let mut rivals = new.flat_map(|key| rivals(reader, record, key));

@@ -72,7 +72,12 @@ fn repair_node(
     let mut record = stored.clone();
     mark_as_machine(draft, machine, &mut record);
     let is_node = |(cluster, rival): (String, String)| {
-        cluster == settings.name && member(draft, &rival).is_none()
+        if cluster == settings.name {
+            member(draft, &rival).is_none()
+        } else {
+            // This release has checked the keys of a marked record, so there the peer came later.
+            stored.machine().is_none()
+        }
     };
     let has_nodes_key = stored
         .wireguard_keys()

@@ -114,3 +114,24 @@ fn a_machine_loses_a_nodes_key_that_an_earlier_release_let_it_name() {
     assert_eq!(record(&lab, "vm").wireguard_keys().count(), 0);
     says(&mut lab, "vm", &key('B'), None).unwrap_err();
 }
+
+#[test]
+fn a_machine_loses_a_peers_key_only_if_an_earlier_release_let_it_name_it() {
+    let mut lab = mesh();
+    says(&mut lab, "vm", &key('D'), None).unwrap();
+    let of_peer = Node {
+        wireguard_pub_key: key('D'),
+        ..Node::default()
+    };
+    lab.reader
+        .put("cilium/cache/nodes/v1/c2/d", of_peer.encode());
+    assert_eq!(repair(&mut lab), [""; 0]);
+
+    let mut earlier = record(&lab, "vm");
+    earlier.extension.as_mut().unwrap().machine = None;
+    lab.reader.put(keys::node("c1", "vm"), earlier.encode());
+    let error = says(&mut lab, "vm", &key('D'), None).unwrap_err();
+    assert!(error.to_string().contains("node c2/d"), "{error}");
+    assert_eq!(repair(&mut lab), ["vm"]);
+    assert_eq!(record(&lab, "vm").wireguard_keys().count(), 0);
+}
