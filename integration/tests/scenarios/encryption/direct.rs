@@ -20,7 +20,7 @@ use serde_json::Value;
 async fn record_of(node: &Node, from: &Pod, to: &Pod, v6: bool) -> Value {
     let (source, target) = (from.address(v6).unwrap(), to.address(v6).unwrap());
     let is_ping = |record: &Value| record["source"] == source && record["destination"] == target;
-    let ping = async || from.ping(target).await.map(|_| ());
+    let ping = async || from.ping_within(target, WAIT_SECONDS_MAX).await.map(drop);
     node.flow_record(is_ping, ping).await.unwrap()
 }
 
