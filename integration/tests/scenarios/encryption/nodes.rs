@@ -559,11 +559,12 @@ async fn a_key_changes_by_its_age_and_a_damaged_or_copied_one_is_refused_by_name
     // The same key as on another node, as on machines that were copied from one image.
     std::fs::write(&file, &first).unwrap();
     node.start_agent().await.unwrap();
-    let other = lab.cluster(0).node(0);
-    until("a refusal", || async {
-        let status = other.agent_status().await?;
-        let refused = status["refused_records"]["duplicate-key"].as_u64();
-        Ok((refused > Some(0)).then_some(()))
+    let copy = lab.cluster(0).node(1);
+    until("the server's refusal in the copy's log", || async {
+        let log = std::fs::read_to_string(copy.agent()?.log())?;
+        Ok(log
+            .contains("its WireGuard key belongs to node a/n1")
+            .then_some(()))
     })
     .await
     .unwrap();
