@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 
 use crate::device::{Backend, Device, DeviceError, DeviceStatus, Origin};
 use crate::link;
-use crate::socket_client::{ask, connect_now, socket_of};
+use crate::socket_client::{ask, connect_now, socket_of, time_left};
 
 /// Name of the program.
 pub const PROGRAM: &str = "clustermesh-wireguard";
@@ -150,7 +150,8 @@ fn failed(name: &str, action: &'static str, source: io::Error) -> DeviceError {
 /// When something else than our program serves the socket, or it does not end.
 pub fn end_silent(name: &str, socket_dir: &Path) -> Result<(), DeviceError> {
     let failed = |source| failed(name, "end", source);
-    let mut stream = match connect_now(&socket_of(socket_dir, name)) {
+    let socket = socket_of(socket_dir, name);
+    let stream = match connect_now(&socket) {
         Err(error) if is_unserved(&error) => return Ok(()),
         other => other.map_err(failed)?,
     };
@@ -166,13 +167,23 @@ pub fn end_silent(name: &str, socket_dir: &Path) -> Result<(), DeviceError> {
         ))));
     }
     kill(Pid::from_raw(server.pid()), Signal::SIGKILL).map_err(|error| failed(error.into()))?;
-    // The connection ends with the process.
-    stream
-        .set_read_timeout(Some(Duration::from_secs(END_SECONDS_MAX)))
-        .map_err(failed)?;
-    match stream.read(&mut [0]) {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
-        other => other.map(drop).map_err(failed),
+    wait_until_unserved(&socket).map_err(failed)
+}
+
+/// Waits until an ending process has closed its listener. One connection that ends does not show that: the kernel closes
+/// accepted connections first, and a new device's caller would still reach the old listener.
+fn wait_until_unserved(socket: &Path) -> io::Result<()> {
+    let deadline = Instant::now() + Duration::from_secs(END_SECONDS_MAX);
+    loop {
+        let mut stream = match connect_now(socket) {
+            Err(error) if is_unserved(&error) => return Ok(()),
+            other => other?,
+        };
+        stream.set_read_timeout(time_left(deadline)?)?;
+        match stream.read(&mut [0]) {
+            Err(error) if error.kind() != io::ErrorKind::ConnectionReset => return Err(error),
+            _ => {}
+        }
     }
 }
 
@@ -210,20 +221,9 @@ impl Device for ProcessDevice {
     }
 
     fn remove(&self) -> Result<(), DeviceError> {
-        let process = connect_now(&self.socket);
         link::delete(&self.name).map_err(|source| self.failed("remove", source))?;
-        let Ok(mut process) = process else {
-            return Ok(());
-        };
-        // The process ends with its network device, and connections end with the process.
-        let ended = process
-            .set_read_timeout(Some(Duration::from_secs(END_SECONDS_MAX)))
-            .and_then(|()| process.read(&mut [0]));
-        match ended {
-            // It has ended before it accepted the connection.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
-            other => other.map(drop).map_err(|source| self.failed("end", source)),
-        }
+        // The process ends with its network device.
+        wait_until_unserved(&self.socket).map_err(|source| self.failed("end", source))
     }
 }
 
@@ -300,6 +300,17 @@ mod tests {
             let error = ProcessDevice::open(NAME, &options(dir.path())).unwrap_err();
             assert!(matches!(error, DeviceError::NotStarted { .. }), "{error}");
         }
+    }
+
+    #[test]
+    fn a_process_has_not_ended_while_its_listener_is_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = socket_of(dir.path(), NAME);
+        let listener = UnixListener::bind(&socket).unwrap();
+        let ending = std::thread::spawn(move || (0..3).for_each(|_| drop(listener.accept())));
+        wait_until_unserved(&socket).unwrap();
+        assert!(is_unserved(&connect_now(&socket).unwrap_err()));
+        ending.join().unwrap();
     }
 
     /// Serves one connection with `serve`. Returns the error that the client reports.

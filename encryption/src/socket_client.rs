@@ -36,7 +36,7 @@ pub(crate) fn connect_now(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Time until the deadline. Returns an error if it has passed.
-fn time_left(deadline: Instant) -> io::Result<Option<Duration>> {
+pub(crate) fn time_left(deadline: Instant) -> io::Result<Option<Duration>> {
     match deadline.saturating_duration_since(Instant::now()) {
         Duration::ZERO => Err(io::ErrorKind::TimedOut.into()),
         left => Ok(Some(left)),
