@@ -16,16 +16,15 @@ use clustermesh_api::{
     v1::{MeshStatusResponse, NodeStatus, PolicyReport, SendingReport, node_status, peer_status},
 };
 use clustermesh_client::Client;
-use clustermesh_node_core::{
-    EncryptionMode, EncryptionSettings,
-    change::{Change, ClusterName},
-    decode::{Decoder, PROTOCOL_TCP, PROTOCOL_UDP},
-    explain::{
-        Enforcement, Explanation, Fault, Name, NodeReport, PROTOCOL_ICMP, Question, Sending,
-        ServiceAnswer, Stage, Target, Way, World, explain,
-    },
-    reachability::NodeName,
+use clustermesh_explain::{
+    Enforcement, Explanation, Fault, Name, NodeReport, PROTOCOL_ICMP, Question, Sending,
+    ServiceAnswer, Stage, Target, Way, World, explain,
 };
+use clustermesh_node_core::change::Change;
+use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::health::reachability::NodeName;
+use clustermesh_node_core::records::{ClusterName, PROTOCOL_TCP, PROTOCOL_UDP};
+use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
 
 use crate::{
     args::{GlobalArgs, Output},
@@ -339,7 +338,7 @@ fn way_text(way: &Way) -> String {
 #[cfg(test)]
 mod tests {
     use clustermesh_api::v1::{DeadNodes, PeerStatus, ReachabilityReport};
-    use clustermesh_node_core::explain::{Kind, Path, Side, Step, Verdict};
+    use clustermesh_explain::{Kind, Path, Side, Step, Verdict};
 
     use super::*;
 

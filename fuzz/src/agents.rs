@@ -18,8 +18,8 @@ use clustermesh_mesh::claims::{
 use clustermesh_mesh::manifests::plan_apply;
 use clustermesh_mesh::{MapReader, Reader, Step};
 use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::progress::Position;
-use clustermesh_node_core::tables::Tables;
 use clustermesh_node_core::{Model, Settings, UnderlayPath};
 use prost::Message;
 

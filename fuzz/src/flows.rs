@@ -4,7 +4,7 @@ use clustermesh_api::hubble::flow::layer4::Protocol;
 use clustermesh_api::hubble::flow::{Endpoint, Flow, FlowFilter, Ip, Layer4, Tcp};
 use clustermesh_api::hubble::observer::GetFlowsRequest;
 use clustermesh_ebpf_abi::{FlowRecord, v4_mapped};
-use clustermesh_node_core::observer::{End, History, Packed, Query, QueryError, Seen};
+use clustermesh_observer::{End, History, Packed, Query, QueryError, Seen};
 use prost::Message as _;
 
 fn flow() -> Flow {

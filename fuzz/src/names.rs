@@ -1,10 +1,10 @@
 //! DNS messages: queries of pods to a node's resolver, and answers of upstream resolvers.
 
-use clustermesh_node_core::names::{
+use clustermesh_node_core::dns::{
     NamedPort, NamedService, Names, Reply, UDP_ANSWER_BYTES_MAX, answer, failure, is_response_to,
 };
 
-use clustermesh_node_core::observer::OutsideNames;
+use clustermesh_observer::OutsideNames;
 
 /// A query for `LABELS`, of this type, with options behind it.
 fn query(labels: &[&str], kind: u16, more: &[u8]) -> Vec<u8> {

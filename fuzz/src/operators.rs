@@ -5,7 +5,7 @@ use std::path::Path;
 use clustermesh_api::manifest::Manifest;
 use clustermesh_mesh::MapReader;
 use clustermesh_mesh::manifests::plan_apply;
-use clustermesh_node_core::cni;
+use clustermesh_node_core::endpoints::cni;
 use clustermesh_server::config::Config;
 
 use crate::agents::commit;

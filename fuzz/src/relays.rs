@@ -1,6 +1,6 @@
 //! Frames between nodes and relays, without the length before them.
 
-use clustermesh_node_core::relay::{FRAME_BYTES_MAX, Frame, is_data, is_handshake};
+use clustermesh_node_core::encryption::relay::{FRAME_BYTES_MAX, Frame, is_data, is_handshake};
 
 pub(crate) fn frame(bytes: &[u8]) -> bool {
     let Some(frame) = Frame::decode(bytes) else {

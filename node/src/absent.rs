@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::PROBE_MARK;
-use clustermesh_node_core::absent::AbsentPods;
+use clustermesh_node_core::health::ended_pods::AbsentPods;
 use clustermesh_process::Drain;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};

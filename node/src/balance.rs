@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue};
 use clustermesh_ebpf::{Error, Maps};
-use clustermesh_node_core::balance::{
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::lb::external::{
     Entrance, LocalBackends, MAGLEV_WANTED_MAX, OUTSIDE_WANTED_MAX, Outside, health_ports,
     is_of_pod, outside,
 };
-use clustermesh_node_core::ipam::Ipam;
-use clustermesh_node_core::maglev;
+use clustermesh_node_core::lb::maglev;
 use clustermesh_process::Drain;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -274,10 +274,11 @@ impl Task {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::{MAGLEV_ROOM, OUTSIDE_MAX, v4_mapped};
-    use clustermesh_node_core::balance::HostPort;
-    use clustermesh_node_core::change::{
-        BackendEndpoint, BackendPort, Change, Condition, EndpointGroup, NodePort,
-        ServiceDeclaration, ServiceName, ServicePort, SliceRecord, Zone,
+    use clustermesh_node_core::change::Change;
+    use clustermesh_node_core::lb::external::HostPort;
+    use clustermesh_node_core::records::{
+        BackendEndpoint, BackendPort, Condition, EndpointGroup, NodePort, ServiceDeclaration,
+        ServiceName, ServicePort, SliceRecord, Zone,
     };
     use clustermesh_process::drain;
 

@@ -10,11 +10,11 @@ use clustermesh_api::limits::{
 use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_ebpf::abi::TUNNEL_PORT;
-use clustermesh_node_core::locations::{
+use clustermesh_node_core::endpoints::locations::{
     DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, QUEUE_NAME, SOCKET_NAME,
 };
-use clustermesh_node_core::probes::{INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN};
-use clustermesh_node_core::reachability;
+use clustermesh_node_core::endpoints::readiness::{INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN};
+use clustermesh_node_core::health::reachability;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 

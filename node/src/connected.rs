@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{Address, TCP_CHOICES_MAX};
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_process::Drain;
 use tracing::{debug, info, warn};
 

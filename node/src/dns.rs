@@ -15,9 +15,9 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use clustermesh_node_core::change::{ServiceDeclaration, ServiceName};
-use clustermesh_node_core::ipam::Ipam;
-use clustermesh_node_core::names::{Names, Reply, answer, failure, hidden};
+use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
 use clustermesh_process::Drain;
 use clustermesh_process::permits::{Permit, Permits};
 use tracing::{debug, info, warn};

@@ -29,13 +29,13 @@ use clustermesh_ebpf::abi::{
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_egress_gw::{Duty, Faults, TABLE};
 use clustermesh_node_core::Model;
-use clustermesh_node_core::decode::PROTOCOL_TCP;
 use clustermesh_node_core::egress::{
     Compiled, EGRESS_ENTRIES_WANTED_MAX, KnownAddresses, KnownEgress, KnownEntry, Place, Rank,
     Records, Service, Sight, compile, group,
 };
-use clustermesh_node_core::plan::changes;
+use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_node_core::policy::PolicyNode;
+use clustermesh_node_core::records::PROTOCOL_TCP;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tracing::{error, info, warn};

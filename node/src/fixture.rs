@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 
 use clustermesh_ebpf::abi::IdentitySplit;
 use clustermesh_ebpf::{AttachMode, Datapath, Maps, Options};
-use clustermesh_node_core::change::{Change, NodeRecord};
-use clustermesh_node_core::ipam::Attachment;
+use clustermesh_node_core::change::Change;
+use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::progress::Position;
+use clustermesh_node_core::records::NodeRecord;
 use clustermesh_node_core::{IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath};
 use prometheus_client::registry::Registry;
 

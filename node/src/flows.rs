@@ -11,7 +11,7 @@ use clustermesh_ebpf::abi::{
     HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 use clustermesh_ebpf::{FlowReader, Maps};
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::broadcast;
 use tracing::warn;

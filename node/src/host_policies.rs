@@ -249,10 +249,10 @@ mod tests {
     use std::net::IpAddr;
     use std::sync::Arc;
 
-    use clustermesh_node_core::change::NodeRecord;
     use clustermesh_node_core::policy::{
         CiliumRules, KnownNames, PolicyName, PolicyNode, PolicyRecords, Subject,
     };
+    use clustermesh_node_core::records::NodeRecord;
 
     use super::*;
     use crate::netlink::test_support::{assert_ruleset, in_own_namespace, nft, ruleset};

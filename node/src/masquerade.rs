@@ -18,8 +18,8 @@ use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{
     Batch, Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority,
 };
-use clustermesh_node_core::balance::{SOURCE_PORTS, UNPRIVILEGED_FIRST, source_ports};
-use clustermesh_node_core::ipam::Ipam;
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::lb::external::{SOURCE_PORTS, UNPRIVILEGED_FIRST, source_ports};
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use tracing::{info, warn};

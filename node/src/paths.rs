@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::PathStatus;
-use clustermesh_node_core::path_mtu::{ATTEMPTS_MAX, PathMtu};
+use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
 use clustermesh_process::Drain;
 use tracing::{info, warn};
 
@@ -303,7 +303,7 @@ impl Prober {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::NODE_NARROW;
-    use clustermesh_node_core::path_mtu::{ANSWER_WAIT_MS, BASE_BYTES};
+    use clustermesh_node_core::health::path_mtu::{ANSWER_WAIT_MS, BASE_BYTES};
 
     use super::*;
     use crate::fixture::{Fixture, PATH_BYTES};

@@ -14,12 +14,12 @@ use clustermesh_api::manifest::{ClusterNetworkPolicySpec, NetworkPolicySpec};
 use clustermesh_ebpf::abi::{FlowRecord, POLICED_EGRESS, PolicedValue};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::Model;
-use clustermesh_node_core::change::WorkloadName;
-use clustermesh_node_core::plan::Entries;
+use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
     CiliumRules, Compiled, PolicyName, PolicyRecords, PolicyStep, PolicyTables,
     RANGES_PER_IDENTITY_MAX, Room, Subject, TooLarge,
 };
+use clustermesh_node_core::records::WorkloadName;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, ReachabilityReport};
-use clustermesh_node_core::reachability::knocks::Knock;
-use clustermesh_node_core::reachability::{DeadNodes, NodeName, Reachability};
+use clustermesh_node_core::health::reachability::knocks::Knock;
+use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use tokio::sync::mpsc;

@@ -10,9 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_api::v1::PortReadiness;
-use clustermesh_node_core::change::{WorkloadDeclaration, WorkloadName};
-use clustermesh_node_core::decode::PROTOCOL_UDP;
-use clustermesh_node_core::probes::{Job, LocalEndpoint, Look, PortHealth, Probes, Wanted, wanted};
+use clustermesh_node_core::endpoints::readiness::{
+    Job, LocalEndpoint, Look, PortHealth, Probes, Wanted, wanted,
+};
+use clustermesh_node_core::records::PROTOCOL_UDP;
+use clustermesh_node_core::records::{WorkloadDeclaration, WorkloadName};
 use clustermesh_process::Drain;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -272,8 +274,9 @@ pub async fn run(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use clustermesh_node_core::change::{Change, ServiceDeclaration, ServiceName, ServicePort};
-    use clustermesh_node_core::decode::PROTOCOL_TCP;
+    use clustermesh_node_core::change::Change;
+    use clustermesh_node_core::records::PROTOCOL_TCP;
+    use clustermesh_node_core::records::{ServiceDeclaration, ServiceName, ServicePort};
     use tokio::net::TcpListener;
 
     use super::*;

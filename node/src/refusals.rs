@@ -8,8 +8,8 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use clustermesh_node_core::refusals::{Refusals, SUSPECTS_MAX};
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::lb::outliers::{Refusals, SUSPECTS_MAX};
 use clustermesh_process::Drain;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -176,7 +176,7 @@ async fn refuses(backend: SocketAddr) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::FrontendKey;
-    use clustermesh_node_core::tables::address;
+    use clustermesh_node_core::kernel::tables::address;
 
     use super::*;
     use crate::fixture::Fixture;

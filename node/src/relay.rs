@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::relay::{PeerCounts, PeerWay};
+use clustermesh_node_core::encryption::relay::{PeerCounts, PeerWay};
 use clustermesh_process::{ClientTls, Drain, ServerTls};
 use tokio::task::JoinSet;
 use tracing::{error, info, warn};

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use clustermesh_api::v1::EgressReport;
-use clustermesh_node_core::ipam::Attachment;
-use clustermesh_node_core::reachability::DeadNodes;
+use clustermesh_node_core::endpoints::ipam::Attachment;
+use clustermesh_node_core::health::reachability::DeadNodes;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use clustermesh_api::manifest::{CiliumRule, ClusterNetworkPolicySpec, NetworkPolicySpec};
-use clustermesh_node_core::balance::HostPort;
+use clustermesh_node_core::dns::NamedService;
 use clustermesh_node_core::egress::KnownEgress;
-use clustermesh_node_core::ipam::{Attachment, Ipam};
-use clustermesh_node_core::mesh_prefixes::MeshPrefix;
-use clustermesh_node_core::names::NamedService;
+use clustermesh_node_core::encryption::mesh_prefixes::MeshPrefix;
+use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
+use clustermesh_node_core::health::reachability::KnownNode;
+use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::policy::{KnownAddress, Subject};
-use clustermesh_node_core::reachability::KnownNode;
 use clustermesh_process::files::{sync_directory_of, write_durably};
 use ipnetwork::IpNetwork;
 use nix::fcntl::{Flock, FlockArg};

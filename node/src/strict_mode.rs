@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{MeshKey, MeshValue};
-use clustermesh_node_core::mesh_prefixes::{FixedPrefixes, MESH_PREFIXES_LEARNT_MAX, MeshPrefixes};
-use clustermesh_node_core::plan::changes;
+use clustermesh_node_core::encryption::mesh_prefixes::{
+    FixedPrefixes, MESH_PREFIXES_LEARNT_MAX, MeshPrefixes,
+};
+use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_process::Drain;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -237,7 +239,7 @@ pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::{MESH_LISTED, MESH_NODES, MESH_PODS, MESH_VIRTUAL};
-    use clustermesh_node_core::mesh_prefixes::{MESH_PREFIX_GRACE_MS, mesh_key};
+    use clustermesh_node_core::encryption::mesh_prefixes::{MESH_PREFIX_GRACE_MS, mesh_key};
 
     use super::*;
     use crate::fixture::Fixture;

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::{Affinity, StoredService};
 use clustermesh_api::records::{ClusterService, Endpoint, EndpointSlice, Readiness};
-use clustermesh_node_core::change::{self, Condition};
-use clustermesh_node_core::select::{Candidate, Wish, spread};
+use clustermesh_node_core::lb::select::{Candidate, Wish, spread};
+use clustermesh_node_core::records;
+use clustermesh_node_core::records::Condition;
 use serde_json::{Value, json};
 
 use crate::output::{Table, printable};
@@ -123,9 +124,9 @@ impl Candidate for Choice {
 fn chosen(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTreeSet<IpAddr> {
     let annotations = service.object.service_annotations();
     let affinity = match annotations.affinity {
-        Affinity::None => change::Affinity::None,
-        Affinity::Local => change::Affinity::Local,
-        Affinity::Remote => change::Affinity::Remote,
+        Affinity::None => records::Affinity::None,
+        Affinity::Local => records::Affinity::Local,
+        Affinity::Remote => records::Affinity::Remote,
     };
     let wish = Wish {
         global: annotations.global,

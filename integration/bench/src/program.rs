@@ -15,9 +15,9 @@ use clustermesh_ebpf::Maps;
 use clustermesh_ebpf_abi::{BackendKey, IdentitySplit};
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::plan::Entries::{Delete, Upsert};
-use clustermesh_node_core::plan::Step;
-use clustermesh_node_core::tables::Tables;
+use clustermesh_node_core::kernel::plan::Entries::{Delete, Upsert};
+use clustermesh_node_core::kernel::plan::Step;
+use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::{EncryptionSettings, IPCACHE_WANTED_MAX, Model, Settings};
 
 use super::services::{BACKEND_PORT, BACKENDS, Entries, PORT, SERVICES, Services};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use clustermesh_ebpf::Maps;
 use clustermesh_ebpf_abi::RESERVED_IDENTITY_MAX;
-use clustermesh_node_core::tables::host_key;
+use clustermesh_node_core::kernel::tables::host_key;
 use nix::unistd::Pid;
 
 use super::cpu;

@@ -5,7 +5,7 @@ mod plugin;
 use std::io::{Read as _, Write as _};
 use std::process::ExitCode;
 
-use clustermesh_node_core::cni::{CONFIG_BYTES_MAX, CniError, code};
+use clustermesh_node_core::endpoints::cni::{CONFIG_BYTES_MAX, CniError, code};
 
 fn main() -> ExitCode {
     let outcome = run();

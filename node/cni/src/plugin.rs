@@ -11,12 +11,12 @@ use clustermesh_api::v1::{
 };
 use clustermesh_client::local::connect;
 use clustermesh_netlink as netlink;
-use clustermesh_node_core::cni::{
+use clustermesh_node_core::endpoints::cni::{
     AddResult, Call, CniError, Command, Config, Interface, IpConfig, Route, VersionResult, code,
     newest,
 };
-use clustermesh_node_core::ipam::Attachment;
-use clustermesh_node_core::locations::{
+use clustermesh_node_core::endpoints::ipam::Attachment;
+use clustermesh_node_core::endpoints::locations::{
     DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, QUEUE_NAME, SOCKET_NAME, queued_del_file,
 };
 use clustermesh_process::files::write_durably;

@@ -16,18 +16,14 @@ use clustermesh_api::{
     validate::{Claimant, Violation},
 };
 
-use crate::change::{
-    Affinity, BackendEndpoint, BackendPort, Change, ClusterName, Condition, EndpointGroup, NodeKey,
-    NodePort, NodeRecord, ServiceDeclaration, ServiceName, ServicePort, SliceRecord, WireguardKey,
-    Zone,
+use crate::change::Change;
+use crate::encryption::rotation::EPOCH_ANY;
+use crate::records::{
+    Affinity, BackendEndpoint, BackendPort, ClusterName, Condition, EndpointGroup, NodeKey,
+    NodePort, NodeRecord, PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServiceName, ServicePort,
+    SliceRecord, WireguardKey, Zone,
 };
 use crate::refused::{Reason, Refusal};
-use crate::rotation::EPOCH_ANY;
-
-/// IP protocol number of TCP.
-pub const PROTOCOL_TCP: u8 = 6;
-/// IP protocol number of UDP.
-pub const PROTOCOL_UDP: u8 = 17;
 
 /// Decodes records for an agent of one cluster.
 #[derive(Clone, Debug)]

@@ -21,8 +21,8 @@ use clustermesh_ebpf_abi::{
 };
 use ipnetwork::IpNetwork;
 
+use crate::kernel::tables;
 use crate::policy::{PolicyName, PolicyNode, Subject};
-use crate::tables;
 
 mod known;
 mod lease;

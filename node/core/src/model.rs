@@ -27,15 +27,16 @@ mod sources;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 
-use crate::change::{
-    Change, ClusterName, ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName,
-};
-use crate::plan::{Plan, Step, all_keys, plan};
+use crate::change::Change;
+use crate::health::reachability::DeadNodes;
+use crate::kernel::plan::{Plan, Step, all_keys, plan};
+use crate::kernel::tables::{Key, Tables};
 use crate::progress::{Position, Vector};
-use crate::reachability::DeadNodes;
+use crate::records::{
+    ClusterName, ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName,
+};
 use crate::refused::{Reason, Refusal, Refused};
 use crate::settings::Settings;
-use crate::tables::{Key, Tables};
 
 use absence::Absence;
 use addresses::Addresses;

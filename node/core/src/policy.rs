@@ -37,7 +37,7 @@ use clustermesh_ebpf_abi::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::change::ServiceName;
+use crate::records::ServiceName;
 use cluster::Asked;
 
 pub use cilium::CiliumRules;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::change::ClusterName;
+use crate::records::ClusterName;
 
 /// A place in the history of one cluster's store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

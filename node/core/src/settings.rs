@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::IdentitySplit;
 
-use crate::change::ClusterName;
+use crate::records::ClusterName;
 
 /// The path to other nodes, for one family of the underlay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use clustermesh_ebpf::abi::{
     CONFIG_DIRECT, CONFIG_ENCRYPT_NODES, CONFIG_STRICT, CONFIG_WORLD, NodeConfig, V4_MAPPED_BITS,
 };
-use clustermesh_node_core::tables::address;
+use clustermesh_node_core::kernel::tables::address;
 use ipnetwork::IpNetwork;
 
 use crate::config::encryption::Encryption as Settings;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use clustermesh_node_core::balance::LocalBackends;
+use clustermesh_node_core::lb::external::LocalBackends;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -131,7 +131,7 @@ fn answer(backends: &LocalBackends) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_node_core::change::ServiceName;
+    use clustermesh_node_core::records::ServiceName;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_ebpf::abi::{BackendKey, FrontendKey, FrontendValue, OutsideValue};
 use clustermesh_ebpf::{Error, Maps};
-use clustermesh_node_core::balance::{is_of_pod, pod_behind};
+use clustermesh_node_core::lb::external::{is_of_pod, pod_behind};
 
 /// Lists of pods have numbers from here on. Those of services count from 1.
 const FIRST_LIST: u32 = 1 << 31;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use clustermesh_node_core::observer::FLOWS_KEPT_MAX;
+use clustermesh_observer::FLOWS_KEPT_MAX;
 use serde::Deserialize;
 
 /// Name of the socket in the run folder.

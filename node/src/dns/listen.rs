@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_node_core::names::QUERY_BYTES_MAX;
+use clustermesh_node_core::dns::QUERY_BYTES_MAX;
 use clustermesh_process::permits::Permit;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use clustermesh_api::manifest::CiliumName;
-use clustermesh_node_core::names::{
+use clustermesh_node_core::dns::{
     NamedService, Names, Reply, answer, answer_known, asked_name, failure, hidden,
 };
 use clustermesh_node_core::policy::{Answered, KnownAddress, KnownNames, answered};

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use clustermesh_node_core::decode::{PROTOCOL_TCP, PROTOCOL_UDP};
+use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::egress::{Lease, Silence};
-use clustermesh_node_core::reachability::INTERVAL_MS_MIN;
+use clustermesh_node_core::health::reachability::INTERVAL_MS_MIN;
 use clustermesh_process::Drain;
 use tracing::{info, warn};
 

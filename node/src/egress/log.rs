@@ -15,7 +15,7 @@ use clustermesh_ebpf::abi::{
 use clustermesh_ebpf::{Error, Maps, RingReader};
 use clustermesh_egress_gw::shares::{Shares, Way, scarce_from};
 use clustermesh_node_core::egress::deciding;
-use clustermesh_node_core::tables::{address, host_key};
+use clustermesh_node_core::kernel::tables::{address, host_key};
 use clustermesh_process::Drain;
 use serde::Serialize;
 use serde_json::{Value, json};

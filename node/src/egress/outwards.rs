@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{OUTWARDS_PORT_END, SOURCES_MAX, SourceKey, SourceValue};
-use clustermesh_node_core::tables;
+use clustermesh_node_core::kernel::tables;
 use rtnetlink::Handle;
 use tracing::warn;
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use clustermesh_ebpf::abi::{MARK_MASK, PROBE_MARK};
 use clustermesh_nftables::Batch;
-use clustermesh_node_core::decode::PROTOCOL_UDP;
 use clustermesh_node_core::egress::own::{Machine, PACKET_BYTES_MAX, TABLE, TO_GATEWAY_MARK, Ways};
-use clustermesh_node_core::mesh_prefixes::PrefixKind;
+use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
+use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
@@ -218,7 +218,7 @@ mod tests {
         EGRESS_ADDRESS_SHIFT, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_OPEN, EGRESS_SERVED,
         EgressKey, EgressValue, NODE_INDEX_LOCAL, V4_MAPPED_BITS,
     };
-    use clustermesh_node_core::tables;
+    use clustermesh_node_core::kernel::tables;
 
     use super::*;
     use crate::netlink::test_support::{assert_ruleset, in_own_namespace};

@@ -3,15 +3,15 @@
 //!
 //! Two missing answers in a row only move new connections to the next gateway. Existing ones stay until
 //! [`crate::reachability`] finds the gateway dead. The steps, and how long each takes, stand in
-//! [`clustermesh_node_core::reachability::gateways`].
+//! [`clustermesh_node_core::health::reachability::gateways`].
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::egress::Place;
-use clustermesh_node_core::reachability::gateways::{Doubts, TICK_MS};
-use clustermesh_node_core::reachability::{DeadNodes, Reachability};
+use clustermesh_node_core::health::reachability::gateways::{Doubts, TICK_MS};
+use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
 use clustermesh_process::Drain;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -178,8 +178,8 @@ fn names(nodes: &DeadNodes) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_node_core::reachability::INTERVAL_MS_DEFAULT;
-    use clustermesh_node_core::reachability::gateways::LEFT_WITHIN_MS;
+    use clustermesh_node_core::health::reachability::INTERVAL_MS_DEFAULT;
+    use clustermesh_node_core::health::reachability::gateways::LEFT_WITHIN_MS;
 
     use super::super::tests::{entry, index_of, tell_all};
     use super::*;

@@ -6,8 +6,8 @@ use clustermesh_ebpf::abi::{
     EGRESS_GROUP_MASK, EGRESS_OPEN, EGRESS_SERVED, NODE_INDEX_LOCAL, connection_way, v4_mapped,
 };
 use clustermesh_node_core::change::Change;
+use clustermesh_node_core::health::reachability::{DeadNodes, NodeName};
 use clustermesh_node_core::policy::{PolicyName, Subject};
-use clustermesh_node_core::reachability::{DeadNodes, NodeName};
 
 use super::machine::Machine;
 use super::*;

@@ -1,4 +1,4 @@
-//! Carries out the decisions of [`clustermesh_node_core::rotation`]. It opens a second device for the next key, and
+//! Carries out the decisions of [`clustermesh_node_core::encryption::rotation`]. It opens a second device for the next key, and
 //! removes the first one at the end.
 
 use std::collections::HashMap;
@@ -12,11 +12,11 @@ use clustermesh_ebpf::abi::NODE_ENCRYPTED;
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::WireguardPeer;
-use clustermesh_node_core::change::NodeKey;
-use clustermesh_node_core::rotation::{
+use clustermesh_node_core::encryption::rotation::{
     CHANGE_MS_MIN, Decision, EndStep, OwnKeys, PeerKeys, Remains, decide, end_step, is_data,
     is_unreached,
 };
+use clustermesh_node_core::records::NodeKey;
 use rtnetlink::Handle;
 use tracing::{info, warn};
 

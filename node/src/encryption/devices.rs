@@ -17,7 +17,7 @@ use clustermesh_encryption_core::config::{Change, DeviceConfig, PeerChange, Peer
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::control_client::AnswerError;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::rotation::EPOCH_ANY;
+use clustermesh_node_core::encryption::rotation::EPOCH_ANY;
 use clustermesh_node_core::{PeerState, WireguardPeer, WireguardState};
 use rtnetlink::Handle;
 use tokio::sync::Semaphore;
@@ -460,7 +460,7 @@ fn device_config(key: &StoredKey, port: u16, peers: Vec<PeerConfig>) -> DeviceCo
 fn peer_states(
     status: &DeviceStatus,
     ifindex: u32,
-) -> BTreeMap<clustermesh_node_core::change::WireguardKey, PeerState> {
+) -> BTreeMap<clustermesh_node_core::records::WireguardKey, PeerState> {
     status
         .peers
         .iter()

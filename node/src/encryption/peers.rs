@@ -84,7 +84,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use clustermesh_node_core::Protection;
-    use clustermesh_node_core::change::NodeKey;
+    use clustermesh_node_core::records::NodeKey;
 
     use super::*;
 

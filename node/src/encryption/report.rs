@@ -372,7 +372,7 @@ fn session_name(is_programmed: bool, age: Option<Duration>) -> &'static str {
 mod tests {
     use std::collections::BTreeSet;
 
-    use clustermesh_node_core::change::NodeKey;
+    use clustermesh_node_core::records::NodeKey;
 
     use super::*;
 

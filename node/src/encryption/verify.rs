@@ -244,7 +244,7 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_node_core::change::NodeKey;
+    use clustermesh_node_core::records::NodeKey;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_node_core::ipam::Attachment;
-use clustermesh_node_core::locations::queued_del_file;
+use clustermesh_node_core::endpoints::ipam::Attachment;
+use clustermesh_node_core::endpoints::locations::queued_del_file;
 use clustermesh_process::Drain;
 use tracing::{info, warn};
 

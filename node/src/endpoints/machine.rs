@@ -2,7 +2,7 @@
 //! workload's.
 
 use clustermesh_ebpf::abi::IDENTITY_REMOTE_NODE;
-use clustermesh_node_core::ipam::{Attachment, Ipam};
+use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 
 use crate::config::MachineWorkload;
 use crate::host::{HOST_DEVICE, HostPair};

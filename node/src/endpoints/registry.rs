@@ -11,11 +11,11 @@ use clustermesh_ebpf::abi::{
     InterfaceValue,
 };
 use clustermesh_ebpf::{Datapath, Maps};
-use clustermesh_node_core::balance::HostPort;
-use clustermesh_node_core::change::WorkloadName;
-use clustermesh_node_core::ipam::{Attachment, IpamError};
-use clustermesh_node_core::locations::interface_name;
-use clustermesh_node_core::tables::address;
+use clustermesh_node_core::endpoints::ipam::{Attachment, IpamError};
+use clustermesh_node_core::endpoints::locations::interface_name;
+use clustermesh_node_core::kernel::tables::address;
+use clustermesh_node_core::lb::external::HostPort;
+use clustermesh_node_core::records::WorkloadName;
 use rtnetlink::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use clustermesh_node_core::ipam::Attachment;
+use clustermesh_node_core::endpoints::ipam::Attachment;
 
 use super::machine::is_machine;
 use crate::state_files::StoredEndpoint;

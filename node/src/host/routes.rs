@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use clustermesh_node_core::ipam::Ipam;
+use clustermesh_node_core::endpoints::ipam::Ipam;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::debug;

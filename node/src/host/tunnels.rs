@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clustermesh_ebpf::abi::{
     NODE_ENCRYPTED, NODE_PRESENT, NODE_STAND_IN, NODE_WITHHELD, NodeValue,
 };
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::warn;
@@ -171,7 +171,7 @@ mod tests {
 
     fn node(end: &str, flags: u16) -> NodeValue {
         NodeValue {
-            endpoint: clustermesh_node_core::tables::address(end.parse().unwrap()),
+            endpoint: clustermesh_node_core::kernel::tables::address(end.parse().unwrap()),
             cluster_id: 1,
             flags,
             path_mtu_bytes: 0,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_node_core::observer::{History, PACKED_BYTES_MAX, Packed, Unsaved};
+use clustermesh_observer::{History, PACKED_BYTES_MAX, Packed, Unsaved};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
@@ -188,7 +188,7 @@ fn read(path: &Path, number: u64) -> io::Result<Packed> {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::{FlowRecord, HOOK_FROM_POD, VERDICT_FORWARDED, v4_mapped};
-    use clustermesh_node_core::observer::{End, FLOWS_PACKED_MAX, Seen};
+    use clustermesh_observer::{End, FLOWS_PACKED_MAX, Seen};
 
     use super::*;
 

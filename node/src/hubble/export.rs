@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use clustermesh_api::hubble_json;
-use clustermesh_node_core::observer::Query;
+use clustermesh_observer::Query;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tracing::{info, warn};

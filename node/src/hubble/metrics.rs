@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use clustermesh_ebpf::abi::{
     FlowRecord, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
 };
-use clustermesh_node_core::change::PodName;
-use clustermesh_node_core::observer::{DnsWords, Seen, TcpFlag, metric_words, protocol_name};
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::records::PodName;
+use clustermesh_observer::{DnsWords, Seen, TcpFlag, metric_words, protocol_name};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -283,7 +283,7 @@ fn icmp_type(record: &FlowRecord) -> String {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::{HOOK_FROM_POD, TrafficPath, VERDICT_FORWARDED, v4_mapped};
-    use clustermesh_node_core::observer::End;
+    use clustermesh_observer::End;
     use prometheus_client::encoding::text::encode;
 
     use super::*;

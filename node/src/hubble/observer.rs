@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clustermesh_api::hubble::flow::Verdict;
 use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble::peer::{ChangeNotification, ChangeNotificationType};
-use clustermesh_node_core::observer::{
+use clustermesh_observer::{
     Answer, History, LookBack, Members, Part, Query, Seen, Selection, explain, flow,
 };
 use clustermesh_process::Drain;

@@ -8,7 +8,7 @@ use clustermesh_api::otlp::logs_service_client::LogsServiceClient;
 use clustermesh_api::otlp::{
     ExportLogsServiceRequest, LogRecord, Resource, ResourceLogs, ScopeLogs,
 };
-use clustermesh_node_core::observer::{Query, log_record, log_resource};
+use clustermesh_observer::{Query, log_record, log_resource};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::mpsc;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{Address, FlowRecord};
 use clustermesh_node_core::Model;
-use clustermesh_node_core::change::PodName;
-use clustermesh_node_core::observer::{Connections, End, FlowNames, Seen, ServicePorts};
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::records::PodName;
+use clustermesh_observer::{Connections, End, FlowNames, Seen, ServicePorts};
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{broadcast, watch};
 

@@ -15,9 +15,9 @@ use clustermesh_api::records::IpIdentityPair;
 use clustermesh_client::Client;
 use clustermesh_ebpf::abi::{FlowRecord, IDENTITY_WORLD};
 use clustermesh_node_core::Model;
-use clustermesh_node_core::change::PodName;
-use clustermesh_node_core::observer::Seen;
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::records::PodName;
+use clustermesh_observer::Seen;
 use tracing::debug;
 
 /// Time limit for an answer. Flows wait for it.
@@ -183,7 +183,7 @@ mod tests {
     use clustermesh_api::etcd::mvcc::KeyValue;
     use clustermesh_api::etcd::rpc::RangeResponse;
     use clustermesh_ebpf::abi::{HOOK_FROM_POD, VERDICT_FORWARDED};
-    use clustermesh_node_core::tables::address;
+    use clustermesh_node_core::kernel::tables::address;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use clustermesh_api::hubble::observer::{
 };
 use clustermesh_api::hubble::peer::peer_server::Peer;
 use clustermesh_api::hubble::peer::{ChangeNotification, NotifyRequest};
-use clustermesh_node_core::observer::Query;
+use clustermesh_observer::Query;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;

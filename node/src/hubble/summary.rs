@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clustermesh_api::v1::ReportFlows;
-use clustermesh_node_core::observer::{FlowNames, Seen, Tally};
+use clustermesh_observer::{FlowNames, Seen, Tally};
 
 /// Flows since the last report. Clones share them.
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use clustermesh_api::v1::{
     LocalEndpoint, RotateKeysRequest, RotateKeysResponse, TrafficCounter, VerifyEncryptionRequest,
 };
 use clustermesh_ebpf::abi::{LAYOUT_VERSION, VERDICT_AUDITED, WireTraffic};
-use clustermesh_node_core::observer::{Connections, policy_attempt};
+use clustermesh_observer::{Connections, policy_attempt};
 use clustermesh_process::Drain;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;

@@ -12,11 +12,11 @@ use clustermesh_api::v1::{
     CniStatusRequest, CniStatusResponse,
 };
 use clustermesh_encryption::userspace::udp::segments_per_call;
-use clustermesh_node_core::change::WorkloadName;
-use clustermesh_node_core::cni::{CniError, code, host_ports};
-use clustermesh_node_core::ipam::{Attachment, Ipam, IpamError};
-use clustermesh_node_core::names::MESH_DOMAIN;
+use clustermesh_node_core::dns::MESH_DOMAIN;
+use clustermesh_node_core::endpoints::cni::{CniError, code, host_ports};
+use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam, IpamError};
 use clustermesh_node_core::policy::Subject;
+use clustermesh_node_core::records::WorkloadName;
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 use tracing::{info, warn};

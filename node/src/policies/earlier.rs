@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use clustermesh_ebpf::abi::PolicedValue;
-use clustermesh_node_core::plan::Entries;
+use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{PolicyRecords, PolicyStep, Subject};
 use tracing::info;
 
@@ -86,8 +86,8 @@ mod tests {
     use clustermesh_api::manifest::CiliumRule;
     use clustermesh_ebpf::abi::{EndpointValue, POLICED_DENIES, POLICED_EGRESS};
     use clustermesh_node_core::change::Change;
+    use clustermesh_node_core::kernel::tables::address;
     use clustermesh_node_core::policy::{CiliumRules, PolicyName};
-    use clustermesh_node_core::tables::address;
     use tokio::sync::watch;
 
     use super::*;

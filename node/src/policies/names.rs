@@ -8,10 +8,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clustermesh_api::manifest::CiliumName;
 use clustermesh_ebpf::abi::ConnectionKey;
 use clustermesh_ebpf::{Error, Maps};
+use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
     API_SERVER_NAME, Answered, KnownAddress, KnownNames, PolicyRecords, answered,
 };
-use clustermesh_node_core::tables::ip;
 use tracing::warn;
 
 use super::PolicyKeeper;

@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use clustermesh_node_core::change::{DeclaredCheck, Question};
-use clustermesh_node_core::decode::{PROTOCOL_TCP, PROTOCOL_UDP};
-use clustermesh_node_core::probes::{Job, Look, Outcome};
+use clustermesh_node_core::endpoints::readiness::{Job, Look, Outcome};
+use clustermesh_node_core::records::{DeclaredCheck, Question};
+use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;

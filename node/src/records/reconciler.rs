@@ -9,10 +9,10 @@ use clustermesh_api::v1::SourceRevision;
 use clustermesh_ebpf::abi::NODE_PRESENT;
 use clustermesh_ebpf::{Error, Maps, Plain, Table};
 use clustermesh_node_core::Model;
-use clustermesh_node_core::balance::{is_of_pod, is_pod_behind};
-use clustermesh_node_core::plan::{Entries, Step};
+use clustermesh_node_core::kernel::plan::{Entries, Step};
+use clustermesh_node_core::kernel::tables::Tables;
+use clustermesh_node_core::lb::external::{is_of_pod, is_pod_behind};
 use clustermesh_node_core::progress::Vector;
-use clustermesh_node_core::tables::Tables;
 use tokio::sync::watch;
 use tracing::{error, warn};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clustermesh_api::limits::MAX_MANIFEST_BYTES;
 use clustermesh_api::manifest::{Manifest, WorkloadManifest};
 use clustermesh_api::names::PODS_SOCKET;
-use clustermesh_node_core::change::WorkloadName;
+use clustermesh_node_core::records::WorkloadName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 

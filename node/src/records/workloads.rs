@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::manifest::WorkloadManifest;
-use clustermesh_node_core::change::WorkloadName;
+use clustermesh_node_core::records::WorkloadName;
 use tracing::{info, warn};
 
 use super::reconciler::Reconciler;

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddrV4;
 
-use clustermesh_node_core::relay::packet_from_device;
+use clustermesh_node_core::encryption::relay::packet_from_device;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::{debug, warn};
 

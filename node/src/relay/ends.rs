@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use clustermesh_node_core::relay::{self, FRAME_BYTES_MAX, Frame};
+use clustermesh_node_core::encryption::relay::{self, FRAME_BYTES_MAX, Frame};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
-use clustermesh_node_core::relay::Frame;
+use clustermesh_node_core::encryption::relay::Frame;
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls, TlsConnection};
 use tokio::io::{AsyncRead, AsyncWrite};

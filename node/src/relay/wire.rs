@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_node_core::relay::FRAME_BYTES_MAX;
+use clustermesh_node_core::encryption::relay::FRAME_BYTES_MAX;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };

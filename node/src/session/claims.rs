@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
 use clustermesh_api::v1::{DeleteEndpoint, SyncEndpoints, UpsertEndpoint};
-use clustermesh_node_core::ipam::Attachment;
+use clustermesh_node_core::endpoints::ipam::Attachment;
 use tracing::warn;
 
 use crate::state_files::StoredEndpoint;

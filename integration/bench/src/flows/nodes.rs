@@ -16,10 +16,8 @@ use clustermesh_api::hubble::observer::{
 use clustermesh_api::hubble::peer::peer_server::{Peer, PeerServer};
 use clustermesh_api::hubble::peer::{ChangeNotification, NotifyRequest};
 use clustermesh_ebpf_abi::{FlowRecord, HOOK_FROM_POD, VERDICT_FORWARDED, v4_mapped};
-use clustermesh_node_core::change::PodName;
-use clustermesh_node_core::observer::{
-    End, History, LookBack, Members, Query, Seen, Selection, flow,
-};
+use clustermesh_node_core::records::PodName;
+use clustermesh_observer::{End, History, LookBack, Members, Query, Seen, Selection, flow};
 use clustermesh_process::{ServerTls, TlsPaths, install_crypto_provider};
 use nix::sys::signal::Signal;
 use tokio::net::TcpListener;

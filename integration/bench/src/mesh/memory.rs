@@ -8,10 +8,10 @@ use clustermesh_api::v1::AgentWatchRequest;
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_ebpf_abi::IdentitySplit;
-use clustermesh_node_core::change::ClusterName;
 use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::progress::Position;
-use clustermesh_node_core::tables::Tables;
+use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{
     EncryptionSettings, IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath,
 };

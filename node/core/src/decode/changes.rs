@@ -8,10 +8,9 @@ use clustermesh_api::{
 };
 
 use super::{Decoder, declaration, legacy_groups, node_record, service_name, slice_record};
-use crate::change::{
-    AddressOwner, Change, ClusterConfig, ClusterName, PodName, WorkloadDeclaration,
-};
+use crate::change::Change;
 use crate::policy::{PolicyName, Rules, Subject};
+use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, WorkloadDeclaration};
 use crate::refused::{Reason, Refusal};
 
 impl Decoder {

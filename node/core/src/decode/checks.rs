@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clustermesh_api::limits::MAX_CHECKS_PER_SERVICE;
 use clustermesh_api::manifest::{CheckType, Protocol, ServicePort, ServiceSpec};
 
-use crate::change::{DeclaredCheck, Question};
+use crate::records::{DeclaredCheck, Question};
 
 /// Timeout of a check that names none, seconds.
 const CHECK_TIMEOUT_DEFAULT_SECONDS: u32 = 1;

@@ -18,7 +18,7 @@ use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Table, TableId, ct, priority, tcp};
 use ipnetwork::IpNetwork;
 
-use crate::tables;
+use crate::kernel::tables;
 
 /// The table.
 pub const TABLE: TableId = TableId::inet("clustermesh_own_egress");

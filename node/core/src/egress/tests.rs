@@ -3,7 +3,7 @@ use clustermesh_api::manifest::{
 };
 
 use super::*;
-use crate::change::NodeRecord;
+use crate::records::NodeRecord;
 
 const BILLING: u32 = 65_537;
 const OTHER: u32 = 65_538;

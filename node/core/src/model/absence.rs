@@ -14,8 +14,8 @@ use std::collections::{HashMap, HashSet};
 use clustermesh_ebpf_abi::{BackendValue, FrontendKey};
 
 use super::Model;
-use crate::change::ClusterName;
-use crate::tables::Key;
+use crate::kernel::tables::Key;
+use crate::records::ClusterName;
 
 /// Own entries that a new store lacks stay so long, milliseconds.
 pub const ABSENCE_GRACE_MS: u64 = 600_000;

@@ -12,9 +12,9 @@ use ipnetwork::IpNetwork;
 use super::Model;
 use super::claims::{Claim, Claims};
 use super::sources::{OWN, SourceId};
-use crate::change::AddressOwner;
+use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
+use crate::records::AddressOwner;
 use crate::refused::Reason;
-use crate::tables::{Key, host_key, ip, ipcache_key};
 
 /// Entries that are wanted at most: the rest of the map is room for entries that are not removed yet.
 pub const IPCACHE_WANTED_MAX: usize = IPCACHE_ENTRIES_MAX as usize / 8 * 7;

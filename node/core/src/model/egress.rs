@@ -10,10 +10,10 @@ use clustermesh_ebpf_abi::{NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_WITHHELD};
 use super::Model;
 use super::sources::{OWN, SourceId};
 use crate::egress::{EgressPolicies, Place, Rank, Sight, hash};
+use crate::health::reachability::Target;
+use crate::health::reachability::gateways::Doubts;
+use crate::kernel::tables;
 use crate::policy::{PolicyName, PolicyNode};
-use crate::reachability::Target;
-use crate::reachability::gateways::Doubts;
-use crate::tables;
 
 /// Limit of companions. They are asked as often as nodes with backends.
 const COMPANIONS_MAX: usize = 50;

@@ -9,9 +9,9 @@ use ipnetwork::IpNetwork;
 
 use super::Model;
 use super::sources::{OWN, SourceId};
-use crate::change::{NodeKey, NodeRecord, WireguardKey};
+use crate::kernel::tables;
+use crate::records::{NodeKey, NodeRecord, WireguardKey};
 use crate::refused::Reason;
-use crate::tables;
 
 /// A peer's state in a WireGuard device of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

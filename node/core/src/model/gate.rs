@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::Model;
-use crate::tables::Key;
+use crate::kernel::tables::Key;
 
 impl Model {
     /// Takes out the keys by which a plan would remove something of a peer that is not in sync.

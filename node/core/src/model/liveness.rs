@@ -7,9 +7,9 @@ use clustermesh_ebpf_abi::{NODE_DIRECT, NODE_INDEX_LOCAL};
 
 use super::Model;
 use super::sources::SourceId;
-use crate::change::{NodeRecord, ServiceName};
-use crate::reachability::{DeadNodes, NodeName, Target};
-use crate::tables::host_key;
+use crate::health::reachability::{DeadNodes, NodeName, Target};
+use crate::kernel::tables::host_key;
+use crate::records::{NodeRecord, ServiceName};
 
 impl Model {
     /// All other nodes, to be asked whether they live. Nodes that host backends of services are needed.

@@ -8,7 +8,7 @@ use clustermesh_ebpf_abi::IDENTITY_REMOTE_NODE;
 
 use super::Model;
 use super::sources::OWN;
-use crate::tables::host_key;
+use crate::kernel::tables::host_key;
 
 impl Model {
     /// Whether the holder of a certificate for `node` is a node of this cluster. `machine_key` is the key of a machine's

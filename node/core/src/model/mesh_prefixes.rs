@@ -8,8 +8,8 @@ use ipnetwork::IpNetwork;
 use super::Model;
 use super::nodes::routable;
 use super::sources::OWN;
-use crate::change::ClusterName;
-use crate::mesh_prefixes::{MeshPrefix, PrefixKind};
+use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
+use crate::records::ClusterName;
 
 impl Model {
     /// The clusters that the store's server is configured to copy; `None` if it does not say.

@@ -17,9 +17,9 @@ use super::claims::Claims;
 use super::encryption::KeyHolders;
 use super::places::Places;
 use super::sources::{OWN, SourceId};
-use crate::change::{ClusterConfig, ClusterName, NodeRecord, Zone};
+use crate::kernel::tables;
+use crate::records::{ClusterConfig, ClusterName, NodeRecord, Zone};
 use crate::refused::Reason;
-use crate::tables;
 pub use underlay::NODE_ADDRESSES_WANTED_MAX;
 use underlay::{AddressClaim, AddressRank};
 

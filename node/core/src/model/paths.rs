@@ -11,9 +11,9 @@ use clustermesh_ebpf_abi::{
 use super::Model;
 use super::encryption::Protection;
 use super::sources::SourceId;
-use crate::change::{ClusterName, NodeRecord};
+use crate::kernel::tables;
+use crate::records::{ClusterName, NodeRecord};
 use crate::settings::UnderlayPath;
-use crate::tables;
 
 /// A slot that is not in use.
 pub const EMPTY_NODE: NodeValue = NodeValue {

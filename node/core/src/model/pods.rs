@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::Model;
 use super::sources::SourceId;
-use crate::change::PodName;
-use crate::tables::{host_key, ip};
+use crate::kernel::tables::{host_key, ip};
+use crate::records::PodName;
 
 /// By the cluster that says so.
 #[derive(Default)]

@@ -11,11 +11,11 @@ use clustermesh_api::records::Identity;
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use super::Model;
-use crate::change::ServiceName;
 use crate::policy::{
     Attempt, CiliumRules, Denial, KnownNames, PolicyName, PolicyNode, PolicyRecords, Rules,
     Subject, TierSpec, names_service,
 };
+use crate::records::ServiceName;
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
 const API_SERVER: (&str, &str) = ("default", "kubernetes");

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
 use super::Model;
-use crate::decode::PROTOCOL_TCP;
+use crate::records::PROTOCOL_TCP;
 
 impl Model {
     /// Sets the TCP backends that refuse connections. True if services may change.

@@ -7,7 +7,7 @@ use clustermesh_ebpf_abi::{IPCACHE_PREFIX_BASE_BITS, IpcacheKey, IpcacheValue};
 
 use super::Model;
 use super::sources::OWN;
-use crate::tables::host_key;
+use crate::kernel::tables::host_key;
 
 /// Length of the key of a single address.
 const HOST_BITS: u32 = IPCACHE_PREFIX_BASE_BITS + u128::BITS;

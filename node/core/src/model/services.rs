@@ -17,10 +17,12 @@ use smallvec::SmallVec;
 
 use super::Model;
 use super::sources::{OWN, SourceId, Sources};
-use crate::change::{Condition, EndpointGroup, ServiceDeclaration, ServiceName, SliceRecord, Zone};
+use crate::kernel::tables::{LIST_ID_NONE, Tables};
+use crate::lb::select::{Candidate, OnDeadNodes};
 use crate::policy::KnownService;
-use crate::select::{Candidate, OnDeadNodes};
-use crate::tables::{LIST_ID_NONE, Tables};
+use crate::records::{
+    Condition, EndpointGroup, ServiceDeclaration, ServiceName, SliceRecord, Zone,
+};
 
 use frontends::usable;
 pub use seen::SeenBackend;

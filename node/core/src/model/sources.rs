@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::change::{ClusterConfig, ClusterName};
+use crate::records::{ClusterConfig, ClusterName};
 
 /// A source cluster's place in [`Sources`].
 pub(super) type SourceId = u16;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use clustermesh_ebpf_abi::{FrontendKey, IdentitySplit, NODE_INDEX_LOCAL, NODES_MAX};
 
 use super::*;
-use crate::change::{
+use crate::kernel::tables::{address, host_key, ip};
+use crate::records::{
     AddressOwner, Affinity, BackendEndpoint, BackendPort, ClusterConfig, Condition, EndpointGroup,
     NodeRecord, PodName, ServicePort, SliceRecord, Zone,
 };
 use crate::settings::{EncryptionMode, EncryptionSettings, UnderlayPath};
-use crate::tables::{address, host_key, ip};
 
 mod absence;
 mod choice;
@@ -188,7 +188,7 @@ macro_rules! entries {
         $plan
             .iter()
             .find_map(|step| match step {
-                crate::plan::Step::$map(crate::plan::Entries::$action(entries)) => {
+                crate::kernel::plan::Step::$map(crate::kernel::plan::Entries::$action(entries)) => {
                     Some(entries.clone())
                 }
                 _ => None,

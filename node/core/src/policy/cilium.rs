@@ -17,7 +17,7 @@ use super::compile::{Rule, Subjects, icmp_prefixes, is_port_of};
 use super::meant::{Meant, is_by_cluster};
 use super::names::API_SERVER_NAME;
 use super::{Attempt, PolicyName, PolicyRecords, Subject, value};
-use crate::decode::PROTOCOL_UDP;
+use crate::records::PROTOCOL_UDP;
 
 /// Port of DNS.
 const DNS_PORT: u16 = 53;

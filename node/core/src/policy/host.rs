@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
 use super::{CiliumRules, DIRECTIONS, PolicyRecords, PolicyRef};
-use crate::mesh_prefixes::{MeshPrefix, PrefixKind};
+use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 
 /// A node, and everything that passes whatever policies say.
 #[derive(Clone, Copy, Debug)]

@@ -18,7 +18,7 @@ use super::{
     Attempt, Compiled, DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, PolicyTables, Room,
     Subject, direction_number, policed_bit,
 };
-use crate::tables;
+use crate::kernel::tables;
 
 /// First and last port of a range.
 pub type Ports = (u16, u16);

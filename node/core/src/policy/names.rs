@@ -11,7 +11,7 @@ use hickory_proto::op::{Message, MessageType, ResponseCode};
 use hickory_proto::rr::RData;
 use serde::{Deserialize, Serialize};
 
-use crate::change::ServiceName;
+use crate::records::ServiceName;
 
 /// The name of Kubernetes' API server. Agents know its address without DNS.
 pub const API_SERVER_NAME: &str = "kubernetes.default.svc";
@@ -270,7 +270,7 @@ pub fn answered(answer: &[u8]) -> Option<Answered> {
         return None;
     }
     Some(Answered {
-        name: crate::names::text_of(&question.name).into(),
+        name: crate::dns::text_of(&question.name).into(),
         addresses,
         ttl_seconds: message.answers.iter().map(|record| record.ttl).min()?,
     })

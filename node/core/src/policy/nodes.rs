@@ -8,7 +8,7 @@ use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
 use ipnetwork::IpNetwork;
 
 use super::{PolicyRecords, value};
-use crate::change::NodeRecord;
+use crate::records::NodeRecord;
 
 /// A node as rules see it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

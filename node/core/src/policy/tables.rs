@@ -10,8 +10,8 @@ use clustermesh_ebpf_abi::{
     POLICED_DENIES, PolicedValue, PolicyKey, PolicyValue,
 };
 
-use crate::plan::Entries::{self, Delete, Upsert};
-use crate::plan::changes;
+use crate::kernel::plan::Entries::{self, Delete, Upsert};
+use crate::kernel::plan::changes;
 
 /// The contents of the kernel's maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::{Attempt, PolicyTables, direction_number, policed_bit};
-use crate::tables;
+use crate::kernel::tables;
 
 /// Lengths of prefixes. Fewer ranges are looked through one by one.
 const LENGTHS: usize = 129;

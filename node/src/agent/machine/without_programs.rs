@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_ebpf::abi::IDENTITY_REMOTE_NODE;
-use clustermesh_node_core::ipam::Ipam;
-use clustermesh_node_core::tables::ip;
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::kernel::tables::ip;
 
 use super::Machine;
 use crate::host::{self, TunnelGuard, Tunnels};

@@ -8,8 +8,8 @@ use clustermesh_ebpf::abi::{
     connection_idle_seconds,
 };
 use clustermesh_ebpf::{Error, Maps};
-use clustermesh_node_core::decode::{PROTOCOL_TCP, PROTOCOL_UDP};
-use clustermesh_node_core::tables;
+use clustermesh_node_core::kernel::tables;
+use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::netlink::{self, Translation};

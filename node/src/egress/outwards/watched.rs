@@ -118,7 +118,7 @@ const fn end(found: Translation, more_bytes: u64, seconds: u32) -> Event {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::CONNECTION_KEPT;
-    use clustermesh_node_core::decode::{PROTOCOL_TCP, PROTOCOL_UDP};
+    use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 
     use super::super::entries::tests::{connection, entries};
     use super::*;

@@ -3,7 +3,7 @@ use std::sync::Mutex;
 
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_ebpf::abi::{HOOK_FROM_POD, VERDICT_FORWARDED, v4_mapped};
-use clustermesh_node_core::observer::History;
+use clustermesh_observer::History;
 use clustermesh_process::{Drain, drain};
 use tokio::sync::{Semaphore, oneshot};
 

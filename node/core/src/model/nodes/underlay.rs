@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{Address, NODES_MAX, NodeAddressValue};
 
+use crate::kernel::tables;
 use crate::model::Model;
 use crate::model::claims::Claim;
 use crate::model::sources::{OWN, SourceId};
 use crate::refused::Reason;
-use crate::tables;
 
 /// Addresses of nodes that are wanted at most: the rest of the map is room for those not removed yet.
 pub const NODE_ADDRESSES_WANTED_MAX: usize = NODES_MAX as usize / 8 * 7;

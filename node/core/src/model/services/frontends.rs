@@ -9,13 +9,13 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::{BACKENDS_WANTED_MAX, Choice, FRONTENDS_WANTED_MAX, Model, Origin, Part, ServiceId};
-use crate::change::{ServiceDeclaration, ServicePort};
-use crate::decode::PROTOCOL_UDP;
+use crate::kernel::tables::{Key, LIST_ID_NONE, address, ip};
+use crate::lb::select::{OnDeadNodes, Wish, spread};
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
+use crate::records::PROTOCOL_UDP;
+use crate::records::{ServiceDeclaration, ServicePort};
 use crate::refused::Reason;
-use crate::select::{OnDeadNodes, Wish, spread};
-use crate::tables::{Key, LIST_ID_NONE, address, ip};
 
 impl Model {
     /// Computes the frontends of every service that a change touched.

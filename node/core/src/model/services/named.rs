@@ -7,10 +7,10 @@ use clustermesh_ebpf_abi::{Address, BackendValue};
 
 use super::frontends::usable;
 use super::{Choice, Model, OWN};
-use crate::change::{Condition, EndpointGroup, ServiceDeclaration, ServiceName};
-use crate::names::{NAMED_BACKENDS_MAX, NamedBackend};
-use crate::select::{Wish, spread};
-use crate::tables::address;
+use crate::dns::{NAMED_BACKENDS_MAX, NamedBackend};
+use crate::kernel::tables::address;
+use crate::lb::select::{Wish, spread};
+use crate::records::{Condition, EndpointGroup, ServiceDeclaration, ServiceName};
 
 impl Model {
     /// Backends of a service without virtual addresses, each with a name below the service's own. The service's name

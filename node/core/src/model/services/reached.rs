@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{Model, Service};
-use crate::change::{ServiceDeclaration, ServiceName};
+use crate::records::{ServiceDeclaration, ServiceName};
 
 impl Model {
     /// Addresses and ports of the declared services and of their backends, with the IP protocol. Several services may

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use clustermesh_ebpf_abi::FrontendKey;
 
 use super::{Choice, Model};
-use crate::change::{Condition, ServiceDeclaration, ServiceName};
-use crate::tables::ip;
+use crate::kernel::tables::ip;
+use crate::records::{Condition, ServiceDeclaration, ServiceName};
 
 /// A backend as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use super::Services;
-use crate::change::{BackendEndpoint, Condition, EndpointGroup};
-use crate::decode::PROTOCOL_TCP;
+use crate::records::PROTOCOL_TCP;
+use crate::records::{BackendEndpoint, Condition, EndpointGroup};
 
 impl Services {
     /// TCP backends that serve, of all services that this cluster declares.

@@ -6,8 +6,8 @@ use clustermesh_api::manifest::ClusterPreference;
 use clustermesh_ebpf_abi::BackendValue;
 
 use super::{Choice, Model};
-use crate::select::Part;
-use crate::weights::copies;
+use crate::lb::select::Part;
+use crate::lb::weights::copies;
 
 /// Backends that have a share together: the place of their [`Part`], and their cluster if clusters have weights.
 type Group = (usize, u16);

@@ -7,10 +7,10 @@ use clustermesh_ebpf_abi::FrontendKey;
 
 use super::Model;
 use super::frontends::usable;
-use crate::change::{Condition, EndpointGroup};
-use crate::decode::PROTOCOL_UDP;
-use crate::reachability::DeadNodes;
-use crate::tables::{address, ip};
+use crate::health::reachability::DeadNodes;
+use crate::kernel::tables::{address, ip};
+use crate::records::PROTOCOL_UDP;
+use crate::records::{Condition, EndpointGroup};
 
 impl Model {
     /// True once after the backends of any UDP port have changed.

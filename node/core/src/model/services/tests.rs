@@ -2,8 +2,8 @@ use clustermesh_ebpf_abi::IdentitySplit;
 
 use super::*;
 use crate::change::Change;
-use crate::change::ServicePort;
 use crate::model::tests::entries;
+use crate::records::ServicePort;
 use crate::refused::Reason;
 use crate::{IPCACHE_WANTED_MAX, Settings};
 
@@ -43,7 +43,7 @@ fn a_service_without_room_is_refused_and_placed_when_another_gives_some_up() {
         ipcache_wanted_max: IPCACHE_WANTED_MAX,
         encryption: crate::EncryptionSettings::default(),
     };
-    let mut model = Model::new(settings, crate::tables::Tables::default());
+    let mut model = Model::new(settings, crate::kernel::tables::Tables::default());
     model.end_listing();
     model.apply(service("large", [172, 20, 0, 1], FRONTENDS_WANTED_MAX));
     let settled = model.plan();

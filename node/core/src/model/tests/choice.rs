@@ -10,7 +10,7 @@ use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::reachability::NodeName;
+use crate::health::reachability::NodeName;
 
 const CLUSTERS: [&str; 3] = ["east", "west", "north"];
 const ZONES: [&str; 3] = ["z1", "z2", ""];

@@ -6,7 +6,7 @@ use clustermesh_ebpf_abi::{NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_PRESENT, NOD
 use proptest::prelude::*;
 
 use super::*;
-use crate::change::{NodeKey, WireguardKey};
+use crate::records::{NodeKey, WireguardKey};
 use crate::refused::Reason;
 
 /// Of the WireGuard device.

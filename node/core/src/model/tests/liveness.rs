@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::*;
-use crate::reachability::{DeadNodes, NodeName};
+use crate::health::reachability::{DeadNodes, NodeName};
 
 const VIP: &str = "172.20.0.1";
 

@@ -4,8 +4,8 @@ use clustermesh_api::manifest::Manifest;
 use clustermesh_api::records::Identity;
 
 use super::*;
+use crate::health::reachability::NodeName;
 use crate::policy::Subject;
-use crate::reachability::NodeName;
 
 fn name_at(model: &Model, address: &str) -> Option<String> {
     let pod = model.pod_at(parse(address))?;

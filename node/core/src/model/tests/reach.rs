@@ -4,8 +4,8 @@ use clustermesh_api::manifest::CiliumRule;
 use clustermesh_ebpf_abi::{FRONTEND_HERE, FRONTEND_STICKY};
 
 use super::*;
-use crate::change::NodePort;
 use crate::policy::CiliumRules;
+use crate::records::NodePort;
 
 const VIRTUAL: &str = "172.20.0.1";
 

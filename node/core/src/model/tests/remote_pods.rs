@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use ipnetwork::IpNetwork;
 
 use super::*;
-use crate::reachability::NodeName;
+use crate::health::reachability::NodeName;
 
 const VIP: &str = "172.20.0.1";
 const OWN_BACKENDS: [&str; 2] = ["10.1.0.4", "10.1.1.4"];

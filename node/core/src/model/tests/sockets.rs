@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 
 use super::*;
-use crate::decode::PROTOCOL_UDP;
-use crate::reachability::{DeadNodes, NodeName};
+use crate::health::reachability::{DeadNodes, NodeName};
+use crate::records::PROTOCOL_UDP;
 
 const VIP: &str = "172.20.0.1";
 

@@ -6,7 +6,7 @@ use clustermesh_api::manifest::{
 };
 
 use super::*;
-use crate::plan::Entries;
+use crate::kernel::plan::Entries;
 
 /// Names of the clusters of the tests; the first one's pods are under the policies.
 const CLUSTERS: [&str; 2] = ["here", "west"];

@@ -4,7 +4,7 @@ use clustermesh_api::manifest::CiliumRule;
 use clustermesh_ebpf_abi::IDENTITY_HOST;
 
 use super::*;
-use crate::change::NodeRecord;
+use crate::records::NodeRecord;
 
 const CONTROL: [u8; 4] = [192, 0, 2, 1];
 const WORKER: [u8; 4] = [192, 0, 2, 2];

@@ -1,0 +1,522 @@
+//! Names of services that hold in the whole mesh, and answers to DNS queries about them.
+//!
+//! A global service is `SERVICE.NAMESPACE.svc.clusterset.local` in every cluster that declares it (KEP-1645). The name
+//! leads to the virtual address in the own cluster, or without one to the backends themselves. Each of those then has a
+//! name of its own, with its cluster: `POD.CLUSTER.SERVICE.NAMESPACE.svc.clusterset.local`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use hickory_proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
+};
+use hickory_proto::rr::rdata::{A, AAAA, SOA, SRV};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{
+    BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::records::PROTOCOL_UDP;
+use crate::records::{ServiceDeclaration, ServiceName};
+
+/// Domain of the names that hold in the whole mesh.
+pub const MESH_DOMAIN: &str = "clusterset.local";
+/// An answer may be kept for so long. A service's address changes only when the service is made anew.
+pub const TTL_SECONDS: u32 = 5;
+/// Largest answer by UDP, bytes: it passes every path without fragments (DNS flag day 2020).
+pub const UDP_ANSWER_BYTES_MAX: u16 = 1_232;
+/// Backends of one service that have names at most.
+pub const NAMED_BACKENDS_MAX: usize = 1_000;
+/// Largest query, bytes: one question and a few options.
+pub const QUERY_BYTES_MAX: usize = 4_096;
+
+/// A service that has a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedService {
+    /// Namespace.
+    pub namespace: String,
+    /// Name.
+    pub name: String,
+    /// Virtual addresses.
+    pub addresses: Vec<IpAddr>,
+    /// Ports that have a name.
+    pub ports: Vec<NamedPort>,
+    /// Of a service without virtual addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backends: Vec<NamedBackend>,
+}
+
+/// A backend that has a name of its own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NamedBackend {
+    /// Its cluster.
+    pub cluster: String,
+    /// Its name there, below that of the service.
+    pub hostname: String,
+    /// Its address.
+    pub address: IpAddr,
+    /// The service's own name leads to it, too: it takes new connections.
+    pub is_chosen: bool,
+}
+
+impl NamedService {
+    /// Addresses to which the service's own name leads.
+    fn addresses(&self) -> Vec<IpAddr> {
+        let chosen = self.chosen().map(|backend| backend.address);
+        self.addresses.iter().copied().chain(chosen).collect()
+    }
+
+    fn chosen(&self) -> impl Iterator<Item = &NamedBackend> {
+        self.backends.iter().filter(|backend| backend.is_chosen)
+    }
+
+    /// Backends of a cluster: those that its name leads to, or the one with that hostname, whether or not it is chosen.
+    fn backends_of(&self, cluster: &str, hostname: Option<&str>) -> Option<Found<'_>> {
+        let (mut is_there, mut addresses) = (false, Vec::new());
+        for backend in self.backends.iter().filter(|of| of.cluster == cluster) {
+            let is_meant = match hostname {
+                Some(hostname) => backend.hostname == hostname,
+                None => backend.is_chosen,
+            };
+            // A cluster's name is there as long as names below it are (RFC 8020).
+            is_there |= is_meant || hostname.is_none();
+            if is_meant {
+                addresses.push(backend.address);
+            }
+        }
+        is_there.then_some(Found::Backends(addresses))
+    }
+}
+
+/// A port that has a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedPort {
+    /// Name.
+    pub name: String,
+    /// It is UDP, not TCP.
+    pub is_udp: bool,
+    /// Port of the virtual address, or else of the backends.
+    pub port: u16,
+}
+
+/// All names, by namespace and name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Names {
+    services: BTreeMap<(String, String), NamedService>,
+    namespaces: BTreeSet<String>,
+}
+
+impl Names {
+    /// The names of these services.
+    pub fn new(services: impl IntoIterator<Item = NamedService>) -> Self {
+        let mut names = Self::default();
+        for service in services {
+            let namespace = service.namespace.to_ascii_lowercase();
+            let name = service.name.to_ascii_lowercase();
+            names.namespaces.insert(namespace.clone());
+            names.services.insert((namespace, name), service);
+        }
+        names
+    }
+
+    /// The names of those declared services that are global. `backends` gives those of one without virtual addresses.
+    pub fn of_declared<'a>(
+        services: impl IntoIterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
+        backends: impl Fn(&ServiceName, &ServiceDeclaration) -> Vec<NamedBackend>,
+    ) -> Self {
+        let global = services
+            .into_iter()
+            .filter(|(_, declaration)| declaration.global);
+        Self::new(global.map(|(name, declaration)| {
+            NamedService {
+                namespace: name.namespace.to_string(),
+                name: name.name.to_string(),
+                addresses: declaration.addresses.clone(),
+                ports: declaration
+                    .ports
+                    .iter()
+                    .filter(|port| !port.name.is_empty())
+                    .map(|port| NamedPort {
+                        name: port.name.to_string(),
+                        is_udp: port.protocol == PROTOCOL_UDP,
+                        port: if declaration.is_headless {
+                            port.target_port
+                        } else {
+                            port.port
+                        },
+                    })
+                    .collect(),
+                backends: backends(name, declaration),
+            }
+        }))
+    }
+
+    /// The services, in order.
+    pub fn services(&self) -> impl Iterator<Item = &NamedService> {
+        self.services.values()
+    }
+
+    /// Finds a name below [`MESH_DOMAIN`] by its labels without that domain.
+    fn find(&self, labels: &[String]) -> Found<'_> {
+        let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+        let service = |namespace: &str, name: &str| {
+            self.services.get(&(namespace.to_owned(), name.to_owned()))
+        };
+        let found = match labels[..] {
+            [] => Some(Found::Domain),
+            ["svc"] => Some(Found::Between),
+            [namespace, "svc"] => self
+                .namespaces
+                .contains(namespace)
+                .then_some(Found::Between),
+            [protocol, name, namespace, "svc"] if protocol.starts_with('_') => {
+                let has_port = |service: &NamedService| {
+                    let mut ports = service.ports.iter();
+                    ports.any(|port| port.protocol() == protocol)
+                };
+                service(namespace, name)
+                    .filter(|service| has_port(service))
+                    .map(|_| Found::Between)
+            }
+            [cluster, name, namespace, "svc"] => {
+                service(namespace, name).and_then(|service| service.backends_of(cluster, None))
+            }
+            [port, protocol, name, namespace, "svc"] if protocol.starts_with('_') => {
+                service(namespace, name).and_then(|service| {
+                    let wanted = port.strip_prefix('_')?;
+                    let mut ports = service.ports.iter();
+                    let port = ports.find(|port| {
+                        port.protocol() == protocol && port.name.eq_ignore_ascii_case(wanted)
+                    })?;
+                    Some(Found::Port(service, port.port))
+                })
+            }
+            [hostname, cluster, name, namespace, "svc"] => service(namespace, name)
+                .and_then(|service| service.backends_of(cluster, Some(hostname))),
+            [name, namespace, "svc"] => service(namespace, name).map(Found::Service),
+            _ => None,
+        };
+        found.unwrap_or(Found::Nothing)
+    }
+}
+
+impl NamedPort {
+    fn protocol(&self) -> &'static str {
+        if self.is_udp { "_udp" } else { "_tcp" }
+    }
+}
+
+enum Found<'a> {
+    /// The domain itself.
+    Domain,
+    /// Something lies below it.
+    Between,
+    Service(&'a NamedService),
+    /// Some backends of a service.
+    Backends(Vec<IpAddr>),
+    Port(&'a NamedService, u16),
+    Nothing,
+}
+
+/// The reaction to a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// Send this back.
+    Answer {
+        /// The message.
+        bytes: Vec<u8>,
+        /// Its result, in the terms of DNS.
+        outcome: &'static str,
+    },
+    /// It is about another domain: ask an upstream resolver.
+    Forward,
+    /// It is no query. An answer to an answer could go on for ever.
+    Ignore,
+}
+
+/// Answers one query. Without `names` nothing is known yet, and the asker is to try again.
+#[must_use]
+pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
+    let mut decoder = BinDecoder::new(query);
+    let Ok(header) = Header::read(&mut decoder) else {
+        return Reply::Ignore;
+    };
+    let asked = header.metadata;
+    if asked.message_type != MessageType::Query {
+        return Reply::Ignore;
+    }
+    if asked.op_code != OpCode::Query {
+        return refuse(&asked, ResponseCode::NotImp);
+    }
+    if header.counts.queries != 1 || query.len() > QUERY_BYTES_MAX {
+        return refuse(&asked, ResponseCode::FormErr);
+    }
+    let Ok(question) = Query::read(&mut decoder) else {
+        return refuse(&asked, ResponseCode::FormErr);
+    };
+    let Some(labels) = labels_below_domain(&question.name) else {
+        return Reply::Forward;
+    };
+    let Ok(request) = Message::from_vec(query) else {
+        return refuse(&asked, ResponseCode::FormErr);
+    };
+    let mut response = blank(&asked);
+    if let Some(edns) = &request.edns {
+        let mut own = Edns::new();
+        own.set_max_payload(UDP_ANSWER_BYTES_MAX);
+        response.set_edns(own);
+        if edns.version() != 0 {
+            response.metadata.response_code = ResponseCode::BADVERS;
+            return encode(&response, u16::MAX);
+        }
+    }
+    fill(&mut response, names, &question, &labels);
+    response.add_query(question);
+    let bytes_max = if by_udp {
+        request.max_payload().min(UDP_ANSWER_BYTES_MAX)
+    } else {
+        u16::MAX
+    };
+    encode(&response, bytes_max)
+}
+
+/// Answers a query for addresses with those that `known` has for the name and the family (true: IPv6). `None` if it has none, or
+/// the query is of another kind.
+#[must_use]
+pub fn answer_known(
+    query: &[u8],
+    by_udp: bool,
+    known: impl FnOnce(&str, bool) -> Vec<IpAddr>,
+) -> Option<Vec<u8>> {
+    /// So many fit into the 512 bytes that every client takes, also with the longest name.
+    const ADDRESSES_MAX: usize = 8;
+    let request = Message::from_vec(query).ok()?;
+    let [question] = request.queries.as_slice() else {
+        return None;
+    };
+    let kind = question.query_type;
+    if question.query_class != DNSClass::IN || !matches!(kind, RecordType::A | RecordType::AAAA) {
+        return None;
+    }
+    let mut found = known(&text_of(&question.name), kind == RecordType::AAAA);
+    if by_udp {
+        found.truncate(ADDRESSES_MAX);
+    }
+    let mut response = blank(&request.metadata);
+    response.metadata.authoritative = false;
+    response.answers = addresses(&question.name, &found, kind);
+    response.add_query(question.clone());
+    response.to_vec().ok().filter(|_| !found.is_empty())
+}
+
+/// The answer to a query that no upstream resolver has answered.
+#[must_use]
+pub fn failure(query: &[u8]) -> Option<Vec<u8>> {
+    refused_as(query, ResponseCode::ServFail)
+}
+
+fn refused_as(query: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+    let mut decoder = BinDecoder::new(query);
+    let header = Header::read(&mut decoder).ok()?;
+    if header.counts.queries != 1 {
+        return None;
+    }
+    let mut response = blank(&header.metadata);
+    response.metadata.authoritative = false;
+    response.metadata.response_code = code;
+    // Resolvers in programs pass over responses without their question.
+    response.add_query(Query::read(&mut decoder).ok()?);
+    response.to_vec().ok()
+}
+
+/// The name that a query is about, in lower case, without a dot at its end.
+#[must_use]
+pub fn asked_name(query: &[u8]) -> Option<String> {
+    let mut decoder = BinDecoder::new(query);
+    Header::read(&mut decoder).ok()?;
+    Some(text_of(&Query::read(&mut decoder).ok()?.name))
+}
+
+/// A name as policies compare it.
+pub(crate) fn text_of(name: &Name) -> String {
+    let labels: Vec<String> = name
+        .iter()
+        .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())
+        .collect();
+    labels.join(".")
+}
+
+/// The answer to a query that the asker may not send: no such name. After a refusal, programs would not try the next of
+/// their search domains.
+#[must_use]
+pub fn hidden(query: &[u8]) -> Option<Vec<u8>> {
+    refused_as(query, ResponseCode::NXDomain)
+}
+
+/// True if `response` is one to `query`, whatever its number: the same question.
+#[must_use]
+pub fn is_response_to(response: &[u8], query: &[u8]) -> bool {
+    let read = |bytes: &[u8]| {
+        let mut decoder = BinDecoder::new(bytes);
+        let header = Header::read(&mut decoder).ok()?;
+        let question = match header.counts.queries {
+            0 => None,
+            _ => Some(Query::read(&mut decoder).ok()?),
+        };
+        Some((header.metadata.message_type, question))
+    };
+    match (read(response), read(query)) {
+        // One that could not read the question may leave it out.
+        (Some((MessageType::Response, question)), Some((_, asked))) => {
+            question.is_none() || question == asked
+        }
+        _ => false,
+    }
+}
+
+/// Fills in what the records say about the question.
+fn fill(response: &mut Message, names: Option<&Names>, question: &Query, labels: &[String]) {
+    if question.query_class != DNSClass::IN {
+        response.metadata.response_code = ResponseCode::Refused;
+        return;
+    }
+    let Some(names) = names else {
+        response.metadata.authoritative = false;
+        response.metadata.response_code = ResponseCode::ServFail;
+        return;
+    };
+    let owner = &question.name;
+    match names.find(labels) {
+        Found::Domain if matches!(question.query_type, RecordType::SOA | RecordType::ANY) => {
+            response.answers.extend(authority());
+        }
+        Found::Service(service) => {
+            response.answers = addresses(owner, &service.addresses(), question.query_type);
+        }
+        Found::Backends(found) => {
+            response.answers = addresses(owner, &found, question.query_type);
+        }
+        Found::Port(service, port)
+            if matches!(question.query_type, RecordType::SRV | RecordType::ANY) =>
+        {
+            // The two labels before the service's own name say which port.
+            let target = owner.trim_to(usize::from(owner.num_labels()).saturating_sub(2));
+            for (target, found) in targets(&target, service) {
+                let more = addresses(&target, &found, RecordType::ANY);
+                response.additionals.extend(more);
+                let data = RData::SRV(SRV::new(0, 100, port, target));
+                let answer = Record::from_rdata(owner.clone(), TTL_SECONDS, data);
+                response.answers.push(answer);
+            }
+        }
+        Found::Domain | Found::Between | Found::Port(..) => {}
+        Found::Nothing => response.metadata.response_code = ResponseCode::NXDomain,
+    }
+    // Programs take the first one: queries have various numbers.
+    if !response.answers.is_empty() {
+        let first = usize::from(response.metadata.id) % response.answers.len();
+        response.answers.rotate_left(first);
+    } else {
+        // It says for how long there is nothing (RFC 2308).
+        response.authorities.extend(authority());
+    }
+}
+
+/// Returns the names to which a service's ports belong: its own one, or without a virtual address those of its
+/// backends.
+fn targets(service_name: &Name, service: &NamedService) -> Vec<(Name, Vec<IpAddr>)> {
+    if service.backends.is_empty() {
+        return vec![(service_name.clone(), service.addresses.clone())];
+    }
+    let mut backends: BTreeMap<(&str, &str), Vec<IpAddr>> = BTreeMap::new();
+    for backend in service.chosen() {
+        let name = (backend.hostname.as_str(), backend.cluster.as_str());
+        backends.entry(name).or_default().push(backend.address);
+    }
+    let targets = backends
+        .into_iter()
+        .filter_map(|((hostname, cluster), addresses)| {
+            let name = service_name.prepend_label(cluster).ok()?;
+            Some((name.prepend_label(hostname).ok()?, addresses))
+        });
+    targets.collect()
+}
+
+fn addresses(owner: &Name, found: &[IpAddr], wanted: RecordType) -> Vec<Record> {
+    let data = found.iter().map(|address| match address {
+        IpAddr::V4(address) => (RecordType::A, RData::A(A(*address))),
+        IpAddr::V6(address) => (RecordType::AAAA, RData::AAAA(AAAA(*address))),
+    });
+    data.filter(|(kind, _)| wanted == RecordType::ANY || wanted == *kind)
+        .map(|(_, data)| Record::from_rdata(owner.clone(), TTL_SECONDS, data))
+        .collect()
+}
+
+/// The domain's own record. `None` never comes: its names are constant.
+fn authority() -> Option<Record> {
+    const REFRESH_SECONDS: i32 = 7_200;
+    const RETRY_SECONDS: i32 = 1_800;
+    const EXPIRE_SECONDS: i32 = 86_400;
+    let name = |text: &str| Name::from_ascii(text).ok();
+    let soa = SOA::new(
+        name("ns.dns.clusterset.local.")?,
+        name("hostmaster.clusterset.local.")?,
+        1,
+        REFRESH_SECONDS,
+        RETRY_SECONDS,
+        EXPIRE_SECONDS,
+        TTL_SECONDS,
+    );
+    let owner = name("clusterset.local.")?;
+    Some(Record::from_rdata(owner, TTL_SECONDS, RData::SOA(soa)))
+}
+
+/// The labels before [`MESH_DOMAIN`], in lower case; `None` for names of other domains.
+fn labels_below_domain(name: &Name) -> Option<Vec<String>> {
+    let mut labels: Vec<String> = name
+        .iter()
+        .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())
+        .collect();
+    for domain in MESH_DOMAIN.rsplit('.') {
+        if labels.pop().as_deref() != Some(domain) {
+            return None;
+        }
+    }
+    Some(labels)
+}
+
+fn blank(asked: &Metadata) -> Message {
+    let mut response = Message::response(asked.id, asked.op_code);
+    response.metadata = Metadata::response_from_request(asked);
+    response.metadata.authoritative = true;
+    response.metadata.recursion_available = true;
+    response
+}
+
+fn refuse(asked: &Metadata, code: ResponseCode) -> Reply {
+    let mut response = blank(asked);
+    response.metadata.authoritative = false;
+    response.metadata.response_code = code;
+    encode(&response, u16::MAX)
+}
+
+fn encode(response: &Message, bytes_max: u16) -> Reply {
+    let mut bytes = Vec::with_capacity(512);
+    let mut encoder = BinEncoder::new(&mut bytes);
+    encoder.set_max_size(bytes_max);
+    if response.emit(&mut encoder).is_err() {
+        return Reply::Ignore;
+    }
+    let outcome = match response.metadata.response_code {
+        ResponseCode::NoError if response.answers.is_empty() => "nodata",
+        ResponseCode::NoError => "found",
+        ResponseCode::NXDomain => "nxdomain",
+        ResponseCode::ServFail => "unknown_yet",
+        _ => "refused",
+    };
+    Reply::Answer { bytes, outcome }
+}
+
+#[cfg(test)]
+mod tests;

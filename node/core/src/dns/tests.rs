@@ -1,0 +1,324 @@
+use std::str::FromStr as _;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::records::PROTOCOL_TCP;
+use crate::records::{Affinity, ServicePort};
+
+fn declared(name: &str, global: bool) -> (ServiceName, ServiceDeclaration) {
+    let port = |name: &str, protocol, port| ServicePort {
+        name: name.into(),
+        protocol,
+        port,
+        target_port: 8_080,
+    };
+    let name = ServiceName {
+        namespace: "shop".into(),
+        name: name.into(),
+    };
+    let declaration = ServiceDeclaration {
+        addresses: vec!["10.96.0.7".parse().unwrap(), "fd60::7".parse().unwrap()],
+        ports: vec![
+            port("http", PROTOCOL_TCP, 80),
+            port("sync", PROTOCOL_UDP, 53),
+        ],
+        selector: BTreeMap::new(),
+        global,
+        affinity: Affinity::None,
+        ..ServiceDeclaration::default()
+    };
+    (name, declaration)
+}
+
+fn names() -> Names {
+    let services = [declared("orders", true), declared("private", false)];
+    let services = services.iter().map(|(name, service)| (name, service));
+    Names::of_declared(services, |_, _| Vec::new())
+}
+
+/// A database without a virtual address: two pods here, one of which is not ready, and one in the west.
+fn headless() -> Names {
+    let (name, mut declaration) = declared("db", true);
+    declaration.addresses.clear();
+    declaration.is_headless = true;
+    let backend = |cluster: &str, hostname: &str, address: &str, is_chosen| NamedBackend {
+        cluster: cluster.to_owned(),
+        hostname: hostname.to_owned(),
+        address: address.parse().unwrap(),
+        is_chosen,
+    };
+    let backends = [
+        backend("here", "db-0", "10.1.0.4", true),
+        backend("here", "db-1", "10.1.1.4", false),
+        backend("west", "db-0", "10.2.0.4", true),
+        backend("west", "db-0", "fd0c:2::4", true),
+    ];
+    Names::of_declared([(&name, &declaration)], |_, _| backends.to_vec())
+}
+
+#[test]
+fn the_name_of_a_service_without_address_leads_to_its_backends_and_each_has_one() {
+    let names = headless();
+    for (name, kind, expected) in [
+        ("db.shop", RecordType::A, &["10.1.0.4", "10.2.0.4"][..]),
+        ("db.shop", RecordType::AAAA, &["fd0c:2::4"]),
+        ("west.db.shop", RecordType::A, &["10.2.0.4"]),
+        ("db-0.here.db.shop", RecordType::A, &["10.1.0.4"]),
+        ("db-1.here.db.shop", RecordType::A, &["10.1.1.4"]),
+        ("DB-0.west.db.shop", RecordType::AAAA, &["fd0c:2::4"]),
+    ] {
+        let found = ask(Some(&names), &format!("{name}.svc.clusterset.local."), kind);
+        let mut found = data(&found.answers);
+        found.sort();
+        assert_eq!(found, expected, "{name}");
+    }
+    for name in ["db-1.west.db.shop", "db-0.north.db.shop", "north.db.shop"] {
+        let name = format!("{name}.svc.clusterset.local.");
+        let found = ask(Some(&names), &name, RecordType::A);
+        assert_eq!(found.metadata.response_code, ResponseCode::NXDomain);
+    }
+    let name = "_http._tcp.db.shop.svc.clusterset.local.";
+    let found = ask(Some(&names), name, RecordType::SRV);
+    let mut targets = data(&found.answers);
+    targets.sort();
+    assert_eq!(
+        targets,
+        [
+            "0 100 8080 db-0.here.db.shop.svc.clusterset.local.",
+            "0 100 8080 db-0.west.db.shop.svc.clusterset.local.",
+        ]
+    );
+    assert_eq!(found.additionals.len(), 3);
+}
+
+#[test]
+fn a_cluster_that_takes_no_new_connections_has_a_name_without_addresses() {
+    let backend = NamedBackend {
+        cluster: "west".to_owned(),
+        hostname: "db-0".to_owned(),
+        address: "10.2.0.4".parse().unwrap(),
+        is_chosen: false,
+    };
+    let names = Names::new([NamedService {
+        namespace: "shop".to_owned(),
+        name: "db".to_owned(),
+        addresses: Vec::new(),
+        ports: Vec::new(),
+        backends: vec![backend],
+    }]);
+    for (name, addresses) in [("west.db", 0), ("db-0.west.db", 1)] {
+        let name = format!("{name}.shop.svc.clusterset.local.");
+        let found = ask(Some(&names), &name, RecordType::A);
+        assert_eq!(found.metadata.response_code, ResponseCode::NoError);
+        assert_eq!(found.answers.len(), addresses, "{name}");
+    }
+}
+
+#[test]
+fn queries_with_other_numbers_begin_with_other_backends() {
+    let names = headless();
+    let first = |id: u8| {
+        let mut query = query("db.shop.svc.clusterset.local.", RecordType::A);
+        query[1] = id;
+        let Reply::Answer { bytes, .. } = answer(Some(&names), &query, true) else {
+            panic!("not answered");
+        };
+        data(&Message::from_vec(&bytes).unwrap().answers)[0].clone()
+    };
+    assert_ne!(first(0), first(1));
+}
+
+fn query(name: &str, kind: RecordType) -> Vec<u8> {
+    let mut message = Message::new(7, MessageType::Query, OpCode::Query);
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(Name::from_str(name).unwrap(), kind));
+    message.to_vec().unwrap()
+}
+
+fn ask(names: Option<&Names>, name: &str, kind: RecordType) -> Message {
+    match answer(names, &query(name, kind), true) {
+        Reply::Answer { bytes, .. } => Message::from_vec(&bytes).unwrap(),
+        other => panic!("{name}: {other:?}"),
+    }
+}
+
+fn data(records: &[Record]) -> Vec<String> {
+    let text = |record: &Record| record.data.to_string();
+    records.iter().map(text).collect()
+}
+
+#[test]
+fn a_global_service_has_its_virtual_addresses_under_its_name() {
+    let names = names();
+    let name = "Orders.shop.SVC.clusterset.local.";
+    let v4 = ask(Some(&names), name, RecordType::A);
+    assert_eq!(data(&v4.answers), ["10.96.0.7"]);
+    assert_eq!(v4.answers[0].ttl, TTL_SECONDS);
+    assert!(v4.metadata.authoritative && v4.metadata.recursion_available);
+    assert_eq!((v4.metadata.id, v4.queries.len()), (7, 1));
+    let v6 = ask(Some(&names), name, RecordType::AAAA);
+    assert_eq!(data(&v6.answers), ["fd60::7"]);
+}
+
+#[test]
+fn named_ports_have_service_records() {
+    let names = names();
+    for (name, port) in [("_http._tcp", 80), ("_sync._udp", 53)] {
+        let name = format!("{name}.orders.shop.svc.clusterset.local.");
+        let found = ask(Some(&names), &name, RecordType::SRV);
+        assert_eq!(
+            data(&found.answers),
+            [format!("0 100 {port} orders.shop.svc.clusterset.local.")]
+        );
+        assert_eq!(data(&found.additionals), ["10.96.0.7", "fd60::7"]);
+    }
+}
+
+#[test]
+fn a_name_without_such_a_record_is_told_from_one_that_does_not_exist() {
+    let names = names();
+    for (name, kind, code) in [
+        ("orders.shop.svc", RecordType::TXT, ResponseCode::NoError),
+        ("shop.svc", RecordType::A, ResponseCode::NoError),
+        ("svc", RecordType::A, ResponseCode::NoError),
+        ("_tcp.orders.shop.svc", RecordType::A, ResponseCode::NoError),
+        (
+            "_http._tcp.orders.shop.svc",
+            RecordType::A,
+            ResponseCode::NoError,
+        ),
+        ("private.shop.svc", RecordType::A, ResponseCode::NXDomain),
+        ("orders.other.svc", RecordType::A, ResponseCode::NXDomain),
+        ("other.svc", RecordType::A, ResponseCode::NXDomain),
+        (
+            "_http._udp.orders.shop.svc",
+            RecordType::SRV,
+            ResponseCode::NXDomain,
+        ),
+        ("a.b.c.d.e.f", RecordType::A, ResponseCode::NXDomain),
+    ] {
+        let found = ask(Some(&names), &format!("{name}.clusterset.local."), kind);
+        assert_eq!(found.metadata.response_code, code, "{name}");
+        assert!(found.answers.is_empty(), "{name}");
+        assert_eq!(
+            found.authorities[0].record_type(),
+            RecordType::SOA,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn before_the_records_are_known_the_asker_is_to_try_again() {
+    let found = ask(None, "orders.shop.svc.clusterset.local.", RecordType::A);
+    assert_eq!(found.metadata.response_code, ResponseCode::ServFail);
+}
+
+#[test]
+fn other_domains_are_for_the_upstream_resolvers() {
+    for name in [
+        "example.com.",
+        "local.",
+        "clusterset.local.example.com.",
+        "xclusterset.local.",
+    ] {
+        let query = query(name, RecordType::A);
+        assert_eq!(
+            answer(Some(&names()), &query, true),
+            Reply::Forward,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn responses_are_never_answered() {
+    let mut response = query("orders.shop.svc.clusterset.local.", RecordType::A);
+    response[2] |= 0x80;
+    assert_eq!(answer(Some(&names()), &response, true), Reply::Ignore);
+}
+
+#[test]
+fn a_response_belongs_to_the_query_with_its_question() {
+    let asked = query("example.com.", RecordType::A);
+    let answered = |name| {
+        let mut bytes = query(name, RecordType::A);
+        bytes[2] |= 0x80;
+        bytes
+    };
+    assert!(is_response_to(&answered("example.com."), &asked));
+    assert!(!is_response_to(&answered("example.org."), &asked));
+    assert!(!is_response_to(&asked, &asked));
+    assert!(!is_response_to(&[], &asked));
+    assert!(is_response_to(&failure(&asked).unwrap(), &asked));
+}
+
+proptest! {
+    #[test]
+    fn whatever_comes_is_answered_within_limits(
+        mut bytes in proptest::collection::vec(any::<u8>(), 0..200),
+        keep in 0_usize..60,
+    ) {
+        // Half of it looks like a query of ours.
+        let good = query("orders.shop.svc.clusterset.local.", RecordType::A);
+        let keep = keep.min(bytes.len()).min(good.len());
+        bytes[..keep].copy_from_slice(&good[..keep]);
+        let names = names();
+        if let Reply::Answer { bytes: answered, .. } = answer(Some(&names), &bytes, true) {
+            prop_assert!(answered.len() <= usize::from(UDP_ANSWER_BYTES_MAX));
+            prop_assert_eq!(&answered[..2], &bytes[..2]);
+            prop_assert!(answered[2] & 0x80 != 0);
+        }
+    }
+}
+
+#[test]
+fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
+    use crate::policy::{Answered, KnownNames, answered};
+
+    let mut known = KnownNames::default();
+    for (address, now) in [
+        ("192.0.2.1", 1_000),
+        ("192.0.2.2", 1_100),
+        ("2001:db8::1", 1_000),
+    ] {
+        let answer = Answered {
+            name: "api.example.org".into(),
+            addresses: vec![address.parse().unwrap()],
+            ttl_seconds: 1,
+        };
+        known.learn(&answer, now);
+    }
+    // A connection keeps the earlier address for longer than the later one.
+    known.forget(1_300, |address| address.is_ipv4());
+    known.learn(
+        &Answered {
+            name: "api.example.org".into(),
+            addresses: vec!["2001:db8::1".parse().unwrap()],
+            ttl_seconds: 1,
+        },
+        1_000,
+    );
+    for (name, kind, now, expected) in [
+        ("API.example.org.", RecordType::A, 1_200, Some("192.0.2.2")),
+        (
+            "api.example.org.",
+            RecordType::AAAA,
+            1_200,
+            Some("2001:db8::1"),
+        ),
+        ("api.example.org.", RecordType::AAAA, 1_300, None),
+        ("api.example.org.", RecordType::TXT, 1_200, None),
+        ("www.example.org.", RecordType::A, 1_200, None),
+    ] {
+        let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+        query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+        let query = query.to_vec().unwrap();
+        let answer = answer_known(&query, true, |name, is_v6| known.latest(name, is_v6, now));
+        assert!(answer.iter().all(|answer| is_response_to(answer, &query)));
+        let found = answer.map(|answer| answered(&answer).unwrap().addresses);
+        let expected = expected.map(|address| vec![address.parse::<IpAddr>().unwrap()]);
+        assert_eq!(found, expected, "{name} {kind} {now}");
+    }
+}

@@ -1,0 +1,5 @@
+//! Decides about key rotation, relays, and the prefixes that strict mode guards.
+
+pub mod mesh_prefixes;
+pub mod relay;
+pub mod rotation;

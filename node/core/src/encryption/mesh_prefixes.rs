@@ -1,0 +1,198 @@
+//! The mesh's prefixes as this node has learnt them. Strict mode guards them where no record names an address's owner.
+//!
+//! They are kept over restarts and reboots until a source with a complete copy no longer names them. A source that is
+//! silent, or whose copy is not complete, removes nothing.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::{
+    MESH_LISTED, MESH_NODES, MESH_PODS, MESH_PREFIXES_MAX, MESH_VIRTUAL, MeshKey, MeshValue,
+    V4_MAPPED_BITS,
+};
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use crate::kernel::tables;
+use crate::settings::EncryptionSettings;
+
+/// Prefixes that are learnt at most: the rest of the map is room for the operator's, and for those not removed yet.
+pub const MESH_PREFIXES_LEARNT_MAX: usize = MESH_PREFIXES_MAX as usize / 8 * 7;
+/// A prefix that complete records do not name stays so long, milliseconds.
+pub const MESH_PREFIX_GRACE_MS: u64 = 600_000;
+
+/// Kind of the addresses in a prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PrefixKind {
+    /// Pods.
+    Pods,
+    /// A node itself.
+    Node,
+}
+
+/// A prefix of the mesh, and the cluster that has it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct MeshPrefix {
+    /// The cluster.
+    pub cluster: Box<str>,
+    /// Kind of its addresses.
+    pub kind: PrefixKind,
+    /// The prefix.
+    pub prefix: IpNetwork,
+}
+
+/// Prefixes that need not be learnt.
+#[derive(Clone, Copy, Debug)]
+pub struct FixedPrefixes<'a> {
+    /// Own cluster.
+    pub cluster: &'a str,
+    /// Its pod CIDRs.
+    pub ranges: &'a [IpNetwork],
+    /// Its virtual addresses of services.
+    pub services: &'a [IpNetwork],
+    /// Prefixes that the operator lists.
+    pub listed: &'a [IpNetwork],
+    /// This node's addresses: what goes to the host itself does not leave.
+    pub addresses: &'a [IpAddr],
+}
+
+/// The learnt prefixes, each with the time since when the records no longer name it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeshPrefixes {
+    learnt: BTreeMap<MeshPrefix, Option<u64>>,
+    left_out: usize,
+}
+
+impl MeshPrefixes {
+    /// Takes the prefixes that an earlier run has learnt, at most [`MESH_PREFIXES_LEARNT_MAX`].
+    #[must_use]
+    pub fn restored(stored: impl IntoIterator<Item = MeshPrefix>) -> Self {
+        Self {
+            learnt: stored
+                .into_iter()
+                .take(MESH_PREFIXES_LEARNT_MAX)
+                .map(|prefix| (prefix, None))
+                .collect(),
+            left_out: 0,
+        }
+    }
+
+    /// Takes the prefixes that the records name now. `is_complete` says whether the records name all prefixes of a
+    /// cluster.
+    ///
+    /// Only then are missing ones removed, and only after [`MESH_PREFIX_GRACE_MS`]: a store that was made anew lacks
+    /// prefixes that come back soon. True if prefixes came or went.
+    pub fn learn(
+        &mut self,
+        named: BTreeSet<MeshPrefix>,
+        is_complete: impl Fn(&str) -> bool,
+        now_ms: u64,
+    ) -> bool {
+        let before = self.learnt.len();
+        self.learnt.retain(|held, absent_since_ms| {
+            if named.contains(held) || !is_complete(&held.cluster) {
+                *absent_since_ms = None;
+                return true;
+            }
+            let since_ms = *absent_since_ms.get_or_insert(now_ms);
+            now_ms.saturating_sub(since_ms) < MESH_PREFIX_GRACE_MS
+        });
+        let mut has_changed = self.learnt.len() != before;
+        self.left_out = 0;
+        for prefix in named {
+            if self.learnt.contains_key(&prefix) {
+                continue;
+            }
+            if self.learnt.len() < MESH_PREFIXES_LEARNT_MAX {
+                self.learnt.insert(prefix, None);
+                has_changed = true;
+            } else {
+                self.left_out += 1;
+            }
+        }
+        has_changed
+    }
+
+    /// Begins the grace of absent prefixes anew. The records were out of reach, so that their absence means nothing.
+    pub fn restart_grace(&mut self, now_ms: u64) {
+        for since_ms in self.learnt.values_mut().flatten() {
+            *since_ms = now_ms;
+        }
+    }
+
+    /// True if a prefix is absent: it will be removed by time alone.
+    #[must_use]
+    pub fn has_absent(&self) -> bool {
+        self.learnt.values().any(Option::is_some)
+    }
+
+    /// All learnt prefixes, sorted.
+    pub fn iter(&self) -> impl Iterator<Item = &MeshPrefix> {
+        self.learnt.keys()
+    }
+
+    /// Prefixes that found no place.
+    #[must_use]
+    pub fn left_out(&self) -> usize {
+        self.left_out
+    }
+
+    /// The kernel's entries. Prefixes of clusters that are not to be encrypted are exceptions from shorter ones.
+    #[must_use]
+    pub fn entries(
+        &self,
+        settings: &EncryptionSettings,
+        fixed: &FixedPrefixes<'_>,
+    ) -> HashMap<MeshKey, MeshValue> {
+        let mut entries: HashMap<MeshKey, MeshValue> = HashMap::new();
+        let mut add = |prefix: IpNetwork, flags: u32| {
+            let entry = entries.entry(mesh_key(prefix));
+            entry.or_insert(MeshValue { flags: 0 }).flags |= flags;
+        };
+        for MeshPrefix {
+            cluster,
+            kind,
+            prefix,
+        } in self.iter()
+        {
+            let flags = match kind {
+                _ if !settings.covers(cluster, **cluster == *fixed.cluster) => 0,
+                PrefixKind::Pods => MESH_PODS,
+                PrefixKind::Node => MESH_NODES,
+            };
+            add(*prefix, flags);
+        }
+        if settings.covers(fixed.cluster, true) {
+            for prefix in fixed.ranges {
+                add(*prefix, MESH_PODS);
+            }
+        }
+        // Whatever its backends' clusters do: a backend can be anywhere.
+        for prefix in fixed.services {
+            add(*prefix, MESH_VIRTUAL);
+        }
+        for prefix in fixed.listed {
+            add(*prefix, MESH_LISTED);
+        }
+        for ip in fixed.addresses {
+            entries.insert(mesh_key((*ip).into()), MeshValue { flags: 0 });
+        }
+        entries
+    }
+}
+
+/// The map's key of a prefix.
+#[must_use]
+pub fn mesh_key(prefix: IpNetwork) -> MeshKey {
+    MeshKey {
+        prefix_len_bits: match prefix {
+            IpNetwork::V4(v4) => V4_MAPPED_BITS + u32::from(v4.prefix()),
+            IpNetwork::V6(v6) => v6.prefix().into(),
+        },
+        address: tables::address(prefix.network()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,4 @@
+//! The wanted contents of the eBPF maps, and the ordered steps that lead there.
+
+pub mod plan;
+pub mod tables;

@@ -1,0 +1,452 @@
+//! Node ports, external and virtual addresses, as the kernel programs look them up for each packet.
+//!
+//! They use the backend lists of their service's virtual address. The kernel programs also need the virtual address
+//! behind such a port or address. And they need a table for each list, which assigns connections to backends
+//! ([`crate::lb::maglev`]).
+
+mod host_ports;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use clustermesh_ebpf_abi::{
+    FRONTEND_HERE, FrontendKey, MAGLEV_TABLES_MAX, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_MAX,
+    OutsideValue,
+};
+
+use crate::kernel::tables::{LIST_ID_NONE, Tables, address};
+use crate::records::{NodePort, ServiceDeclaration, ServiceName, ServicePort};
+
+pub use host_ports::{HostPort, is_of_pod, is_pod_behind, pod_behind};
+
+/// Limit of [`Outside::frontends`].
+pub const OUTSIDE_WANTED_MAX: usize = OUTSIDE_MAX as usize / 8 * 7;
+/// Limit of [`Outside::lists`]. A table that changes is in the map twice for a moment.
+pub const MAGLEV_WANTED_MAX: usize = MAGLEV_TABLES_MAX as usize / 2;
+
+/// First port for which a program needs no privilege.
+pub const UNPRIVILEGED_FIRST: u16 = 1_024;
+/// Ports that connections of pods may get when they leave with this node's address: those above Kubernetes' node ports.
+pub const SOURCE_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
+
+/// Addresses that this node uses for clients outside the mesh.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Entrance {
+    /// Its addresses on the underlay, which have the node ports.
+    pub addresses: Vec<IpAddr>,
+    /// Addresses that replace the client's, so that answers come back here; at most one for each family. A family
+    /// without one is not served.
+    pub sources: Vec<IpAddr>,
+}
+
+/// Contents of the kernel maps for such ports and addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outside {
+    /// The ports and addresses, each with its virtual address.
+    pub frontends: BTreeMap<FrontendKey, OutsideValue>,
+    /// Numbers of the backend lists that have a table.
+    pub lists: BTreeSet<u32>,
+    /// Ways in for which the map has no room.
+    pub left_out: usize,
+}
+
+impl Outside {
+    /// Gives a list its table. Without one connections are spread by the number of backends.
+    fn add_table(&mut self, tables: &Tables, frontend: &FrontendKey) {
+        if let Some((list_id, list)) = tables.list_of(frontend)
+            && list_id != LIST_ID_NONE
+            && !list.is_empty()
+            && self.lists.len() < MAGLEV_WANTED_MAX
+        {
+            self.lists.insert(list_id);
+        }
+    }
+}
+
+/// Returns the ports and addresses that services want, where the kernel holds `tables`. Of two services with the same
+/// port or address, the first by name has it.
+#[must_use]
+pub fn outside<'a>(
+    services: impl Iterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
+    tables: &Tables,
+    entrance: &Entrance,
+) -> Outside {
+    let mut outside = Outside::default();
+    let mut services: Vec<_> = services.collect();
+    services.sort_unstable_by_key(|(name, _)| *name);
+    // Virtual addresses last: if there is no room, sockets still have them.
+    for is_open in [true, false] {
+        for (_, service) in &services {
+            for virtual_address in &service.addresses {
+                let v4 = virtual_address.is_ipv4();
+                if let Some(source) = entrance.sources.iter().find(|ip| ip.is_ipv4() == v4) {
+                    let of = (*virtual_address, *source);
+                    add(&mut outside, service, of, is_open, tables, entrance);
+                }
+            }
+        }
+    }
+    outside
+}
+
+/// Adds the entries that lead to a virtual address: those for the outside (`is_open`), or the address itself. `of` is
+/// the virtual address, and the one that replaces the client's.
+fn add(
+    outside: &mut Outside,
+    service: &ServiceDeclaration,
+    of: (IpAddr, IpAddr),
+    is_open: bool,
+    tables: &Tables,
+    entrance: &Entrance,
+) {
+    let (virtual_address, source) = of;
+    for port in &service.ports {
+        let behind = key(virtual_address, port.port, port);
+        let ways = if is_open {
+            ways_in(service, port, virtual_address.is_ipv4(), entrance)
+        } else {
+            vec![(behind, OUTSIDE_FOREIGN)]
+        };
+        let has_ways = is_open && !ways.is_empty();
+        for (frontend, flags) in ways {
+            if outside.frontends.contains_key(&frontend) {
+                continue;
+            }
+            if outside.frontends.len() >= OUTSIDE_WANTED_MAX {
+                outside.left_out += 1;
+                continue;
+            }
+            let value = OutsideValue {
+                frontend_tag: frontend.tag(),
+                service: behind,
+                source: address(source),
+                flags,
+            };
+            outside.frontends.insert(frontend, value);
+        }
+        if has_ways || service.is_sticky {
+            outside.add_table(tables, &behind);
+        }
+        if has_ways && service.outside_gets_own {
+            let here = FrontendKey {
+                reserved: FRONTEND_HERE,
+                ..behind
+            };
+            outside.add_table(tables, &here);
+        }
+    }
+}
+
+/// Ports and addresses of a family by which the outside reaches a port of a service, with `OUTSIDE_*` bits.
+fn ways_in(
+    service: &ServiceDeclaration,
+    port: &ServicePort,
+    v4: bool,
+    entrance: &Entrance,
+) -> Vec<(FrontendKey, u32)> {
+    let local = if service.outside_gets_own {
+        OUTSIDE_LOCAL
+    } else {
+        0
+    };
+    let is_port = |of: &&NodePort| (of.port, of.protocol) == (port.port, port.protocol);
+    let of_nodes = service.node_ports.iter().find(is_port).map(|of| {
+        let addresses = entrance.addresses.iter();
+        addresses.map(|ip| (*ip, of.node_port, local))
+    });
+    let external = service.external_addresses.iter().map(|ip| {
+        let is_own = entrance.addresses.contains(ip);
+        let foreign = if is_own { 0 } else { OUTSIDE_FOREIGN };
+        (*ip, port.port, local | foreign)
+    });
+    let ways = of_nodes.into_iter().flatten().chain(external);
+    ways.filter(|(ip, _, _)| ip.is_ipv4() == v4)
+        .map(|(ip, number, flags)| (key(ip, number, port), flags))
+        .collect()
+}
+
+/// Backends on this node, for a service that gives the outside only those.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalBackends {
+    /// The service.
+    pub service: ServiceName,
+    /// How many backends are here.
+    pub count: usize,
+}
+
+/// Ports on which load-balancers outside ask whether to send anything for a service to this node.
+#[must_use]
+pub fn health_ports<'a>(
+    services: impl Iterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
+    tables: &Tables,
+) -> BTreeMap<u16, LocalBackends> {
+    let mut ports = BTreeMap::new();
+    for (name, service) in services.filter(|(_, service)| service.outside_gets_own) {
+        let Some(health_port) = service.health_port else {
+            continue;
+        };
+        let lists = service.addresses.iter().flat_map(|ip| {
+            service.ports.iter().filter_map(|port| {
+                let here = FrontendKey {
+                    reserved: FRONTEND_HERE,
+                    ..key(*ip, port.port, port)
+                };
+                tables.list_of(&here).map(|(_, list)| list)
+            })
+        });
+        let addresses: BTreeSet<_> = lists.flatten().map(|backend| backend.address).collect();
+        let backends = LocalBackends {
+            service: name.clone(),
+            count: addresses.len(),
+        };
+        ports.insert(health_port, backends);
+    }
+    ports
+}
+
+/// Returns the ports that connections of pods may get when they leave with one of this node's `addresses`. At a port of
+/// a service, their answers would be taken for packets of clients. If services have some of [`SOURCE_PORTS`], the
+/// result is the widest range from `least` on without any.
+pub fn source_ports<'a>(
+    services: impl Iterator<Item = &'a ServiceDeclaration>,
+    addresses: &[IpAddr],
+    least: u16,
+) -> RangeInclusive<u16> {
+    let mut taken = BTreeSet::new();
+    for service in services {
+        taken.extend(service.node_ports.iter().map(|of| of.node_port));
+        let external = &service.external_addresses;
+        if external.iter().any(|ip| addresses.contains(ip)) {
+            taken.extend(service.ports.iter().map(|of| of.port));
+        }
+    }
+    if taken.range(SOURCE_PORTS).next().is_none() {
+        return SOURCE_PORTS;
+    }
+    let (mut widest, mut width) = (SOURCE_PORTS, 0);
+    let mut first = least;
+    for end in taken.range(first..).copied().chain([u16::MAX]) {
+        let free = end.saturating_sub(first);
+        if free > width {
+            (widest, width) = (first..=end - 1, free);
+        }
+        first = end.saturating_add(1);
+    }
+    widest
+}
+
+fn key(ip: IpAddr, port: u16, of: &ServicePort) -> FrontendKey {
+    FrontendKey {
+        address: address(ip),
+        port_be: port.to_be_bytes(),
+        protocol: of.protocol,
+        reserved: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf_abi::{BackendValue, FrontendValue, v4_mapped};
+
+    use super::*;
+    use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
+
+    const VIRTUAL: [u8; 4] = [10, 96, 0, 7];
+    const ROUTER: [u8; 4] = [10, 1, 1, 2];
+    const NODE: [u8; 4] = [192, 0, 2, 1];
+    const EXTERNAL: [u8; 4] = [203, 0, 113, 7];
+
+    fn named(name: &str) -> ServiceName {
+        ServiceName {
+            namespace: "shop".into(),
+            name: name.into(),
+        }
+    }
+
+    fn entrance() -> Entrance {
+        Entrance {
+            addresses: vec![NODE.into(), "fd00::1".parse().unwrap()],
+            sources: vec![ROUTER.into()],
+        }
+    }
+
+    fn frontend(ip: [u8; 4], port: u16, protocol: u8) -> FrontendKey {
+        FrontendKey {
+            address: v4_mapped(ip),
+            port_be: port.to_be_bytes(),
+            protocol,
+            reserved: 0,
+        }
+    }
+
+    /// Port 80 of TCP with node port 30,080, port 53 of UDP without, and an external address.
+    fn service(virtual_address: [u8; 4]) -> ServiceDeclaration {
+        let port = |port: u16, protocol| ServicePort {
+            name: port.to_string().into(),
+            protocol,
+            port,
+            target_port: 8_080,
+        };
+        ServiceDeclaration {
+            addresses: vec![virtual_address.into()],
+            ports: vec![port(80, PROTOCOL_TCP), port(53, PROTOCOL_UDP)],
+            node_ports: vec![NodePort {
+                node_port: 30_080,
+                port: 80,
+                protocol: PROTOCOL_TCP,
+            }],
+            external_addresses: vec![EXTERNAL.into()],
+            ..ServiceDeclaration::default()
+        }
+    }
+
+    fn closed(virtual_address: [u8; 4]) -> ServiceDeclaration {
+        ServiceDeclaration {
+            node_ports: Vec::new(),
+            external_addresses: Vec::new(),
+            ..service(virtual_address)
+        }
+    }
+
+    /// The kernel has a backend for TCP in list 5, and one of this node in list 6.
+    fn tables() -> Tables {
+        let mut tables = Tables::default();
+        for (list_id, reserved) in [(5, 0), (6, FRONTEND_HERE)] {
+            let key = FrontendKey {
+                reserved,
+                ..frontend(VIRTUAL, 80, PROTOCOL_TCP)
+            };
+            let backend = BackendValue {
+                frontend_tag: key.tag(),
+                address: v4_mapped([10, 1, 1, 4]),
+                port_be: 8_080_u16.to_be_bytes(),
+                cluster_id: 1,
+            };
+            let value = FrontendValue {
+                list_id,
+                backend_count: 1,
+                flags: 0,
+            };
+            tables.frontends.insert(key, value);
+            tables.lists.insert(list_id, Box::new([backend]));
+        }
+        tables
+    }
+
+    fn wanted(service: &ServiceDeclaration, entrance: &Entrance) -> Outside {
+        let name = named("cart");
+        outside([(&name, service)].into_iter(), &tables(), entrance)
+    }
+
+    #[test]
+    fn node_ports_and_external_addresses_lead_to_the_virtual_address() {
+        let found = wanted(&service(VIRTUAL), &entrance());
+        let ways: Vec<_> = found
+            .frontends
+            .iter()
+            .map(|(key, value)| (*key, value.service, value.flags))
+            .collect();
+        let (tcp, udp) = (
+            frontend(VIRTUAL, 80, PROTOCOL_TCP),
+            frontend(VIRTUAL, 53, PROTOCOL_UDP),
+        );
+        let mut expected = [
+            (frontend(NODE, 30_080, PROTOCOL_TCP), tcp, 0),
+            (frontend(EXTERNAL, 80, PROTOCOL_TCP), tcp, OUTSIDE_FOREIGN),
+            (frontend(EXTERNAL, 53, PROTOCOL_UDP), udp, OUTSIDE_FOREIGN),
+            (tcp, tcp, OUTSIDE_FOREIGN),
+            (udp, udp, OUTSIDE_FOREIGN),
+        ];
+        expected.sort_unstable();
+        assert_eq!(ways, expected);
+        assert!(found.frontends.iter().all(
+            |(key, value)| value.frontend_tag == key.tag() && value.source == v4_mapped(ROUTER)
+        ));
+        assert_eq!(found.lists, BTreeSet::from([5]));
+    }
+
+    #[test]
+    fn the_outside_gets_a_list_of_this_nodes_backends_where_it_is_to() {
+        let service = ServiceDeclaration {
+            outside_gets_own: true,
+            health_port: Some(32_000),
+            ..service(VIRTUAL)
+        };
+        let found = wanted(&service, &entrance());
+        let flags = |ip, port| {
+            let way = found.frontends.get(&frontend(ip, port, PROTOCOL_TCP));
+            way.map(|value| value.flags)
+        };
+        assert_eq!(flags(NODE, 30_080), Some(OUTSIDE_LOCAL));
+        assert_eq!(flags(EXTERNAL, 80), Some(OUTSIDE_LOCAL | OUTSIDE_FOREIGN));
+        assert_eq!(flags(VIRTUAL, 80), Some(OUTSIDE_FOREIGN));
+        assert_eq!(found.lists, BTreeSet::from([5, 6]));
+        let name = named("cart");
+        let asked = health_ports([(&name, &service)].into_iter(), &tables());
+        assert_eq!(asked.get(&32_000).map(|backends| backends.count), Some(1));
+        let none = health_ports([(&name, &service)].into_iter(), &Tables::default());
+        assert_eq!(none.get(&32_000).map(|backends| backends.count), Some(0));
+    }
+
+    #[test]
+    fn of_two_services_the_first_by_name_has_a_port_in_whatever_order_they_come() {
+        let (first, second) = (named("a"), named("b"));
+        let (one, other) = (service(VIRTUAL), service([10, 96, 0, 8]));
+        let services = [(&first, &one), (&second, &other)];
+        let forwards = outside(services.into_iter(), &tables(), &entrance());
+        let backwards = outside(services.into_iter().rev(), &tables(), &entrance());
+        assert_eq!(forwards, backwards);
+        let port = frontend(NODE, 30_080, PROTOCOL_TCP);
+        let behind = forwards.frontends.get(&port).map(|way| way.service.address);
+        assert_eq!(behind, Some(v4_mapped(VIRTUAL)));
+    }
+
+    #[test]
+    fn tables_are_for_what_the_outside_reaches_and_for_clients_that_keep_their_backend() {
+        let closed = closed(VIRTUAL);
+        let found = wanted(&closed, &entrance());
+        assert_eq!((found.frontends.len(), found.lists.len()), (2, 0));
+        let sticky = ServiceDeclaration {
+            is_sticky: true,
+            ..closed
+        };
+        assert_eq!(wanted(&sticky, &entrance()).lists, BTreeSet::from([5]));
+    }
+
+    #[test]
+    fn connections_of_pods_leave_from_ports_that_no_service_has() {
+        let ports = |node_ports: &[u16], external: [u8; 4]| {
+            let of = |node_port: &u16| NodePort {
+                node_port: *node_port,
+                port: 80,
+                protocol: PROTOCOL_UDP,
+            };
+            let mut service = ServiceDeclaration {
+                node_ports: node_ports.iter().map(of).collect(),
+                external_addresses: vec![external.into()],
+                ..service(VIRTUAL)
+            };
+            service.ports[0].port = 50_000;
+            source_ports([&service].into_iter(), &[NODE.into()], UNPRIVILEGED_FIRST)
+        };
+        assert_eq!(ports(&[30_000, 32_767], EXTERNAL), SOURCE_PORTS);
+        assert_eq!(ports(&[80, 40_000], EXTERNAL), 1_024..=39_999);
+        assert_eq!(ports(&[10_000, 40_000], EXTERNAL), 10_001..=39_999);
+        assert_eq!(ports(&[1_024, 33_000], EXTERNAL), 33_001..=65_534);
+        assert_eq!(ports(&[65_535], EXTERNAL), 1_024..=65_534);
+        // The node itself has the address.
+        assert_eq!(ports(&[30_000], NODE), 1_024..=29_999);
+        let all: Vec<u16> = (0..=u16::MAX).collect();
+        assert_eq!(ports(&all, EXTERNAL), SOURCE_PORTS);
+    }
+
+    #[test]
+    fn nothing_is_served_that_has_no_way_back() {
+        let unknown = Entrance {
+            sources: Vec::new(),
+            ..entrance()
+        };
+        assert_eq!(wanted(&service(VIRTUAL), &unknown), Outside::default());
+    }
+}

@@ -1,0 +1,221 @@
+//! Ports of this node that lead to one of its pods (`hostPort`).
+//!
+//! They stand among the node ports of services. Each leads to a frontend of its own, whose only backend is the pod. No
+//! record names these frontends, so the model of the records does not see them.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use clustermesh_ebpf_abi::{
+    Address, BackendValue, FRONTEND_HERE, FRONTEND_HOST, FRONTEND_POD, FrontendKey, OUTSIDE_LOCAL,
+    OutsideValue,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Entrance, OUTSIDE_WANTED_MAX, Outside};
+use crate::kernel::tables::address;
+
+/// Stands in a pod's entry where backends of services have the number of their cluster.
+const NO_CLUSTER: u16 = u16::MAX;
+
+/// A port of this node that leads to a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPort {
+    /// IP protocol number.
+    pub protocol: u8,
+    /// Port of the node.
+    pub port: u16,
+    /// Port of the pod.
+    pub pod_port: u16,
+    /// The node's address that has the port. `None` stands for all, and an unspecified address for all of its family.
+    pub address: Option<IpAddr>,
+}
+
+impl HostPort {
+    /// Returns whether both need the same port of the same address.
+    #[must_use]
+    pub fn clashes_with(&self, other: &Self) -> bool {
+        let have_same_address = match (self.address, other.address) {
+            (Some(one), Some(other)) => {
+                let is_any = one.is_unspecified() || other.is_unspecified();
+                one == other || (is_any && one.is_ipv4() == other.is_ipv4())
+            }
+            _ => true,
+        };
+        (self.protocol, self.port) == (other.protocol, other.port) && have_same_address
+    }
+
+    /// Returns the node's addresses of a family that have the port.
+    fn addresses(&self, v4: bool, entrance: &Entrance) -> Vec<IpAddr> {
+        let loopback = if v4 {
+            IpAddr::V4(Ipv4Addr::LOCALHOST)
+        } else {
+            IpAddr::V6(Ipv6Addr::LOCALHOST)
+        };
+        let chosen = self.address.filter(|ip| !ip.is_unspecified());
+        let mut all = match chosen {
+            Some(ip) => vec![ip],
+            None => entrance
+                .addresses
+                .iter()
+                .copied()
+                .chain([loopback])
+                .collect(),
+        };
+        let is_wanted = self.address.is_none_or(|ip| ip.is_ipv4() == v4);
+        all.retain(|ip| is_wanted && ip.is_ipv4() == v4);
+        all
+    }
+}
+
+impl Outside {
+    /// Adds ports that lead to pods, each with its addresses. A port that a service has stays the service's.
+    pub fn add_host_ports<'a>(
+        &mut self,
+        pods: impl Iterator<Item = (&'a [IpAddr], &'a [HostPort])>,
+        entrance: &Entrance,
+    ) {
+        for (addresses, ports) in pods {
+            for pod in addresses {
+                let v4 = pod.is_ipv4();
+                let source = entrance.sources.iter().find(|ip| ip.is_ipv4() == v4);
+                if let Some(source) = source {
+                    for port in ports {
+                        self.add_host_port(port, *pod, address(*source), entrance);
+                    }
+                }
+            }
+        }
+    }
+
+    fn add_host_port(
+        &mut self,
+        port: &HostPort,
+        pod: IpAddr,
+        source: Address,
+        entrance: &Entrance,
+    ) {
+        let service = FrontendKey {
+            address: address(pod),
+            port_be: port.pod_port.to_be_bytes(),
+            protocol: port.protocol,
+            reserved: FRONTEND_HERE | FRONTEND_POD,
+        };
+        for ip in port.addresses(pod.is_ipv4(), entrance) {
+            let frontend = FrontendKey {
+                address: address(ip),
+                port_be: port.port.to_be_bytes(),
+                protocol: port.protocol,
+                reserved: if ip.is_loopback() { FRONTEND_HOST } else { 0 },
+            };
+            if self.frontends.contains_key(&frontend) {
+                continue;
+            }
+            if self.frontends.len() >= OUTSIDE_WANTED_MAX {
+                self.left_out += 1;
+                continue;
+            }
+            let way = OutsideValue {
+                frontend_tag: frontend.tag(),
+                service,
+                source,
+                flags: OUTSIDE_LOCAL,
+            };
+            self.frontends.insert(frontend, way);
+        }
+    }
+}
+
+/// Returns whether this frontend is a pod's, behind a port of the node.
+#[must_use]
+pub fn is_of_pod(service: &FrontendKey) -> bool {
+    service.reserved & FRONTEND_POD != 0
+}
+
+/// Returns the only backend of such a frontend: the pod itself.
+#[must_use]
+pub fn pod_behind(service: &FrontendKey) -> BackendValue {
+    BackendValue {
+        frontend_tag: service.tag(),
+        address: service.address,
+        port_be: service.port_be,
+        cluster_id: NO_CLUSTER,
+    }
+}
+
+/// Returns whether a backend is one of [`pod_behind`].
+#[must_use]
+pub fn is_pod_behind(backend: &BackendValue) -> bool {
+    backend.cluster_id == NO_CLUSTER
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf_abi::v4_mapped;
+
+    use super::*;
+    use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
+
+    const POD: [u8; 4] = [10, 1, 1, 4];
+    const NODE: [u8; 4] = [192, 0, 2, 1];
+
+    fn host_port(address: Option<&str>) -> HostPort {
+        HostPort {
+            protocol: PROTOCOL_TCP,
+            port: 8_080,
+            pod_port: 80,
+            address: address.map(|ip| ip.parse().unwrap()),
+        }
+    }
+
+    #[test]
+    fn a_port_is_taken_only_at_the_same_address_and_by_the_same_protocol() {
+        let clash = |one, other| host_port(one).clashes_with(&host_port(other));
+        assert!(clash(None, Some("192.0.2.1")) && clash(Some("0.0.0.0"), Some("192.0.2.1")));
+        assert!(clash(Some("192.0.2.1"), Some("192.0.2.1")));
+        assert!(!clash(Some("127.0.0.1"), Some("192.0.2.1")));
+        assert!(!clash(Some("0.0.0.0"), Some("::")));
+        let udp = HostPort {
+            protocol: PROTOCOL_UDP,
+            ..host_port(None)
+        };
+        assert!(!udp.clashes_with(&host_port(None)));
+    }
+
+    #[test]
+    fn a_pods_port_is_at_the_nodes_addresses_unless_a_service_has_it() {
+        let entrance = Entrance {
+            addresses: vec![NODE.into(), "fd00::1".parse().unwrap()],
+            sources: vec![[10, 1, 1, 2].into(), "fd00:1::2".parse().unwrap()],
+        };
+        let found = |before: Outside, address| {
+            let mut found = before;
+            let pod = [POD.into(), "fd00:1::4".parse().unwrap()];
+            let ports = [host_port(address)];
+            found.add_host_ports([(&pod[..], &ports[..])].into_iter(), &entrance);
+            found.frontends
+        };
+        let all = found(Outside::default(), None);
+        let ips: Vec<_> = all
+            .keys()
+            .map(|key| crate::kernel::tables::ip(&key.address))
+            .collect();
+        let expected = ["::1", "127.0.0.1", "192.0.2.1", "fd00::1"];
+        assert_eq!(ips, expected.map(|ip| ip.parse::<IpAddr>().unwrap()));
+        for (key, way) in &all {
+            assert!(is_of_pod(&way.service) && way.frontend_tag == key.tag());
+            let is_loopback = crate::kernel::tables::ip(&key.address).is_loopback();
+            assert_eq!(key.reserved == FRONTEND_HOST, is_loopback);
+            let backend = pod_behind(&way.service);
+            assert!(is_pod_behind(&backend) && backend.port_be == 80_u16.to_be_bytes());
+        }
+        assert_eq!(found(Outside::default(), Some("127.0.0.1")).len(), 1);
+        assert_eq!(found(Outside::default(), Some("::")).len(), 2);
+
+        let (key, way) = all.iter().nth(2).unwrap();
+        assert_eq!(way.service.address, v4_mapped(POD));
+        let of_service = OutsideValue { flags: 0, ..*way };
+        let mut before = Outside::default();
+        before.frontends.insert(*key, of_service);
+        assert_eq!(found(before, None).get(key), Some(&of_service));
+    }
+}

@@ -1,0 +1,433 @@
+//! Chooses the backends of a service: those on living nodes, then by affinity, then readiness, then the own zone.
+
+use std::collections::BTreeSet;
+
+use crate::records::{Affinity, Condition};
+
+/// Shares of [`Part`]s are parts of this.
+const WHOLE: u64 = 1_000;
+
+/// A backend as far as the choice goes.
+pub trait Candidate {
+    /// It is in this cluster.
+    fn is_local(&self) -> bool;
+    /// Its condition.
+    fn condition(&self) -> Condition;
+    /// Its node does not answer this one.
+    fn is_on_dead_node(&self) -> bool;
+    /// Its cluster is evacuated.
+    fn is_evacuated(&self) -> bool;
+    /// The place of its cluster in the service's preference: the lowest one with a ready backend gets everything.
+    fn rank(&self) -> usize {
+        0
+    }
+    /// It is in the zone of this node.
+    fn is_in_own_zone(&self) -> bool {
+        false
+    }
+    /// Backends with a share of their own: the own zone goes first within each group.
+    fn group(&self) -> u16 {
+        0
+    }
+}
+
+/// The wishes of a service for the choice.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Wish {
+    /// Backends of other clusters count, too.
+    pub global: bool,
+    /// Preference for backends of this cluster or of others.
+    pub affinity: Affinity,
+    /// While a smaller part of the preferred backends is ready, percent, others get the missing share; 0 = never.
+    pub min_ready_percent: u8,
+    /// Ready backends of this node's zone go first.
+    pub own_zone_first: bool,
+}
+
+/// Backends that have a share of new connections together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part<C> {
+    /// They take new connections.
+    pub backends: Vec<C>,
+    /// Their share, compared with that of the other parts; never 0.
+    pub share: u32,
+}
+
+/// The use of backends on dead nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OnDeadNodes {
+    /// There are none.
+    #[default]
+    None,
+    /// They get no new connections.
+    LeftOut,
+    /// There are no others: they are used all the same, because the probes may be wrong.
+    Used,
+}
+
+/// Keeps the backends that take new connections.
+///
+/// Backends on dead nodes count only where there are no others in any cluster. `none` uses all clusters alike. `local`
+/// adds the other clusters only while no local backend is ready and another cluster has a usable one. `remote` adds the
+/// local ones only while no other cluster has a usable one. Of what is left the ready ones are taken, and draining ones
+/// only where none is ready (KEP-1669).
+///
+/// Backends of evacuated clusters are left out, unless no other one is ready: a service never loses its last backends
+/// by an order. Of the other clusters the service's preference counts before the affinity.
+pub fn select<C: Candidate>(
+    candidates: &mut Vec<C>,
+    global: bool,
+    affinity: Affinity,
+) -> OnDeadNodes {
+    candidates.retain(|c| c.condition() != Condition::Unusable && (global || c.is_local()));
+    let dead = candidates.iter().filter(|c| c.is_on_dead_node()).count();
+    let on_dead_nodes = match dead {
+        0 => OnDeadNodes::None,
+        _ if dead == candidates.len() => OnDeadNodes::Used,
+        _ => {
+            candidates.retain(|c| !c.is_on_dead_node());
+            OnDeadNodes::LeftOut
+        }
+    };
+    if candidates
+        .iter()
+        .any(|c| c.condition() == Condition::Ready && !c.is_evacuated())
+    {
+        candidates.retain(|c| !c.is_evacuated());
+    }
+    let is_ready = |c: &&C| c.condition() == Condition::Ready;
+    let ready = candidates.iter().filter(is_ready).map(C::rank).min();
+    if let Some(best) = ready.or_else(|| candidates.iter().map(C::rank).min()) {
+        candidates.retain(|c| c.rank() == best);
+    }
+    let any = |local: bool, ready: bool| {
+        candidates
+            .iter()
+            .any(|c| c.is_local() == local && (!ready || c.condition() == Condition::Ready))
+    };
+    let (locals, remotes) = match affinity {
+        Affinity::None => (true, true),
+        Affinity::Local => (true, !any(true, true)),
+        Affinity::Remote => (!any(false, false), true),
+    };
+    candidates.retain(|c| if c.is_local() { locals } else { remotes });
+    if candidates.iter().any(|c| c.condition() == Condition::Ready) {
+        candidates.retain(|c| c.condition() == Condition::Ready);
+    }
+    on_dead_nodes
+}
+
+/// Returns the backends that take new connections. There is more than one part only while too few of the preferred ones
+/// are ready. The first part then gets a share as large as its health, compared with [`Wish::min_ready_percent`].
+pub fn spread<C: Candidate + Clone>(
+    mut candidates: Vec<C>,
+    wish: &Wish,
+) -> (Vec<Part<C>>, OnDeadNodes) {
+    let mut parts: Vec<Part<C>> = Vec::new();
+    let mut on_dead_nodes = OnDeadNodes::None;
+    let mut left = WHOLE;
+    while left > 0 {
+        let mut used = candidates.clone();
+        let found = select(&mut used, wish.global, wish.affinity);
+        let takes_more =
+            |c: &C| c.condition() == Condition::Ready && !c.is_on_dead_node() && !c.is_evacuated();
+        let are_ready = used.iter().all(takes_more);
+        if parts.is_empty() {
+            on_dead_nodes = found;
+        } else if !are_ready {
+            break;
+        }
+        let Some(first) = used.first().cloned() else {
+            break;
+        };
+        let is_alike = |c: &C| {
+            c.rank() == first.rank()
+                && (wish.affinity == Affinity::None || c.is_local() == first.is_local())
+        };
+        let wanted = u64::from(wish.min_ready_percent);
+        let mut share = left;
+        if are_ready && wanted > 0 {
+            let all = candidates
+                .iter()
+                .filter(|c| is_alike(c) && !c.is_evacuated());
+            let all = all.count();
+            let [ready, all] = [used.len(), all].map(|n| u64::try_from(n).unwrap_or(u64::MAX));
+            let health = WHOLE.saturating_mul(100).saturating_mul(ready) / (wanted * all).max(1);
+            share = health.clamp(1, left);
+        }
+        left -= share;
+        candidates.retain(|c| !is_alike(c));
+        if wish.own_zone_first {
+            keep_nearest(&mut used);
+        }
+        parts.push(Part {
+            backends: used,
+            share: u32::try_from(share).unwrap_or(1),
+        });
+    }
+    (parts, on_dead_nodes)
+}
+
+/// Keeps those of the own zone, in each group that has one there.
+fn keep_nearest<C: Candidate>(used: &mut Vec<C>) {
+    let near = used.iter().filter(|c| c.is_in_own_zone());
+    let groups: BTreeSet<u16> = near.map(C::group).collect();
+    used.retain(|c| c.is_in_own_zone() || !groups.contains(&c.group()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Condition::{Draining, Ready, Unusable};
+
+    impl Candidate for (bool, Condition) {
+        fn is_local(&self) -> bool {
+            self.0
+        }
+        fn condition(&self) -> Condition {
+            self.1
+        }
+        fn is_on_dead_node(&self) -> bool {
+            false
+        }
+        fn is_evacuated(&self) -> bool {
+            false
+        }
+    }
+
+    /// A ready backend: its cluster, and whether its node is dead.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct OnNode(bool, bool);
+
+    impl Candidate for OnNode {
+        fn is_local(&self) -> bool {
+            self.0
+        }
+        fn condition(&self) -> Condition {
+            Ready
+        }
+        fn is_on_dead_node(&self) -> bool {
+            self.1
+        }
+        fn is_evacuated(&self) -> bool {
+            false
+        }
+    }
+
+    /// One whose cluster is evacuated, or not.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct Of(bool, Condition, bool);
+
+    impl Candidate for Of {
+        fn is_local(&self) -> bool {
+            self.0
+        }
+        fn condition(&self) -> Condition {
+            self.1
+        }
+        fn is_on_dead_node(&self) -> bool {
+            false
+        }
+        fn is_evacuated(&self) -> bool {
+            self.2
+        }
+    }
+
+    const L: bool = true;
+    const R: bool = false;
+
+    fn chosen(
+        candidates: &[(bool, Condition)],
+        global: bool,
+        affinity: Affinity,
+    ) -> Vec<(bool, Condition)> {
+        let mut list = candidates.to_vec();
+        select(&mut list, global, affinity);
+        list
+    }
+
+    #[test]
+    fn backends_on_dead_nodes_count_only_where_there_are_no_others() {
+        let (dead, lives) = (true, false);
+        let chosen = |candidates: &[OnNode], global, affinity| {
+            let mut list = candidates.to_vec();
+            let on_dead_nodes = select(&mut list, global, affinity);
+            (list, on_dead_nodes)
+        };
+        let all = [OnNode(L, dead), OnNode(L, lives), OnNode(R, lives)];
+        assert_eq!(
+            chosen(&all, true, Affinity::None),
+            (vec![all[1], all[2]], OnDeadNodes::LeftOut)
+        );
+        let local_dead = [OnNode(L, dead), OnNode(R, lives)];
+        assert_eq!(
+            chosen(&local_dead, true, Affinity::Local),
+            (vec![local_dead[1]], OnDeadNodes::LeftOut)
+        );
+        assert_eq!(
+            chosen(&local_dead, false, Affinity::Local),
+            (vec![local_dead[0]], OnDeadNodes::Used)
+        );
+        let remote_dead = [OnNode(L, lives), OnNode(R, dead)];
+        assert_eq!(
+            chosen(&remote_dead, true, Affinity::Remote),
+            (vec![remote_dead[0]], OnDeadNodes::LeftOut)
+        );
+        let all_dead = [OnNode(L, dead), OnNode(R, dead)];
+        assert_eq!(
+            chosen(&all_dead, true, Affinity::Local),
+            (vec![all_dead[0]], OnDeadNodes::Used)
+        );
+    }
+
+    #[test]
+    fn a_service_that_is_not_global_uses_its_own_cluster_only() {
+        assert_eq!(
+            chosen(&[(L, Ready), (R, Ready)], false, Affinity::Remote),
+            [(L, Ready)]
+        );
+    }
+
+    #[test]
+    fn without_affinity_all_clusters_share() {
+        assert_eq!(
+            chosen(&[(L, Ready), (R, Ready)], true, Affinity::None),
+            [(L, Ready), (R, Ready)]
+        );
+    }
+
+    #[test]
+    fn affinity_local_switches_as_soon_as_no_local_backend_is_ready() {
+        assert_eq!(
+            chosen(&[(L, Ready), (R, Ready)], true, Affinity::Local),
+            [(L, Ready)]
+        );
+        assert_eq!(
+            chosen(&[(L, Draining), (R, Ready)], true, Affinity::Local),
+            [(R, Ready)]
+        );
+        assert_eq!(
+            chosen(&[(L, Unusable), (R, Draining)], true, Affinity::Local),
+            [(R, Draining)]
+        );
+        assert_eq!(
+            chosen(&[(L, Draining)], true, Affinity::Local),
+            [(L, Draining)]
+        );
+    }
+
+    #[test]
+    fn affinity_remote_falls_back_only_without_any_usable_remote_backend() {
+        assert_eq!(
+            chosen(&[(L, Ready), (R, Ready)], true, Affinity::Remote),
+            [(R, Ready)]
+        );
+        assert_eq!(
+            chosen(&[(L, Ready), (R, Draining)], true, Affinity::Remote),
+            [(R, Draining)]
+        );
+        assert_eq!(
+            chosen(&[(L, Ready), (R, Unusable)], true, Affinity::Remote),
+            [(L, Ready)]
+        );
+    }
+
+    #[test]
+    fn evacuated_backends_give_way_to_ready_ones_whatever_the_affinity() {
+        for affinity in [Affinity::None, Affinity::Local, Affinity::Remote] {
+            for is_local in [true, false] {
+                let left = Of(!is_local, Ready, false);
+                let mut list = vec![Of(is_local, Ready, true), left];
+                select(&mut list, true, affinity);
+                assert_eq!(list, [left], "{affinity:?}");
+            }
+        }
+    }
+
+    /// The place of its cluster, its condition.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct Ranked(usize, Condition);
+
+    impl Candidate for Ranked {
+        fn is_local(&self) -> bool {
+            self.0 == 1
+        }
+        fn condition(&self) -> Condition {
+            self.1
+        }
+        fn is_on_dead_node(&self) -> bool {
+            false
+        }
+        fn is_evacuated(&self) -> bool {
+            false
+        }
+        fn rank(&self) -> usize {
+            self.0
+        }
+    }
+
+    #[test]
+    fn the_first_preferred_cluster_with_a_ready_backend_gets_everything() {
+        for (candidates, expected) in [
+            (
+                &[Ranked(1, Ready), Ranked(0, Ready), Ranked(0, Draining)][..],
+                Ranked(0, Ready),
+            ),
+            (
+                &[Ranked(2, Ready), Ranked(1, Ready), Ranked(0, Draining)],
+                Ranked(1, Ready),
+            ),
+            (
+                &[Ranked(1, Draining), Ranked(0, Draining)],
+                Ranked(0, Draining),
+            ),
+        ] {
+            let mut list = candidates.to_vec();
+            select(&mut list, true, Affinity::None);
+            assert_eq!(list, [expected]);
+        }
+    }
+
+    #[test]
+    fn others_get_what_too_few_preferred_backends_leave() {
+        let spread = |candidates: Vec<(bool, Condition)>, affinity, min_ready_percent| {
+            let wish = Wish {
+                global: true,
+                affinity,
+                min_ready_percent,
+                own_zone_first: false,
+            };
+            let (parts, _) = spread(candidates, &wish);
+            let parts = parts.iter();
+            let parts = parts.map(|part| (part.backends[0].0, part.backends.len(), part.share));
+            parts.collect::<Vec<_>>()
+        };
+        let half = vec![(L, Ready), (L, Unusable), (R, Ready), (R, Ready)];
+        for (affinity, percent, expected) in [
+            (Affinity::Local, 0, vec![(L, 1, 1_000)]),
+            (Affinity::Local, 50, vec![(L, 1, 1_000)]),
+            (Affinity::Local, 100, vec![(L, 1, 500), (R, 2, 500)]),
+            (Affinity::Remote, 100, vec![(R, 2, 1_000)]),
+        ] {
+            let found = spread(half.clone(), affinity, percent);
+            assert_eq!(found, expected, "{affinity:?} {percent}");
+        }
+        // Those that end are no help to anybody while one is ready.
+        let ending = vec![(L, Ready), (L, Unusable), (R, Draining)];
+        assert_eq!(spread(ending, Affinity::Local, 100), [(L, 1, 500)]);
+        assert_eq!(spread(vec![(L, Unusable)], Affinity::Local, 100), []);
+    }
+
+    #[test]
+    fn evacuated_backends_stay_where_no_other_is_ready() {
+        let kept = Of(R, Ready, true);
+        for other in [Draining, Unusable] {
+            let mut list = vec![Of(L, other, false), kept];
+            select(&mut list, true, Affinity::Local);
+            assert_eq!(list, [kept], "{other:?}");
+        }
+        let mut list = vec![Of(L, Ready, true), Of(R, Ready, false)];
+        select(&mut list, false, Affinity::None);
+        assert_eq!(list, [Of(L, Ready, true)], "a service of one cluster");
+    }
+}

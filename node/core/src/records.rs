@@ -1,0 +1,316 @@
+//! The values of decoded and checked records. Every feature reads them.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use clustermesh_api::manifest::ClusterPreference;
+use clustermesh_api::records::NodeEgress;
+use ipnetwork::IpNetwork;
+
+/// IP protocol number of TCP.
+pub const PROTOCOL_TCP: u8 = 6;
+/// IP protocol number of UDP.
+pub const PROTOCOL_UDP: u8 = 17;
+
+/// Name of a cluster, shared by everything that it describes.
+pub type ClusterName = Arc<str>;
+
+/// Namespace and name of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ServiceName {
+    /// Namespace.
+    pub namespace: Box<str>,
+    /// Name.
+    pub name: Box<str>,
+}
+
+/// Namespace and name of a workload.
+pub type WorkloadName = ServiceName;
+
+/// A pod, or a machine that is a workload itself, by its names.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct PodName {
+    /// Cluster.
+    pub cluster: ClusterName,
+    /// Namespace.
+    pub namespace: Box<str>,
+    /// Name.
+    pub name: Box<str>,
+}
+
+impl std::fmt::Display for ServiceName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// The parts of a node's record that the model needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeRecord {
+    /// Addresses on the underlay in order of preference: internal, then external, then others.
+    pub underlay: Vec<IpAddr>,
+    /// Addresses of its side of the pair between host and pods.
+    pub routers: Vec<IpAddr>,
+    /// Health addresses.
+    pub health: Vec<IpAddr>,
+    /// Ingress addresses.
+    pub ingress: Vec<IpAddr>,
+    /// Pod CIDRs.
+    pub pod_cidrs: Vec<IpNetwork>,
+    /// WireGuard keys: the present one, and while keys change the next; empty = it does not encrypt.
+    pub keys: Vec<NodeKey>,
+    /// By its record it encrypts its pods' traffic, and not that of its host.
+    pub host_in_clear: bool,
+    /// UDP port of its end of the tunnel; 0 = the same as here.
+    pub tunnel_port: u16,
+    /// Its programs are ours: they refuse connections to addresses that no pod has.
+    pub is_ours: bool,
+    /// Its addresses lead nowhere from outside its own network: it is reached through connections that it has opened.
+    pub is_behind_nat: bool,
+    /// Address from which its connections come, as its server sees it.
+    pub nat_address: Option<IpAddr>,
+    /// Its address in its own network, if `underlay` does not say it.
+    pub device_address: Option<IpAddr>,
+    /// Its part as an egress gateway, by its own record.
+    pub egress: Option<Box<NodeEgress>>,
+    /// Its cluster has the same pod range: its pods are known by stand-in addresses.
+    pub has_stand_ins: bool,
+    /// Its zone.
+    pub zone: Zone,
+    /// Its labels, sorted by key.
+    pub labels: Arc<[(Box<str>, Box<str>)]>,
+    /// For a machine that has joined by itself: SHA-256 of its certificate's public key, in hex.
+    pub machine_key: Option<Box<str>>,
+}
+
+/// A zone, by a number made of its name: names would cost memory for each backend. The default is that none is known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Zone(Option<NonZeroU64>);
+
+impl Zone {
+    /// The zone of that name.
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        name.hash(&mut hasher);
+        Self(NonZeroU64::new(hasher.finish()).filter(|_| !name.is_empty()))
+    }
+
+    /// Whether both are known and the same.
+    #[must_use]
+    pub fn is_same(self, other: Self) -> bool {
+        self.0.is_some() && self == other
+    }
+}
+
+/// A WireGuard public key.
+pub type WireguardKey = [u8; 32];
+
+/// A key of a node and where its device listens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct NodeKey {
+    /// Keys of one epoch belong together.
+    pub epoch: u32,
+    /// The public key.
+    pub key: WireguardKey,
+    /// UDP port.
+    pub port: u16,
+}
+
+/// Identity and node behind an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AddressOwner {
+    /// Security identity, as claimed.
+    pub identity: u32,
+    /// Underlay address of the node that holds it.
+    pub host: Option<IpAddr>,
+}
+
+/// An endpoint slice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SliceRecord {
+    /// Service that the slice belongs to.
+    pub service: ServiceName,
+    /// Ports and endpoints.
+    pub group: EndpointGroup,
+}
+
+/// Endpoints that serve the same ports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EndpointGroup {
+    /// Named ports.
+    pub ports: Vec<BackendPort>,
+    /// Addresses and what is known of them.
+    pub endpoints: Vec<BackendEndpoint>,
+    /// Names that single endpoints have below that of their service.
+    pub hostnames: Vec<(IpAddr, Box<str>)>,
+}
+
+/// A port of a backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackendPort {
+    /// Name, may be empty.
+    pub name: Box<str>,
+    /// IP protocol number.
+    pub protocol: u8,
+    /// Port.
+    pub port: u16,
+}
+
+/// A backend's address and condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackendEndpoint {
+    /// Address.
+    pub address: IpAddr,
+    /// Condition.
+    pub condition: Condition,
+    /// Its zone.
+    pub zone: Zone,
+}
+
+/// Condition of an endpoint for a load-balancer, from Kubernetes' three flags (KEP-1669).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Condition {
+    /// Takes new connections.
+    Ready,
+    /// Leaving but still answering: used when nothing is ready.
+    Draining,
+    /// Not to be used.
+    Unusable,
+}
+
+/// Settings of a cluster, as it publishes them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterConfig {
+    /// Cluster id.
+    pub id: u16,
+    /// It publishes endpoint slices; otherwise its backends are read from service records.
+    pub slices: bool,
+    /// It wants no new connections.
+    pub evacuated: bool,
+}
+
+/// A service of this cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceDeclaration {
+    /// Virtual addresses.
+    pub addresses: Vec<IpAddr>,
+    /// Ports.
+    pub ports: Vec<ServicePort>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Labels of the workloads behind it; empty = none.
+    pub selector: BTreeMap<String, String>,
+    /// Merged with services of the same name in peer clusters.
+    pub global: bool,
+    /// Preference for backends of this cluster or of others.
+    pub affinity: Affinity,
+    /// Preferred clusters, beyond the affinity.
+    pub clusters: ClusterPreference,
+    /// Each node prefers backends of its own zone.
+    pub own_zone_first: bool,
+    /// It has no virtual address: its name leads to its backends.
+    pub is_headless: bool,
+    /// Checks that each backend has to pass; empty: each port has to take connections.
+    pub checks: Vec<Arc<DeclaredCheck>>,
+    /// Ports of every node that lead to it.
+    pub node_ports: Vec<NodePort>,
+    /// Addresses besides its own by which the outside reaches it.
+    pub external_addresses: Vec<IpAddr>,
+    /// A client keeps its backend.
+    pub is_sticky: bool,
+    /// Pods and nodes get backends of their own node only.
+    pub inside_gets_own: bool,
+    /// The outside gets backends of the node by which it comes.
+    pub outside_gets_own: bool,
+    /// Port on which each node says whether it has backends.
+    pub health_port: Option<u16>,
+}
+
+impl ServiceDeclaration {
+    /// True if the outside has a way to it.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        !self.node_ports.is_empty() || !self.external_addresses.is_empty()
+    }
+}
+
+/// A port of every node that leads to a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodePort {
+    /// Port of the node.
+    pub node_port: u16,
+    /// Port of the service.
+    pub port: u16,
+    /// IP protocol number.
+    pub protocol: u8,
+}
+
+/// A check that a service declares for its backends.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct DeclaredCheck {
+    /// Port of the workload.
+    pub port: u16,
+    /// Kind of the check.
+    pub question: Question,
+    /// Time between two checks; `None` = the node's own, milliseconds.
+    pub interval_ms: Option<u64>,
+    /// Longest wait for the answer, milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// Kind of a check.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Question {
+    /// Nothing: the port has to take a connection.
+    Tcp,
+    /// A path, by HTTP.
+    Http {
+        /// The path.
+        path: Box<str>,
+        /// Statuses that pass; empty = 200 to 399.
+        statuses: Vec<u16>,
+    },
+    /// The health service of gRPC.
+    Grpc {
+        /// The service that is asked about; empty = the whole server.
+        service: Box<str>,
+    },
+}
+
+/// A port of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServicePort {
+    /// Name, may be empty; backends' ports are matched by it.
+    pub name: Box<str>,
+    /// IP protocol number.
+    pub protocol: u8,
+    /// Port of the virtual address.
+    pub port: u16,
+    /// Port of the workloads.
+    pub target_port: u16,
+}
+
+/// Choice of a global service between backends of this cluster and of others (`service.cilium.io/affinity`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Affinity {
+    /// All alike.
+    #[default]
+    None,
+    /// This cluster's while one is ready.
+    Local,
+    /// Other clusters' while one is usable.
+    Remote,
+}
+
+/// A workload of this cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkloadDeclaration {
+    /// Labels.
+    pub labels: BTreeMap<String, String>,
+    /// Security identity that the server gave it; `None` until then.
+    pub identity: Option<u32>,
+}

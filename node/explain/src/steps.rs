@@ -1,0 +1,492 @@
+//! The stages that a packet passes: policies of its sender, the way, policies of its receiver.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use clustermesh_api::manifest::{KIND_NETWORK_POLICY, PolicyType};
+use clustermesh_ebpf_abi::{
+    EGRESS_EXCEPTION, EGRESS_OPEN, EGRESS_OTHERS, EgressValue, IDENTITY_HOST, IDENTITY_WORLD,
+    NODE_DIRECT, NODE_ENCRYPTED, NODE_INDEX_LOCAL, NODE_WITHHELD, RESERVED_IDENTITY_MAX,
+};
+use ipnetwork::IpNetwork;
+
+use crate::view::View;
+use crate::world::{Enforcement, World};
+use crate::{Kind, Path, Side, Stage, Step, Verdict, Way};
+use clustermesh_node_core::egress::{self, EGRESS_ENTRIES_WANTED_MAX, EgressPolicies};
+use clustermesh_node_core::kernel::tables;
+use clustermesh_node_core::policy::{Attempt, PolicyRecords, PolicyRef, Ports};
+use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
+
+/// IP protocol number of ICMP.
+pub const PROTOCOL_ICMP: u8 = 1;
+/// IP protocol number of ICMP for IPv6.
+const PROTOCOL_ICMPV6: u8 = 58;
+/// Types of the messages that ask for an echo.
+const PING: u16 = 8;
+const PING_V6: u16 = 128;
+
+/// Said of packets that netfilter judges.
+const FOR_NODE: &str = "a network policy is for this node itself; `nft list table inet clustermesh_host` \
+                        there has its rules";
+
+/// Name of a protocol, as people write it.
+pub(super) const fn protocol_name(protocol: u8) -> &'static str {
+    match protocol {
+        PROTOCOL_TCP => "TCP",
+        PROTOCOL_UDP => "UDP",
+        PROTOCOL_ICMP | PROTOCOL_ICMPV6 => "ICMP",
+        _ => "other protocols",
+    }
+}
+
+const fn is_icmp(protocol: u8) -> bool {
+    matches!(protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
+}
+
+impl Step {
+    fn new(stage: Stage, at: &Side, verdict: Verdict, text: impl Into<String>) -> Self {
+        Self {
+            stage,
+            cluster: at.cluster.clone(),
+            node: at.node.clone(),
+            verdict,
+            policies: Vec::new(),
+            path: None,
+            encrypted: false,
+            text: text.into(),
+        }
+    }
+
+    fn by(self, path: Path) -> Self {
+        Self {
+            path: Some(path),
+            ..self
+        }
+    }
+}
+
+impl Way {
+    fn new(to: &Side, port: Option<u16>, steps: Vec<Step>) -> Self {
+        Self {
+            to: to.clone(),
+            port,
+            verdict: Verdict::of_steps(steps.iter().map(|step| step.verdict)),
+            steps,
+        }
+    }
+}
+
+/// The way of a connection that somebody outside the mesh opens.
+pub(super) fn from_outside(
+    worlds: &[World],
+    from: &Side,
+    to: &Side,
+    port: Option<u16>,
+    protocol: u8,
+) -> Way {
+    let text = format!(
+        "by the network of node {}, if that has a route to the address",
+        to.node
+    );
+    let travel = Step::new(Stage::Travel, to, Verdict::Allowed, text).by(Path::Host);
+    let enter = enter(worlds, from, to, port, protocol);
+    Way::new(to, port.filter(|_| !is_icmp(protocol)), vec![travel, enter])
+}
+
+impl View<'_> {
+    /// The way of a connection that somebody on this node opens.
+    pub(super) fn way(&self, from: &Side, to: &Side, port: Option<u16>) -> Way {
+        let mut steps = vec![self.leave(from, to, port), self.travel(from, to)];
+        if to.kind != Kind::Outside {
+            steps.push(enter(self.worlds, from, to, port, self.protocol));
+        }
+        Way::new(to, port.filter(|_| !is_icmp(self.protocol)), steps)
+    }
+
+    fn is_here(&self, side: &Side) -> bool {
+        *side.cluster == *self.world.cluster && side.node == self.node && !side.node.is_empty()
+    }
+
+    /// Returns the receiver's identity, as the programs of this node see it.
+    fn identity_of(&self, to: &Side) -> u32 {
+        if self.own.contains(&to.address) {
+            return IDENTITY_HOST;
+        }
+        if self.is_here(to) {
+            return to.identity;
+        }
+        let entry = self.model.wanted().owner_of(to.address);
+        entry.map_or(IDENTITY_WORLD, |entry| entry.identity)
+    }
+
+    fn leave(&self, from: &Side, to: &Side, port: Option<u16>) -> Step {
+        let passes = |text: &str| Step::new(Stage::Leave, from, Verdict::Allowed, text);
+        let other = self.identity_of(to);
+        // Other nodes and its own pods are always in reach.
+        let is_near = to.kind == Kind::Machine || self.is_here(to);
+        if !is_near && self.world.judges_machine(from, PolicyType::Egress) {
+            return Step::new(Stage::Leave, from, Verdict::Unknown, FOR_NODE);
+        }
+        if let Some(text) = unjudged(from, to, self.protocol) {
+            return passes(text);
+        }
+        if other == IDENTITY_HOST {
+            return passes("a pod may always speak to its own node");
+        }
+        let (address, protocol) = (to.address, self.protocol);
+        let has_port = has_port(port, protocol);
+        let attempt = attempt(PolicyType::Egress, (from, other), address, port, protocol);
+        let policies = &self.world.policies;
+        let step = judged(policies, Stage::Leave, from, &attempt, address, has_port);
+        tried(step, self.world.enforcement(&from.node))
+    }
+
+    fn travel(&self, from: &Side, to: &Side) -> Step {
+        let step = |verdict, text: String| Step::new(Stage::Travel, from, verdict, text);
+        if self.is_here(to) || self.own.contains(&to.address) {
+            return step(Verdict::Allowed, "both are on this node".to_owned()).by(Path::SameNode);
+        }
+        if from.kind == Kind::Machine && to.kind == Kind::Machine && is_underlay(self.worlds, to) {
+            let text = "by the machine's own routes".to_owned();
+            return step(Verdict::Allowed, text).by(Path::Host);
+        }
+        let wanted = self.model.wanted();
+        let Some(owner) = wanted.owner_of(to.address) else {
+            let own_record = self.world.own_node(self.node);
+            let mut own_ranges = own_record.iter().flat_map(|record| &record.pod_cidrs);
+            let text = if own_ranges.any(|range| range.contains(to.address)) {
+                "no pod has the address, and this node refuses"
+            } else if to.kind == Kind::Outside && to.cluster.is_empty() {
+                return self.travel_outside(from, to);
+            } else {
+                "this node knows no way to the address; `clustermesh-node status` there names \
+                 refused records"
+            };
+            return step(Verdict::Dropped, text.to_owned());
+        };
+        let (cluster, node) = self.model.node_at(owner.node_index).unwrap_or_default();
+        let name = format!("node {node} of cluster {cluster}");
+        if owner.identity == IDENTITY_WORLD {
+            let text = format!("no pod has the address, and {name} refuses");
+            return step(Verdict::Dropped, text);
+        }
+        let Some(value) = wanted.nodes.get(&owner.node_index) else {
+            return step(Verdict::Dropped, format!("{name} cannot be sent to"));
+        };
+        if value.flags & NODE_WITHHELD != 0 {
+            let text = format!("packets to {name} must be encrypted, and it has no usable key");
+            return step(Verdict::Dropped, text);
+        }
+        let encrypted = value.flags & NODE_ENCRYPTED != 0;
+        let is_one_family = tables::ip(&value.endpoint).is_ipv4() == to.address.is_ipv4();
+        let is_direct = value.flags & NODE_DIRECT != 0 && (is_one_family || encrypted);
+        let (path, by) = match is_direct {
+            true => (Path::Direct, "routed directly"),
+            false => (Path::Tunnel, "by the tunnel"),
+        };
+        let how = match encrypted {
+            true => "encrypted",
+            false => "not encrypted",
+        };
+        let mut text = format!("{by} to {name}, {how}");
+        let mut verdict = Verdict::Allowed;
+        if self.world.dead_nodes(self.node).contains(cluster, node) {
+            verdict = Verdict::Dropped;
+            text.push_str("; that node does not answer this one");
+        }
+        Step {
+            encrypted,
+            ..step(verdict, text).by(path)
+        }
+    }
+
+    /// To an address that nobody of the mesh has: by an egress gateway, or by this node itself.
+    fn travel_outside(&self, from: &Side, to: &Side) -> Step {
+        let step = |verdict, text: String| Step::new(Stage::Travel, from, verdict, text);
+        let all = self.model.egress_policies();
+        let Some((_, value)) = self.egress(all, from, to) else {
+            let text = "by this node's own routes".to_owned();
+            return step(Verdict::Allowed, text).by(Path::Host);
+        };
+        // The most specific destination counts, then the first name.
+        let policies = all.iter().filter_map(|(name, policy)| {
+            let alone = EgressPolicies::from([(name.clone(), Arc::clone(policy))]);
+            let (bits, _) = self.egress(&alone, from, to)?;
+            Some((bits, Reverse(name), policy))
+        });
+        let policy = policies.max_by_key(|(bits, name, _)| (*bits, *name));
+        let by_policy = policy.map_or_else(String::new, |(_, name, _)| name.0.to_string());
+        let step = if value.flags & EGRESS_OPEN == 0 {
+            let text = format!("no gateway of egress policy {by_policy} answers");
+            step(Verdict::Dropped, text)
+        } else {
+            let (cluster, node) = match value.node_index {
+                NODE_INDEX_LOCAL => (self.world.cluster(), self.node),
+                index => self.model.node_at(index).unwrap_or_default(),
+            };
+            let gateways = policy
+                .iter()
+                .flat_map(|(_, _, policy)| &policy.status.gateways);
+            let mut gateways = gateways.filter(|of| of.cluster == cluster && of.node == node);
+            let gateway = gateways.next();
+            let addresses = gateway.map(|of| of.addresses.as_slice());
+            let mut addresses = addresses.unwrap_or_default().iter();
+            let address = addresses.find(|ip| ip.is_ipv4() == to.address.is_ipv4());
+            let device = gateway.and_then(|of| of.interface.as_ref());
+            let address = match (address, device) {
+                (Some(address), _) => address.to_string(),
+                (None, Some(device)) => format!("the address of its device {device}"),
+                (None, None) => "the address of the device by which it leaves".to_owned(),
+            };
+            let text = format!(
+                "by gateway {node} of cluster {cluster} under {address}, as egress policy {by_policy} says"
+            );
+            step(Verdict::Allowed, text)
+        };
+        Step {
+            policies: vec![by_policy],
+            ..step.by(Path::EgressGateway)
+        }
+    }
+
+    /// Returns the egress entry for the two sides, with the length of its prefix.
+    fn egress(
+        &self,
+        policies: &EgressPolicies,
+        from: &Side,
+        to: &Side,
+    ) -> Option<(u32, EgressValue)> {
+        let subject = self.world.policies.subjects.get(&from.identity)?.clone();
+        let gateways = policies.values().flat_map(|policy| &policy.status.gateways);
+        // Only the gateway knows the addresses of its devices.
+        let devices = gateways.clone().filter_map(|of| of.interface.clone());
+        let none = Some(Vec::new());
+        let addresses = gateways.map(|gateway| gateway.addresses.clone());
+        let inside: Vec<IpNetwork> = self.own.iter().copied().map(IpNetwork::from).collect();
+        let node = self.model.own_node();
+        let records = egress::Records {
+            policies,
+            subjects: &HashMap::from([(from.identity, subject)]),
+            node: node.as_ref(),
+            inside: &inside,
+            // If this node is a gateway, it is taken to be ready.
+            service: &egress::Service {
+                is_ready: true,
+                numbers: addresses.chain(none).map(|of| (of, 1)).collect(),
+                devices: devices.map(|device| (device, Vec::new())).collect(),
+            },
+        };
+        let see = |policy: &_, gateway: &_| self.model.see_gateway(policy, gateway);
+        let compiled = egress::compile(&records, see, EGRESS_ENTRIES_WANTED_MAX);
+        let (key, value) = compiled.find(from.identity, to.address)?;
+        let is_for_pods = value.flags & (EGRESS_EXCEPTION | EGRESS_OTHERS) == 0;
+        is_for_pods.then_some((key.prefix_len_bits, *value))
+    }
+}
+
+/// Whether the address is one that a machine has on its own network.
+fn is_underlay(worlds: &[World], side: &Side) -> bool {
+    let mut nodes = worlds.iter().flat_map(World::nodes);
+    nodes.any(|(_, _, record)| record.underlay.contains(&side.address))
+}
+
+/// Ingress policies of the receiver, as its own cluster has them.
+fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: u8) -> Step {
+    let step = |verdict, text: &str| Step::new(Stage::Enter, to, verdict, text);
+    let world = worlds.iter().find(|world| *world.cluster == *to.cluster);
+    let enforcement = world.map_or_else(Enforcement::default, |of| of.enforcement(&to.node));
+    if world.is_some_and(|world| world.judges_machine(to, PolicyType::Ingress)) {
+        return step(Verdict::Unknown, FOR_NODE);
+    }
+    if let Some(text) = unjudged(to, from, protocol) {
+        return step(Verdict::Allowed, text);
+    }
+    let is_own_node = from.kind == Kind::Machine
+        && (&from.cluster, &from.node) == (&to.cluster, &to.node)
+        && !from.node.is_empty();
+    if is_own_node && !enforcement.is_for_node {
+        return step(Verdict::Allowed, "a node may always speak to its own pods");
+    }
+    let Some(world) = world else {
+        let text = format!("only the store of cluster {} has its policies", to.cluster);
+        return step(Verdict::Unknown, &text);
+    };
+    let (address, has_port) = (from.address, has_port(port, protocol));
+    let for_node = is_own_node.then(|| PolicyRecords {
+        is_node_judged: true,
+        ..world.policies.clone()
+    });
+    let (policies, other) = match &for_node {
+        Some(policies) => (policies, IDENTITY_HOST),
+        None => (&world.policies, from.identity),
+    };
+    let attempt = attempt(PolicyType::Ingress, (to, other), address, port, protocol);
+    let step = judged(policies, Stage::Enter, to, &attempt, address, has_port);
+    tried(step, enforcement)
+}
+
+/// Nodes with all policies on trial only report what these would drop.
+fn tried(step: Step, enforcement: Enforcement) -> Step {
+    if !enforcement.is_on_trial || step.verdict == Verdict::Allowed {
+        return step;
+    }
+    Step {
+        verdict: Verdict::Allowed,
+        text: format!("all policies are on trial on this node: {}", step.text),
+        ..step
+    }
+}
+
+/// Why policies do not judge what a side sends or gets.
+fn unjudged(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
+    if own.address == other.address {
+        Some("it always reaches itself")
+    } else if own.identity <= RESERVED_IDENTITY_MAX {
+        Some("network policies do not select nodes")
+    } else if own.kind == Kind::Machine
+        && is_icmp(protocol)
+        && other.identity <= RESERVED_IDENTITY_MAX
+    {
+        Some("on machines, network policies judge ICMP of workloads only")
+    } else {
+        None
+    }
+}
+
+/// ICMP has no ports, so that no certain one is missing.
+fn has_port(port: Option<u16>, protocol: u8) -> bool {
+    port.is_some() || is_icmp(protocol)
+}
+
+/// The connection as policies of the first side see it.
+fn attempt(
+    direction: PolicyType,
+    (own, other): (&Side, u32),
+    address: IpAddr,
+    port: Option<u16>,
+    protocol: u8,
+) -> Attempt {
+    let protocol = match protocol {
+        PROTOCOL_ICMP if address.is_ipv6() => PROTOCOL_ICMPV6,
+        other => other,
+    };
+    Attempt {
+        direction,
+        own: own.identity,
+        other,
+        protocol,
+        // Policies take the type of an ICMP message for a port.
+        port: port.unwrap_or(match protocol {
+            PROTOCOL_ICMP => PING,
+            PROTOCOL_ICMPV6 => PING_V6,
+            _ => 0,
+        }),
+    }
+}
+
+/// Judges a connection by the policies of its cluster.
+fn judged(
+    policies: &PolicyRecords,
+    stage: Stage,
+    own: &Side,
+    attempt: &Attempt,
+    address: IpAddr,
+    has_port: bool,
+) -> Step {
+    let step = |verdict, policies: &[PolicyRef], text: String| Step {
+        policies: policies.iter().map(ToString::to_string).collect(),
+        ..Step::new(stage, own, verdict, text)
+    };
+    let Some(judgement) = policies.judge(attempt, address, has_port) else {
+        let text = format!("the labels of identity {} are not on record", attempt.own);
+        return step(Verdict::Unknown, &[], text);
+    };
+    let (selecting, allowing) = (&judgement.selecting, &judgement.allowing);
+    let direction = match attempt.direction {
+        PolicyType::Ingress => "gets",
+        PolicyType::Egress => "sends",
+    };
+    if selecting.is_empty() {
+        let text = format!("no network policy limits what it {direction}");
+        return step(Verdict::Allowed, &[], text);
+    }
+    if judgement.is_too_large {
+        let text = format!("a node has no room for {}", names(selecting));
+        return step(Verdict::Dropped, selecting, text);
+    }
+    let is_allowed = if has_port {
+        judgement.allows(attempt.port)
+    } else {
+        judgement.allows_all()
+    };
+    let by = if allowing.is_empty() {
+        format!("not denied by {}", names(selecting))
+    } else {
+        format!("allowed by {}", names(allowing))
+    };
+    if is_allowed {
+        return step(Verdict::Allowed, allowing, by);
+    }
+    let protocol = protocol_name(attempt.protocol);
+    if !has_port && !judgement.open.is_empty() {
+        let open = ports(&judgement.open);
+        return step(
+            Verdict::Partly,
+            allowing,
+            format!("only {protocol} {open} {by}"),
+        );
+    }
+    let attempted = if has_port {
+        policies.describe(attempt)
+    } else {
+        format!("{protocol} from or to the other side")
+    };
+    // A denial counts, whatever others allow.
+    if !judgement.denying.is_empty() {
+        let text = format!("{attempted} is denied by {}", names(&judgement.denying));
+        return step(Verdict::Dropped, &judgement.denying, text);
+    }
+    if !judgement.naming.is_empty() {
+        let text = format!(
+            "it passes if the address is one of a name that {} allows; only the node knows these",
+            names(&judgement.naming)
+        );
+        return step(Verdict::Unknown, &judgement.naming, text);
+    }
+    let text = format!("{attempted} is not allowed by {}", names(selecting));
+    step(Verdict::Dropped, selecting, text)
+}
+
+/// `network policies shop/a, shop/b`, and those of other kinds by their kind.
+fn names(policies: &[PolicyRef]) -> String {
+    let (kubernetes, others): (Vec<_>, Vec<_>) = policies
+        .iter()
+        .partition(|policy| policy.kind == KIND_NETWORK_POLICY);
+    let word = match kubernetes.len() {
+        1 => "network policy",
+        _ => "network policies",
+    };
+    let kubernetes: Vec<String> = kubernetes.iter().map(ToString::to_string).collect();
+    let first = (!kubernetes.is_empty()).then(|| format!("{word} {}", kubernetes.join(", ")));
+    let names = first
+        .into_iter()
+        .chain(others.iter().map(ToString::to_string));
+    names.collect::<Vec<_>>().join(", ")
+}
+
+/// `port 80`, or `ports 80, 8000-8100`.
+fn ports(open: &[Ports]) -> String {
+    let one = |(first, last): &Ports| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    };
+    let word = match open {
+        [(first, last)] if first == last => "port",
+        _ => "ports",
+    };
+    let ports: Vec<String> = open.iter().map(one).collect();
+    format!("{word} {}", ports.join(", "))
+}

@@ -1,0 +1,133 @@
+//! The mesh as one node sees it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::IdentitySplit;
+
+use crate::Name;
+use crate::world::World;
+use clustermesh_node_core::change::Change;
+use clustermesh_node_core::kernel::tables::Tables;
+use clustermesh_node_core::model::{IPCACHE_WANTED_MAX, Model, PeerState, WireguardState};
+use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
+use clustermesh_node_core::settings::{Settings, UnderlayPath};
+
+/// A model of the node that sends, and the stores that were asked.
+pub(super) struct View<'a> {
+    pub(super) worlds: &'a [World],
+    /// That of the node's cluster.
+    pub(super) world: &'a World,
+    pub(super) node: &'a str,
+    /// The node's addresses on the underlay and in the mesh.
+    pub(super) own: Vec<IpAddr>,
+    pub(super) model: Model,
+    /// IP protocol number.
+    pub(super) protocol: u8,
+}
+
+/// A service that a name or address means.
+pub(super) struct Found {
+    pub(super) name: ServiceName,
+    pub(super) declaration: ServiceDeclaration,
+    /// The address that was named.
+    pub(super) address: Option<IpAddr>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn new(worlds: &'a [World], world: &'a World, node: &'a str, protocol: u8) -> Self {
+        let record = world.own_node(node);
+        let underlay = record.map_or_else(Vec::new, |record| record.underlay.clone());
+        let mut own = underlay.clone();
+        if let Some(record) = record {
+            own.extend(record.routers.iter().chain(&record.health));
+        }
+        Self {
+            worlds,
+            world,
+            node,
+            own,
+            model: model(world, node, underlay),
+            protocol,
+        }
+    }
+
+    /// The service of this cluster that is meant. A machine goes before a service of the default namespace.
+    pub(super) fn service(&self, name: &Name) -> Option<Found> {
+        let named = |namespace: &str, name: &str| {
+            let name = ServiceName {
+                namespace: namespace.into(),
+                name: name.into(),
+            };
+            let declaration = self.model.declared_service(&name)?.clone();
+            Some(Found {
+                name,
+                declaration,
+                address: None,
+            })
+        };
+        match name {
+            Name::Address(address) => {
+                let mut services = self.model.declared_services();
+                let (name, declaration) =
+                    services.find(|(_, declaration)| declaration.addresses.contains(address))?;
+                Some(Found {
+                    name: name.clone(),
+                    declaration: declaration.clone(),
+                    address: Some(*address),
+                })
+            }
+            Name::Short(name) if self.world.machine(None, name).is_empty() => {
+                named(clustermesh_api::manifest::DEFAULT_NAMESPACE, name)
+            }
+            Name::Long(namespace, name) => named(namespace, name),
+            Name::Short(_) | Name::Full(..) => None,
+        }
+    }
+}
+
+/// Builds the model that the node's agent would have. Its WireGuard devices are taken to know every key.
+fn model(world: &World, node: &str, underlay: Vec<IpAddr>) -> Model {
+    let sending = world.reports.get(node).and_then(|of| of.sending.clone());
+    let sending = sending.unwrap_or_default();
+    // Of a node without a record every family is taken to be there.
+    let has = |is_v4: bool| {
+        underlay.is_empty() || underlay.iter().any(|address| address.is_ipv4() == is_v4)
+    };
+    let path = Some(UnderlayPath::default());
+    let settings = Settings {
+        cluster: world.cluster.clone(),
+        cluster_id: world.cluster_id,
+        node: node.into(),
+        split: IdentitySplit::from_local_bits(world.split.local_bits())
+            .unwrap_or(IdentitySplit::CLUSTERS_255),
+        direct_routing: sending.direct_routing,
+        path_v4: path.filter(|_| has(true)),
+        path_v6: path.filter(|_| has(false)),
+        ipcache_wanted_max: IPCACHE_WANTED_MAX,
+        encryption: sending.encryption,
+        underlay,
+    };
+    let mut model = Model::new(settings, Tables::default());
+    model.set_dead_nodes(&world.dead_nodes(node));
+    for change in &world.changes {
+        if !matches!(change, Change::Workload { .. }) {
+            model.apply(change.clone());
+        }
+    }
+    model.end_listing();
+    let ready = PeerState {
+        ifindex: 1,
+        has_answered: true,
+    };
+    let peers: BTreeMap<_, _> = model
+        .wireguard_peers()
+        .into_iter()
+        .map(|peer| (peer.key.key, ready))
+        .collect();
+    model.set_wireguard(WireguardState {
+        peers,
+        ..WireguardState::default()
+    });
+    model
+}

@@ -1,0 +1,283 @@
+//! Memory of connections: which side began, and which of their packets were shown already.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+
+use clustermesh_ebpf_abi::{
+    Address, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_PROBE, VERDICT_FORWARDED,
+};
+
+use crate::TcpFlag;
+use clustermesh_node_core::records::PROTOCOL_TCP;
+
+/// Connections that are remembered. Of more, those without packets for longest are forgotten.
+pub const CONNECTIONS_MAX: usize = 32_768;
+/// Kinds of packets that are remembered.
+const SIGHTS_MAX: usize = 65_536;
+/// Probes of the agent that are remembered. Their answers come within a second.
+const PROBES_MAX: usize = 8_192;
+/// UDP has no flags that mark a beginning. A connection that is first seen within this time after the first record may
+/// be older.
+const UNKNOWN_NS: u64 = 2_000_000_000;
+
+/// A connection as its first packet went.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Way {
+    source: Address,
+    destination: Address,
+    source_port_be: [u8; 2],
+    destination_port_be: [u8; 2],
+    protocol: u8,
+}
+
+impl Way {
+    fn of(record: &FlowRecord) -> Self {
+        Self {
+            source: record.source,
+            destination: record.destination,
+            source_port_be: record.source_port_be,
+            destination_port_be: record.destination_port_be,
+            protocol: record.protocol,
+        }
+    }
+
+    fn back(self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+            source_port_be: self.destination_port_be,
+            destination_port_be: self.source_port_be,
+            protocol: self.protocol,
+        }
+    }
+}
+
+/// Packets that look the same to users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Sight {
+    way: Way,
+    hook: u8,
+    verdict: u8,
+    path_or_reason: u16,
+    /// Flags that begin or end a connection; ICMP's type.
+    kind: u8,
+}
+
+/// Connections and packets seen so far.
+#[derive(Debug)]
+pub struct Connections {
+    /// Whether the side that sent the first packet is known to have begun.
+    ways: Recent<Way, bool>,
+    /// When something like this was last shown, nanoseconds since the boot.
+    shown: Recent<Sight, u64>,
+    /// Connections by which the agent has probed a port.
+    probes: Recent<Way, ()>,
+    began_ns: Option<u64>,
+}
+
+impl Default for Connections {
+    fn default() -> Self {
+        Self {
+            ways: Recent::new(CONNECTIONS_MAX),
+            shown: Recent::new(SIGHTS_MAX),
+            probes: Recent::new(PROBES_MAX),
+            began_ns: None,
+        }
+    }
+}
+
+impl Connections {
+    /// Gives a record of the agent's own probes the hook that users see. Returns true if it is a forwarded packet of a probe of a
+    /// TCP port, or of its answer. Each pod has a dozen of those a second.
+    pub fn note_probe(&mut self, record: &mut FlowRecord) -> bool {
+        let is_sent = record.hook == HOOK_FROM_PROBE;
+        if is_sent {
+            record.hook = HOOK_FROM_HOST;
+        }
+        if record.protocol != PROTOCOL_TCP {
+            return false;
+        }
+        let way = Way::of(record);
+        let is_probes = if is_sent {
+            self.probes.insert(way, ());
+            true
+        } else if record.hook == HOOK_FROM_HOST {
+            // Another program has the port now.
+            self.probes.forget(&way);
+            false
+        } else {
+            self.probes.get(&way.back()).is_some()
+        };
+        is_probes && record.verdict == VERDICT_FORWARDED
+    }
+
+    /// Whether the packet goes to the side that began; `None` = nobody knows.
+    pub fn is_reply(&mut self, record: &FlowRecord) -> Option<bool> {
+        let way = Way::of(record);
+        let began_ns = *self.began_ns.get_or_insert(record.time_ns);
+        match record.protocol {
+            // Echo requests and their answers.
+            1 | 58 => match (record.protocol, record.flags_or_type) {
+                (1, 8) | (58, 128) => Some(false),
+                (1, 0) | (58, 129) => Some(true),
+                _ => None,
+            },
+            6 if TcpFlag::Syn.is_in(record) => {
+                let is_reply = TcpFlag::Ack.is_in(record);
+                let (first, other) = if is_reply {
+                    (way.back(), way)
+                } else {
+                    (way, way.back())
+                };
+                self.ways.forget(&other);
+                self.ways.insert(first, true);
+                Some(is_reply)
+            }
+            6 | 17 | 132 => {
+                if let Some(is_known) = self.ways.get(&way) {
+                    return is_known.then_some(false);
+                }
+                if let Some(is_known) = self.ways.get(&way.back()) {
+                    return is_known.then_some(true);
+                }
+                let is_young = record.time_ns.saturating_sub(began_ns) >= UNKNOWN_NS;
+                let is_known = record.protocol != 6 && is_young;
+                self.ways.insert(way, is_known);
+                is_known.then_some(false)
+            }
+            _ => None,
+        }
+    }
+
+    /// False if such a packet was shown less than `quiet_ns` ago. Dropped packets are always shown.
+    pub fn is_news(&mut self, record: &FlowRecord, quiet_ns: u64) -> bool {
+        if record.verdict != VERDICT_FORWARDED || quiet_ns == 0 {
+            return true;
+        }
+        let marks = TcpFlag::Syn as u8 | TcpFlag::Fin as u8 | TcpFlag::Rst as u8;
+        let sight = Sight {
+            way: Way::of(record),
+            hook: record.hook,
+            verdict: record.verdict,
+            path_or_reason: record.path_or_reason,
+            kind: match record.protocol {
+                6 => record.flags_or_type & marks,
+                _ => record.flags_or_type,
+            },
+        };
+        let last_ns = self.shown.get(&sight);
+        let is_news =
+            last_ns.is_none_or(|last_ns| record.time_ns.saturating_sub(last_ns) >= quiet_ns);
+        if is_news {
+            self.shown.insert(sight, record.time_ns);
+        }
+        is_news
+    }
+}
+
+/// The entries that were used last, in two halves: when the young half is full, it takes the place of the old one.
+#[derive(Debug)]
+pub(super) struct Recent<K, V> {
+    young: HashMap<K, V>,
+    old: HashMap<K, V>,
+    half_max: usize,
+}
+
+impl<K: Eq + Hash + Copy, V: Clone> Recent<K, V> {
+    pub(super) fn new(entries_max: usize) -> Self {
+        Self {
+            young: HashMap::new(),
+            old: HashMap::new(),
+            half_max: entries_max / 2,
+        }
+    }
+
+    pub(super) fn get(&mut self, key: &K) -> Option<V> {
+        if let Some(value) = self.young.get(key) {
+            return Some(value.clone());
+        }
+        let value = self.old.remove(key)?;
+        self.insert(*key, value.clone());
+        Some(value)
+    }
+
+    pub(super) fn insert(&mut self, key: K, value: V) {
+        if self.young.len() >= self.half_max && !self.young.contains_key(&key) {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(key, value);
+    }
+
+    fn forget(&mut self, key: &K) {
+        self.young.remove(key);
+        self.old.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf_abi::{HOOK_FROM_POD, VERDICT_DROPPED, v4_mapped};
+
+    use super::*;
+
+    #[test]
+    fn probes_and_their_answers_are_told_from_other_packets_of_the_host() {
+        let (host, pod) = (([10, 1, 0, 1], 40_000_u16), ([10, 1, 0, 4], 80_u16));
+        let record = |hook, verdict| {
+            let (from, to) = match hook {
+                HOOK_FROM_POD => (pod, host),
+                _ => (host, pod),
+            };
+            FlowRecord {
+                time_ns: 1,
+                source: v4_mapped(from.0),
+                destination: v4_mapped(to.0),
+                source_identity: 1,
+                path_or_reason: 0,
+                flags_or_type: 0,
+                lost_before: 0,
+                length_bytes: 60,
+                source_port_be: from.1.to_be_bytes(),
+                destination_port_be: to.1.to_be_bytes(),
+                protocol: PROTOCOL_TCP,
+                hook,
+                verdict,
+                policy_direction: 0,
+                destination_identity: 2,
+            }
+        };
+        let mut connections = Connections::default();
+        for (place, (hook, verdict, expected)) in [
+            (HOOK_FROM_POD, VERDICT_FORWARDED, false),
+            (HOOK_FROM_PROBE, VERDICT_FORWARDED, true),
+            (HOOK_FROM_POD, VERDICT_FORWARDED, true),
+            // An operator must see that a policy keeps a pod from being ready.
+            (HOOK_FROM_PROBE, VERDICT_DROPPED, false),
+            (HOOK_FROM_POD, VERDICT_DROPPED, false),
+            // The kubelet gets the same port.
+            (HOOK_FROM_HOST, VERDICT_FORWARDED, false),
+            (HOOK_FROM_POD, VERDICT_FORWARDED, false),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let mut record = record(hook, verdict);
+            assert_eq!(connections.note_probe(&mut record), expected, "{place}");
+            assert_ne!(record.hook, HOOK_FROM_PROBE);
+        }
+    }
+
+    #[test]
+    fn what_is_used_stays_and_the_rest_makes_room() {
+        let mut recent = Recent::new(8);
+        for key in 0..100 {
+            recent.insert(key, key);
+            assert_eq!(recent.get(&0), Some(0), "after {key}");
+            assert!(recent.young.len() + recent.old.len() <= 8);
+        }
+        assert_eq!(recent.get(&99), Some(99));
+        assert_eq!(recent.get(&50), None);
+        recent.forget(&0);
+        assert_eq!(recent.get(&0), None);
+    }
+}

@@ -1,0 +1,134 @@
+//! Names of addresses outside the mesh, from the answers that the node's resolver has passed on.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::RData;
+
+use crate::connections::Recent;
+
+/// Addresses whose names are remembered. Of more, those that nobody needed for longest are forgotten.
+pub const OUTSIDE_NAMES_MAX: usize = 16_384;
+/// Addresses that are taken of one answer: nobody can fill the memory with a single name.
+const OF_ONE_ANSWER_MAX: usize = 64;
+
+/// The name for which an address was given last.
+#[derive(Debug)]
+pub struct OutsideNames(Recent<IpAddr, Arc<str>>);
+
+impl Default for OutsideNames {
+    fn default() -> Self {
+        Self(Recent::new(OUTSIDE_NAMES_MAX))
+    }
+}
+
+impl OutsideNames {
+    /// Takes the addresses of an answer, for the name that was asked for.
+    pub fn learn(&mut self, answer: &[u8]) {
+        let Ok(message) = Message::from_vec(answer) else {
+            return;
+        };
+        let Some(question) = message.queries.first() else {
+            return;
+        };
+        let addresses = message
+            .answers
+            .iter()
+            .filter_map(|record| match &record.data {
+                RData::A(v4) => Some(IpAddr::V4(v4.0)),
+                RData::AAAA(v6) => Some(IpAddr::V6(v6.0)),
+                _ => None,
+            });
+        let mut addresses = addresses.take(OF_ONE_ANSWER_MAX).peekable();
+        if addresses.peek().is_none() {
+            return;
+        }
+        let name = question.name.to_ascii().to_ascii_lowercase();
+        let name: Arc<str> = name.trim_end_matches('.').into();
+        for address in addresses {
+            self.0.insert(address, Arc::clone(&name));
+        }
+    }
+
+    /// The name of an address.
+    pub fn of(&mut self, address: IpAddr) -> Option<Arc<str>> {
+        self.0.get(&address)
+    }
+}
+
+/// An answer in the words of Hubble's metrics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DnsWords {
+    /// Type of the records that were asked for.
+    pub asked: &'static str,
+    /// Result of the query.
+    pub code: &'static str,
+    /// How many addresses it has.
+    pub addresses: usize,
+    /// Types of its records.
+    pub types: Vec<&'static str>,
+}
+
+/// Describes a DNS answer in the words of Hubble's metrics; `None` if it cannot be read.
+#[must_use]
+pub fn dns_words(answer: &[u8]) -> Option<DnsWords> {
+    let message = Message::from_vec(answer).ok()?;
+    let asked = message.queries.first()?.query_type.into();
+    let records = || message.answers.iter().take(OF_ONE_ANSWER_MAX);
+    let is_address = |data: &RData| matches!(data, RData::A(_) | RData::AAAA(_));
+    Some(DnsWords {
+        asked,
+        code: match message.metadata.response_code {
+            ResponseCode::NoError => "No Error",
+            ResponseCode::FormErr => "Format Error",
+            ResponseCode::ServFail => "Server Failure",
+            ResponseCode::NXDomain => "Non-Existent Domain",
+            ResponseCode::NotImp => "Not Implemented",
+            ResponseCode::Refused => "Query Refused",
+            _ => "Unknown",
+        },
+        addresses: records().filter(|record| is_address(&record.data)).count(),
+        types: records()
+            .map(|record| record.record_type().into())
+            .collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::str::FromStr as _;
+
+    use hickory_proto::op::{OpCode, Query};
+    use hickory_proto::rr::rdata::{A, CNAME};
+    use hickory_proto::rr::{Name, Record, RecordType};
+
+    use super::*;
+
+    #[test]
+    fn an_address_has_the_name_that_was_asked_for_and_not_its_alias() {
+        let name = |text: &str| Name::from_str(text).unwrap();
+        let mut answer = Message::response(7, OpCode::Query);
+        answer.add_query(Query::query(name("API.example.com."), RecordType::A));
+        let alias = RData::CNAME(CNAME(name("edge-7.example.net.")));
+        let address = RData::A(A::new(203, 0, 113, 7));
+        answer.answers = vec![
+            Record::from_rdata(name("api.example.com."), 5, alias),
+            Record::from_rdata(name("edge-7.example.net."), 5, address),
+        ];
+        let answer = answer.to_vec().unwrap();
+        let words = DnsWords {
+            asked: "A",
+            code: "No Error",
+            addresses: 1,
+            types: vec!["CNAME", "A"],
+        };
+        assert_eq!(dns_words(&answer), Some(words));
+        let mut names = OutsideNames::default();
+        names.learn(&answer);
+        names.learn(b"no message");
+        let found = names.of([203, 0, 113, 7].into());
+        assert_eq!(found.as_deref(), Some("api.example.com"));
+        assert_eq!(names.of([203, 0, 113, 8].into()), None);
+    }
+}

@@ -1,0 +1,538 @@
+//! Flows in few bytes, for memory and disk.
+//!
+//! Repeated values are written once and have a number from then on: texts, ends of connections, kinds of packets. Each
+//! part can be read by itself. It begins with a checksum, because the machine may stop while a file is written.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use clustermesh_ebpf_abi::{Address, FlowRecord, v4_mapped};
+
+use crate::{End, Seen};
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::records::{ClusterName, PodName, ServiceName};
+
+/// Flows in one part at most.
+pub const FLOWS_PACKED_MAX: usize = 1_024;
+/// Largest part, bytes: each flow with names of its own, as long as names may be.
+pub const PACKED_BYTES_MAX: usize = 4 << 20;
+
+/// Begins every part; the digit is the format's.
+const MAGIC: [u8; 4] = *b"CMF1";
+const CHECKSUM_BYTES: usize = 4;
+
+/// Why bytes are no flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PackedError {
+    /// Another kind of file, or that of a later release.
+    #[error("it does not hold flows in a format that this release knows")]
+    Format,
+    /// It was not written whole, or has changed since.
+    #[error("it is damaged")]
+    Damaged,
+}
+
+/// Flows that follow each other.
+#[derive(Debug)]
+pub struct Packed {
+    first: u64,
+    flows: usize,
+    oldest_unix_ns: u64,
+    newest_unix_ns: u64,
+    namespaces: BTreeSet<(ClusterName, Box<str>)>,
+    bytes: Box<[u8]>,
+}
+
+impl Packed {
+    /// Packs flows. The first one has this number.
+    #[must_use]
+    pub fn new(first: u64, flows: &[Seen]) -> Self {
+        let mut writer = Writer::default();
+        writer.number(first);
+        writer.number(flows.len() as u64);
+        let mut before_unix_ns = 0;
+        for seen in flows {
+            writer.flow(seen, before_unix_ns);
+            before_unix_ns = seen.time_unix_ns;
+        }
+        let checksum = crc32c::crc32c(&writer.bytes);
+        let bytes = [&MAGIC, &checksum.to_le_bytes()[..], &writer.bytes].concat();
+        Self::with_bytes(first, flows, bytes)
+    }
+
+    /// Reads what [`Self::bytes`] gave.
+    ///
+    /// # Errors
+    /// These are other bytes.
+    pub fn read(bytes: Vec<u8>) -> Result<Self, PackedError> {
+        let (first, flows) = unpack(&bytes)?;
+        Ok(Self::with_bytes(first, &flows, bytes))
+    }
+
+    fn with_bytes(first: u64, flows: &[Seen], bytes: Vec<u8>) -> Self {
+        let times = || flows.iter().map(|seen| seen.time_unix_ns);
+        Self {
+            first,
+            flows: flows.len(),
+            oldest_unix_ns: times().min().unwrap_or(0),
+            newest_unix_ns: times().max().unwrap_or(0),
+            namespaces: namespaces(flows),
+            bytes: bytes.into(),
+        }
+    }
+
+    /// Number of the first flow.
+    #[must_use]
+    pub fn first(&self) -> u64 {
+        self.first
+    }
+
+    /// Number of the flow behind the last one.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.first.saturating_add(self.flows as u64)
+    }
+
+    /// How many flows it has.
+    #[must_use]
+    pub fn flows(&self) -> usize {
+        self.flows
+    }
+
+    /// For disk.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(super) fn oldest_unix_ns(&self) -> u64 {
+        self.oldest_unix_ns
+    }
+
+    pub(super) fn newest_unix_ns(&self) -> u64 {
+        self.newest_unix_ns
+    }
+
+    pub(super) fn namespaces(&self) -> &BTreeSet<(ClusterName, Box<str>)> {
+        &self.namespaces
+    }
+
+    /// The flows.
+    #[must_use]
+    pub fn unpack(&self) -> Vec<Seen> {
+        // They were read when the part was made.
+        unpack(&self.bytes).map_or_else(|_| Vec::new(), |(_, flows)| flows)
+    }
+}
+
+/// Clusters and namespaces of the pods in these flows.
+pub(super) fn namespaces(flows: &[Seen]) -> BTreeSet<(ClusterName, Box<str>)> {
+    let ends = flows
+        .iter()
+        .flat_map(|seen| [&seen.source, &seen.destination]);
+    let pods: BTreeSet<_> = ends
+        .filter_map(|end| end.pod.as_deref())
+        .map(|pod| (&pod.cluster, &*pod.namespace))
+        .collect();
+    let owned = |(cluster, namespace): (&ClusterName, &str)| {
+        (ClusterName::clone(cluster), Box::from(namespace))
+    };
+    pods.into_iter().map(owned).collect()
+}
+
+fn unpack(bytes: &[u8]) -> Result<(u64, Vec<Seen>), PackedError> {
+    let rest = bytes.strip_prefix(&MAGIC).ok_or(PackedError::Format)?;
+    let (checksum, rest) = rest
+        .split_first_chunk::<CHECKSUM_BYTES>()
+        .ok_or(PackedError::Damaged)?;
+    if crc32c::crc32c(rest) != u32::from_le_bytes(*checksum) {
+        return Err(PackedError::Damaged);
+    }
+    let mut reader = Reader {
+        rest,
+        ..Reader::default()
+    };
+    reader.all().ok_or(PackedError::Damaged)
+}
+
+/// Properties that packets of the same kind share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Kind {
+    path_or_reason: u16,
+    flags_or_type: u8,
+    protocol: u8,
+    hook: u8,
+    verdict: u8,
+    policy_direction: u8,
+}
+
+/// An address with what is known of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Known<'a> {
+    address: Address,
+    identity: u32,
+    pod: Option<&'a PodName>,
+    outside: Option<&'a str>,
+}
+
+const HAS_POD: u64 = 1;
+const HAS_OUTSIDE: u64 = 1 << 1;
+const IS_V4: u64 = 1 << 2;
+
+/// Lowest bits of a flow: whether it is a reply.
+const REPLY_BITS: u64 = 0b11;
+const HAS_LOSS: u64 = 1 << 2;
+const HAS_SOURCE_SERVICE: u64 = 1 << 3;
+const HAS_DESTINATION_SERVICE: u64 = 1 << 4;
+
+/// Numbers of values, in the order in which they came.
+#[derive(Debug)]
+struct Numbers<T>(HashMap<T, u64>);
+
+impl<T> Default for Numbers<T> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
+
+impl<T: Eq + Hash> Numbers<T> {
+    /// The value's number, and whether it is a new one.
+    fn of(&mut self, value: T) -> (u64, bool) {
+        let next = self.0.len() as u64;
+        match self.0.entry(value) {
+            Entry::Occupied(held) => (*held.get(), false),
+            Entry::Vacant(place) => (*place.insert(next), true),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Writer<'a> {
+    bytes: Vec<u8>,
+    texts: Numbers<&'a str>,
+    ends: Numbers<Known<'a>>,
+    services: Numbers<&'a ServiceName>,
+    kinds: Numbers<Kind>,
+}
+
+impl<'a> Writer<'a> {
+    /// Seven bits a byte, the lowest first.
+    fn number(&mut self, mut value: u64) {
+        loop {
+            let low = value.to_le_bytes()[0] & 0x7f;
+            value >>= 7;
+            if value == 0 {
+                self.bytes.push(low);
+                return;
+            }
+            self.bytes.push(low | 0x80);
+        }
+    }
+
+    fn text(&mut self, text: &'a str) {
+        let (number, is_new) = self.texts.of(text);
+        self.number(number);
+        if is_new {
+            self.number(text.len() as u64);
+            self.bytes.extend_from_slice(text.as_bytes());
+        }
+    }
+
+    fn end(&mut self, end: Known<'a>) {
+        let (number, is_new) = self.ends.of(end);
+        self.number(number);
+        if !is_new {
+            return;
+        }
+        let address = ip(&end.address);
+        let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
+        self.number(
+            bit(end.pod.is_some(), HAS_POD)
+                | bit(end.outside.is_some(), HAS_OUTSIDE)
+                | bit(address.is_ipv4(), IS_V4),
+        );
+        match address {
+            IpAddr::V4(v4) => self.bytes.extend_from_slice(&v4.octets()),
+            IpAddr::V6(_) => self.bytes.extend_from_slice(&end.address),
+        }
+        self.number(end.identity.into());
+        if let Some(pod) = end.pod {
+            self.text(&pod.cluster);
+            self.text(&pod.namespace);
+            self.text(&pod.name);
+        }
+        if let Some(outside) = end.outside {
+            self.text(outside);
+        }
+    }
+
+    fn service(&mut self, service: &'a ServiceName) {
+        let (number, is_new) = self.services.of(service);
+        self.number(number);
+        if is_new {
+            self.text(&service.namespace);
+            self.text(&service.name);
+        }
+    }
+
+    fn kind(&mut self, record: &FlowRecord) {
+        let kind = Kind {
+            path_or_reason: record.path_or_reason,
+            flags_or_type: record.flags_or_type,
+            protocol: record.protocol,
+            hook: record.hook,
+            verdict: record.verdict,
+            policy_direction: record.policy_direction,
+        };
+        let (number, is_new) = self.kinds.of(kind);
+        self.number(number);
+        if is_new {
+            self.number(kind.path_or_reason.into());
+            self.bytes.extend_from_slice(&[
+                kind.flags_or_type,
+                kind.protocol,
+                kind.hook,
+                kind.verdict,
+                kind.policy_direction,
+            ]);
+        }
+    }
+
+    fn flow(&mut self, seen: &'a Seen, before_unix_ns: u64) {
+        let record = &seen.record;
+        let mut head = match seen.is_reply {
+            None => 0,
+            Some(false) => 1,
+            Some(true) => 2,
+        };
+        for (is_set, bit) in [
+            (seen.lost_before > 0, HAS_LOSS),
+            (seen.source.service.is_some(), HAS_SOURCE_SERVICE),
+            (seen.destination.service.is_some(), HAS_DESTINATION_SERVICE),
+        ] {
+            if is_set {
+                head |= bit;
+            }
+        }
+        self.number(head);
+        self.number(folded(seen.time_unix_ns.wrapping_sub(before_unix_ns)));
+        self.end(known(&seen.source, record.source, record.source_identity));
+        self.end(known(
+            &seen.destination,
+            record.destination,
+            record.destination_identity,
+        ));
+        self.kind(record);
+        self.number(u16::from_be_bytes(record.source_port_be).into());
+        self.number(u16::from_be_bytes(record.destination_port_be).into());
+        self.number(record.length_bytes.into());
+        if seen.lost_before > 0 {
+            self.number(seen.lost_before);
+        }
+        let services = [&seen.source.service, &seen.destination.service];
+        for service in services.into_iter().flatten() {
+            self.service(service);
+        }
+    }
+}
+
+fn known(end: &End, address: Address, identity: u32) -> Known<'_> {
+    Known {
+        address,
+        identity,
+        pod: end.pod.as_deref(),
+        outside: end.outside.as_deref(),
+    }
+}
+
+/// Small for small differences of either sign: the sign becomes the lowest bit.
+const fn folded(difference: u64) -> u64 {
+    let is_negative = difference >> 63;
+    (difference << 1) ^ is_negative.wrapping_neg()
+}
+
+const fn unfolded(folded: u64) -> u64 {
+    (folded >> 1) ^ (folded & 1).wrapping_neg()
+}
+
+/// Reads the bytes of a [`Writer`], and keeps the values that have a number.
+#[derive(Default)]
+struct Reader<'a> {
+    rest: &'a [u8],
+    texts: Vec<Arc<str>>,
+    ends: Vec<(Address, u32, End)>,
+    services: Vec<Arc<ServiceName>>,
+    kinds: Vec<Kind>,
+}
+
+impl Reader<'_> {
+    fn all(&mut self) -> Option<(u64, Vec<Seen>)> {
+        let first = self.number()?;
+        let count = usize::try_from(self.number()?).ok()?;
+        if count > FLOWS_PACKED_MAX {
+            return None;
+        }
+        let mut flows = Vec::with_capacity(count);
+        let mut before_unix_ns = 0;
+        for _ in 0..count {
+            let seen = self.flow(before_unix_ns)?;
+            before_unix_ns = seen.time_unix_ns;
+            flows.push(seen);
+        }
+        self.rest.is_empty().then_some((first, flows))
+    }
+
+    fn bytes<const COUNT: usize>(&mut self) -> Option<[u8; COUNT]> {
+        let (bytes, rest) = self.rest.split_first_chunk::<COUNT>()?;
+        self.rest = rest;
+        Some(*bytes)
+    }
+
+    fn number(&mut self) -> Option<u64> {
+        let mut value = 0;
+        for shift in (0..u64::BITS).step_by(7) {
+            let [byte] = self.bytes()?;
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Some(value);
+            }
+        }
+        None
+    }
+
+    /// A number of something that has `known` values. `None` inside: a new one follows.
+    fn place(&mut self, known: usize) -> Option<Option<usize>> {
+        let number = usize::try_from(self.number()?).ok()?;
+        match number.cmp(&known) {
+            std::cmp::Ordering::Less => Some(Some(number)),
+            std::cmp::Ordering::Equal => Some(None),
+            std::cmp::Ordering::Greater => None,
+        }
+    }
+
+    fn text(&mut self) -> Option<Arc<str>> {
+        if let Some(number) = self.place(self.texts.len())? {
+            return self.texts.get(number).cloned();
+        }
+        let length = usize::try_from(self.number()?).ok()?;
+        let (text, rest) = self.rest.split_at_checked(length)?;
+        self.rest = rest;
+        let text: Arc<str> = std::str::from_utf8(text).ok()?.into();
+        self.texts.push(Arc::clone(&text));
+        Some(text)
+    }
+
+    fn end(&mut self) -> Option<(Address, u32, End)> {
+        if let Some(number) = self.place(self.ends.len())? {
+            return self.ends.get(number).cloned();
+        }
+        let head = self.number()?;
+        let address = if head & IS_V4 != 0 {
+            v4_mapped(self.bytes()?)
+        } else {
+            self.bytes()?
+        };
+        let identity = u32::try_from(self.number()?).ok()?;
+        let mut end = End::default();
+        if head & HAS_POD != 0 {
+            end.pod = Some(Arc::new(PodName {
+                cluster: self.text()?,
+                namespace: (&*self.text()?).into(),
+                name: (&*self.text()?).into(),
+            }));
+        }
+        if head & HAS_OUTSIDE != 0 {
+            end.outside = Some(self.text()?);
+        }
+        let end = (address, identity, end);
+        self.ends.push(end.clone());
+        Some(end)
+    }
+
+    fn service(&mut self) -> Option<Arc<ServiceName>> {
+        if let Some(number) = self.place(self.services.len())? {
+            return self.services.get(number).cloned();
+        }
+        let service = Arc::new(ServiceName {
+            namespace: (&*self.text()?).into(),
+            name: (&*self.text()?).into(),
+        });
+        self.services.push(Arc::clone(&service));
+        Some(service)
+    }
+
+    fn kind(&mut self) -> Option<Kind> {
+        if let Some(number) = self.place(self.kinds.len())? {
+            return self.kinds.get(number).copied();
+        }
+        let path_or_reason = u16::try_from(self.number()?).ok()?;
+        let [flags_or_type, protocol, hook, verdict, policy_direction] = self.bytes()?;
+        let kind = Kind {
+            path_or_reason,
+            flags_or_type,
+            protocol,
+            hook,
+            verdict,
+            policy_direction,
+        };
+        self.kinds.push(kind);
+        Some(kind)
+    }
+
+    fn flow(&mut self, before_unix_ns: u64) -> Option<Seen> {
+        let head = self.number()?;
+        let time_unix_ns = before_unix_ns.wrapping_add(unfolded(self.number()?));
+        let (source, source_identity, mut source_end) = self.end()?;
+        let (destination, destination_identity, mut destination_end) = self.end()?;
+        let kind = self.kind()?;
+        let source_port = u16::try_from(self.number()?).ok()?;
+        let destination_port = u16::try_from(self.number()?).ok()?;
+        let length_bytes = u32::try_from(self.number()?).ok()?;
+        let lost_before = match head & HAS_LOSS {
+            0 => 0,
+            _ => self.number()?,
+        };
+        for (end, bit) in [
+            (&mut source_end, HAS_SOURCE_SERVICE),
+            (&mut destination_end, HAS_DESTINATION_SERVICE),
+        ] {
+            if head & bit != 0 {
+                end.service = Some(self.service()?);
+            }
+        }
+        Some(Seen {
+            time_unix_ns,
+            lost_before,
+            record: FlowRecord {
+                time_ns: 0,
+                source,
+                destination,
+                source_identity,
+                path_or_reason: kind.path_or_reason,
+                flags_or_type: kind.flags_or_type,
+                lost_before: 0,
+                length_bytes,
+                source_port_be: source_port.to_be_bytes(),
+                destination_port_be: destination_port.to_be_bytes(),
+                protocol: kind.protocol,
+                hook: kind.hook,
+                verdict: kind.verdict,
+                policy_direction: kind.policy_direction,
+                destination_identity,
+            },
+            source: source_end,
+            destination: destination_end,
+            is_reply: match head & REPLY_BITS {
+                0 => None,
+                1 => Some(false),
+                _ => Some(true),
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,436 @@
+//! Sums up flows by who speaks to whom, for the server.
+
+use std::collections::HashMap;
+
+use clustermesh_api::limits::MAX_FLOW_PAIRS_PER_REPORT;
+use clustermesh_api::v1::{FlowEnd, FlowPair, ReportFlows};
+use clustermesh_ebpf_abi::{
+    Address, DropReason, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_HEALTH, IDENTITY_HOST,
+    IDENTITY_REMOTE_NODE, VERDICT_AUDITED, VERDICT_DROPPED,
+};
+
+use crate::{End, Seen, ServicePorts, is_forged};
+use clustermesh_node_core::policy::Subject;
+
+/// Labels that name the workload of a pod, the best first.
+const NAME_LABELS: [&str; 3] = ["app.kubernetes.io/name", "app", "k8s-app"];
+const ICMP_V4: u8 = 1;
+const ICMP_V6: u8 = 58;
+/// Linux gives ports from here on to clients.
+const CLIENT_PORTS_BEGIN: u16 = 32_768;
+/// Ports between two ends that a report names. Otherwise one pod that scans ports would hide what all others do.
+const PORTS_PER_ENDS_MAX: usize = 16;
+
+/// The end of a connection: its cluster, namespace and name, as [`FlowEnd`] has them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Place {
+    cluster: String,
+    namespace: String,
+    name: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Ends {
+    source: Place,
+    destination: Place,
+}
+
+/// Protocol of IP, and port. ICMPv6 counts as ICMP.
+type Port = (u8, u16);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    flows: u64,
+    dropped: u64,
+    audited: u64,
+    /// Why the latest one was dropped.
+    reason: &'static str,
+}
+
+/// Flows since the last report, by their ends.
+#[derive(Debug)]
+pub struct Tally {
+    /// The node's own cluster.
+    cluster: Box<str>,
+    ends: HashMap<Ends, HashMap<Port, Counts>>,
+    /// Number of all ports of all ends.
+    pairs: usize,
+    /// Flows that found no place.
+    others: u64,
+}
+
+/// Records that name the ends of flows.
+#[derive(Clone, Copy, Debug)]
+pub struct FlowNames<'a> {
+    /// Services by address.
+    pub services: &'a ServicePorts,
+    /// Labels of identities.
+    pub subjects: Option<&'a HashMap<u32, Subject>>,
+}
+
+impl Tally {
+    /// Begins with nothing, on a node of that cluster.
+    #[must_use]
+    pub fn new(cluster: &str) -> Self {
+        Self {
+            cluster: cluster.into(),
+            ends: HashMap::new(),
+            pairs: 0,
+            others: 0,
+        }
+    }
+
+    /// Counts a flow.
+    pub fn add(&mut self, seen: &Seen, names: &FlowNames<'_>) {
+        let record = &seen.record;
+        let is_dropped = record.verdict == VERDICT_DROPPED;
+        let is_audited = record.verdict == VERDICT_AUDITED;
+        let sender = seen.source.pod.as_deref();
+        let is_own = sender.is_some_and(|pod| *pod.cluster == *self.cluster);
+        // The sender's node has counted packets that come from another node of this cluster.
+        let is_counted = !is_own || matches!(record.hook, HOOK_FROM_POD | HOOK_FROM_HOST);
+        if !is_counted && !is_dropped && !is_audited {
+            return;
+        }
+        let source = if is_forged(record) {
+            outside("outside")
+        } else {
+            self.place(&seen.source, &record.source, record.source_identity, names)
+        };
+        let identity = record.destination_identity;
+        let destination = self.place(&seen.destination, &record.destination, identity, names);
+        let is_of_mesh = !source.cluster.is_empty() || !destination.cluster.is_empty();
+        if !is_of_mesh && !is_dropped && !is_audited {
+            // Nodes check each other all the time.
+            return;
+        }
+        let protocol = match record.protocol {
+            ICMP_V6 => ICMP_V4,
+            other => other,
+        };
+        let (ends, port) = if seen.is_reply == Some(true) {
+            let ends = Ends {
+                source: destination,
+                destination: source,
+            };
+            (ends, u16::from_be_bytes(record.source_port_be))
+        } else {
+            let ends = Ends {
+                source,
+                destination,
+            };
+            let port = u16::from_be_bytes(record.destination_port_be);
+            // This may be an answer to a client, whose port is another one each time.
+            let is_unclear = seen.is_reply.is_none() && port >= CLIENT_PORTS_BEGIN;
+            (ends, if is_unclear { 0 } else { port })
+        };
+        let Some(counts) = self.counts(ends, (protocol, port)) else {
+            self.others += 1;
+            return;
+        };
+        counts.flows += u64::from(is_counted);
+        counts.dropped += u64::from(is_dropped);
+        counts.audited += u64::from(is_audited);
+        if is_dropped {
+            let reason = DropReason::ALL.get(usize::from(record.path_or_reason));
+            counts.reason = reason.copied().map_or("unknown reason", DropReason::name);
+        }
+    }
+
+    /// Counts of a pair. `None`: there is no room for one more.
+    fn counts(&mut self, ends: Ends, port: Port) -> Option<&mut Counts> {
+        let is_full = self.pairs >= MAX_FLOW_PAIRS_PER_REPORT;
+        if is_full && !self.ends.contains_key(&ends) {
+            return None;
+        }
+        let ports = self.ends.entry(ends).or_default();
+        let is_many = ports.len() >= PORTS_PER_ENDS_MAX;
+        let port = if is_many && !ports.contains_key(&port) {
+            (port.0, 0)
+        } else {
+            port
+        };
+        if !ports.contains_key(&port) {
+            if is_full {
+                return None;
+            }
+            self.pairs += 1;
+        }
+        Some(ports.entry(port).or_default())
+    }
+
+    /// Returns the report and begins anew. `None`: there were no flows.
+    pub fn take(&mut self) -> Option<ReportFlows> {
+        let others = std::mem::take(&mut self.others);
+        self.pairs = 0;
+        if self.ends.is_empty() && others == 0 {
+            return None;
+        }
+        let pairs = self.ends.drain().flat_map(|(ends, ports)| {
+            ports
+                .into_iter()
+                .map(move |((protocol, port), counts)| FlowPair {
+                    source: Some(ends.source.clone().into()),
+                    destination: Some(ends.destination.clone().into()),
+                    protocol: protocol.into(),
+                    port: port.into(),
+                    flows: counts.flows,
+                    dropped: counts.dropped,
+                    audited: counts.audited,
+                    reason: counts.reason.to_owned(),
+                })
+        });
+        Some(ReportFlows {
+            pairs: pairs.collect(),
+            others,
+        })
+    }
+
+    /// Names an end by its service, else by the workload in the pod's labels, else by the pod.
+    fn place(&self, end: &End, address: &Address, identity: u32, names: &FlowNames<'_>) -> Place {
+        let service = end.service.as_deref();
+        let Some(pod) = end.pod.as_deref() else {
+            return match (service, &end.outside, identity) {
+                // The virtual address of a service without a backend.
+                (Some(service), ..) => Place {
+                    cluster: self.cluster.to_string(),
+                    namespace: service.namespace.to_string(),
+                    name: service.name.to_string(),
+                },
+                (None, Some(name), _) => outside(name),
+                (None, None, IDENTITY_HOST | IDENTITY_REMOTE_NODE) => outside("nodes"),
+                (None, None, IDENTITY_HEALTH) => outside("health"),
+                (None, None, _) => outside("outside"),
+            };
+        };
+        let service = service.or_else(|| names.services.behind(address));
+        // An endpoint that somebody wrote by hand may be a pod of another namespace.
+        let service = service.filter(|service| service.namespace == pod.namespace);
+        let name = match service {
+            Some(service) => &*service.name,
+            None => workload(identity, names).unwrap_or(&pod.name),
+        };
+        Place {
+            cluster: pod.cluster.to_string(),
+            namespace: pod.namespace.to_string(),
+            name: name.to_owned(),
+        }
+    }
+}
+
+fn workload<'a>(identity: u32, names: &FlowNames<'a>) -> Option<&'a str> {
+    let subject = names.subjects?.get(&identity)?;
+    NAME_LABELS.iter().find_map(|wanted| {
+        let mut labels = subject.labels();
+        let (_, value) = labels.find(|(key, value)| key == wanted && !value.is_empty())?;
+        Some(value)
+    })
+}
+
+/// An end without a cluster.
+fn outside(name: &str) -> Place {
+    Place {
+        name: name.to_owned(),
+        ..Place::default()
+    }
+}
+
+impl From<Place> for FlowEnd {
+    fn from(place: Place) -> Self {
+        Self {
+            cluster: place.cluster,
+            namespace: place.namespace,
+            name: place.name,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use clustermesh_ebpf_abi::{
+        FlowRecord, HOOK_FROM_NETWORK, IDENTITY_WORLD, VERDICT_FORWARDED, v4_mapped,
+    };
+
+    use super::*;
+    use clustermesh_node_core::records::{PodName, ServiceName};
+
+    const WEB: u32 = 65_538;
+    const DB: u32 = 65_537;
+
+    fn pod(cluster: &str, name: &str) -> End {
+        End {
+            pod: Some(Arc::new(PodName {
+                cluster: cluster.into(),
+                namespace: "shop".into(),
+                name: name.into(),
+            })),
+            ..End::default()
+        }
+    }
+
+    /// From `web-1` to port 5432 of `db-1`.
+    fn seen(hook: u8, verdict: u8) -> Seen {
+        Seen {
+            time_unix_ns: 1,
+            lost_before: 0,
+            record: FlowRecord {
+                time_ns: 1,
+                source: v4_mapped([10, 1, 0, 4]),
+                destination: v4_mapped([10, 1, 0, 5]),
+                source_identity: WEB,
+                path_or_reason: DropReason::PolicyDenied as u16,
+                flags_or_type: 2,
+                lost_before: 0,
+                length_bytes: 60,
+                source_port_be: 40_000_u16.to_be_bytes(),
+                destination_port_be: 5_432_u16.to_be_bytes(),
+                protocol: 6,
+                hook,
+                verdict,
+                policy_direction: 0,
+                destination_identity: DB,
+            },
+            source: pod("east", "web-1"),
+            destination: End {
+                service: Some(Arc::new(ServiceName {
+                    namespace: "shop".into(),
+                    name: "database".into(),
+                })),
+                ..pod("east", "db-1")
+            },
+            is_reply: Some(false),
+        }
+    }
+
+    /// The same packet's answer.
+    fn reply(seen: &Seen) -> Seen {
+        let mut reply = seen.clone();
+        let record = &mut reply.record;
+        std::mem::swap(&mut record.source, &mut record.destination);
+        std::mem::swap(
+            &mut record.source_identity,
+            &mut record.destination_identity,
+        );
+        std::mem::swap(&mut record.source_port_be, &mut record.destination_port_be);
+        std::mem::swap(&mut reply.source, &mut reply.destination);
+        reply.is_reply = Some(true);
+        reply
+    }
+
+    fn told(flows: &[Seen]) -> ReportFlows {
+        let label = ("app".to_owned(), "web".to_owned());
+        let subjects = HashMap::from([(WEB, Subject::new("shop", [label]))]);
+        let services = ServicePorts::default();
+        let names = FlowNames {
+            services: &services,
+            subjects: Some(&subjects),
+        };
+        let mut tally = Tally::new("east");
+        for seen in flows {
+            tally.add(seen, &names);
+        }
+        let report = tally.take().unwrap_or_default();
+        assert!(tally.take().is_none());
+        report
+    }
+
+    fn ends(pair: &FlowPair) -> [String; 2] {
+        [&pair.source, &pair.destination].map(|end| {
+            let end = end.clone().unwrap_or_default();
+            format!("{}:{}/{}", end.cluster, end.namespace, end.name)
+        })
+    }
+
+    #[test]
+    fn a_request_and_its_answer_are_one_pair_of_workload_and_service() {
+        let request = seen(HOOK_FROM_POD, VERDICT_FORWARDED);
+        let report = told(&[request.clone(), reply(&request)]);
+        let [pair] = &report.pairs[..] else {
+            panic!("{report:?}");
+        };
+        assert_eq!(ends(pair), ["east:shop/web", "east:shop/database"]);
+        assert_eq!((pair.port, pair.protocol, pair.flows), (5_432, 6, 2));
+        assert_eq!((pair.dropped, pair.reason.as_str()), (0, ""));
+    }
+
+    #[test]
+    fn one_node_counts_a_flow_and_the_node_that_drops_it_counts_the_drop() {
+        let forwarded = seen(HOOK_FROM_NETWORK, VERDICT_FORWARDED);
+        assert!(told(std::slice::from_ref(&forwarded)).pairs.is_empty());
+        let report = told(&[seen(HOOK_FROM_NETWORK, VERDICT_DROPPED)]);
+        let pair = &report.pairs[0];
+        assert_eq!((pair.flows, pair.dropped), (0, 1));
+        assert_eq!(pair.reason, "policy-denied");
+        // Nodes of another cluster do not report here.
+        let foreign = Seen {
+            source: pod("west", "web-1"),
+            ..forwarded
+        };
+        let report = told(&[foreign]);
+        assert_eq!(report.pairs[0].flows, 1);
+        assert_eq!(ends(&report.pairs[0])[0], "west:shop/web");
+    }
+
+    #[test]
+    fn what_nodes_say_to_each_other_counts_only_if_it_is_dropped() {
+        let between = |verdict: u8| {
+            let mut seen = seen(HOOK_FROM_HOST, verdict);
+            (seen.source, seen.destination) = (End::default(), End::default());
+            seen.record.source_identity = IDENTITY_HOST;
+            seen.record.destination_identity = IDENTITY_REMOTE_NODE;
+            seen.record.protocol = ICMP_V6;
+            seen
+        };
+        let report = told(&[between(VERDICT_FORWARDED), between(VERDICT_DROPPED)]);
+        assert_eq!(ends(&report.pairs[0]), [":/nodes", ":/nodes"]);
+        let pair = &report.pairs[0];
+        assert_eq!((pair.flows, pair.dropped, pair.protocol), (1, 1, 1));
+    }
+
+    #[test]
+    fn the_outside_has_a_name_and_ports_of_clients_make_no_pairs() {
+        let mut flows = Vec::new();
+        for port in 40_000_u16..41_000 {
+            let mut seen = seen(HOOK_FROM_POD, VERDICT_FORWARDED);
+            seen.record.destination_port_be = port.to_be_bytes();
+            seen.record.destination_identity = IDENTITY_WORLD;
+            seen.destination = End {
+                outside: Some("api.example.com".into()),
+                ..End::default()
+            };
+            seen.is_reply = None;
+            flows.push(seen);
+        }
+        let report = told(&flows);
+        assert_eq!(report.pairs.len(), 1);
+        assert_eq!((report.pairs[0].port, report.pairs[0].flows), (0, 1_000));
+        assert_eq!(ends(&report.pairs[0])[1], ":/api.example.com");
+        // A scan of ports, which hides nobody else.
+        for seen in &mut flows {
+            seen.is_reply = Some(false);
+        }
+        flows.push(seen(HOOK_FROM_POD, VERDICT_FORWARDED));
+        let report = told(&flows);
+        assert_eq!(report.pairs.len(), PORTS_PER_ENDS_MAX + 2);
+        assert_eq!(report.others, 0);
+        let unnamed = report.pairs.iter().find(|pair| pair.port == 0);
+        assert_eq!(unnamed.unwrap().flows, 1_000 - PORTS_PER_ENDS_MAX as u64);
+    }
+
+    #[test]
+    fn a_report_has_no_more_pairs_than_the_server_takes() {
+        let outside = |number: usize| Seen {
+            destination: End {
+                outside: Some(format!("h{number}.example.com").into()),
+                ..End::default()
+            },
+            ..seen(HOOK_FROM_POD, VERDICT_FORWARDED)
+        };
+        let flows: Vec<Seen> = (0..MAX_FLOW_PAIRS_PER_REPORT + 7).map(outside).collect();
+        let report = told(&flows);
+        assert_eq!(report.pairs.len(), MAX_FLOW_PAIRS_PER_REPORT);
+        assert_eq!(report.others, 7);
+    }
+}
