@@ -1,9 +1,9 @@
 //! Puts the agent together: takes over what the kernel holds, starts the tasks, and ends them.
 //!
 //! This is the only module that knows all others. `agent::handles` opens the parts that tasks share, and `agent::tasks` gives
-//! each task the [node](crate::context::Node), which has them. Most tasks use three of its parts. The
-//! [reconciler](crate::records::Reconciler) owns the model, writes it into the maps and reports changes. The
-//! [signals](crate::signals::Signals) hold the newest facts about this node, each written by one task. The
+//! each task the [node](crate::contract::node::Node), which has them. Most tasks use three of its parts. The
+//! [reconciler](crate::contract::reconciler::Reconciler) owns the model, writes it into the maps and reports changes. The
+//! [signals](crate::contract::signals::Signals) hold the newest facts about this node, each written by one task. The
 //! [files](StateFiles) outlive the process.
 //!
 //! | task | module | follows | writes |
@@ -42,12 +42,13 @@
 //! round's map calls, the endpoints' lock during a whole CNI call, all others for short computations.
 //!
 //! On a machine whose kernel takes no programs, the maps are tables of this process, and routes carry the packets
-//! ([`crate::reduced`]). All tasks stay the same.
+//! ([`crate::kernel::reduced`]). All tasks stay the same.
 //!
 //! Threads: a tokio runtime for the tasks, and one short-lived thread per visit to a pod's namespace.
 
 mod handles;
-mod machine;
+mod local_api;
+mod main_loop;
 mod program_settings;
 mod tasks;
 
@@ -62,12 +63,14 @@ use clustermesh_process::{
 use prometheus_client::registry::Registry;
 use tracing::{info, warn};
 
-use crate::config::Config;
-use crate::local_api::LocalApi;
-use crate::state_files::StateFiles;
-use crate::{egress, privileges, reduced};
+use crate::agent::local_api::LocalApi;
+use crate::base::config::Config;
+use crate::base::privileges;
+use crate::base::state::StateFiles;
+use crate::egress;
+use crate::kernel::reduced;
 use handles::{Handles, Kernel};
-use machine::Machine;
+use main_loop::MainLoop;
 
 /// A loop that shows no sign of life for this long is stuck.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -104,7 +107,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (trigger, ending) = drain();
     let pair = handles.ensure_devices().await?;
     let mut machine =
-        Machine::new(handles.clone(), pair, heartbeats, &startup, layout_changed).await?;
+        MainLoop::new(handles.clone(), pair, heartbeats, &startup, layout_changed).await?;
     if let Some(facts) = cached_facts {
         machine.take_facts(facts.clone(), &ending).await?;
         handles.node.signals.facts.send_replace(Some(facts));

@@ -22,12 +22,12 @@ use clustermesh_process::Drain;
 use clustermesh_process::permits::{Permit, Permits};
 use tracing::{debug, info, warn};
 
-use crate::config::dns::Dns;
-use crate::context::Node;
-use crate::hubble::Outside;
-use crate::metrics::label;
-use crate::state_files::NodeFacts;
-use crate::ticks;
+use crate::base::config::dns::Dns;
+use crate::base::metrics::label;
+use crate::base::state::NodeFacts;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::flows::hubble::Outside;
 
 pub use away::remove;
 use listen::{Listeners, Resolver};

@@ -40,12 +40,12 @@ use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use crate::metrics::{Metrics, label};
+use crate::base::metrics::{Metrics, label};
+use crate::base::state::StateFiles;
+use crate::contract::reconciler::write;
+use crate::contract::signals::Signals;
+use crate::kernel::settings::SettingsMap;
 use crate::netlink;
-use crate::records::write;
-use crate::settings_map::SettingsMap;
-use crate::signals::Signals;
-use crate::state_files::StateFiles;
 
 pub use clustermesh_egress_gw::remove;
 use copies::Copies;

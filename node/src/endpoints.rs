@@ -3,6 +3,7 @@
 mod del_queue;
 mod machine;
 mod pod;
+pub mod readiness;
 mod registry;
 mod vanished;
 

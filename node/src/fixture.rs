@@ -14,18 +14,18 @@ use clustermesh_node_core::records::NodeRecord;
 use clustermesh_node_core::{IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath};
 use prometheus_client::registry::Registry;
 
-use crate::config::{Config, PolicyMode};
-use crate::context::Node;
+use crate::base::config::{Config, PolicyMode};
+use crate::base::metrics::Metrics;
+use crate::base::state::{NodeFacts, StateFiles, StoredEndpoint, StoredEndpoints};
+use crate::contract::node::Node;
+use crate::contract::reconciler::{Reconciler, read_tables};
+use crate::contract::signals::Signals;
 use crate::egress::{self, EgressKeeper};
 use crate::endpoints::Endpoints;
-use crate::host::Underlay;
-use crate::metrics::Metrics;
-use crate::policies::PolicyKeeper;
-use crate::records::{Reconciler, read_tables};
-use crate::settings_map::SettingsMap;
-use crate::signals::Signals;
-use crate::state_files::{NodeFacts, StateFiles, StoredEndpoint, StoredEndpoints};
-use crate::{netlink, policies};
+use crate::kernel::host::Underlay;
+use crate::kernel::settings::SettingsMap;
+use crate::policy::PolicyKeeper;
+use crate::{netlink, policy};
 
 /// Largest packet to another node of [`Fixture::add_node`], bytes.
 pub const PATH_BYTES: u16 = 1_450;
@@ -227,7 +227,7 @@ fn egress_keeper(
 /// Creates the policy keeper of a node without pods.
 fn keeper(maps: &Maps, files: &Arc<StateFiles>, metrics: &Metrics) -> PolicyKeeper {
     let (_, endpoints) = tokio::sync::watch::channel(Arc::default());
-    let handles = policies::Handles {
+    let handles = policy::Handles {
         mode: PolicyMode::Enforce,
         is_node_judged: false,
         maps: maps.clone(),

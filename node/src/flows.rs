@@ -1,6 +1,7 @@
 //! Distributes flow records from the kernel to listeners. The programs write records only while there are any.
 
 mod epoll;
+pub mod hubble;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::broadcast;
 use tracing::warn;
 
-use crate::settings_map::SettingsMap;
+use crate::kernel::settings::SettingsMap;
 
 /// Limit of records that wait for one listener. Beyond it, the oldest are lost and counted.
 pub const FLOWS_WAITING_MAX: usize = 4_096;

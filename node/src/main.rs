@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::Client;
-use clustermesh_node::config::{Config, DEFAULT_CONFIG, HELP};
-use clustermesh_node::{agent, command, dns, removal};
+use clustermesh_node::base::config::{Config, DEFAULT_CONFIG, HELP};
+use clustermesh_node::control::{command, uninstall};
+use clustermesh_node::{agent, dns};
 use clustermesh_process::{LogFormat, install_crypto_provider, logging};
 
 /// The Clustermesh node agent: keeps the kernel's state equal to the mesh's records.
@@ -126,8 +127,8 @@ fn start(config: Config, command: OfAgent) -> anyhow::Result<()> {
             OfAgent::Status { output } => command::status(&config, output).await,
             OfAgent::Flows => command::flows(&config).await,
             OfAgent::EgressDrain(args) => command::egress_drain(&config, args).await,
-            OfAgent::Uninstall => removal::uninstall(&config).await,
-            OfAgent::Cleanup => removal::cleanup(&config).await,
+            OfAgent::Uninstall => uninstall::uninstall(&config).await,
+            OfAgent::Cleanup => uninstall::cleanup(&config).await,
         }
     })
 }

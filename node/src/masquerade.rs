@@ -24,13 +24,13 @@ use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use tracing::{info, warn};
 
-use crate::context::Node;
+use crate::base::state::NodeFacts;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
 use crate::dns;
-use crate::host::HOST_DEVICE;
+use crate::kernel::host::HOST_DEVICE;
 use crate::netlink;
-use crate::records::Reconciler;
-use crate::state_files::NodeFacts;
-use crate::ticks;
 
 const TABLE: TableId = TableId::inet("clustermesh");
 /// After the rules of other programs, such as kube-proxy's (100). Packets that they translate are not translated again.

@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::bail;
 use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
-use clustermesh_node::command::{self, Output};
-use clustermesh_node::config::Config;
-use clustermesh_node::{netlink, privileges};
+use clustermesh_node::base::config::Config;
+use clustermesh_node::base::privileges;
+use clustermesh_node::control::command::{self, Output};
+use clustermesh_node::netlink;
 use nix::sys::statvfs::statvfs;
 use tokio::time::{Instant, sleep};
 

@@ -12,10 +12,11 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
-use clustermesh_node::command;
-use clustermesh_node::config::Config;
-use clustermesh_node::host::remove_tunnel_address;
-use clustermesh_node::{netlink, reduced};
+use clustermesh_node::base::config::Config;
+use clustermesh_node::control::command;
+use clustermesh_node::kernel::host::remove_tunnel_address;
+use clustermesh_node::kernel::reduced;
+use clustermesh_node::netlink;
 use clustermesh_process::KnownAuthority;
 use tokio::time::{Instant, sleep};
 

@@ -17,9 +17,10 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::{Client, enrolment};
-use clustermesh_node::config::Config;
+use clustermesh_node::agent;
+use clustermesh_node::base::config::Config;
+use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
-use clustermesh_node::{agent, command, servers};
 use clustermesh_process::{dial, install_crypto_provider, logging};
 
 use settings::CONFIG_FILE;

@@ -117,7 +117,7 @@ pub fn text(member: &EnrolResponse, place: &Place) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_node::config::Config;
+    use clustermesh_node::base::config::Config;
 
     use super::*;
 

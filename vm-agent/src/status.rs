@@ -2,8 +2,8 @@
 
 use anyhow::Context as _;
 use clustermesh_client::enrolment::validity;
-use clustermesh_node::command::{self, Output};
-use clustermesh_node::config::Config;
+use clustermesh_node::base::config::Config;
+use clustermesh_node::control::command::{self, Output};
 use serde_json::json;
 
 use crate::{clock, settings};

@@ -11,22 +11,25 @@ use prometheus_client::registry::Registry;
 use rtnetlink::Handle;
 use tracing::{info, warn};
 
-use crate::config::Config;
-use crate::context::Node;
+use crate::base::config::Config;
+use crate::base::metrics::Metrics;
+use crate::base::state::StateFiles;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
+use crate::contract::signals::Signals;
+use crate::control::stream::Sinks;
+use crate::control::workloads::Workloads;
 use crate::egress::{self, EgressKeeper};
 use crate::encryption::Encryption;
+use crate::encryption::strict_mode::MeshGuard;
+use crate::endpoints::readiness::Prober;
 use crate::endpoints::{DelQueue, Endpoints};
-use crate::host::{self, HostPair, Underlay};
-use crate::metrics::Metrics;
-use crate::paths::Paths;
-use crate::policies::{self, PolicyKeeper};
-use crate::readiness::Prober;
-use crate::records::{Reconciler, Sinks, Workloads};
-use crate::settings_map::SettingsMap;
-use crate::signals::Signals;
-use crate::state_files::StateFiles;
-use crate::strict_mode::MeshGuard;
-use crate::{netlink, reduced};
+use crate::health::path_mtu::Paths;
+use crate::kernel::host::{self, HostPair, Underlay};
+use crate::kernel::reduced;
+use crate::kernel::settings::SettingsMap;
+use crate::netlink;
+use crate::policy::{self, PolicyKeeper};
 
 /// The kernel's state as the start has found it.
 pub(super) struct Kernel {
@@ -129,7 +132,7 @@ impl Handles {
         signals.reduced.send_replace(kernel.cause);
         let settings = SettingsMap::new(maps.clone());
         settings.set_balance(config.kube_proxy_replacement)?;
-        let policies = Arc::new(PolicyKeeper::open(policies::Handles {
+        let policies = Arc::new(PolicyKeeper::open(policy::Handles {
             mode: config.policy_mode,
             is_node_judged: config.policies_for_node,
             maps: maps.clone(),

@@ -6,10 +6,10 @@ use clustermesh_ebpf::abi::{
 use clustermesh_node_core::kernel::tables::address;
 use ipnetwork::IpNetwork;
 
-use crate::config::encryption::Encryption as Settings;
+use crate::base::config::encryption::Encryption as Settings;
+use crate::base::state::NodeFacts;
 use crate::encryption::{Encryption, MARK};
-use crate::host::{HostPair, Underlay};
-use crate::state_files::NodeFacts;
+use crate::kernel::host::{HostPair, Underlay};
 
 /// The parts of the configuration that matter to the kernel programs.
 #[derive(Clone, Copy, Debug)]

@@ -6,14 +6,18 @@ use clustermesh_process::Drain;
 use tracing::warn;
 
 use super::handles::Handles;
+use crate::agent::local_api::{AgentService, LocalApi};
+use crate::control::cni::CniService;
+use crate::control::{servers, session};
+use crate::encryption::{self, relay, strict_mode};
+use crate::endpoints::readiness;
 use crate::flows::Flows;
-use crate::hubble::{self, Hubble};
-use crate::local_api::{AgentService, CniService, LocalApi};
-use crate::policies::tend_connections;
-use crate::{
-    absent, balance, connected, dns, egress, encryption, host_policies, masquerade, netlink, paths,
-    reachability, readiness, refusals, relay, servers, session, strict_mode,
-};
+use crate::flows::hubble::{self, Hubble};
+use crate::health::{ended_pods, path_mtu, reachability};
+use crate::lb::{external, outliers, udp_sockets};
+use crate::policy::host;
+use crate::policy::tend_connections;
+use crate::{dns, egress, masquerade, netlink};
 
 /// Starts the tasks. They end with the drain.
 ///
@@ -30,7 +34,7 @@ pub(super) fn start(handles: Handles, api: LocalApi, drain: &Drain) -> anyhow::R
     start_egress(&handles, drain)?;
     start_encryption(&handles, drain)?;
     tokio::spawn(masquerade::run(node.clone(), drain.clone()));
-    tokio::spawn(host_policies::run(node.clone(), drain.clone()));
+    tokio::spawn(host::run(node.clone(), drain.clone()));
     tokio::spawn(tend_connections(node.clone(), drain.clone()));
     tokio::spawn(dns::run(node.clone(), outside, drain.clone()));
     start_session(&handles, summary, drain);
@@ -111,20 +115,20 @@ fn follow_nodes(handles: &Handles, drain: &Drain) {
         async move { servers::follow(&config, &client).await }
     });
     let findings = Arc::clone(&handles.paths);
-    tokio::spawn(paths::run(node.clone(), findings, drain.clone()));
+    tokio::spawn(path_mtu::run(node.clone(), findings, drain.clone()));
     tokio::spawn(reachability::run(node.clone(), drain.clone()));
 }
 
 /// Follows the backends of services, and connections to them.
 fn follow_services(handles: &Handles, drain: &Drain) {
     let node = &handles.node;
-    tokio::spawn(absent::run(node.clone(), drain.clone()));
-    tokio::spawn(refusals::run(node.clone(), drain.clone()));
+    tokio::spawn(ended_pods::run(node.clone(), drain.clone()));
+    tokio::spawn(outliers::run(node.clone(), drain.clone()));
     let endpoints = Arc::clone(&handles.endpoints);
     let pods = endpoints.watch();
-    tokio::spawn(connected::run(node.clone(), endpoints, drain.clone()));
+    tokio::spawn(udp_sockets::run(node.clone(), endpoints, drain.clone()));
     let is_wanted = node.config.kube_proxy_replacement;
-    tokio::spawn(balance::run(node.clone(), pods, is_wanted, drain.clone()));
+    tokio::spawn(external::run(node.clone(), pods, is_wanted, drain.clone()));
 }
 
 /// Does this node's part as an egress gateway, and watches the gateways that its pods use.

@@ -20,11 +20,11 @@ use tracing::{info, warn};
 use super::forward::{RESOLV_CONF, forward, upstreams};
 use super::router_addresses;
 use super::standby::{Askers, Orders};
-use crate::context::Node;
-use crate::host::HOST_DEVICE;
+use crate::base::state::STANDBY_FILE;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::kernel::host::HOST_DEVICE;
 use crate::netlink;
-use crate::state_files::STANDBY_FILE;
-use crate::ticks;
 
 const TABLE: TableId = TableId::inet("clustermesh_names");
 /// Number of other nodes that are asked whether they answer. All that do get a share of the queries.

@@ -23,11 +23,11 @@ use tracing::{debug, info, warn};
 
 use super::listen::{Listeners, Resolver};
 use super::{LOOK_EVERY, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
-use crate::policies::now_unix_seconds;
-use crate::state_files::{
+use crate::base::state::{
     self, NAMES_FILE, POLICY_NAMES_FILE, STANDBY_FILE, STANDBY_HEARD_FILE, StateFiles,
 };
-use crate::ticks;
+use crate::base::ticks;
+use crate::policy::now_unix_seconds;
 
 /// Answers that are kept for the agent; the oldest make room.
 const HEARD_MAX: usize = 256;
@@ -59,7 +59,7 @@ pub struct Askers {
 /// Returns the answers that the stand-by resolver has left for the agent, once.
 pub(super) fn take_heard(files: &StateFiles) -> Vec<Answered> {
     let path = files.dir().join(STANDBY_HEARD_FILE);
-    let heard = state_files::read(&path);
+    let heard = state::read(&path);
     if !matches!(heard, Ok(None)) {
         // If it stays, the same answers count again.
         let _ = std::fs::remove_file(&path);
@@ -87,7 +87,7 @@ impl<T: Default> Followed<T> {
         let version = found.map(|found| (found.ino(), found.modified().ok()));
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         if held.0 != version {
-            let stored = state_files::read(&self.path).unwrap_or_else(|error| {
+            let stored = state::read(&self.path).unwrap_or_else(|error| {
                 warn!(%error, "answering without this file until the agent writes it again");
                 None
             });
@@ -165,7 +165,7 @@ impl Standby {
             .heard_file
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let heard = state_files::read(&path).ok().flatten();
+        let heard = state::read(&path).ok().flatten();
         let mut heard: Vec<Answered> = heard.unwrap_or_default();
         answer.addresses.truncate(HEARD_ADDRESSES_MAX);
         if heard

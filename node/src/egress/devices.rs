@@ -7,9 +7,9 @@ use std::time::Duration;
 use rtnetlink::Handle;
 use tracing::warn;
 
+use crate::base::ticks;
+use crate::contract::reconciler::Reconciler;
 use crate::netlink::{self, NetlinkError};
-use crate::records::Reconciler;
-use crate::ticks;
 
 /// Interval at which the devices are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -7,8 +7,8 @@ use clustermesh_node_core::health::reachability::INTERVAL_MS_MIN;
 use clustermesh_process::Drain;
 use tracing::{info, warn};
 
-use crate::context::Node;
-use crate::ticks;
+use crate::base::ticks;
+use crate::contract::node::Node;
 
 /// Interval at which the lease is judged.
 const LOOK_EVERY: Duration = Duration::from_millis(250);

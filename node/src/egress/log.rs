@@ -24,11 +24,11 @@ use tracing::warn;
 use super::outwards::entries::{all_translations, seconds};
 use super::outwards::watched::{Event, Watched};
 use super::shares::Limits;
-use crate::context::Node;
-use crate::hubble::{Export, Lines};
-use crate::metrics::Labels;
+use crate::base::metrics::Labels;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::flows::hubble::{Export, Lines};
 use crate::netlink::{Translation, Translations, translations};
-use crate::ticks;
 
 /// Interval at which the kernel's messages are read.
 const READ_EVERY: Duration = Duration::from_millis(100);

@@ -19,12 +19,12 @@ use tracing::{info, warn};
 use super::log::is_meant;
 use super::outwards::entries;
 use super::{devices, outwards};
-use crate::config::Config;
-use crate::context::Node;
-use crate::host;
-use crate::metrics::Metrics;
+use crate::base::config::Config;
+use crate::base::metrics::Metrics;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
+use crate::kernel::host;
 use crate::netlink::{self, HeldAddress};
-use crate::records::Reconciler;
 
 /// Time limit for the hook, because clouds may be slow.
 const HOOK_ENDS_WITHIN: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::metrics::Labels;
+use crate::base::metrics::Labels;
 
 /// Metrics of egress policies. Clones share them.
 #[derive(Clone, Debug, Default)]

@@ -16,9 +16,9 @@ use clustermesh_node_core::kernel::tables;
 use rtnetlink::Handle;
 use tracing::warn;
 
-use crate::context::Node;
+use crate::base::ticks;
+use crate::contract::node::Node;
 use crate::netlink;
-use crate::ticks;
 
 /// Interval at which devices and addresses are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -18,12 +18,13 @@ use rtnetlink::Handle;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use crate::context::Node;
+use crate::base::state::StoredEndpoint;
+use crate::base::ticks;
+use crate::contract::node::Node;
 use crate::endpoints::is_machine;
-use crate::host::HOST_DEVICE;
+use crate::kernel::host::HOST_DEVICE;
 use crate::netlink::{self, Route, Table, Tracked};
-use crate::state_files::StoredEndpoint;
-use crate::{dns, encryption, ticks};
+use crate::{dns, encryption};
 
 /// Mark of a machine's connections to servers and relays. They take no gateway, or nobody could tell it of a new one.
 pub const CONTROL_MARK: u32 = 0x1d3;

@@ -1,8 +1,8 @@
-//! Sends echo requests to the gateways that pods of this node use, more often than [`crate::reachability`] does to
+//! Sends echo requests to the gateways that pods of this node use, more often than [`crate::health::reachability`] does to
 //! other nodes.
 //!
 //! Two missing answers in a row only move new connections to the next gateway. Existing ones stay until
-//! [`crate::reachability`] finds the gateway dead. The steps, and how long each takes, stand in
+//! [`crate::health::reachability`] finds the gateway dead. The steps, and how long each takes, stand in
 //! [`clustermesh_node_core::health::reachability::gateways`].
 
 use std::collections::HashSet;
@@ -16,12 +16,12 @@ use clustermesh_process::Drain;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::context::Node;
-use crate::mesh_echo::MeshEcho;
-use crate::records::Reconciler;
-use crate::signals::Signals;
-use crate::state_files::StoredEndpoint;
-use crate::ticks;
+use crate::base::state::StoredEndpoint;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
+use crate::contract::signals::Signals;
+use crate::kernel::mesh_echo::MeshEcho;
 
 /// Interval at which due requests are sent.
 const TICK: Duration = Duration::from_millis(TICK_MS);

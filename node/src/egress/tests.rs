@@ -11,7 +11,7 @@ use clustermesh_node_core::policy::{PolicyName, Subject};
 
 use super::machine::Machine;
 use super::*;
-use crate::config::Config;
+use crate::base::config::Config;
 use crate::fixture::Fixture;
 use crate::netlink::test_support::in_own_namespace;
 

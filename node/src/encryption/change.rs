@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::devices::{Encryption, Leaving, OpenDevice, name_of};
 use super::handles::Handles;
 use super::keys::{self, NEXT_KEY_FILE};
-use crate::host::Underlay;
+use crate::kernel::host::Underlay;
 use crate::netlink;
 
 /// Times of the change of keys that neither files nor devices record.

@@ -26,9 +26,9 @@ use tracing::{info, warn};
 use super::keys::{self, StoredKey};
 use super::report::{self, Report};
 use super::{link, peers};
-use crate::config::Config;
-use crate::config::encryption::{BackendChoice, Encryption as Settings};
-use crate::host::Underlay;
+use crate::base::config::Config;
+use crate::base::config::encryption::{BackendChoice, Encryption as Settings};
+use crate::kernel::host::Underlay;
 use crate::netlink::{self, NetlinkError};
 
 /// Names of the devices. The next key gets the one that is free.

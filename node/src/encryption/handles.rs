@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rtnetlink::Handle;
 
 use super::devices::Encryption;
-use crate::context::Node;
+use crate::contract::node::Node;
 
 /// Everything that the task of keys and devices needs.
 #[derive(Clone)]

@@ -14,8 +14,8 @@ use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::{KeylessNode, Protection, WireguardPeer, WireguardState};
 
 use super::handshakes::Handshakes;
-use crate::config::encryption::Encryption as Settings;
-use crate::metrics::{EncryptionMetrics, Labels};
+use crate::base::config::encryption::Encryption as Settings;
+use crate::base::metrics::{EncryptionMetrics, Labels};
 
 /// Devices renew sessions every two minutes while there is traffic. A session older than this has ended
 /// (`REJECT_AFTER_TIME` of the protocol).
@@ -340,7 +340,7 @@ impl Report {
             }
         }
         for (name, count) in self.nodes_by_traffic() {
-            let traffic = crate::metrics::label("traffic", name);
+            let traffic = crate::base::metrics::label("traffic", name);
             metrics.nodes.get_or_create(&traffic).set(count.into());
         }
         for device in &self.devices {

@@ -16,7 +16,7 @@ use super::devices::{OpenDevice, SILENT_MAX, name_of};
 use super::handles::Handles;
 use super::warnings::{self, Kind, Warnings};
 use super::{link, peers};
-use crate::ticks;
+use crate::base::ticks;
 
 /// Interval of rounds when no record changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ pub async fn run(handles: Handles, drain: Drain) {
     }
 }
 
-/// The only task that changes the devices, apart from endpoints of peers that [`crate::relay`] reaches.
+/// The only task that changes the devices, apart from endpoints of peers that [`crate::encryption::relay`] reaches.
 struct Task {
     handles: Handles,
     /// Peers that the devices were last given, and whether all records were known then.

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::devices::Encryption;
-use crate::echo::ask::{AT_ONCE_MAX, PACKET_BYTES, ask_all};
-use crate::records::Reconciler;
+use crate::contract::reconciler::Reconciler;
+use crate::kernel::echo::ask::{AT_ONCE_MAX, PACKET_BYTES, ask_all};
 
 /// Results that wait in one stream.
 pub const PROOFS_WAITING_MAX: usize = 2 * AT_ONCE_MAX;

@@ -12,7 +12,7 @@ use clustermesh_process::Drain;
 use tracing::{info, warn};
 
 use super::Endpoints;
-use crate::ticks;
+use crate::base::ticks;
 
 /// Limit of files that one round reads.
 const QUEUED_MAX: usize = 100_000;

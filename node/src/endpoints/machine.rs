@@ -4,9 +4,9 @@
 use clustermesh_ebpf::abi::IDENTITY_REMOTE_NODE;
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 
-use crate::config::MachineWorkload;
-use crate::host::{HOST_DEVICE, HostPair};
-use crate::state_files::StoredEndpoint;
+use crate::base::config::MachineWorkload;
+use crate::base::state::StoredEndpoint;
+use crate::kernel::host::{HOST_DEVICE, HostPair};
 
 /// Stands in place of a container's id. No runtime uses such a short one.
 const CONTAINER_ID: &str = "machine";

@@ -22,10 +22,10 @@ use tracing::{info, warn};
 
 use super::machine::{self, is_machine};
 use super::pod::{self, Limits, PodPlan};
-use crate::config::MachineWorkload;
-use crate::host::HostPair;
+use crate::base::config::MachineWorkload;
+use crate::base::state::{NodeFacts, StateError, StateFiles, StoredEndpoint, StoredEndpoints};
+use crate::kernel::host::HostPair;
 use crate::netlink::{self, NetlinkError};
-use crate::state_files::{NodeFacts, StateError, StateFiles, StoredEndpoint, StoredEndpoints};
 
 /// Reason why an endpoint could not be attached or detached.
 #[derive(Debug, thiserror::Error)]

@@ -1,9 +1,9 @@
 //! Tests of the node's endpoints on real kernel maps.
 
+use crate::base::state::{StoredEndpoint, StoredEndpoints};
 use crate::fixture::{Fixture, stored_pod};
 use crate::netlink::test_support::{ENDS, in_own_namespace};
 use crate::netlink::{self, create_veth, link_by_name};
-use crate::state_files::{StoredEndpoint, StoredEndpoints};
 
 #[test]
 fn a_pod_whose_interface_is_gone_keeps_no_other_from_its_new_identity() {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clustermesh_node_core::endpoints::ipam::Attachment;
 
 use super::machine::is_machine;
-use crate::state_files::StoredEndpoint;
+use crate::base::state::StoredEndpoint;
 
 /// Time after an interface has gone during which a DEL may still come.
 const DEL_WAIT: Duration = Duration::from_secs(60);

@@ -8,9 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clustermesh_node::command;
-use clustermesh_node::config::Config;
-use clustermesh_node::host::HOST_DEVICE;
+use clustermesh_node::base::config::Config;
+use clustermesh_node::control::command;
+use clustermesh_node::kernel::host::HOST_DEVICE;
 use nix::net::if_::if_nametoindex;
 use tokio::time::sleep;
 use tracing::{info, warn};

@@ -15,11 +15,11 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tracing::{info, warn};
 
 use super::{ANSWER_WAIT, News, TOLD_EVERY, receive};
-use crate::config::Config;
-use crate::context::Node;
-use crate::metrics::Metrics;
-use crate::records::Reconciler;
-use crate::ticks;
+use crate::base::config::Config;
+use crate::base::metrics::Metrics;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
 
 /// Limit of gateways that are followed.
 const GATEWAYS_MAX: usize = 16;

@@ -16,12 +16,12 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::{ANSWER_WAIT, CONNECTIONS_MAX, Connection, TOLD_EVERY, changes, send};
-use crate::config::Config;
-use crate::context::Node;
+use crate::base::config::Config;
+use crate::base::metrics::Metrics;
+use crate::base::tls_port::machine_key;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
 use crate::egress::outwards::entries::all_translations;
-use crate::metrics::Metrics;
-use crate::records::Reconciler;
-use crate::tls_port::machine_key;
 
 /// Name of the port in the log.
 const PLACE: &str = "the port for the next egress gateways";

@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::encryption::{BackendChoice, Encryption as Settings};
+use crate::base::config::encryption::{BackendChoice, Encryption as Settings};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_next_key_that_gets_no_device_leaves_no_file() {

@@ -1,0 +1,301 @@
+//! The local API for people and tools: status, flow records, and for encryption its status, a change of keys and a
+//! verification.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use clustermesh_api::v1::agent_server::Agent;
+use clustermesh_api::v1::egress_drain_request::Order;
+use clustermesh_api::v1::{
+    AgentStatusRequest, AgentStatusResponse, EgressDrainRequest, EgressDrainResponse,
+    EncryptionProof, EncryptionStatusRequest, EncryptionStatusResponse, Flow, FlowsRequest,
+    LocalEndpoint, RotateKeysRequest, RotateKeysResponse, TrafficCounter, VerifyEncryptionRequest,
+};
+use clustermesh_ebpf::abi::{LAYOUT_VERSION, VERDICT_AUDITED, WireTraffic};
+use clustermesh_observer::{Connections, policy_attempt};
+use clustermesh_process::Drain;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use crate::contract::node::Node;
+use crate::egress::log::open_connections;
+use crate::encryption::{Encryption, verify};
+use crate::endpoints::Endpoints;
+use crate::endpoints::readiness::{Prober, port_readiness};
+use crate::flows::{Flows, flow};
+use crate::health::path_mtu::Paths;
+use crate::kernel::reduced::{self, MISSING};
+
+/// Limit of records that wait in one stream.
+const FLOWS_IN_STREAM_MAX: usize = 256;
+/// Number of refusing backends that the status names.
+const REFUSING_NAMED_MAX: usize = 10;
+
+/// Answers people and tools: the agent's status, flows, and the state of encryption.
+pub struct AgentService {
+    /// This node.
+    pub node: Node,
+    /// How programs are attached.
+    pub attach_mode: &'static str,
+    /// Local endpoints.
+    pub endpoints: Arc<Endpoints>,
+    /// Readiness of their ports.
+    pub prober: Arc<Prober>,
+    /// Findings about the paths to other nodes.
+    pub paths: Arc<Paths>,
+    /// Keys and devices; `None` if nothing is encrypted.
+    pub encryption: Option<Arc<Encryption>>,
+    /// Flow records.
+    pub flows: Flows,
+    /// Ends streams.
+    pub drain: Drain,
+}
+
+impl AgentService {
+    fn refusing_backends(&self) -> Vec<String> {
+        let model = self.node.reconciler.model();
+        let refusing = model.iter().flat_map(|model| model.refusing());
+        let said = refusing.take(REFUSING_NAMED_MAX).map(|backend| {
+            format!(
+                "{backend} refuses connections although it is reported as ready; new ones go to other backends. \
+                 Check its program, and the agent and server that report it"
+            )
+        });
+        said.collect()
+    }
+
+    fn encryption(&self) -> Result<&Arc<Encryption>, Status> {
+        self.encryption.as_ref().ok_or_else(|| {
+            Status::failed_precondition(
+                "this node encrypts nothing: set encryption.mode in its configuration",
+            )
+        })
+    }
+}
+
+fn internal(error: &impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
+}
+
+#[tonic::async_trait]
+impl Agent for AgentService {
+    async fn status(
+        &self,
+        _: Request<AgentStatusRequest>,
+    ) -> Result<Response<AgentStatusResponse>, Status> {
+        let Node {
+            config,
+            maps,
+            signals,
+            ..
+        } = &self.node;
+        let drops = maps.drops().map_err(|error| internal(&error))?;
+        let traffic = maps.traffic().map_err(|error| internal(&error))?;
+        let mut map_entries = BTreeMap::new();
+        for (name, entries) in [
+            ("nodes", maps.nodes.len()),
+            ("node_addresses", maps.node_addresses.len()),
+            ("ipcache", maps.ipcache.len()),
+            ("mesh", maps.mesh.len()),
+            ("endpoints", maps.endpoints.len()),
+            ("interfaces", maps.interfaces.len()),
+            ("frontends", maps.frontends.len()),
+            ("backends", maps.backends.len()),
+            ("policed", maps.policed.len()),
+            ("policies", maps.policies.len()),
+        ] {
+            let entries = entries.map_err(|error| internal(&error))?;
+            map_entries.insert(name.to_owned(), entries as u64);
+        }
+        let applied = self.node.reconciler.applied.borrow().clone();
+        let registered = signals.registered.borrow().clone();
+        let endpoints = self.endpoints.watch().borrow().clone();
+        let reduced = signals.reduced.borrow().clone();
+        let missing = reduced.iter().flat_map(|_| MISSING);
+        // Not below, where signals stay locked: whoever has the model may wait for one.
+        let refusing = self.refusing_backends();
+        let unenforced = reduced::fault(signals, &self.node.reconciler.policies);
+        let response = AgentStatusResponse {
+            node: config.node.clone(),
+            cluster: config.cluster.clone(),
+            server_connected: *signals.connected.borrow(),
+            server_problem: signals.server_problem.borrow().clone(),
+            applied: applied.source_revisions(),
+            attach_mode: self.attach_mode.to_owned(),
+            routing_mode: config.routing.name().to_owned(),
+            map_layout_version: LAYOUT_VERSION,
+            endpoints: endpoints
+                .iter()
+                .map(|endpoint| LocalEndpoint {
+                    namespace: endpoint.namespace.clone(),
+                    name: endpoint.name.clone(),
+                    addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+                    identity: endpoint.identity,
+                    interface: endpoint.host_interface.clone(),
+                    container_id: endpoint.attachment.container_id.clone(),
+                    // Both families have the same ports, so the first address is enough.
+                    ports: endpoint
+                        .addresses
+                        .first()
+                        .map(|ip| port_readiness(&self.prober.ports_of(*ip)))
+                        .unwrap_or_default(),
+                    registered: registered.contains(&endpoint.attachment),
+                })
+                .collect(),
+            drops: drops
+                .into_iter()
+                .map(|(reason, count)| (reason.name().to_owned(), count))
+                .collect(),
+            traffic: traffic
+                .into_iter()
+                .map(|(path, value)| {
+                    let counter = TrafficCounter {
+                        packets: value.packets,
+                        bytes: value.bytes,
+                    };
+                    (path.name().to_owned(), counter)
+                })
+                .collect(),
+            map_entries,
+            pod_cidrs: signals
+                .facts
+                .borrow()
+                .iter()
+                .flat_map(|facts| [facts.pod_cidr_v4, facts.pod_cidr_v6])
+                .flatten()
+                .map(|cidr| cidr.to_string())
+                .collect(),
+            paths: self.paths.statuses(),
+            underlay_addresses: signals.underlay.borrow().address_texts(),
+            refused_records: applied.refused_records(),
+            warnings: [signals.warnings.borrow().clone(), refusing].concat(),
+            policy_faults: [
+                self.node.reconciler.policies.faults(),
+                Vec::from_iter(unenforced),
+            ]
+            .concat(),
+            missing: missing.map(str::to_owned).collect(),
+            reduced: reduced.unwrap_or_default(),
+        };
+        Ok(Response::new(response))
+    }
+
+    async fn encryption_status(
+        &self,
+        _: Request<EncryptionStatusRequest>,
+    ) -> Result<Response<EncryptionStatusResponse>, Status> {
+        let config = &self.node.config;
+        let settings = &config.encryption;
+        let report = self.encryption.as_ref().map(|e| e.report());
+        let mut response = report.unwrap_or_default().to_message(settings);
+        response.node.clone_from(&config.node);
+        response.cluster.clone_from(&config.cluster);
+        let paths = self.paths.statuses().into_iter();
+        response.black_holes = paths.filter(|path| path.black_hole).collect();
+        for (way, value) in self.node.maps.wire_traffic().map_err(|e| internal(&e))? {
+            match way {
+                WireTraffic::EncryptedIn | WireTraffic::EncryptedOut => {
+                    response.encrypted_bytes += value.bytes;
+                }
+                WireTraffic::ClearIn | WireTraffic::ClearOut => response.clear_bytes += value.bytes,
+            }
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn rotate_keys(
+        &self,
+        _: Request<RotateKeysRequest>,
+    ) -> Result<Response<RotateKeysResponse>, Status> {
+        let epoch = self.encryption()?.ask_for_change().ok_or_else(|| {
+            Status::unavailable(
+                "this node has no key yet that could be changed: try again in a moment",
+            )
+        })?;
+        Ok(Response::new(RotateKeysResponse {
+            epoch,
+            waits_for_server: !*self.node.signals.connected.borrow(),
+        }))
+    }
+
+    type VerifyEncryptionStream =
+        Pin<Box<dyn Stream<Item = Result<EncryptionProof, Status>> + Send>>;
+
+    async fn verify_encryption(
+        &self,
+        _: Request<VerifyEncryptionRequest>,
+    ) -> Result<Response<Self::VerifyEncryptionStream>, Status> {
+        let proofs = verify::begin(&self.node.reconciler, self.encryption()?)?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(proofs))))
+    }
+
+    async fn egress_drain(
+        &self,
+        request: Request<EgressDrainRequest>,
+    ) -> Result<Response<EgressDrainResponse>, Status> {
+        let egress = &self.node.reconciler.egress;
+        match request.get_ref().order() {
+            Order::None => {}
+            Order::Drain => egress.set_draining(true),
+            Order::Undo => egress.set_draining(false),
+        }
+        let connections = tokio::task::block_in_place(|| open_connections(&self.node.maps));
+        let problem = connections.as_ref().err().map(|error| format!("{error:#}"));
+        Ok(Response::new(EgressDrainResponse {
+            draining: egress.is_draining(),
+            connections: connections.unwrap_or_default(),
+            problem: problem.unwrap_or_default(),
+        }))
+    }
+
+    type FlowsStream = Pin<Box<dyn Stream<Item = Result<Flow, Status>> + Send>>;
+
+    async fn flows(&self, _: Request<FlowsRequest>) -> Result<Response<Self::FlowsStream>, Status> {
+        let failed = |error: anyhow::Error| Status::internal(format!("{error:#}"));
+        let every_packet = self.flows.every_packet().map_err(failed)?;
+        let mut records = self.flows.listen().map_err(failed)?;
+        let (sender, receiver) = mpsc::channel(FLOWS_IN_STREAM_MAX);
+        let drain = self.drain.clone();
+        let reconciler = Arc::clone(&self.node.reconciler);
+        tokio::spawn(async move {
+            let _every_packet = every_packet;
+            let mut lost = 0;
+            let mut connections = Connections::default();
+            loop {
+                let received = tokio::select! {
+                    received = records.recv() => received,
+                    () = sender.closed() => return,
+                    () = drain.draining() => return,
+                };
+                match received {
+                    Ok(mut record) => {
+                        connections.note_probe(&mut record);
+                        let is_reply = connections.is_reply(&record);
+                        reconciler.policies.audit(&mut record, is_reply);
+                        let mut flow = flow(&record, lost);
+                        if let Some(attempt) = policy_attempt(&record)
+                            && let Some(model) = reconciler.model().as_mut()
+                        {
+                            let is_audited = record.verdict == VERDICT_AUDITED;
+                            let denial = model.explain_drop(&attempt, is_audited);
+                            flow.policies =
+                                denial.policies.iter().map(ToString::to_string).collect();
+                            flow.missing = denial.missing;
+                        }
+                        if sender.send(Ok(flow)).await.is_err() {
+                            return;
+                        }
+                        lost = 0;
+                    }
+                    Err(RecvError::Lagged(count)) => lost += count,
+                    Err(RecvError::Closed) => return,
+                }
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+}

@@ -1,0 +1,488 @@
+//! The main loop. It keeps programs, their settings, addresses and routes in step with the server's facts about this
+//! node, the underlay and the encryption devices.
+
+mod checks;
+mod devices;
+mod reduced;
+mod underlay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use clustermesh_api::IdentitySplit as ApiSplit;
+use clustermesh_ebpf::Datapath;
+use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION, NodeConfig};
+use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::records::ClusterName;
+use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
+use clustermesh_process::{Drain, Heartbeats, ReadyToken, Startup, memory, shutdown_signal};
+use ipnetwork::IpNetwork;
+use tracing::{error, info, warn};
+
+use super::handles::Handles;
+use super::program_settings::{Chosen, node_config};
+use crate::base::config::Routing;
+use crate::base::state::NodeFacts;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::{RETRY_AFTER, read_tables};
+use crate::control::stream::Follower;
+use crate::encryption;
+use crate::endpoints::{Vanished, work_off_queue};
+use crate::kernel::host::{self, HostPair, TunnelGuard, Underlay, Warnings};
+use crate::netlink::{self, Route, Table};
+
+/// Each map layout numbers its backend lists from another place. The upper half of the numbers is for ports of pods.
+const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
+/// Interval at which the machine's network is checked, even if the kernel reports no change.
+const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
+/// Shortest time between two checks when the kernel reports changes.
+const NETWORK_CHECKED_APART: Duration = Duration::from_millis(500);
+/// Interval at which the main loop shows that it is not stuck.
+const BEAT_EVERY: Duration = Duration::from_secs(1);
+/// After encryption was switched off, packets that other nodes still encrypt are accepted for this long.
+const LEFT_OVER_FOR: Duration = Duration::from_secs(10);
+
+/// The state of the main loop, and what is still missing before the agent is ready.
+pub(super) struct MainLoop {
+    node: Node,
+    handles: Handles,
+    underlay: Underlay,
+    /// An underlay with other addresses that a check has found, and when the agent is to follow it.
+    underlay_next: Option<(Underlay, Instant)>,
+    /// True if a change of the underlay has failed halfway. The kernel may then have parts of either one.
+    is_underlay_mixed: bool,
+    /// Devices by which packets can leave, besides those of the underlay.
+    ways_out: Vec<u32>,
+    /// Devices that have an address. Only an egress gateway asks.
+    addressed: BTreeSet<u32>,
+    /// True if the devices were last given the programs of an egress gateway.
+    has_gateway_programs: bool,
+    /// Faults of the host's network that could not be repaired and are already logged.
+    faults: Vec<String>,
+    /// Pods whose interfaces are gone.
+    vanished: Vanished,
+    /// True if the host's packets to some nodes have a size limit, or had one in an earlier run.
+    has_sizes: bool,
+    warnings: Warnings,
+    heartbeats: Heartbeats,
+    pair: HostPair,
+    /// True while old programs run on old maps, until the new maps are full.
+    layout_changed: bool,
+    facts: Option<NodeFacts>,
+    server_token: Option<ReadyToken>,
+    sync_token: Option<ReadyToken>,
+    takeover_token: Option<ReadyToken>,
+    /// Held while the underlay that the datapath uses is gone or down.
+    underlay_token: Option<ReadyToken>,
+    /// Held while detached programs cannot be attached again.
+    programs_token: Option<ReadyToken>,
+    startup: Startup,
+    /// WireGuard devices of an earlier run that encrypted, if this run does not.
+    left_over: Vec<u32>,
+    left_over_until: Option<Instant>,
+    /// Routes to pods as they were last written.
+    routes_written: BTreeMap<(Table, IpNetwork), Route>,
+    /// Rules for the tunnel as they were last written, where the kernel takes no programs.
+    guard_written: Option<TunnelGuard>,
+}
+
+impl MainLoop {
+    /// Starts without the server's facts about this node. `layout_changed`: programs of an earlier build run on other
+    /// maps.
+    ///
+    /// # Errors
+    /// The kernel does not list the devices.
+    pub(super) async fn new(
+        handles: Handles,
+        pair: HostPair,
+        heartbeats: Heartbeats,
+        startup: &Startup,
+        layout_changed: bool,
+    ) -> anyhow::Result<Self> {
+        let left_over = match &handles.encryption {
+            Some(_) => Vec::new(),
+            None => encryption::left_over(&handles.netlink).await?,
+        };
+        let underlay = handles.node.signals.underlay.borrow().clone();
+        let mut machine = Self {
+            node: handles.node.clone(),
+            handles,
+            underlay,
+            underlay_next: None,
+            is_underlay_mixed: false,
+            ways_out: Vec::new(),
+            addressed: BTreeSet::new(),
+            has_gateway_programs: false,
+            faults: Vec::new(),
+            vanished: Vanished::default(),
+            has_sizes: true,
+            warnings: Warnings::default(),
+            heartbeats,
+            pair,
+            layout_changed: false,
+            facts: None,
+            server_token: Some(startup.token("pod CIDR from the server")),
+            sync_token: Some(startup.token("first complete listing in the kernel")),
+            takeover_token: None,
+            underlay_token: None,
+            programs_token: None,
+            startup: startup.clone(),
+            left_over,
+            left_over_until: None,
+            routes_written: BTreeMap::new(),
+            guard_written: None,
+        };
+        machine.guard_ways_out().await?;
+        if layout_changed {
+            machine.set_layout_changed(true);
+            machine.takeover_token = Some(startup.token("switch to the new map layout"));
+        }
+        Ok(machine)
+    }
+
+    /// Follows signals, the underlay and the records until SIGTERM or SIGINT.
+    ///
+    /// # Errors
+    /// Returns errors that a retry cannot solve: the node must be cleaned up or restarted.
+    pub(super) async fn follow(&mut self, drain: &Drain) -> anyhow::Result<()> {
+        let mut facts = self.node.signals.facts.subscribe();
+        let mut cidrs = self.node.reconciler.remote_cidrs.subscribe();
+        let mut synced = self.node.reconciler.synced.subscribe();
+        // Without the entries of node ports, this build's programs would let the host reset their connections.
+        let mut filled = match self.node.config.kube_proxy_replacement {
+            true => self.node.signals.is_balanced.subscribe(),
+            false => self.node.reconciler.trusted.subscribe(),
+        };
+        let mut nodes = self.node.reconciler.node_changes.subscribe();
+        let mut wireguard = self.node.signals.wireguard_changes.subscribe();
+        let mut gateway = self.node.signals.is_fast_gateway.subscribe();
+        let mut endpoints = self.handles.endpoints.watch();
+        let mut policies = self.node.reconciler.policies.watch();
+        let is_reduced = self.is_reduced();
+        let heartbeat = self.heartbeats.watch("the main loop");
+        let mut beats = ticks::every(BEAT_EVERY);
+        if self.facts.is_none() {
+            facts.mark_changed();
+        }
+        let mut network = netlink::changes()?;
+        let mut checked = Instant::now();
+        let mut check_at = checked;
+        let stop = shutdown_signal();
+        tokio::pin!(stop);
+        loop {
+            tokio::select! {
+                signal = &mut stop => return signal.context("signals"),
+                () = beats.tick() => {
+                    heartbeat.beat();
+                    // While maps are being filled, programs of this build would know too little.
+                    let is_due = self.left_over_until.is_some_and(|until| Instant::now() >= until);
+                    if is_due && !self.layout_changed {
+                        self.drop_left_over().await;
+                    }
+                }
+                () = tokio::time::sleep_until(check_at.into()) => {
+                    self.check_network().await;
+                    checked = Instant::now();
+                    check_at = match self.underlay_next {
+                        Some((_, due)) => due,
+                        None => checked + NETWORK_CHECKED_EVERY,
+                    };
+                }
+                Ok(()) = network.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
+                Ok(()) = nodes.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
+                Ok(()) = gateway.changed() => check_at = checked,
+                // Routes name this machine's identity.
+                Ok(()) = endpoints.changed(), if is_reduced => {
+                    check_at = check_at.min(checked + NETWORK_CHECKED_APART);
+                }
+                Ok(()) = policies.changed(), if is_reduced => {
+                    if let Err(error) = self.guard_tunnel().await {
+                        error!(error = format!("{error:#}"), "cannot update the firewall rules of the tunnel; retrying");
+                    }
+                }
+                Ok(()) = facts.changed() => {
+                    let new = facts.borrow_and_update().clone();
+                    if let Some(new) = new && self.facts.as_ref() != Some(&new) {
+                        self.take_facts(new, drain).await?;
+                    }
+                }
+                Ok(()) = wireguard.changed() => {
+                    wireguard.mark_unchanged();
+                    if let Err(error) = self.follow_wireguard().await {
+                        warn!(
+                            error = %format!("{error:#}"),
+                            "cannot attach the kernel programs to the new WireGuard device; retrying"
+                        );
+                        tokio::time::sleep(RETRY_AFTER).await;
+                        wireguard.mark_changed();
+                    }
+                }
+                Ok(()) = cidrs.changed() => {
+                    cidrs.mark_unchanged();
+                    if let Err(error) = self.ensure_routes().await {
+                        warn!(error = %format!("{error:#}"), "cannot update the routes to other nodes' pods; retrying");
+                        tokio::time::sleep(RETRY_AFTER).await;
+                        cidrs.mark_changed();
+                    }
+                }
+                Ok(_) = synced.wait_for(|synced| *synced), if self.sync_token.is_some() => {
+                    self.sync_token = None;
+                    // The kernel's type information and the first listing took much that is free now.
+                    tokio::task::spawn_blocking(memory::give_back);
+                    if !self.left_over.is_empty() {
+                        self.left_over_until = Some(Instant::now() + LEFT_OVER_FOR);
+                    }
+                    if self.layout_changed && !*self.node.reconciler.trusted.borrow() {
+                        warn!(
+                            "still using the previous version's programs and kernel maps: the server has a new store \
+                             and does not have all records yet. The switch waits {} s, and until every peer is \
+                             synced or removed from the server's configuration",
+                            ABSENCE_GRACE_MS / 1000
+                        );
+                    }
+                }
+                // Its result is a lock that rounds need.
+                true = async { filled.wait_for(|is| *is).await.is_ok() }, if self.layout_changed => {
+                    self.activate().await?;
+                    self.lock_datapath().finish_takeover()?;
+                    self.set_layout_changed(false);
+                    self.takeover_token = None;
+                    info!("switched to this version's programs and kernel maps");
+                }
+            }
+        }
+    }
+
+    /// Applies the server's facts about this node: addresses, routes, settings, endpoints. The first time it also
+    /// starts programs and records.
+    pub(super) async fn take_facts(
+        &mut self,
+        facts: NodeFacts,
+        drain: &Drain,
+    ) -> anyhow::Result<()> {
+        let first = self.facts.is_none();
+        if let Some(held) = &self.facts
+            && (held.cluster_id, held.max_connected_clusters)
+                != (facts.cluster_id, facts.max_connected_clusters)
+        {
+            bail!(
+                "the server has cluster id {} and max_connected_clusters {}; this node was set up with {} and {}. \
+                 Run `clustermesh-node cleanup`, then start the agent again",
+                facts.cluster_id,
+                facts.max_connected_clusters,
+                held.cluster_id,
+                held.max_connected_clusters
+            );
+        }
+        let split = split_of(&facts);
+        if let Err(error) = tokio::task::block_in_place(|| self.node.files.store_facts(&facts)) {
+            warn!(
+                %error,
+                "cannot store this node's settings from the server; a start without the server would use older ones"
+            );
+        }
+        self.facts = Some(facts.clone());
+        self.routes_written.clear();
+        self.ensure_routes().await?;
+        self.put_back().await;
+        // This comes before the programs, and before the settings that ask for them.
+        if let Some(guard) = &self.handles.guard {
+            guard.fill(&facts)?;
+        }
+        self.node.settings.set_node(self.node_config(&facts))?;
+        self.handles.endpoints.restore(&facts, self.pair).await?;
+        let has_kube_proxy = !self.node.config.kube_proxy_replacement;
+        if has_kube_proxy && let Some(model) = self.node.reconciler.model().as_mut() {
+            model.set_service_ranges(&facts.service_cidrs);
+        }
+        if first {
+            // This comes before the plugin gets answers: an ADD must not meet pods that ended while no agent ran.
+            self.handles.queue.work_off(&self.handles.endpoints).await;
+            tokio::spawn(work_off_queue(
+                Arc::clone(&self.handles.queue),
+                Arc::clone(&self.handles.endpoints),
+                drain.clone(),
+            ));
+            let bits = split.local_bits();
+            self.reroute_unlisted_nodes()?;
+            let model = self.model(&facts, bits)?;
+            let over_entries = self.layout_changed || !model.actual().is_empty();
+            *self.node.reconciler.model() = Some(model);
+            if !self.layout_changed {
+                self.activate().await?;
+            }
+            // With another map layout, the earlier programs guard the node until the new maps are full.
+            if let Some(guard) = &self.handles.guard {
+                guard.set_attached();
+            }
+            let cluster: ClusterName = self.node.config.cluster.as_str().into();
+            let decoder = Decoder::new(cluster.clone(), split)
+                .with_pod_names(self.node.config.hubble.enabled);
+            // Without kernel programs, only complete knowledge tells whether policies close the machine.
+            let remote_pods_max = match self.is_reduced() {
+                true => 0,
+                false => self.node.config.remote_pods_max(),
+            };
+            let follower = Follower::new(
+                self.handles.sinks(),
+                self.handles.client.clone(),
+                cluster,
+                decoder,
+                self.node.files.store_id()?,
+                over_entries,
+                self.heartbeats.watch("the record stream"),
+            )
+            .with_remote_pods_max(remote_pods_max);
+            tokio::spawn(follower.run(drain.clone()));
+            self.server_token = None;
+        }
+        Ok(())
+    }
+
+    fn model(&self, facts: &NodeFacts, local_bits: u8) -> anyhow::Result<Model> {
+        let split =
+            IdentitySplit::from_local_bits(local_bits).context("identity split of the cluster")?;
+        let settings = Settings {
+            ipcache_wanted_max: IPCACHE_WANTED_MAX,
+            cluster: self.node.config.cluster.as_str().into(),
+            cluster_id: facts.cluster_id,
+            node: self.node.config.node.as_str().into(),
+            underlay: self.underlay.addresses.clone(),
+            split,
+            direct_routing: self.node.config.routing == Routing::Direct,
+            path_v4: self.underlay.path_v4,
+            path_v6: self.underlay.path_v6,
+            encryption: self.node.config.encryption.for_model(),
+        };
+        let mut model = Model::new(settings, read_tables(&self.node.maps)?);
+        if self.layout_changed {
+            // Sockets and connections remember the earlier layout's lists by number, and check their backend only if that changes.
+            model.number_lists_after(LISTS_AFTER);
+        }
+        if self.node.config.path_probe_seconds == 0 {
+            model.forget_measured();
+        }
+        if !self.node.config.kube_proxy_replacement {
+            model.set_service_ranges(&facts.service_cidrs);
+        }
+        // This comes before the first listing, so that encrypted traffic stays encrypted.
+        if let Some(encryption) = &self.handles.encryption {
+            model.set_wireguard(encryption.state());
+        }
+        Ok(model)
+    }
+
+    /// Removes left-over WireGuard devices. By now all nodes know that this node has no key any more.
+    async fn drop_left_over(&mut self) {
+        self.left_over_until = None;
+        self.left_over.clear();
+        let dropped = async {
+            self.activate().await?;
+            encryption::remove_devices(&self.handles.netlink).await
+        };
+        match dropped.await {
+            Ok(()) => info!("the WireGuard devices of an earlier run are removed"),
+            Err(error) => {
+                let fault = format!("{error:#}");
+                warn!(
+                    fault,
+                    "cannot remove the WireGuard devices of an earlier run; they stay until the next start"
+                );
+            }
+        }
+    }
+
+    /// Tells the programs the present WireGuard devices.
+    async fn follow_wireguard(&mut self) -> anyhow::Result<()> {
+        if let Some(facts) = &self.facts {
+            self.node.settings.set_node(self.node_config(facts))?;
+            if !self.layout_changed {
+                self.activate().await?;
+            }
+        }
+        self.node.signals.announcements.send_replace(());
+        Ok(())
+    }
+
+    fn node_config(&self, facts: &NodeFacts) -> NodeConfig {
+        node_config(
+            facts,
+            &self.underlay,
+            self.pair,
+            split_of(facts).local_bits(),
+            Chosen {
+                direct: self.node.config.routing == Routing::Direct,
+                world: self.node.config.is_world_routed(),
+                tunnel_port: self.node.config.tunnel_port,
+                encryption: self
+                    .handles
+                    .encryption
+                    .as_deref()
+                    .map(|encryption| (&self.node.config.encryption, encryption)),
+            },
+        )
+    }
+
+    fn set_layout_changed(&mut self, changed: bool) {
+        self.layout_changed = changed;
+        self.node.signals.is_taking_over.send_replace(changed);
+        self.node.metrics.takeover_pending.set(i64::from(changed));
+    }
+
+    fn lock_datapath(&self) -> std::sync::MutexGuard<'_, Datapath> {
+        self.handles
+            .datapath
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn activate(&mut self) -> anyhow::Result<()> {
+        self.lock_datapath()
+            .activate(self.pair.net_ifindex, &self.underlay.devices)
+            .context("attach the kernel programs")?;
+        if self.node.config.routing == Routing::Direct {
+            self.underlay.ask_by_own_addresses()?;
+        }
+        self.attach_to_devices()?;
+        self.handles.endpoints.attach_all().await?;
+        Ok(())
+    }
+
+    async fn ensure_routes(&mut self) -> anyhow::Result<()> {
+        let Some(facts) = &self.facts else {
+            return Ok(());
+        };
+        let remote = self.node.reconciler.remote_cidrs.borrow().clone();
+        let tunnels = self.is_reduced().then(|| self.tunnels());
+        if let Some(tunnels) = &tunnels {
+            // Earlier ways into WireGuard stay until no route needs them.
+            self.seal(tunnels, false).await?;
+        }
+        host::ensure_addresses_and_routes(
+            &self.handles.netlink,
+            self.pair,
+            facts,
+            &self.underlay,
+            &remote,
+            tunnels.as_ref(),
+            &mut self.routes_written,
+        )
+        .await?;
+        if let Some(tunnels) = &tunnels {
+            self.seal(tunnels, remote.complete).await?;
+            self.guard_tunnel().await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns how the cluster's identities are split into cluster and local part.
+fn split_of(facts: &NodeFacts) -> ApiSplit {
+    match facts.max_connected_clusters {
+        511 => ApiSplit::Clusters511,
+        _ => ApiSplit::Clusters255,
+    }
+}

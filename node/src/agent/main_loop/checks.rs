@@ -1,0 +1,201 @@
+//! Checks for changes that other programs make to the machine's network. The agent undoes them if it can, and warns
+//! otherwise.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use clustermesh_ebpf::abi::TUNNEL_PORT;
+use tracing::{info, warn};
+
+use super::MainLoop;
+use crate::base::config::Routing;
+use crate::encryption;
+use crate::kernel::host::{self, Topic};
+use crate::netlink::{self, NetlinkError};
+
+impl MainLoop {
+    /// Checks the network. New devices by which packets can leave the machine are guarded from now on.
+    pub(super) async fn check_network(&mut self) {
+        if let Err(error) = self.guard_ways_out().await {
+            warn!(
+                error = %format!("{error:#}"),
+                "cannot list the devices that lead out of this machine; new ones are not guarded against unencrypted \
+                 packets yet; retrying"
+            );
+        }
+        // The other checks build on the underlay's devices.
+        self.check_underlay().await;
+        self.put_back().await;
+        let checked = self.check_programs().await;
+        self.programs_token = checked
+            .is_err()
+            .then(|| self.startup.token("eBPF programs on the underlay devices"));
+        if let Err(error) = checked {
+            warn!(
+                error = %format!("{error:#}"),
+                "cannot check or reattach the kernel programs; another program may have detached them; retrying"
+            );
+        }
+        self.check_tunnel_port().await;
+        self.check_bridges().await;
+        self.check_queues().await;
+        self.check_endpoints().await;
+    }
+
+    /// The reverse path filter of the host's own device is the operator's decision, so the agent only warns.
+    async fn check_bridges(&mut self) {
+        if self.node.config.routing != Routing::Direct {
+            return;
+        }
+        let Ok(bridges) = self.underlay.strict_bridges(&self.handles.netlink).await else {
+            return;
+        };
+        let texts = bridges.iter().map(|bridge| {
+            format!(
+                "{bridge}: this bridge's strict reverse path filter drops packets of other nodes' pods that netfilter \
+                 translates, such as those to node ports. Run `sysctl net/ipv4/conf/{bridge}/rp_filter=2`"
+            )
+        });
+        self.warn(Topic::Bridges, texts.collect());
+    }
+
+    /// Frees the addresses of pods that ended without a DEL.
+    async fn check_endpoints(&mut self) {
+        let Ok(interfaces) = netlink::interfaces(&self.handles.netlink).await else {
+            return;
+        };
+        let endpoints = self.handles.endpoints.watch().borrow().clone();
+        for gone in self.vanished.due(&endpoints, &interfaces, Instant::now()) {
+            let container = &gone.container_id;
+            match self.handles.endpoints.del(&gone).await {
+                Ok(()) => info!(
+                    container,
+                    "a pod ended without a CNI DEL call; released its addresses"
+                ),
+                Err(error) => {
+                    warn!(container, %error, "cannot release the addresses of a pod that is gone");
+                }
+            }
+        }
+    }
+
+    /// Warns of pods whose rate the CNI plugin `bandwidth` is to limit: chained after ours, it has no effect.
+    async fn check_queues(&mut self) {
+        let Ok(limited) = netlink::limited_devices(&self.handles.netlink).await else {
+            return;
+        };
+        let endpoints = self.handles.endpoints.watch().borrow().clone();
+        let others = endpoints
+            .iter()
+            .filter(|endpoint| !endpoint.is_limited && limited.contains(&endpoint.ifindex));
+        let texts = others.map(|endpoint| {
+            let workload = format!("{}/{}", endpoint.namespace, endpoint.name);
+            host::queue_without_packets(&workload, &endpoint.host_interface)
+        });
+        self.warn(Topic::Queues, texts.collect());
+    }
+
+    /// Another overlay may use the port, and other nodes may not know it.
+    async fn check_tunnel_port(&mut self) {
+        let config = &self.node.config;
+        let port = config.tunnel_port;
+        // Without programs, `cm_host` itself takes the tunnel's packets.
+        let is_wanted = config.routing == Routing::Tunnel && !self.is_reduced();
+        let wanted = is_wanted.then_some(port);
+        let offload = host::keep_receive_offload(&self.handles.netlink, wanted).await;
+        let offload = offload.map_err(|error| format!("{error:#}"));
+        let (silent, over_ipv6) = match self.node.reconciler.model().as_ref() {
+            Some(model) if port != TUNNEL_PORT => (
+                model.nodes_without_tunnel_port(),
+                model.silent_nodes_over_ipv6(),
+            ),
+            Some(model) => (Vec::new(), model.silent_nodes_over_ipv6()),
+            None => (Vec::new(), Vec::new()),
+        };
+        let texts = [
+            host::tunnel_port(port, offload),
+            host::silent_nodes(port, &silent),
+            host::nodes_over_ipv6(&over_ipv6),
+        ];
+        self.warn(Topic::TunnelPort, texts.into_iter().flatten().collect());
+    }
+
+    /// Other programs attach to the same devices, and may detach ours.
+    async fn check_programs(&mut self) -> anyhow::Result<()> {
+        if self.facts.is_none() || self.layout_changed {
+            return Ok(());
+        }
+        let overtaken = self.lock_datapath().overtaken()?;
+        if overtaken.iter().any(|device| device.is_gone) {
+            self.activate().await?;
+            info!("reattached the kernel programs, which another program had detached");
+        }
+        self.warn(Topic::Programs, host::programs_before_ours(&overtaken));
+        Ok(())
+    }
+
+    /// Sets the complete list of warnings on a topic, in status and metric. Each new one is logged once.
+    pub(super) fn warn(&mut self, topic: Topic, texts: Vec<String>) {
+        for warning in self.warnings.set(topic, texts) {
+            warn!("{warning}");
+        }
+        let texts = self.warnings.texts();
+        let metric = &self.node.metrics.warnings;
+        metric.set(i64::try_from(texts.len()).unwrap_or(i64::MAX));
+        self.node.signals.warnings.send_if_modified(|held| {
+            let is_new = *held != texts;
+            *held = texts;
+            is_new
+        });
+    }
+
+    /// Restores what a network manager may have removed.
+    pub(super) async fn put_back(&mut self) {
+        let Some(facts) = &self.facts else {
+            return;
+        };
+        let has_pods = self.node.config.machine.is_none();
+        let (netlink, has_programs) = (&self.handles.netlink, !self.is_reduced());
+        let mut faults = host::put_back(netlink, facts, has_pods, has_programs).await;
+        if let Err(error) = self.ensure_routes().await {
+            faults.push(format!("pods may not reach the host: {error:#}"));
+        }
+        if let Err(error) = self.limit_sizes().await {
+            faults.push(format!(
+                "cannot limit packet sizes towards encrypted nodes; large packets are fragmented: {error}"
+            ));
+        }
+        for fault in faults.iter().filter(|fault| !self.faults.contains(fault)) {
+            warn!(
+                fault,
+                "cannot restore host network settings that pods need; retrying"
+            );
+        }
+        self.faults = faults;
+    }
+
+    /// Limits the host's own packets to encrypted nodes to what WireGuard takes. Longer ones would leave in two pieces
+    /// once they are encrypted, and not every network passes fragments. WireGuard's own datagrams carry a mark and may
+    /// be as long as the underlay allows.
+    async fn limit_sizes(&mut self) -> Result<(), NetlinkError> {
+        let is_wanted = self.node.config.encryption.nodes;
+        if !is_wanted && !self.has_sizes {
+            return Ok(());
+        }
+        let netlink = &self.handles.netlink;
+        let sizes = match self.node.reconciler.model().as_ref() {
+            Some(model) if model.is_listed() => Some(model.sealed_sizes()),
+            _ => None,
+        };
+        // The earlier limits hold until the nodes are known. One of these nodes may be the server, now reached by
+        // another route.
+        let Some(sizes) = sizes else {
+            return netlink::follow_routes(netlink).await;
+        };
+        let sizes = if is_wanted { sizes } else { BTreeMap::new() };
+        netlink::set_sizes_table(netlink, is_wanted.then_some(encryption::MARK)).await?;
+        netlink::limit_sizes(netlink, &sizes).await?;
+        self.has_sizes = is_wanted;
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! Attaches the programs that only some nodes need: those that encrypt, replace kube-proxy, or are egress gateways.
+
+use anyhow::Context as _;
+use clustermesh_ebpf::Devices;
+
+use super::MainLoop;
+use crate::kernel::host;
+use crate::netlink;
+
+impl MainLoop {
+    fn is_guarded(&self) -> bool {
+        let settings = &self.node.config.encryption;
+        settings.strict || settings.nodes
+    }
+
+    fn is_gateway(&self) -> bool {
+        *self.node.signals.is_fast_gateway.borrow()
+    }
+
+    /// Looks for devices that lead off the machine, and gives them their programs.
+    pub(super) async fn guard_ways_out(&mut self) -> anyhow::Result<()> {
+        if !self.is_guarded() && !self.is_gateway() && !self.has_gateway_programs {
+            return Ok(());
+        }
+        self.ways_out = host::ways_out(&self.handles.netlink, self.pair).await?;
+        if self.is_gateway() {
+            self.addressed = netlink::addressed(&self.handles.netlink).await?;
+        }
+        // Needed even without a new device: another program may have detached ours.
+        if self.facts.is_some()
+            && !self.layout_changed
+            && let Err(error) = self.attach_to_devices()
+        {
+            if !self.is_guarded() {
+                return Err(error);
+            }
+            // The next check tries again.
+            let reasons = vec![format!("{error:#}")];
+            self.node.signals.unguarded.send_replace(reasons);
+        }
+        Ok(())
+    }
+
+    pub(super) fn attach_to_devices(&mut self) -> anyhow::Result<()> {
+        let devices = self.handles.encryption.as_ref();
+        let wireguard = devices.map_or_else(|| self.left_over.clone(), |e| e.ifindexes());
+        let (is_guarded, is_gateway) = (self.is_guarded(), self.is_gateway());
+        let underlay = &self.underlay.devices;
+        let mut ways_in = Vec::new();
+        if is_gateway {
+            // A card without an address belongs to a bond or a bridge, which sees its packets.
+            let is_way_in =
+                |index: &&u32| self.addressed.contains(index) && !underlay.contains(index);
+            ways_in.extend(self.ways_out.iter().filter(is_way_in));
+        }
+        let mut ways_out = Vec::new();
+        if is_guarded || is_gateway {
+            let others = if is_guarded { &self.ways_out } else { &ways_in };
+            ways_out.extend(underlay.iter().chain(others));
+            ways_out.sort_unstable();
+            ways_out.dedup();
+        }
+        let translates = is_gateway || self.node.config.kube_proxy_replacement;
+        let devices = Devices {
+            wireguard: &wireguard,
+            ways_out: &ways_out,
+            ways_in: &ways_in,
+            to_pods: Some(self.pair.host_ifindex),
+            from_pods: translates.then_some(self.pair.host_ifindex),
+        };
+        let refused = self
+            .lock_datapath()
+            .set_devices(&devices)
+            .context("attach the kernel programs to network devices")?;
+        self.has_gateway_programs = is_gateway;
+        // Answers may come by any device. If one of them takes no program, netfilter is to translate.
+        let mut served = Vec::new();
+        if is_gateway && refused.is_empty() {
+            served.extend(underlay.iter().chain(&ways_in));
+        }
+        self.node.signals.gateway_devices.send_replace(served);
+        if is_guarded {
+            let mut reasons: Vec<String> = refused.iter().map(ToString::to_string).collect();
+            let overtaken = self.lock_datapath().overtaken()?;
+            reasons.extend(host::programs_before_ours(&overtaken));
+            self.node.signals.unguarded.send_replace(reasons);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,9 @@
+//! Configuration, state files, metrics and timers. Nothing here knows a feature or the datapath.
+
+pub mod config;
+pub mod metrics;
+pub mod privileges;
+pub mod root_socket;
+pub mod state;
+pub mod ticks;
+pub mod tls_port;

@@ -1,0 +1,5 @@
+//! The contract between the agent and its features.
+
+pub mod node;
+pub mod reconciler;
+pub mod signals;

@@ -1,0 +1,439 @@
+//! Answers the CNI plugin's calls, with errors in the specification's form.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::v1::cni_server::Cni;
+use clustermesh_api::v1::{
+    CniAddResponse, CniAddress, CniBandwidth, CniCheckRequest, CniCheckResponse, CniDelResponse,
+    CniDns, CniError as WireError, CniGcRequest, CniGcResponse, CniRequest, CniRoute,
+    CniStatusRequest, CniStatusResponse,
+};
+use clustermesh_encryption::userspace::udp::segments_per_call;
+use clustermesh_node_core::dns::MESH_DOMAIN;
+use clustermesh_node_core::endpoints::cni::{CniError, code, host_ports};
+use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam, IpamError};
+use clustermesh_node_core::policy::Subject;
+use clustermesh_node_core::records::WorkloadName;
+use prost::Message as _;
+use tonic::{Code, Request, Response, Status};
+use tracing::{info, warn};
+
+use crate::base::state::{NodeFacts, StoredEndpoint};
+use crate::contract::node::Node;
+use crate::control::workloads::{Known, WORKLOAD_WAIT, Workloads};
+use crate::encryption::strict_mode::MeshGuard;
+use crate::endpoints::{AddRequest, DelQueue, EndpointError, Endpoints, Limits};
+use crate::netlink::Rate;
+
+/// Time that ADD waits for strict mode.
+const GUARD_WAIT: Duration = Duration::from_secs(5);
+/// Time that ADD then waits for the DNS resolver to listen.
+const RESOLVERS_WAIT: Duration = Duration::from_secs(2);
+/// Time that ADD waits for the maps of a new layout to be filled.
+const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
+
+/// Answers the CNI plugin.
+pub struct CniService {
+    /// This node.
+    pub node: Node,
+    /// The workloads that are known.
+    pub workloads: Arc<Workloads>,
+    /// The endpoints that the calls change.
+    pub endpoints: Arc<Endpoints>,
+    /// DELs that came while no agent answered.
+    pub queue: Arc<DelQueue>,
+    /// Tells whether strict mode is in force, so that pods may start; `None` without strict mode.
+    pub guard: Option<Arc<MeshGuard>>,
+}
+
+impl CniService {
+    /// Logs and counts the outcome of a call, and converts it to its wire form.
+    fn outcome<T>(
+        &self,
+        command: &'static str,
+        attachment: &Attachment,
+        result: Result<T, CniError>,
+    ) -> Result<Response<T>, Status> {
+        let code = result.as_ref().map_or_else(|error| error.code, |_| 0);
+        let labels = vec![
+            ("command".to_owned(), command.to_owned()),
+            ("code".to_owned(), code.to_string()),
+        ];
+        self.node.metrics.cni_calls.get_or_create(&labels).inc();
+        let container = &attachment.container_id;
+        result.map(Response::new).map_err(|error| {
+            warn!(
+                command,
+                container,
+                code = error.code,
+                details = error.details,
+                "{}",
+                error.msg
+            );
+            status(&error)
+        })
+    }
+
+    /// Completes a change even if the plugin disconnects meanwhile. Half of one would contradict the state folder.
+    async fn to_its_end<T>(
+        change: impl Future<Output = Result<T, EndpointError>> + Send + 'static,
+    ) -> Result<T, CniError>
+    where
+        T: Send + 'static,
+    {
+        match tokio::spawn(change).await {
+            Ok(result) => result.map_err(|error| cni_error(&error)),
+            Err(error) => Err(CniError::new(
+                code::TRY_AGAIN_LATER,
+                "the agent ended in the middle of the call",
+                error.to_string(),
+            )),
+        }
+    }
+
+    fn facts(&self) -> Result<NodeFacts, CniError> {
+        self.node.signals.facts.borrow().clone().ok_or_else(|| {
+            CniError::new(
+                code::TRY_AGAIN_LATER,
+                "this node has no pod CIDR yet",
+                "it gets one with its first session to the cluster's server; see `clustermesh-node status`",
+            )
+        })
+    }
+
+    async fn attach(&self, request: &CniRequest) -> Result<CniAddResponse, CniError> {
+        let facts = self.facts()?;
+        let host_ports = host_ports(&request.port_mappings_json)?;
+        if !host_ports.is_empty() && !self.node.config.kube_proxy_replacement {
+            return Err(CniError::new(
+                code::INVALID_CONFIG,
+                "this agent opens no ports of the host",
+                "set kube_proxy_replacement, or give the capability portMappings to the plugin portmap instead",
+            ));
+        }
+        let workload = WorkloadName {
+            namespace: request.namespace.as_str().into(),
+            name: request.name.as_str().into(),
+        };
+        let is_connected = *self.node.signals.connected.borrow();
+        let Some(known) = self.workloads.find(&workload, is_connected).await else {
+            return Err(CniError::new(
+                code::TRY_AGAIN_LATER,
+                format!("Workload {workload} is not known"),
+                format!(
+                    "waited {} s; store it with `clustermesh apply`{}",
+                    WORKLOAD_WAIT.as_secs(),
+                    if is_connected {
+                        ""
+                    } else {
+                        " (the server cannot be reached at present)"
+                    }
+                ),
+            ));
+        };
+        if let Some(guard) = &self.guard
+            && !guard.wait_ready(GUARD_WAIT).await
+        {
+            return Err(CniError::new(
+                code::TRY_AGAIN_LATER,
+                "strict mode is not in force yet: the node does not know the mesh's addresses",
+                "it learns them from the first complete list of records, or has them from an earlier run; \
+                 see `clustermesh-node status`",
+            ));
+        }
+        // The pod's policies apply from its first packet on.
+        let Known { identity, labels } = known;
+        let policies = Arc::clone(&self.node.reconciler.policies);
+        let subject = Subject::new(&workload.namespace, labels);
+        let _held = policies.hold(identity);
+        let round = || tokio::task::block_in_place(|| self.node.reconciler.round());
+        policies
+            .admit(identity, &subject, round)
+            .await
+            .map_err(|error| {
+                CniError::new(
+                    code::TRY_AGAIN_LATER,
+                    "the pod's network policies cannot be put in force",
+                    error.to_string(),
+                )
+            })?;
+        if !self.node.reconciler.egress.is_in_force() {
+            return Err(CniError::new(
+                code::TRY_AGAIN_LATER,
+                "the pod's egress policies cannot be put in force",
+                "the kernel does not take their entries; see the agent's log",
+            ));
+        }
+        // A pod should start on maps that are full. If that takes too long, it starts anyway.
+        let mut is_taking_over = self.node.signals.is_taking_over.subscribe();
+        let over = is_taking_over.wait_for(|is_taking_over| !is_taking_over);
+        let _ = tokio::time::timeout(TAKE_OVER_WAIT, over).await;
+        let resolvers = self.resolvers().await;
+        let underlay = self.node.signals.underlay.borrow().clone();
+        // Packets that go to the device in user space should fit into one call there.
+        let mtu = usize::try_from(underlay.wireguard_mtu).unwrap_or(usize::MAX);
+        let is_encrypted = self.node.config.encryption.is_on();
+        let segments_max = is_encrypted.then(|| segments_per_call(mtu));
+        let request = AddRequest {
+            network: request.network.clone(),
+            limits: limits(request.bandwidth),
+            host_ports,
+            attachment: attachment(request),
+            netns: request.netns.clone(),
+            workload: workload.clone(),
+            identity,
+            mtu: underlay.pod_mtu,
+            segments_max,
+        };
+        let (queue, endpoints) = (Arc::clone(&self.queue), Arc::clone(&self.endpoints));
+        let endpoint = Self::to_its_end(async move {
+            queue.drop_before_add(&request.attachment).await;
+            endpoints.add(request).await
+        })
+        .await?;
+        // The labels may have changed during the waits above, when this pod was no endpoint yet.
+        let now = self.workloads.identity_of(&workload);
+        if now.is_some_and(|now| now != identity) {
+            self.node.reconciler.workload_changes.send_replace(());
+        }
+        info!(
+            workload = %format!("{}/{}", endpoint.namespace, endpoint.name),
+            container = endpoint.attachment.container_id,
+            addresses = ?endpoint.addresses,
+            "endpoint attached"
+        );
+        let dns = pod_dns(&endpoint.namespace, &resolvers);
+        Ok(CniAddResponse {
+            dns,
+            ..response(&endpoint, &facts)
+        })
+    }
+
+    /// Returns the addresses on which this node answers names. The task that listens may only just have started.
+    async fn resolvers(&self) -> Vec<IpAddr> {
+        let mut resolvers = self.node.signals.resolvers.subscribe();
+        let known = resolvers.wait_for(Option::is_some);
+        match tokio::time::timeout(RESOLVERS_WAIT, known).await {
+            Ok(Ok(resolvers)) => resolvers.clone().unwrap_or_default(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Returns the entries for a pod's `resolv.conf`. A restarting agent gives no answer for about a second. With these
+/// options, resolvers in programs ask again each second, five times.
+fn pod_dns(namespace: &str, resolvers: &[IpAddr]) -> Option<CniDns> {
+    (!resolvers.is_empty()).then(|| CniDns {
+        nameservers: resolvers.iter().map(IpAddr::to_string).collect(),
+        search: vec![
+            format!("{namespace}.svc.{MESH_DOMAIN}"),
+            format!("svc.{MESH_DOMAIN}"),
+        ],
+        options: vec!["timeout:1".to_owned(), "attempts:5".to_owned()],
+    })
+}
+
+fn attachment(request: &CniRequest) -> Attachment {
+    Attachment {
+        container_id: request.container_id.clone(),
+        ifname: request.ifname.clone(),
+    }
+}
+
+fn response(endpoint: &StoredEndpoint, facts: &NodeFacts) -> CniAddResponse {
+    let mut ipam = Ipam::default();
+    ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
+    let routers = ipam.routers();
+    let router_of = |ip: &IpAddr| {
+        let router = routers.iter().find(|r| r.is_ipv4() == ip.is_ipv4());
+        router.map(ToString::to_string).unwrap_or_default()
+    };
+    CniAddResponse {
+        addresses: endpoint
+            .addresses
+            .iter()
+            .map(|ip| CniAddress {
+                address: format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 }),
+                gateway: router_of(ip),
+            })
+            .collect(),
+        host_interface: endpoint.host_interface.clone(),
+        host_mac: mac(endpoint.host_mac),
+        container_mac: mac(endpoint.pod_mac),
+        mtu: endpoint.mtu,
+        routes: endpoint
+            .addresses
+            .iter()
+            .map(|ip| CniRoute {
+                destination: if ip.is_ipv4() { "0.0.0.0/0" } else { "::/0" }.to_owned(),
+                gateway: router_of(ip),
+            })
+            .collect(),
+        dns: None,
+    }
+}
+
+/// Parses a hardware address; `None` if the text is not one.
+fn bytes_of_mac(text: &str) -> Option<[u8; 6]> {
+    let bytes: Result<Vec<u8>, _> = text
+        .split(':')
+        .map(|byte| u8::from_str_radix(byte, 16))
+        .collect();
+    bytes.ok()?.try_into().ok()
+}
+
+fn limits(bandwidth: Option<CniBandwidth>) -> Limits {
+    let wanted = bandwidth.unwrap_or_default();
+    let rate = |bits_per_second: u64, burst_bits: u64| {
+        (bits_per_second != 0).then(|| Rate {
+            bytes_per_second: (bits_per_second / 8).max(1),
+            burst_bytes: burst_bits / 8,
+        })
+    };
+    Limits {
+        sends: rate(wanted.egress_bits_per_second, wanted.egress_burst_bits),
+        receives: rate(wanted.ingress_bits_per_second, wanted.ingress_burst_bits),
+    }
+}
+
+fn mac(bytes: [u8; 6]) -> String {
+    bytes.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// Converts one of our errors to the specification's code.
+fn cni_error(error: &EndpointError) -> CniError {
+    let (code, msg) = match error {
+        EndpointError::Ipam(IpamError::Exhausted { .. }) => {
+            (code::ADDRESSES_EXHAUSTED, "no address is left")
+        }
+        EndpointError::Ipam(IpamError::NoRange) => {
+            (code::TRY_AGAIN_LATER, "this node has no pod CIDR yet")
+        }
+        EndpointError::Netlink(_) | EndpointError::Datapath(_) => {
+            (code::KERNEL, "the container's network cannot be set up")
+        }
+        EndpointError::State(_) => (code::IO_FAILURE, "the agent's state cannot be stored"),
+        EndpointError::PortTaken { .. } => (code::PORT_TAKEN, "a port of the host is taken"),
+        EndpointError::Unknown(_) => (code::UNKNOWN_CONTAINER, "the container is not attached"),
+        EndpointError::Changed(_) => (
+            code::CHECK_FAILED,
+            "the container's network was changed after the ADD",
+        ),
+    };
+    CniError::new(code, msg, error.to_string())
+}
+
+fn status(error: &CniError) -> Status {
+    let details = WireError {
+        code: error.code,
+        msg: error.msg.clone(),
+        details: error.details.clone(),
+    };
+    let code = match error.code {
+        code::TRY_AGAIN_LATER | code::NOT_AVAILABLE => Code::Unavailable,
+        _ => Code::Internal,
+    };
+    Status::with_details(code, error.to_string(), details.encode_to_vec().into())
+}
+
+#[tonic::async_trait]
+impl Cni for CniService {
+    async fn add(&self, request: Request<CniRequest>) -> Result<Response<CniAddResponse>, Status> {
+        let request = request.into_inner();
+        let result = self.attach(&request).await;
+        self.outcome("ADD", &attachment(&request), result)
+    }
+
+    async fn del(&self, request: Request<CniRequest>) -> Result<Response<CniDelResponse>, Status> {
+        let attachment = attachment(&request.into_inner());
+        let gone = attachment.clone();
+        let endpoints = Arc::clone(&self.endpoints);
+        let result = Self::to_its_end(async move { endpoints.del(&gone).await }).await;
+        if result.is_ok() {
+            info!(container = attachment.container_id, "endpoint detached");
+        }
+        let result = result.map(|()| CniDelResponse {});
+        self.outcome("DEL", &attachment, result)
+    }
+
+    async fn check(
+        &self,
+        request: Request<CniCheckRequest>,
+    ) -> Result<Response<CniCheckResponse>, Status> {
+        let request = request.into_inner();
+        let call = request.attachment.unwrap_or_default();
+        let attachment = attachment(&call);
+        // An unreadable address is none of the container's.
+        let addresses: Result<Vec<IpAddr>, _> = request
+            .addresses
+            .iter()
+            .map(|text| text.split('/').next().unwrap_or_default().parse())
+            .collect();
+        let result = match addresses {
+            Ok(addresses) => self
+                .endpoints
+                .check(
+                    &attachment,
+                    &call.netns,
+                    &addresses,
+                    bytes_of_mac(&request.mac),
+                )
+                .await
+                .map(|()| CniCheckResponse {})
+                .map_err(|error| cni_error(&error)),
+            Err(error) => Err(CniError::new(
+                code::INVALID_CONFIG,
+                "prevResult has an invalid address",
+                format!("{error}: {:?}", request.addresses),
+            )),
+        };
+        self.outcome("CHECK", &attachment, result)
+    }
+
+    async fn gc(&self, request: Request<CniGcRequest>) -> Result<Response<CniGcResponse>, Status> {
+        let CniGcRequest {
+            valid_attachments,
+            network,
+        } = request.into_inner();
+        let valid: HashSet<Attachment> = valid_attachments
+            .into_iter()
+            .map(|a| Attachment {
+                container_id: a.container_id,
+                ifname: a.ifname,
+            })
+            .collect();
+        let endpoints = Arc::clone(&self.endpoints);
+        let result = Self::to_its_end(async move { endpoints.gc(&network, &valid).await })
+            .await
+            .map(|removed| CniGcResponse { removed });
+        self.outcome(
+            "GC",
+            &Attachment {
+                container_id: String::new(),
+                ifname: String::new(),
+            },
+            result,
+        )
+    }
+
+    async fn status(
+        &self,
+        _: Request<CniStatusRequest>,
+    ) -> Result<Response<CniStatusResponse>, Status> {
+        let result = self
+            .facts()
+            .map(|_| CniStatusResponse {})
+            .map_err(|error| CniError::new(code::NOT_AVAILABLE, error.msg, error.details));
+        self.outcome(
+            "STATUS",
+            &Attachment {
+                container_id: String::new(),
+                ifname: String::new(),
+            },
+            result,
+        )
+    }
+}

@@ -1,0 +1,79 @@
+//! Follows the addresses of the cluster's servers. Servers may move or get replicas, and the agent finds them without a
+//! restart.
+
+use std::time::Duration;
+
+use clustermesh_client::{Client, ClientConfig};
+use tracing::{info, warn};
+
+use crate::base::config::Config;
+
+/// Interval at which the configuration is read.
+const READ_EVERY: Duration = Duration::from_secs(10);
+
+/// Makes the client use the endpoints that the configuration file names at present. Never returns.
+pub async fn follow(config: &Config, client: &Client) {
+    let mut known = config.client();
+    let mut last = String::new();
+    loop {
+        tokio::time::sleep(READ_EVERY).await;
+        let read = tokio::task::block_in_place(|| read_again(config, client, &mut known));
+        let fault = read.map_or_else(|error| format!("{error:#}"), |()| String::new());
+        if !fault.is_empty() && fault != last {
+            warn!(
+                fault,
+                "cannot reload server.endpoints from the configuration; keeping the previous ones"
+            );
+        }
+        last = fault;
+    }
+}
+
+fn read_again(config: &Config, client: &Client, known: &mut ClientConfig) -> anyhow::Result<()> {
+    let new = Config::load(&config.file)?;
+    let wanted = new.client();
+    // A change of cluster or certificates needs a restart. The new endpoints belong to that change, so they are not
+    // used before.
+    let is_same = new.cluster == config.cluster
+        && wanted.tls == known.tls
+        && wanted.server_name == known.server_name;
+    if is_same && wanted.endpoints != known.endpoints {
+        client.set_endpoints(wanted.endpoints.clone())?;
+        info!(endpoints = ?wanted.endpoints, "server.endpoints has changed; using the new servers");
+        *known = wanted;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn changed_endpoints_are_used_and_those_of_another_cluster_are_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("node.toml");
+        let write = |cluster: &str, endpoint: &str| {
+            let text = format!(
+                "node = \"n1\"\ncluster = \"{cluster}\"\n[server]\nendpoints = [\"{endpoint}\"]\n"
+            );
+            std::fs::write(&path, text).unwrap();
+        };
+        write("a", "http://127.0.0.1:1");
+        let config = Config::load(&path).unwrap();
+        let client = Client::new(&config.client()).unwrap();
+        let mut known = config.client();
+        let mut read_again = || read_again(&config, &client, &mut known);
+        write("a", "http://127.0.0.1:2");
+        read_again().unwrap();
+        assert_eq!(client.endpoint(), "http://127.0.0.1:2");
+        write("b", "http://127.0.0.1:3");
+        read_again().unwrap();
+        // This would be clear text to another machine.
+        write("a", "http://192.0.2.1:4");
+        assert!(read_again().is_err());
+        std::fs::remove_file(&path).unwrap();
+        assert!(read_again().is_err());
+        assert_eq!(client.endpoint(), "http://127.0.0.1:2");
+    }
+}

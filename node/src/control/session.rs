@@ -1,0 +1,504 @@
+//! The session with the cluster's server. This node writes to the mesh only through it.
+
+mod beats;
+mod claims;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clustermesh_api::address::parse_cidr;
+use clustermesh_api::manifest::POLICY_LEVEL;
+use clustermesh_api::v1::session_request::Message as Request;
+use clustermesh_api::v1::session_response::Message as Response;
+use clustermesh_api::v1::{
+    EgressReport, EndpointReadiness, Heartbeat, Hello, PolicyReport, ReportApplied,
+    ReportReadiness, SendingReport, Welcome, WireguardKeys,
+};
+use clustermesh_client::{Client, NodeSession};
+use clustermesh_ebpf::abi::LAYOUT_VERSION;
+use clustermesh_process::Drain;
+use ipnetwork::IpNetwork;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::base::config::encryption::Switch;
+use crate::base::config::{Config, PolicyMode};
+use crate::base::metrics::label;
+use crate::base::state::NodeFacts;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Applied;
+use crate::encryption::Encryption;
+use crate::endpoints::Endpoints;
+use crate::endpoints::readiness::{AddressReadiness, Prober, port_readiness};
+use crate::flows::hubble::Summary;
+use crate::health::reachability;
+use crate::kernel::host::{Underlay, own_addresses, remember_session};
+use beats::Beats;
+use claims::Claims;
+
+/// Shortest time between two reports of applied revisions.
+const REPORT_EVERY: Duration = Duration::from_millis(50);
+/// Interval at which the server learns who spoke to whom.
+const FLOWS_REPORTED_EVERY: Duration = Duration::from_secs(10);
+/// The same for each cluster that a report names. It names all of them, and in a large mesh one changes all the time.
+const REPORT_EVERY_PER_CLUSTER: Duration = Duration::from_millis(2);
+/// Time limit for the server's Welcome.
+const WELCOME_WAIT: Duration = Duration::from_secs(10);
+/// Shortest pause before a new session.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// Longest pause before a new session.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Interval at which refused claims are made again.
+const CLAIMS_RETRIED_EVERY: Duration = Duration::from_secs(1);
+/// Interval of heartbeats while this node is an egress gateway with shared addresses. Their answers let it keep these.
+const LEASE_ASKED_EVERY: Duration = Duration::from_secs(1);
+
+/// Reason why other nodes must not choose a machine in reduced mode as an egress gateway.
+const NO_GATEWAY: &str = "its kernel takes no programs from the agent";
+
+/// Identifiers that stay the same in all sessions of this run.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// Id of this boot of the machine.
+    pub boot_id: String,
+    /// Id of this run of the agent.
+    pub instance_id: String,
+}
+
+/// The sources of the session's reports, and the receivers of the server's messages.
+#[derive(Clone)]
+pub struct Handles {
+    /// This node.
+    pub node: Node,
+    /// The endpoints that the session claims.
+    pub endpoints: Arc<Endpoints>,
+    /// Readiness of their ports.
+    pub prober: Arc<Prober>,
+    /// Keys and devices; `None` if nothing is encrypted.
+    pub encryption: Option<Arc<Encryption>>,
+    /// Sums of the node's flows; `None` if it records none.
+    pub flows: Option<Summary>,
+}
+
+impl Handles {
+    fn announcement(&self) -> Option<WireguardKeys> {
+        self.encryption.as_ref().map(|e| e.announcement())
+    }
+}
+
+/// Keeps a session open until the drain.
+pub async fn run(handles: Handles, client: Client, identity: Identity, drain: Drain) {
+    let node = &handles.node;
+    let mut backoff = BACKOFF_MIN;
+    let mut last = String::new();
+    loop {
+        let started = Instant::now();
+        let ended = tokio::select! {
+            ended = serve(&handles, &client, &identity) => ended,
+            () = drain.draining() => return,
+        };
+        let was_open = node.signals.connected.send_replace(false);
+        node.metrics
+            .reconnects
+            .get_or_create(&label("stream", "session"))
+            .inc();
+        if let Err(error) = ended {
+            let text = format!("{error:#}");
+            node.signals.server_problem.send_replace(text.clone());
+            // A failure that repeats every second is logged only once.
+            if was_open || text != last {
+                warn!(
+                    error = text,
+                    "not connected to the server; connecting; pods keep their network meanwhile"
+                );
+            }
+            last = text;
+        }
+        if started.elapsed() > BACKOFF_MAX {
+            backoff = BACKOFF_MIN;
+        }
+        // The random part spreads the agents' connections when a cluster's server comes back.
+        let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = drain.draining() => return,
+        }
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}
+
+async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyhow::Result<()> {
+    let node = &handles.node;
+    let mut underlay = node.signals.underlay.subscribe();
+    let mut announcements = node.signals.announcements.subscribe();
+    announcements.mark_unchanged();
+    let mut egress = node.signals.egress.subscribe();
+    let egress_report = egress.borrow_and_update().clone();
+    let keys = handles.announcement();
+    let (underlay_addresses, device_address, devices) = {
+        let underlay = underlay.borrow_and_update();
+        let devices = underlay.device_names();
+        (underlay.address_texts(), underlay.device_address, devices)
+    };
+    // Running pods have addresses from the first ranges.
+    let mut pod_cidrs_held = handles.endpoints.cidrs_held().await;
+    pod_cidrs_held.extend(node.config.pod_cidrs.iter().map(ToString::to_string));
+    let local_addresses: Vec<String> = match node.config.machine {
+        Some(_) => own_addresses().iter().map(ToString::to_string).collect(),
+        // A load balancer may hide a node's address from the server. Other nodes still reach it there.
+        None => Vec::new(),
+    };
+    let reduced = node.signals.reduced.borrow().is_some();
+    let egress_report = if reduced {
+        Some(EgressReport {
+            fault: NO_GATEWAY.to_owned(),
+            ..EgressReport::default()
+        })
+    } else {
+        egress_report
+    };
+    let hello = Hello {
+        node: node.config.node.clone(),
+        boot_id: identity.boot_id.clone(),
+        underlay_addresses,
+        labels: node.config.labels.clone().into_iter().collect(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        map_layout_version: LAYOUT_VERSION,
+        session_ttl_seconds: node.config.session_ttl_seconds,
+        pod_cidrs_held,
+        instance_id: identity.instance_id.clone(),
+        wireguard: keys.clone(),
+        tunnel_port: node.config.tunnel_port.into(),
+        local_addresses,
+        device_address: device_address.map_or_else(String::new, |ip| ip.to_string()),
+        egress: egress_report,
+        reduced,
+    };
+    let mut session = client.node_session(hello).await?;
+    let welcome = tokio::time::timeout(WELCOME_WAIT, welcome(&mut session))
+        .await
+        .context("the server does not answer the Hello")??;
+    let facts = facts(node, &welcome)?;
+    let ttl = match welcome.session_ttl_seconds {
+        0 => node.config.session_ttl_seconds,
+        granted => granted,
+    };
+    info!(
+        cluster = welcome.cluster,
+        pod_cidr_v4 = welcome.pod_cidr_v4,
+        pod_cidr_v6 = welcome.pod_cidr_v6,
+        ttl_seconds = ttl,
+        "session open"
+    );
+    node.signals.facts.send_if_modified(|held| {
+        let changed = held.as_ref() != Some(&facts);
+        *held = Some(facts);
+        changed
+    });
+    node.signals.server_problem.send_replace(String::new());
+    node.signals.connected.send_replace(true);
+    if node.config.machine.is_some() {
+        let path = node.config.last_session_file();
+        remember_session(&path, &identity.instance_id, &devices);
+    }
+    let beat = Duration::from_secs(u64::from(ttl)) / 3;
+    let beats = Beats::new(welcome.answers_heartbeats);
+    let news = News {
+        underlay,
+        announcements,
+        egress,
+        keys,
+    };
+    talk(handles, session, (beat, beats), news).await
+}
+
+/// Changes that require another Hello.
+struct News {
+    underlay: watch::Receiver<Underlay>,
+    announcements: watch::Receiver<()>,
+    egress: watch::Receiver<Option<EgressReport>>,
+    /// The keys in the last Hello.
+    keys: Option<WireguardKeys>,
+}
+
+async fn welcome(session: &mut NodeSession) -> anyhow::Result<Welcome> {
+    let first = session
+        .responses
+        .next()
+        .await?
+        .context("the server ended the session")?;
+    match first.message {
+        Some(Response::Welcome(welcome)) => Ok(welcome),
+        Some(Response::Refused(refused)) => bail!(
+            "the server refuses this node ({:?}): {}",
+            refused.reason(),
+            refused.message
+        ),
+        _ => bail!("the server's first answer is no Welcome"),
+    }
+}
+
+fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
+    if welcome.cluster != node.config.cluster {
+        bail!(
+            "the server is of cluster {:?}, this node of {:?}: check server.endpoints",
+            welcome.cluster,
+            node.config.cluster
+        );
+    }
+    let one = |text: &str| -> anyhow::Result<Option<IpNetwork>> {
+        if text.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(parse_cidr(text).context("pod CIDR of the Welcome")?))
+    };
+    let all = |texts: &[String], what: &'static str| {
+        let cidrs = texts.iter().map(|text| parse_cidr(text).context(what));
+        cidrs.collect::<anyhow::Result<Vec<_>>>()
+    };
+    Ok(NodeFacts {
+        cluster_id: u16::try_from(welcome.cluster_id).context("cluster id of the Welcome")?,
+        max_connected_clusters: welcome.max_connected_clusters,
+        pod_cidr_v4: one(&welcome.pod_cidr_v4)?,
+        pod_cidr_v6: one(&welcome.pod_cidr_v6)?,
+        cluster_pod_cidrs: all(
+            &welcome.cluster_pod_cidrs,
+            "cluster pod CIDR of the Welcome",
+        )?,
+        service_cidrs: all(&welcome.service_cidrs, "service CIDR of the Welcome")?,
+    })
+}
+
+async fn talk(
+    handles: &Handles,
+    session: NodeSession,
+    (beat, mut sent): (Duration, Beats),
+    mut news: News,
+) -> anyhow::Result<()> {
+    let NodeSession {
+        sender,
+        mut responses,
+    } = session;
+    let node = &handles.node;
+    let mut claims = Claims::default();
+    let mut endpoints = handles.endpoints.watch();
+    let present = endpoints.borrow_and_update().clone();
+    sender.send(claims.sync(&present)).await?;
+    // A new session starts without the earlier reports.
+    handles.prober.take_changes();
+    if let Some(report) = readiness(&mut claims, handles.prober.all()) {
+        sender.send(report).await?;
+    }
+    let mut applied = node.reconciler.applied.subscribe();
+    applied.mark_changed();
+    let mut applied_waits = false;
+    let mut next_report = Instant::now();
+    let mut beats = ticks::every(beat);
+    let mut retries = ticks::every(CLAIMS_RETRIED_EVERY);
+    let mut flow_reports = ticks::every(FLOWS_REPORTED_EVERY);
+    // The server counts a report for the present minute. Flows from the time without a session do not belong there.
+    drop(handles.flows.as_ref().and_then(Summary::take));
+    let mut leases = ticks::every(LEASE_ASKED_EVERY);
+    loop {
+        tokio::select! {
+            response = responses.next() => {
+                let response = response?.context("the server ended the session")?;
+                if let Some(Response::Heartbeat(beat)) = &response.message {
+                    if let Some(at) = sent.answered(beat.number) {
+                        node.signals.answered.send_replace(Some(at));
+                    }
+                    continue;
+                }
+                claims.answer(response.message);
+                node.signals.registered.send_modify(|held| held.clone_from(claims.stored()));
+            }
+            Ok(()) = news.announcements.changed() => {
+                let keys = handles.announcement();
+                if keys != news.keys {
+                    info!("WireGuard keys have changed; reconnecting to the server to report them");
+                    return Ok(());
+                }
+            }
+            Ok(()) = news.egress.changed() => {
+                info!("this node's abilities as an egress gateway have changed; reconnecting to report them");
+                return Ok(());
+            }
+            Ok(()) = news.underlay.changed() => {
+                info!("the underlay has changed; reconnecting to the server to report it");
+                return Ok(());
+            }
+            () = beats.tick() => sender.send(Request::Heartbeat(Heartbeat::default())).await?,
+            () = leases.tick() => {
+                if node.reconciler.egress.needs_lease() {
+                    let now = Instant::now().into_std();
+                    match sent.send(now) {
+                        Some(beat) => sender.send(Request::Heartbeat(beat)).await?,
+                        None => {
+                            node.signals.answered.send_replace(Some(now));
+                        }
+                    }
+                }
+            }
+            changed = endpoints.changed() => {
+                changed.context("the agent ends")?;
+                let present = endpoints.borrow_and_update().clone();
+                for request in claims.update(&present) {
+                    sender.send(request).await?;
+                }
+            }
+            () = retries.tick() => {
+                claims.forget_refused();
+                let present = endpoints.borrow().clone();
+                for request in claims.update(&present) {
+                    sender.send(request).await?;
+                }
+                // Without it, backends that started while the server was away would never count as ready.
+                for report in missing_readiness(&mut claims, || handles.prober.all()) {
+                    sender.send(report).await?;
+                }
+            }
+            () = flow_reports.tick() => {
+                if let Some(report) = handles.flows.as_ref().and_then(Summary::take) {
+                    sender.send(Request::ReportFlows(report)).await?;
+                }
+            }
+            () = handles.prober.changed.notified() => {
+                if let Some(report) = readiness(&mut claims, handles.prober.take_changes()) {
+                    sender.send(report).await?;
+                }
+            }
+            changed = applied.changed(), if !applied_waits => {
+                changed.context("the agent ends")?;
+                applied_waits = true;
+            }
+            () = tokio::time::sleep_until(next_report), if applied_waits => {
+                applied_waits = false;
+                let mut report = report(&applied.borrow_and_update());
+                next_report = Instant::now() + report_pause(report.sources.len());
+                report.encryption = handles.encryption.as_ref().map(|e| e.report().summary());
+                let interval_ms = node.config.node_probe_interval_ms;
+                report.reachability =
+                    reachability::report(interval_ms, &node.signals, &node.reconciler);
+                report.sending = Some(sending(&node.config));
+                report.policies = Some(policies(&node.config));
+                sender.send(Request::ReportApplied(report)).await?;
+            }
+        }
+    }
+}
+
+/// Returns the shortest pause after a report that names so many clusters.
+fn report_pause(clusters: usize) -> Duration {
+    let clusters = u32::try_from(clusters).unwrap_or(u32::MAX);
+    REPORT_EVERY.max(REPORT_EVERY_PER_CLUSTER.saturating_mul(clusters))
+}
+
+fn report(applied: &Applied) -> ReportApplied {
+    ReportApplied {
+        sources: applied.source_revisions(),
+        refused_records: applied.refused_records(),
+        encryption: None,
+        reachability: None,
+        sending: None,
+        policies: None,
+    }
+}
+
+/// Returns how this node enforces network policies.
+fn policies(config: &Config) -> PolicyReport {
+    PolicyReport {
+        for_node: config.policies_for_node,
+        on_trial: config.policy_mode == PolicyMode::Audit,
+        level: POLICY_LEVEL,
+        host_firewall: config.host_firewall,
+    }
+}
+
+/// Returns how this node is configured to send to others.
+fn sending(config: &Config) -> SendingReport {
+    let encryption = &config.encryption;
+    let clusters = encryption.clusters.iter();
+    SendingReport {
+        routing: config.routing.name().to_owned(),
+        encryption: encryption.mode.name().to_owned(),
+        clusters: clusters
+            .map(|(cluster, switch)| (cluster.clone(), *switch == Switch::On))
+            .collect(),
+        strict: encryption.strict,
+    }
+}
+
+fn readiness(claims: &mut Claims, changes: Vec<AddressReadiness>) -> Option<Request> {
+    if changes.is_empty() {
+        return None;
+    }
+    let addresses = changes.iter().map(|(address, _)| *address).collect();
+    Some(Request::ReportReadiness(ReportReadiness {
+        request_id: claims.readiness_request(addresses),
+        endpoints: changes
+            .into_iter()
+            .map(|(address, ports)| EndpointReadiness {
+                address: address.to_string(),
+                ports: port_readiness(&ports),
+            })
+            .collect(),
+    }))
+}
+
+/// Returns a report for each address whose readiness the server has refused.
+fn missing_readiness(
+    claims: &mut Claims,
+    all: impl FnOnce() -> Vec<AddressReadiness>,
+) -> Vec<Request> {
+    let missing = claims.take_lacks_readiness();
+    if missing.is_empty() {
+        return Vec::new();
+    }
+    let all = all().into_iter();
+    all.filter(|(address, _)| missing.contains(address))
+        .filter_map(|one| readiness(claims, vec![one]))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use clustermesh_api::v1::Refused;
+
+    use super::*;
+
+    #[test]
+    fn an_address_that_the_server_does_not_know_holds_up_no_other() {
+        let all = || {
+            let addresses = [4, 5].map(|number| IpAddr::from([10, 1, 0, number]));
+            addresses.map(|address| (address, Vec::new())).to_vec()
+        };
+        let mut claims = Claims::default();
+        assert!(readiness(&mut claims, all()).is_some());
+        claims.answer(Some(Response::Refused(Refused {
+            request_id: 1,
+            reason: 2,
+            message: "node n1 has no endpoint 10.1.0.4".to_owned(),
+        })));
+        let reports = missing_readiness(&mut claims, all);
+        let reported: Vec<_> = reports
+            .iter()
+            .map(|request| match request {
+                Request::ReportReadiness(report) => report.endpoints.len(),
+                _ => 0,
+            })
+            .collect();
+        assert_eq!(reported, [1, 1]);
+        assert!(missing_readiness(&mut claims, all).is_empty());
+    }
+
+    #[test]
+    fn reports_that_name_many_clusters_are_rarer() {
+        assert_eq!(report_pause(2), REPORT_EVERY);
+        assert_eq!(report_pause(250), Duration::from_millis(500));
+    }
+}

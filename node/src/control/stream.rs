@@ -1,0 +1,451 @@
+//! The agents' stream. It brings records and watermarks into the model, and resumes where it broke off.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use clustermesh_api::etcd::mvcc::event::EventType;
+use clustermesh_api::v1::agent_watch_response::Message;
+use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
+use clustermesh_client::Client;
+use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::progress::Position;
+use clustermesh_node_core::records::ClusterName;
+use clustermesh_node_core::{ABSENCE_GRACE_MS, Model};
+use clustermesh_process::{Drain, Heartbeat};
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::workloads::Workloads;
+use crate::base::metrics::{Metrics, label};
+use crate::base::state::StateFiles;
+use crate::base::ticks;
+use crate::contract::reconciler::{RETRY_AFTER, Reconciler};
+use crate::endpoints::Endpoints;
+
+/// Limit of messages that are handled before the maps are written.
+const MESSAGES_PER_ROUND_MAX: usize = 256;
+/// Shortest pause before a new connection.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// Longest pause before a new connection.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Time limit for the server's first message.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// Interval at which a quiet stream shows that it is alive. It then also checks for incomplete rounds of other tasks.
+const BEAT_EVERY: Duration = Duration::from_secs(5);
+/// Shortest time between two writes of the known workloads to disk.
+const WORKLOADS_STORED_EVERY: Duration = Duration::from_secs(1);
+
+/// Receivers of the records and of everything that follows from them.
+#[derive(Clone)]
+pub struct Sinks {
+    /// The model and the maps.
+    pub reconciler: Arc<Reconciler>,
+    /// The known workloads, which are stored for the next start.
+    pub workloads: Arc<Workloads>,
+    /// The endpoints, whose identities follow their workloads.
+    pub endpoints: Arc<Endpoints>,
+    /// State folder, which records the store that the kernel's entries are from.
+    pub files: Arc<StateFiles>,
+    /// Counters.
+    pub metrics: Metrics,
+}
+
+/// Follows the server's records.
+pub struct Follower {
+    sinks: Sinks,
+    client: Client,
+    decoder: Decoder,
+    cluster: ClusterName,
+    store_id: u64,
+    revision: i64,
+    listing: bool,
+    /// Id of the store that the kernel's entries are from, if it is known.
+    held_store: Option<u64>,
+    /// True if the kernel has entries, in maps of this layout or another.
+    over_entries: bool,
+    /// Clusters whose records the server copies, if it reports them.
+    peers: Option<Vec<ClusterName>>,
+    /// With more pods in other clusters, the server may leave out their addresses; 0 = it may not.
+    remote_pods_max: u32,
+    /// The records lack such addresses.
+    lacks_remote_pods: bool,
+    /// Outlives each stream, so that a change in its last moment is not missed.
+    workload_changes: watch::Receiver<()>,
+    /// True while pods may have identities that their workloads have no more.
+    has_old_identities: bool,
+    /// Time at which changed workloads are stored.
+    store_due: Option<tokio::time::Instant>,
+    heartbeat: Heartbeat,
+    started: Instant,
+}
+
+impl Follower {
+    /// Creates a follower that has read nothing yet. With `over_entries`, the kernel has entries, which are from
+    /// `held_store`.
+    #[must_use]
+    pub fn new(
+        sinks: Sinks,
+        client: Client,
+        cluster: ClusterName,
+        decoder: Decoder,
+        held_store: Option<u64>,
+        over_entries: bool,
+        heartbeat: Heartbeat,
+    ) -> Self {
+        Self {
+            workload_changes: sinks.reconciler.workload_changes.subscribe(),
+            has_old_identities: false,
+            store_due: None,
+            sinks,
+            client,
+            decoder,
+            cluster,
+            store_id: 0,
+            revision: 0,
+            listing: true,
+            held_store,
+            over_entries,
+            peers: None,
+            remote_pods_max: 0,
+            lacks_remote_pods: false,
+            heartbeat,
+            started: Instant::now(),
+        }
+    }
+
+    /// The same. With more pods than `most` in other clusters, it does without addresses that this node does not need.
+    #[must_use]
+    pub fn with_remote_pods_max(self, most: u32) -> Self {
+        Self {
+            remote_pods_max: most,
+            ..self
+        }
+    }
+
+    /// Follows the records until the drain. A broken stream is opened again.
+    pub async fn run(mut self, drain: Drain) {
+        let mut backoff = BACKOFF_MIN;
+        let mut last = String::new();
+        loop {
+            self.heartbeat.beat();
+            let before = self.revision;
+            let ended = tokio::select! {
+                ended = self.follow() => ended,
+                () = drain.draining() => return,
+            };
+            if let Err(error) = ended {
+                let text = format!("{error:#}");
+                // A failure that repeats every second is logged only once.
+                if text != last || self.revision > before {
+                    warn!(error = text, "record stream broken, connecting again");
+                }
+                last = text;
+            }
+            if self.listing {
+                // After a listing that broke off, nothing is known about the records that were not sent. So it starts
+                // again.
+                self.store_id = 0;
+            }
+            self.sinks
+                .metrics
+                .reconnects
+                .get_or_create(&label("stream", "records"))
+                .inc();
+            if self.revision > before {
+                backoff = BACKOFF_MIN;
+            }
+            // Applies the last messages now, because the server may stay away for long.
+            if !self.listing || self.has_missed() {
+                tokio::task::block_in_place(|| self.sinks.reconciler.round());
+            }
+            if !self.listing && self.workload_changes.has_changed().unwrap_or_default() {
+                self.workload_changes.mark_unchanged();
+                self.follow_workloads().await;
+            }
+            self.store_workloads();
+            // The random part spreads the agents' connections when a cluster's server comes back.
+            let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = drain.draining() => return,
+            }
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Follows the records until the stream breaks, or until everything has to be listed.
+    async fn follow(&mut self) -> anyhow::Result<()> {
+        let resume = if self.store_id == 0 { 0 } else { self.revision };
+        let remote_pods_max = match self.needs_remote_pods() {
+            true => 0,
+            false => self.remote_pods_max,
+        };
+        let watch = self.client.watch_records(AgentWatchRequest {
+            store_id: self.store_id,
+            resume_after_revision: resume,
+            remote_pods_max,
+            lacks_remote_pods: self.lacks_remote_pods,
+            takes_watermarks: true,
+        });
+        let mut stream = tokio::time::timeout(ANSWER_WAIT, watch)
+            .await
+            .context("the server does not answer the request for records")??;
+        let mut beats = ticks::every(BEAT_EVERY);
+        let mut retry = false;
+        let mut policies = self.sinks.reconciler.policies.watch();
+        loop {
+            if self.has_to_list_again() {
+                return Ok(());
+            }
+            let first = tokio::select! {
+                message = stream.next() => Some(message?.context("the server ended the stream")?),
+                () = tokio::time::sleep(RETRY_AFTER), if retry => None,
+                () = beats.tick(), if !retry => {
+                    self.heartbeat.beat();
+                    if !self.has_missed() && !self.has_old_identities {
+                        continue;
+                    }
+                    None
+                }
+                Ok(()) = self.workload_changes.changed(), if !self.listing => {
+                    self.follow_workloads().await;
+                    continue;
+                }
+                // A new pod may have policies that need more records.
+                Ok(()) = policies.changed() => continue,
+                () = until(self.store_due) => {
+                    self.store_workloads();
+                    continue;
+                }
+            };
+            self.heartbeat.beat();
+            if first.is_none() && self.has_old_identities {
+                self.workload_changes.mark_changed();
+            }
+            if let Some(first) = first {
+                self.handle(first)?;
+                for _ in 1..MESSAGES_PER_ROUND_MAX {
+                    match stream.next().now_or_never() {
+                        Some(Ok(Some(message))) => self.handle(message)?,
+                        Some(Ok(None)) => bail!("the server ended the stream"),
+                        Some(Err(error)) => return Err(error.into()),
+                        None => break,
+                    }
+                }
+            }
+            if !self.listing {
+                retry = !tokio::task::block_in_place(|| self.round());
+            }
+        }
+    }
+
+    /// Returns whether the node needs all pods of other clusters, by the records and by the policies in the kernel.
+    fn needs_remote_pods(&self) -> bool {
+        let reconciler = &self.sinks.reconciler;
+        let is_gateway = || reconciler.model().as_ref().is_some_and(Model::is_gateway);
+        reconciler.policies.need_remote_pods() || is_gateway()
+    }
+
+    /// Returns whether the node needs pods of other clusters that the records leave out. The next stream then lists
+    /// them.
+    fn has_to_list_again(&mut self) -> bool {
+        // Without a store, this stream lists everything already. Its first message has not come yet.
+        let is_asked = self.listing || self.store_id == 0;
+        let is_due = self.lacks_remote_pods && !is_asked && self.needs_remote_pods();
+        if is_due {
+            info!("policies need the addresses of all pods in other clusters; listing everything");
+            self.store_id = 0;
+        }
+        is_due
+    }
+
+    /// Does one round of map calls. Returns false if another round is needed without a new message.
+    fn round(&mut self) -> bool {
+        let now_ms = self.now_ms();
+        if let Some(model) = self.sinks.reconciler.model().as_mut() {
+            model.pass_time(now_ms);
+            if model.kept_entries() > 0
+                && let Some(peers) = &self.peers
+            {
+                model.peers_configured(peers);
+            }
+        }
+        let complete = self.sinks.reconciler.round();
+        let (kept, trusted) = match self.sinks.reconciler.model().as_ref() {
+            Some(model) => (model.kept_entries(), model.is_trusted()),
+            None => (0, false),
+        };
+        let kept_before = self
+            .sinks
+            .metrics
+            .kept_entries
+            .set(i64::try_from(kept).unwrap_or(i64::MAX));
+        if kept > 0 && kept_before == 0 {
+            warn!(
+                entries = kept,
+                store_id = format!("{:x}", self.store_id),
+                "the server has a new store that does not list these kernel entries; keeping other clusters' until their copy is \
+                 complete or they are removed from the server's configuration, and own ones for {} s",
+                ABSENCE_GRACE_MS / 1000
+            );
+        }
+        if complete && trusted && self.held_store != Some(self.store_id) {
+            match self.sinks.files.store_store_id(self.store_id) {
+                Ok(()) => {
+                    self.held_store = Some(self.store_id);
+                    self.over_entries = true;
+                }
+                Err(error) => {
+                    warn!(%error, "cannot store the id of the server's store for the next start");
+                }
+            }
+        }
+        complete && (trusted || !self.distrusts())
+    }
+
+    /// Returns whether the last round of any task could not complete.
+    fn has_missed(&self) -> bool {
+        self.sinks.reconciler.has_missed()
+    }
+
+    /// Returns whether the kernel's entries are from another store than the server's.
+    fn distrusts(&self) -> bool {
+        self.over_entries && self.held_store != Some(self.store_id)
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Stores the workloads, if they have changed since the last time.
+    fn store_workloads(&mut self) {
+        if self.store_due.take().is_some()
+            && let Err(error) = tokio::task::block_in_place(|| self.sinks.workloads.store())
+        {
+            warn!(
+                %error,
+                "cannot store the workloads; a start without the server would use an older list"
+            );
+        }
+    }
+
+    /// Gives pods the identities that their workloads have now.
+    async fn follow_workloads(&mut self) {
+        let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
+        self.store_due.get_or_insert(due);
+        let Sinks {
+            endpoints,
+            workloads,
+            ..
+        } = &self.sinks;
+        let refreshed = endpoints
+            .refresh_identities(|name| workloads.identity_of(name))
+            .await;
+        let has_failed_before = std::mem::replace(&mut self.has_old_identities, refreshed.is_err());
+        if let Err(error) = refreshed
+            && !has_failed_before
+        {
+            warn!(%error, "cannot update the identities of this node's pods; retrying");
+        }
+    }
+
+    fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
+        let now_ms = self.now_ms();
+        let mut guard = self.sinks.reconciler.model();
+        let Some(model) = guard.as_mut() else {
+            bail!("internal error: records arrived before the agent was ready for them");
+        };
+        let mut take = |key: &[u8], value: Option<&[u8]>| match self.decoder.decode(key, value) {
+            Ok(change) => model.apply(change),
+            Err(refusal) => model.refused().record(refusal),
+        };
+        match message.message {
+            Some(Message::Start(start)) => {
+                if start.cluster != *self.cluster {
+                    bail!(
+                        "the server is of cluster {:?}, this node of {:?}: check server.endpoints",
+                        start.cluster,
+                        self.cluster
+                    );
+                }
+                info!(
+                    store_id = format!("{:x}", start.store_id),
+                    full = start.full_listing,
+                    lacks_remote_pods = start.lacks_remote_pods,
+                    "following records"
+                );
+                self.store_id = start.store_id;
+                self.peers = start.peers_known.then(|| {
+                    start
+                        .peers
+                        .iter()
+                        .map(|peer| peer.as_str().into())
+                        .collect()
+                });
+                let peers = self.peers.as_ref();
+                model.set_configured_peers(peers.map(|peers| peers.iter().cloned().collect()));
+                if start.full_listing {
+                    model.begin_listing();
+                    model.set_lacks_remote_pods(start.lacks_remote_pods);
+                    self.lacks_remote_pods = start.lacks_remote_pods;
+                    if self.over_entries && self.held_store != Some(start.store_id) {
+                        model.distrust_absence(now_ms);
+                    }
+                    self.listing = true;
+                    self.revision = 0;
+                }
+            }
+            Some(Message::Listing(listing)) => {
+                for kv in &listing.kvs {
+                    take(&kv.key, Some(&kv.value));
+                }
+                if listing.last {
+                    model.end_listing();
+                    self.listing = false;
+                    self.revision = listing.revision;
+                }
+            }
+            Some(Message::Events(events)) => {
+                for event in &events.events {
+                    let Some(kv) = &event.kv else { continue };
+                    let put = event.r#type() == EventType::Put;
+                    take(&kv.key, put.then_some(kv.value.as_ref()));
+                }
+                self.revision = events.revision;
+            }
+            Some(Message::Progress(progress)) => self.revision = progress.revision,
+            Some(Message::Watermark(watermark)) => take_watermark(model, watermark),
+            Some(Message::Watermarks(all)) => {
+                for watermark in all.watermarks {
+                    take_watermark(model, watermark);
+                }
+            }
+            None => {}
+        }
+        if !self.listing {
+            let position = Position {
+                store_id: self.store_id,
+                revision: self.revision,
+            };
+            model.progress(&self.cluster, position);
+        }
+        Ok(())
+    }
+}
+
+fn take_watermark(model: &mut Model, watermark: Watermark) {
+    let position = Position {
+        store_id: watermark.store_id,
+        revision: watermark.revision,
+    };
+    model.progress(&watermark.cluster.into(), position);
+}
+
+async fn until(instant: Option<tokio::time::Instant>) {
+    match instant {
+        Some(instant) => tokio::time::sleep_until(instant).await,
+        None => std::future::pending().await,
+    }
+}

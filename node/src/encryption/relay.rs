@@ -1,0 +1,230 @@
+//! Ways to nodes that cannot be reached directly, for example because both are behind NATs that change ports.
+//!
+//! A relay is a node of the cluster with `relay.listen`. Others keep one TLS connection to it. It passes on WireGuard's
+//! datagrams unchanged and cannot read them.
+//!
+//! WireGuard does not know of relays. A relayed node has a loopback port as its endpoint, and a task of the agent reads
+//! from that port. If one node begins to use the relay, the other follows, because a device answers to the address from
+//! which it last heard its peer. Both return to the direct way by the same rule: the agent sends handshakes on both
+//! ways, first on the direct one.
+
+mod direct;
+mod ends;
+mod link;
+mod metrics;
+mod server;
+mod wire;
+
+use std::collections::HashMap;
+use std::net::{SocketAddr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clustermesh_api::names::hubble_server_name;
+use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_node_core::encryption::relay::{PeerCounts, PeerWay};
+use clustermesh_process::{ClientTls, Drain, ServerTls};
+use tokio::task::JoinSet;
+use tracing::{error, info, warn};
+
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::encryption::{Encryption, RelayablePeer};
+
+use ends::{Ends, Place};
+use link::Link;
+pub use metrics::RelayMetrics;
+use wire::Room;
+
+/// Interval at which the state of the WireGuard devices is looked at. The agent reads it as often.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Longest such interval while there is no other node that this one could reach through a relay.
+const LOOK_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Memory for datagrams that wait for connections to relays.
+const WAITING_BYTES_MAX: usize = 16 << 20;
+
+/// Relays for others and uses relays, as the configuration says, until the drain.
+/// `encryption` has the WireGuard devices; `None` = nothing is encrypted.
+pub async fn run(node: Node, encryption: Option<Arc<Encryption>>, drain: Drain) {
+    let config = Arc::clone(&node.config);
+    let Some(certificates) = config.client().tls else {
+        return;
+    };
+    if let Some(address) = config.relay.listen() {
+        match ServerTls::load(certificates.clone()) {
+            Ok(tls) => {
+                let served = server::serve(address, tls, node.clone(), drain.clone());
+                tokio::spawn(served);
+            }
+            Err(error) => error!(%error, "this node does not relay for others"),
+        }
+    }
+    let Some(encryption) = encryption else {
+        return;
+    };
+    if config.relay.servers.is_empty() {
+        return leave_relays(&encryption, &config.cluster, &drain).await;
+    }
+    match ClientTls::load(certificates) {
+        Ok(tls) => follow(&node, encryption, &tls, &drain).await,
+        Err(error) => error!(%error, "this node uses no relay"),
+    }
+}
+
+/// Sends devices back to the direct way if an earlier run used relays and this one does not.
+async fn leave_relays(encryption: &Encryption, cluster: &str, drain: &Drain) {
+    let mut pause = LOOK_EVERY;
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = drain.draining() => return,
+        }
+        // There are none until the records are known.
+        let peers = encryption.report().peers_of(cluster);
+        if peers.is_empty() {
+            pause = (pause * 2).min(LOOK_PAUSE_MAX);
+            continue;
+        }
+        pause = LOOK_EVERY;
+        let mut is_done = true;
+        for peer in peers {
+            if let (Some(_), Some(direct)) = (relay_port(&peer), peer.direct) {
+                let sent = tokio::task::block_in_place(|| encryption.send_to(&peer.key, direct));
+                is_done &= sent.is_ok();
+            }
+        }
+        if is_done {
+            return;
+        }
+    }
+}
+
+/// Returns the loopback port to which this node's device sends what is for the peer; `None` if it sends directly.
+fn relay_port(peer: &RelayablePeer) -> Option<u16> {
+    let endpoint = peer.status.endpoint?;
+    let is_relayed = endpoint.ip().to_canonical().is_loopback();
+    is_relayed.then(|| endpoint.port())
+}
+
+/// Keeps the connections to all relays, and decides for each node of the cluster whether to use them.
+async fn follow(node: &Node, encryption: Arc<Encryption>, tls: &ClientTls, drain: &Drain) {
+    let config = &node.config;
+    let room = Room::new(WAITING_BYTES_MAX);
+    let servers = config.relay.servers.iter();
+    let (links, queues): (Vec<Arc<Link>>, Vec<_>) = servers
+        .map(|(name, address)| {
+            let (link, queue) = Link::new(name, address, room.clone());
+            (Arc::new(link), queue)
+        })
+        .unzip();
+    let metrics = node.metrics.relay.clone();
+    let ends = Ends::new(links.clone(), Arc::clone(&encryption), metrics);
+    let ends = Arc::new(ends);
+    // The connections end with this function.
+    let mut connections = JoinSet::new();
+    for (number, (link, queue)) in links.into_iter().zip(queues).enumerate() {
+        let name = hubble_server_name(&config.cluster, link.node());
+        let (tls, ends) = (tls.clone(), Arc::clone(&ends));
+        connections.spawn(async move {
+            let take = |frame: &[u8]| ends.take(number, frame);
+            link.keep(queue, tls, name, take).await;
+        });
+    }
+    let mut follower = Follower {
+        encryption,
+        ends,
+        ways: HashMap::new(),
+        begun: Instant::now(),
+        last_fault: String::new(),
+    };
+    let mut looks = ticks::every(LOOK_EVERY);
+    loop {
+        tokio::select! {
+            () = looks.tick() => {}
+            () = drain.draining() => return,
+        }
+        let relayed = tokio::task::block_in_place(|| follower.look(&config.cluster));
+        node.metrics.relay.peers.set(relayed);
+    }
+}
+
+struct Follower {
+    encryption: Arc<Encryption>,
+    ends: Arc<Ends>,
+    ways: HashMap<PublicKey, PeerWay>,
+    begun: Instant,
+    last_fault: String,
+}
+
+impl Follower {
+    /// Looks at all nodes of the cluster. Returns how many are reached through a relay.
+    fn look(&mut self, cluster: &str) -> i64 {
+        let peers = self.encryption.report().peers_of(cluster);
+        let places = peers.iter().map(|peer| (peer.node.clone(), peer.port));
+        self.ends.set_known(places.collect());
+        let mut before = std::mem::take(&mut self.ways);
+        let (mut relayed, mut fault) = (0, String::new());
+        for peer in peers {
+            let mut way = before.remove(&peer.key).unwrap_or_default();
+            match self.look_at(&peer, &mut way) {
+                Ok(is_relayed) => relayed += i64::from(is_relayed),
+                Err(error) => fault = format!("{error:#}"),
+            }
+            self.ways.insert(peer.key, way);
+        }
+        if !fault.is_empty() && fault != self.last_fault {
+            warn!(
+                fault,
+                "cannot use a relay for a node without a direct way; retrying"
+            );
+        }
+        self.last_fault = fault;
+        relayed
+    }
+
+    /// Looks at one node. Returns whether it is reached through a relay.
+    fn look_at(&self, peer: &RelayablePeer, way: &mut PeerWay) -> anyhow::Result<bool> {
+        let status = &peer.status;
+        // An agent that was restarted finds the ports that the one before has given to the device.
+        let port = relay_port(peer);
+        let counts = PeerCounts {
+            has_answered: status.last_handshake.is_some(),
+            received_bytes: status.rx_bytes,
+            sent_bytes: status.tx_bytes,
+        };
+        let (now, has_relay) = (self.begun.elapsed(), self.ends.has_relay());
+        let verdict = way.judge(now, port.is_some(), has_relay, counts);
+        if let Some(direct) = peer.direct.filter(|_| verdict.leaves_relay) {
+            self.encryption.send_to(&peer.key, direct)?;
+            return Ok(false);
+        }
+        let place: Place = (peer.node.clone(), peer.port);
+        let direct = peer.direct.and_then(v4);
+        if port.is_none() && !verdict.takes_relay {
+            if let Some(end) = self.ends.get(&place) {
+                end.set(direct, verdict.refuses_data);
+            }
+            return Ok(false);
+        }
+        let opened = self.ends.open(&place, port.unwrap_or(0));
+        let end = opened.with_context(|| format!("node {}", peer.node))?;
+        end.set(direct, false);
+        if port != Some(end.address().port()) {
+            self.encryption.send_to(&peer.key, end.address())?;
+            info!(
+                node = &*peer.node,
+                "the node does not answer directly; it is now reached through a relay"
+            );
+        }
+        Ok(true)
+    }
+}
+
+/// Copies of handshakes are sent over IPv4 only, which is where NATs are.
+fn v4(address: SocketAddr) -> Option<SocketAddrV4> {
+    match address {
+        SocketAddr::V4(v4) => Some(v4),
+        SocketAddr::V6(_) => None,
+    }
+}

@@ -1,0 +1,331 @@
+//! Strict mode. It keeps the mesh's prefixes in the kernel and in the state folder, so that they are guarded before any
+//! record is read.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clustermesh_ebpf::abi::{MeshKey, MeshValue};
+use clustermesh_node_core::encryption::mesh_prefixes::{
+    FixedPrefixes, MESH_PREFIXES_LEARNT_MAX, MeshPrefixes,
+};
+use clustermesh_node_core::kernel::plan::changes;
+use clustermesh_process::Drain;
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use crate::base::metrics::label;
+use crate::base::state::{NodeFacts, StateError};
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::{RETRY_AFTER, write};
+
+/// Changes of records within this time are handled together.
+const GATHER: Duration = Duration::from_millis(200);
+/// Interval at which prefixes that are about to expire are checked.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// The mesh's prefixes that this node knows; used only in strict mode.
+pub struct MeshGuard {
+    node: Node,
+    inner: Mutex<Inner>,
+    /// True once pods may start: programs are attached, and prefixes have been learnt, now or in an earlier run.
+    ready: watch::Sender<bool>,
+}
+
+struct Inner {
+    prefixes: MeshPrefixes,
+    /// True if the learnt prefixes are in the state folder.
+    is_stored: bool,
+    /// True if prefixes have been learnt, now or in an earlier run.
+    has_learnt: bool,
+    /// True if the programs are attached.
+    is_attached: bool,
+    /// The contents of the map.
+    written: HashMap<MeshKey, MeshValue>,
+    left_out: usize,
+}
+
+impl MeshGuard {
+    /// Reads the prefixes of earlier runs. Returns `None` if strict mode is off.
+    ///
+    /// # Errors
+    /// The file or the map cannot be read.
+    pub fn open(node: Node) -> anyhow::Result<Option<Arc<Self>>> {
+        if !node.config.encryption.strict {
+            return Ok(None);
+        }
+        let stored = node.files.mesh_prefixes()?;
+        let inner = Inner {
+            has_learnt: stored.is_some(),
+            // An empty list must be stored, too, because it shows that the prefixes are known.
+            is_stored: stored.is_some(),
+            prefixes: MeshPrefixes::restored(stored.unwrap_or_default()),
+            is_attached: false,
+            written: node.maps.mesh.entries()?.into_iter().collect(),
+            left_out: 0,
+        };
+        Ok(Some(Arc::new(Self {
+            node,
+            inner: Mutex::new(inner),
+            ready: watch::Sender::new(false),
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits up to `limit` until pods may start; false if they may not.
+    pub async fn wait_ready(&self, limit: Duration) -> bool {
+        let mut ready = self.ready.subscribe();
+        let wait = ready.wait_for(|ready| *ready);
+        matches!(tokio::time::timeout(limit, wait).await, Ok(Ok(_)))
+    }
+
+    /// Notes that the programs that use the prefixes are attached.
+    pub fn set_attached(&self) {
+        self.lock().is_attached = true;
+        self.publish_ready();
+    }
+
+    fn publish_ready(&self) {
+        let is_ready = {
+            let inner = self.lock();
+            inner.is_attached && inner.has_learnt
+        };
+        self.ready
+            .send_if_modified(|held| std::mem::replace(held, is_ready) != is_ready);
+    }
+
+    /// Brings the map in step with the known prefixes. New ones are added before old ones are deleted.
+    ///
+    /// # Errors
+    /// The kernel refused it.
+    pub fn fill(&self, facts: &NodeFacts) -> Result<(), clustermesh_ebpf::Error> {
+        let Node {
+            config,
+            maps,
+            signals,
+            ..
+        } = &self.node;
+        let settings = &config.encryption;
+        let underlay = signals.underlay.borrow().addresses.clone();
+        let mut inner = self.lock();
+        let fixed = FixedPrefixes {
+            cluster: &config.cluster,
+            ranges: &facts.cluster_pod_cidrs,
+            services: &facts.service_cidrs,
+            listed: &settings.strict_cidrs,
+            addresses: &underlay,
+        };
+        let wanted = inner.prefixes.entries(&settings.for_model(), &fixed);
+        let mut changes = changes(&wanted, &inner.written).into_iter();
+        let done = changes.try_for_each(|entries| write(&maps.mesh, &entries));
+        inner.written = match done {
+            Ok(()) => wanted,
+            // It is unknown which entries the kernel accepted.
+            Err(_) => maps.mesh.entries()?.into_iter().collect(),
+        };
+        done
+    }
+
+    /// Learns the prefixes that the records name now. Returns true if the kernel and the state folder must follow.
+    fn learn(&self, now_ms: u64) -> bool {
+        let mut guard = self.node.reconciler.model();
+        let Some(model) = guard.as_mut() else {
+            return false;
+        };
+        let mut inner = self.lock();
+        let has_news = model.take_mesh_changed();
+        if !model.is_listed() {
+            return false;
+        }
+        // An attacker who cuts the node off from the records must not make it forget prefixes.
+        if !*self.node.signals.connected.borrow() {
+            inner.prefixes.restart_grace(now_ms);
+        }
+        if !has_news && !inner.prefixes.has_absent() {
+            // The last attempt may not have stored everything.
+            return !inner.is_stored;
+        }
+        let named = model.mesh_prefixes();
+        let is_complete = |cluster: &str| model.is_complete(cluster);
+        if inner.prefixes.learn(named, is_complete, now_ms) {
+            inner.is_stored = false;
+        }
+        let left_out = inner.prefixes.left_out();
+        if left_out > 0 && inner.left_out == 0 {
+            error!(
+                prefixes = left_out,
+                "strict mode covers only {MESH_PREFIXES_LEARNT_MAX} of the mesh's prefixes; list ranges in \
+                 encryption.strict_cidrs that cover the rest"
+            );
+        }
+        inner.left_out = left_out;
+        !inner.is_stored
+    }
+
+    fn store(&self) -> Result<(), StateError> {
+        let prefixes: Vec<_> = self.lock().prefixes.iter().cloned().collect();
+        self.node.files.store_mesh_prefixes(&prefixes)?;
+        let mut inner = self.lock();
+        inner.is_stored = true;
+        inner.has_learnt = true;
+        Ok(())
+    }
+
+    fn follow(&self, now_ms: u64) -> anyhow::Result<()> {
+        let facts = self.node.signals.facts.borrow().clone();
+        if let Some(facts) = facts
+            && self.learn(now_ms)
+        {
+            self.fill(&facts)
+                .context("prefixes of the mesh in the kernel")?;
+            self.store()
+                .context("prefixes of the mesh in the state folder")?;
+            self.publish_ready();
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the prefixes in step with the records until the drain.
+pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
+    let started = Instant::now();
+    let Node {
+        reconciler,
+        metrics,
+        ..
+    } = &guard.node;
+    let mut changes = reconciler.mesh_changes.subscribe();
+    let mut looks = ticks::every(LOOK_EVERY);
+    let mut last_fault = String::new();
+    loop {
+        tokio::select! {
+            () = looks.tick() => {}
+            Ok(()) = changes.changed() => tokio::time::sleep(GATHER).await,
+            () = drain.draining() => return,
+        }
+        changes.mark_unchanged();
+        let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        match tokio::task::block_in_place(|| guard.follow(now_ms)) {
+            Ok(()) => {
+                if !std::mem::take(&mut last_fault).is_empty() {
+                    info!("the mesh's prefixes for strict mode are up to date again");
+                }
+            }
+            Err(fault) => {
+                let text = format!("{fault:#}");
+                if text != last_fault {
+                    warn!(
+                        fault = text,
+                        "cannot update the mesh's prefixes for strict mode; retrying"
+                    );
+                }
+                last_fault = text;
+                metrics
+                    .map_failures
+                    .get_or_create(&label("map", "mesh"))
+                    .inc();
+                tokio::time::sleep(RETRY_AFTER).await;
+                reconciler.mesh_changes.send_replace(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::abi::{MESH_LISTED, MESH_NODES, MESH_PODS, MESH_VIRTUAL};
+    use clustermesh_node_core::encryption::mesh_prefixes::{MESH_PREFIX_GRACE_MS, mesh_key};
+
+    use super::*;
+    use crate::fixture::Fixture;
+
+    const STRICT: &str = "mode = \"all\"\nstrict = true\nstrict_cidrs = [\"10.9.0.0/16\"]";
+
+    fn guard(fixture: &Fixture) -> Arc<MeshGuard> {
+        MeshGuard::open(fixture.node.clone()).unwrap().unwrap()
+    }
+
+    fn flags(fixture: &Fixture, prefix: &str) -> Option<u32> {
+        let key = mesh_key(prefix.parse().unwrap());
+        let entries = fixture.maps.mesh.entries().unwrap();
+        let mut found = entries.into_iter().filter(|(held, _)| *held == key);
+        found.next().map(|(_, value)| value.flags)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pods_come_up_once_programs_are_attached_and_prefixes_known_here_or_from_before() {
+        let fixture = Fixture::new(STRICT);
+        let (guard, signals) = (guard(&fixture), &fixture.signals);
+        let now = Duration::ZERO;
+        guard.set_attached();
+        assert!(!guard.wait_ready(now).await, "nothing is known");
+        // Without the server's facts about this node, it learns nothing.
+        guard.follow(0).unwrap();
+        assert!(!guard.wait_ready(now).await);
+        signals.facts.send_replace(Some(Fixture::facts()));
+        fixture.add_node(2);
+        guard.follow(0).unwrap();
+        assert!(guard.wait_ready(now).await);
+        // Another run knows the prefixes without any record.
+        let again = self::guard(&fixture);
+        assert!(!again.wait_ready(now).await, "not attached");
+        again.set_attached();
+        assert!(again.wait_ready(now).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_map_has_what_is_learnt_listed_and_ones_own_as_an_exception() {
+        let fixture = Fixture::new(STRICT);
+        let (guard, signals) = (guard(&fixture), &fixture.signals);
+        signals.facts.send_replace(Some(Fixture::facts()));
+        fixture.add_node(2);
+        guard.follow(0).unwrap();
+        for (prefix, expected) in [
+            ("10.1.2.0/24", Some(MESH_PODS)),
+            ("192.0.2.2/32", Some(MESH_NODES)),
+            ("10.1.0.0/16", Some(MESH_PODS)),
+            ("10.9.0.0/16", Some(MESH_LISTED)),
+            ("10.101.0.0/16", Some(MESH_VIRTUAL)),
+            ("192.0.2.1/32", Some(0)),
+            ("10.1.3.0/24", None),
+        ] {
+            assert_eq!(flags(&fixture, prefix), expected, "{prefix}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_is_gone_stays_for_a_grace_that_runs_only_with_the_records_at_hand() {
+        let fixture = Fixture::new(STRICT);
+        let (guard, signals) = (guard(&fixture), &fixture.signals);
+        signals.facts.send_replace(Some(Fixture::facts()));
+        fixture.add_node(2);
+        fixture.know_all();
+        signals.connected.send_replace(true);
+        guard.follow(0).unwrap();
+        fixture.remove_node(2);
+        guard.follow(1_000).unwrap();
+        assert!(flags(&fixture, "10.1.2.0/24").is_some());
+        // The node is cut off for the whole grace period.
+        signals.connected.send_replace(false);
+        guard.follow(2 * MESH_PREFIX_GRACE_MS).unwrap();
+        signals.connected.send_replace(true);
+        guard.follow(3 * MESH_PREFIX_GRACE_MS - 1).unwrap();
+        assert!(flags(&fixture, "10.1.2.0/24").is_some());
+        guard.follow(3 * MESH_PREFIX_GRACE_MS).unwrap();
+        assert_eq!(flags(&fixture, "10.1.2.0/24"), None);
+        let stored = fixture.files.mesh_prefixes().unwrap().unwrap();
+        assert!(stored.is_empty(), "{stored:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn there_is_no_guard_without_strict_mode() {
+        let fixture = Fixture::new("mode = \"all\"");
+        let guard = MeshGuard::open(fixture.node.clone()).unwrap();
+        assert!(guard.is_none());
+    }
+}

@@ -1,0 +1,398 @@
+//! Metrics with Hubble's names and labels, so that its dashboards show them.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use clustermesh_ebpf::abi::{
+    FlowRecord, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+};
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::records::PodName;
+use clustermesh_observer::{DnsWords, Seen, TcpFlag, metric_words, protocol_name};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+
+use crate::base::config::hubble::Hubble;
+use crate::base::metrics::{Labels, label};
+
+/// Answers with more addresses are counted as if they had this many.
+const ADDRESSES_MAX: usize = 16;
+/// Label of everything without a time series of its own.
+const OTHER: &str = "other";
+
+/// Counters of flows. Clones share them.
+#[derive(Clone)]
+pub struct HubbleMetrics {
+    scope: Arc<Mutex<Scope>>,
+    flows: Family<Labels, Counter>,
+    drops: Family<Labels, Counter>,
+    tcp_flags: Family<Labels, Counter>,
+    icmp: Family<Labels, Counter>,
+    ports: Family<Labels, Counter>,
+    dns_queries: Family<Labels, Counter>,
+    dns_responses: Family<Labels, Counter>,
+    dns_types: Family<Labels, Counter>,
+    pairs: Known<(String, String)>,
+    known_ports: Known<(u8, u16)>,
+}
+
+/// Settings, known only after the metrics were registered.
+#[derive(Default)]
+struct Scope {
+    /// Name of the cluster, which is part of every value.
+    cluster: String,
+    /// Limit of pairs of namespaces with time series of their own. Flows between others count as [`OTHER`].
+    pairs_max: usize,
+    /// Limit of ports with time series of their own, by protocol.
+    ports_max: usize,
+}
+
+/// Values with a time series of their own: the first ones that were seen.
+type Known<T> = Arc<Mutex<HashSet<T>>>;
+
+fn is_known<T: Eq + std::hash::Hash>(known: &Known<T>, value: T, values_max: usize) -> bool {
+    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+    if known.len() < values_max {
+        known.insert(value);
+        return true;
+    }
+    known.contains(&value)
+}
+
+impl HubbleMetrics {
+    /// Registers everything.
+    pub(crate) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self {
+            scope: Arc::default(),
+            flows: Family::default(),
+            drops: Family::default(),
+            tcp_flags: Family::default(),
+            icmp: Family::default(),
+            ports: Family::default(),
+            dns_queries: Family::default(),
+            dns_responses: Family::default(),
+            dns_types: Family::default(),
+            pairs: Known::default(),
+            known_ports: Known::default(),
+        };
+        let registry = registry.sub_registry_with_prefix("hubble");
+        for (name, help, family) in [
+            ("flows_processed", "Flows", &metrics.flows),
+            ("drop", "Dropped packets, by reason", &metrics.drops),
+            (
+                "tcp_flags",
+                "Packets that begin or end a TCP connection",
+                &metrics.tcp_flags,
+            ),
+            ("icmp", "ICMP packets, by type", &metrics.icmp),
+            (
+                "port_distribution",
+                "Flows to the side that was asked, by its port",
+                &metrics.ports,
+            ),
+            (
+                "dns_queries",
+                "DNS queries to the node's resolver",
+                &metrics.dns_queries,
+            ),
+            (
+                "dns_responses",
+                "Answers of the node's resolver",
+                &metrics.dns_responses,
+            ),
+            (
+                "dns_response_types",
+                "Records in these answers, by type",
+                &metrics.dns_types,
+            ),
+        ] {
+            registry.register(name, help, family.clone());
+        }
+        metrics
+    }
+
+    /// Takes the cluster's name and the limits.
+    pub(super) fn configure(&self, cluster: &str, settings: &Hubble) {
+        *self.scope() = Scope {
+            cluster: cluster.to_owned(),
+            pairs_max: settings.metric_pairs,
+            ports_max: settings.metric_ports,
+        };
+    }
+
+    fn scope(&self) -> MutexGuard<'_, Scope> {
+        self.scope.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a flow.
+    pub(super) fn count(&self, seen: &Seen) {
+        let record = &seen.record;
+        let words = metric_words(record);
+        let protocol = protocol_name(record.protocol).unwrap_or("Unknown");
+        let context = self.context(
+            (seen.source.pod.as_deref(), record.source_identity),
+            (seen.destination.pod.as_deref(), record.destination_identity),
+        );
+        let count = |family: &Family<Labels, Counter>, own: &[(&str, &str)]| {
+            let own = own.iter().flat_map(|(name, value)| label(name, value));
+            let labels: Labels = own.chain(context.iter().cloned()).collect();
+            family.get_or_create(&labels).inc();
+        };
+        count(
+            &self.flows,
+            &[
+                ("protocol", protocol),
+                ("type", words.kind),
+                ("subtype", words.subtype),
+                ("verdict", words.verdict),
+            ],
+        );
+        if let Some(reason) = words.reason {
+            count(&self.drops, &[("reason", reason), ("protocol", protocol)]);
+            return;
+        }
+        let family = if ip(&record.source).is_ipv4() {
+            "IPv4"
+        } else {
+            "IPv6"
+        };
+        for flag in flags(record) {
+            count(&self.tcp_flags, &[("flag", flag), ("family", family)]);
+        }
+        if matches!(record.protocol, 1 | 58) {
+            let kind = icmp_type(record);
+            count(&self.icmp, &[("family", family), ("type", &kind)]);
+        }
+        if seen.is_reply == Some(false) {
+            let port = u16::from_be_bytes(record.destination_port_be);
+            let ports_max = self.scope().ports_max;
+            let port = if is_known(&self.known_ports, (record.protocol, port), ports_max) {
+                port.to_string()
+            } else {
+                OTHER.to_owned()
+            };
+            count(&self.ports, &[("protocol", protocol), ("port", &port)]);
+        }
+    }
+
+    /// Counts an answer of the node's resolver and its question. `client` is the pod, or `None` for the machine itself.
+    pub(super) fn count_dns(&self, client: Option<&PodName>, words: &DnsWords) {
+        let (client, resolver) = ((client, IDENTITY_HOST), (None, IDENTITY_HOST));
+        let addresses = words.addresses.min(ADDRESSES_MAX).to_string();
+        let own = [
+            ("rcode", words.code),
+            ("qtypes", words.asked),
+            ("ips_returned", &addresses),
+        ];
+        let count = |family: &Family<Labels, Counter>, own: &[(&str, &str)], context: Labels| {
+            let own = own.iter().flat_map(|(name, value)| label(name, value));
+            let labels: Labels = own.chain(context).collect();
+            family.get_or_create(&labels).inc();
+        };
+        // A query has no result code yet.
+        let asked = [
+            ("rcode", ""),
+            ("qtypes", words.asked),
+            ("ips_returned", "0"),
+        ];
+        count(&self.dns_queries, &asked, self.context(client, resolver));
+        let context = self.context(resolver, client);
+        count(&self.dns_responses, &own, context.clone());
+        for kind in &words.types {
+            let own = [("type", *kind), ("qtypes", words.asked)];
+            count(&self.dns_types, &own, context.clone());
+        }
+    }
+
+    /// Returns the labels of both ends. Each end has an identity, and a pod if there is one.
+    fn context(
+        &self,
+        (source_pod, source): (Option<&PodName>, u32),
+        (destination_pod, destination): (Option<&PodName>, u32),
+    ) -> Labels {
+        let source = end(source_pod, source);
+        let destination = end(destination_pod, destination);
+        let pair = (source.clone(), destination.clone());
+        let scope = self.scope();
+        let (source, destination) = if is_known(&self.pairs, pair, scope.pairs_max) {
+            (source, destination)
+        } else {
+            (OTHER.to_owned(), OTHER.to_owned())
+        };
+        let namespace = |pod: Option<&PodName>, end: &str| {
+            if pod.is_some() || end == OTHER {
+                end.to_owned()
+            } else {
+                String::new()
+            }
+        };
+        vec![
+            ("cluster".to_owned(), scope.cluster.clone()),
+            (
+                "source_namespace".to_owned(),
+                namespace(source_pod, &source),
+            ),
+            (
+                "destination_namespace".to_owned(),
+                namespace(destination_pod, &destination),
+            ),
+            ("source".to_owned(), source),
+            ("destination".to_owned(), destination),
+        ]
+    }
+}
+
+/// Returns a pod's namespace, or a name for any other kind of end.
+fn end(pod: Option<&PodName>, identity: u32) -> String {
+    let name = match (pod, identity) {
+        (Some(pod), _) => &*pod.namespace,
+        (None, IDENTITY_HOST) => "host",
+        (None, IDENTITY_WORLD) => "world",
+        (None, IDENTITY_HEALTH) => "health",
+        (None, IDENTITY_REMOTE_NODE) => "remote-node",
+        (None, _) => "unknown",
+    };
+    name.to_owned()
+}
+
+/// Returns the flags that begin or end a connection.
+fn flags(record: &FlowRecord) -> impl Iterator<Item = &'static str> {
+    let has = |flag: TcpFlag| flag.is_in(record);
+    let begins = match (has(TcpFlag::Syn), has(TcpFlag::Ack)) {
+        (true, true) => Some("SYN-ACK"),
+        (true, false) => Some("SYN"),
+        (false, _) => None,
+    };
+    let ends = has(TcpFlag::Fin).then_some("FIN");
+    let breaks = has(TcpFlag::Rst).then_some("RST");
+    begins.into_iter().chain(ends).chain(breaks)
+}
+
+fn icmp_type(record: &FlowRecord) -> String {
+    match (record.protocol, record.flags_or_type) {
+        (1, 8) | (58, 128) => "EchoRequest".to_owned(),
+        (1, 0) | (58, 129) => "EchoReply".to_owned(),
+        (1, 3) | (58, 1) => "DestinationUnreachable".to_owned(),
+        (1, 11) | (58, 3) => "TimeExceeded".to_owned(),
+        (58, 2) => "PacketTooBig".to_owned(),
+        (_, kind) => kind.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::abi::{HOOK_FROM_POD, TrafficPath, VERDICT_FORWARDED, v4_mapped};
+    use clustermesh_observer::End;
+    use prometheus_client::encoding::text::encode;
+
+    use super::*;
+
+    fn seen(namespace: &str, flags: u8) -> Seen {
+        let pod = |name: &str| End {
+            pod: Some(Arc::new(PodName {
+                cluster: "east".into(),
+                namespace: namespace.into(),
+                name: name.into(),
+            })),
+            ..End::default()
+        };
+        Seen {
+            time_unix_ns: 1,
+            lost_before: 0,
+            record: FlowRecord {
+                time_ns: 1,
+                source: v4_mapped([10, 1, 0, 4]),
+                destination: v4_mapped([10, 1, 0, 5]),
+                source_identity: 65_538,
+                path_or_reason: TrafficPath::Local as u16,
+                flags_or_type: flags,
+                lost_before: 0,
+                length_bytes: 60,
+                source_port_be: 40_000_u16.to_be_bytes(),
+                destination_port_be: 5_432_u16.to_be_bytes(),
+                protocol: 6,
+                hook: HOOK_FROM_POD,
+                verdict: VERDICT_FORWARDED,
+                policy_direction: 0,
+                destination_identity: 65_539,
+            },
+            source: pod("web-1"),
+            destination: pod("db-1"),
+            is_reply: Some(false),
+        }
+    }
+
+    fn text(registry: &Registry) -> String {
+        let mut text = String::new();
+        encode(&mut text, registry).unwrap();
+        text
+    }
+
+    #[test]
+    fn flows_have_the_names_that_dashboards_ask_for() {
+        let mut registry = Registry::default();
+        let metrics = HubbleMetrics::register(&mut registry);
+        metrics.configure("east", &Hubble::default());
+        metrics.count(&seen("shop", TcpFlag::Syn as u8));
+        let page = text(&registry);
+        let line = |name: &str| {
+            let mut lines = page.lines();
+            lines.find(|line| line.starts_with(name)).unwrap_or(&page)
+        };
+        let flows = line("hubble_flows_processed_total");
+        for part in [
+            "type=\"Trace\"",
+            "subtype=\"to-endpoint\"",
+            "verdict=\"FORWARDED\"",
+            "cluster=\"east\"",
+            "source_namespace=\"shop\"",
+        ] {
+            assert!(flows.contains(part), "{part}: {flows}");
+        }
+        assert!(line("hubble_tcp_flags_total").contains("flag=\"SYN\""));
+        assert!(line("hubble_port_distribution_total").contains("port=\"5432\""));
+        let pod = seen("shop", 0).source.pod;
+        let words = DnsWords {
+            asked: "A",
+            code: "No Error",
+            addresses: 2,
+            types: vec!["A", "A"],
+        };
+        metrics.count_dns(pod.as_deref(), &words);
+        let page = text(&registry);
+        for part in [
+            "hubble_dns_queries_total{rcode=\"\",qtypes=\"A\"",
+            "hubble_dns_responses_total{rcode=\"No Error\",qtypes=\"A\",ips_returned=\"2\"",
+            "hubble_dns_response_types_total{type=\"A\"",
+            "destination_namespace=\"shop\",source=\"host\"",
+        ] {
+            assert!(page.contains(part), "{part}: {page}");
+        }
+    }
+
+    #[test]
+    fn the_configuration_bounds_the_number_of_series() {
+        let mut registry = Registry::default();
+        let metrics = HubbleMetrics::register(&mut registry);
+        let settings = Hubble {
+            metric_pairs: 7,
+            metric_ports: 3,
+            ..Hubble::default()
+        };
+        metrics.configure("east", &settings);
+        for number in 0..20_u16 {
+            let mut seen = seen(&format!("n{number}"), 0);
+            seen.record.destination_port_be = number.to_be_bytes();
+            metrics.count(&seen);
+        }
+        let page = text(&registry);
+        let series = |name: &str| page.lines().filter(|line| line.starts_with(name)).count();
+        assert_eq!(series("hubble_flows_processed_total"), 7 + 1, "{page}");
+        assert!(page.contains("source_namespace=\"other\""));
+        // The first three ports, and all others: of the known pairs, and of the rest.
+        assert_eq!(page.matches("port=\"2\"").count(), 1, "{page}");
+        assert_eq!(page.matches("port=\"3\"").count(), 0, "{page}");
+        assert!(page.contains("port=\"other\""));
+    }
+}

@@ -1,0 +1,264 @@
+//! Sends flows as logs to an OpenTelemetry collector, by OTLP over gRPC.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
+use clustermesh_api::otlp::logs_service_client::LogsServiceClient;
+use clustermesh_api::otlp::{
+    ExportLogsServiceRequest, LogRecord, Resource, ResourceLogs, ScopeLogs,
+};
+use clustermesh_observer::{Query, log_record, log_resource};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use tracing::{info, warn};
+
+use super::now_unix_ns;
+use super::observer::Observer;
+use crate::base::metrics::{Labels, label};
+
+/// Limit of records in one call.
+const RECORDS_AT_ONCE_MAX: usize = 512;
+/// Time for which a record waits for others.
+const GATHER: Duration = Duration::from_secs(1);
+/// Time limit for the collector to accept one call.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Pause after a failed call. Flows wait in the history meanwhile.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+type Flows = mpsc::Receiver<Result<GetFlowsResponse, Status>>;
+
+/// The collector to which flows are sent.
+pub(super) struct Otlp {
+    url: String,
+    client: LogsServiceClient<Channel>,
+    resource: Resource,
+    retry_after: Duration,
+    /// Numbers of records by outcome.
+    sent: Family<Labels, Counter>,
+}
+
+impl Otlp {
+    /// Creates a client for the collector at that address.
+    ///
+    /// # Errors
+    /// The text is not a valid address.
+    pub(super) fn new(
+        url: &str,
+        node_name: &str,
+        sent: Family<Labels, Counter>,
+    ) -> anyhow::Result<Self> {
+        let endpoint = Endpoint::from_shared(url.to_owned())?
+            .connect_timeout(ANSWER_WITHIN)
+            .timeout(ANSWER_WITHIN);
+        Ok(Self {
+            url: url.to_owned(),
+            client: LogsServiceClient::new(endpoint.connect_lazy()),
+            resource: log_resource(node_name, env!("CARGO_PKG_VERSION")),
+            retry_after: RETRY_AFTER,
+            sent,
+        })
+    }
+
+    /// Sends new flows until the drain.
+    pub(super) async fn run(self, observer: Arc<Observer>) {
+        let request = GetFlowsRequest {
+            follow: true,
+            ..GetFlowsRequest::default()
+        };
+        let Ok(query) = Query::parse(&request) else {
+            return;
+        };
+        let (sender, flows) = mpsc::channel(RECORDS_AT_ONCE_MAX);
+        tokio::select! {
+            _ = observer.answer(query, &sender) => {}
+            () = self.send_all(flows) => {}
+            () = observer.drain.draining() => {}
+        }
+    }
+
+    /// Sends flows as they come. If the collector is away, it gets them later, as far as the history still has them.
+    async fn send_all(&self, mut flows: Flows) {
+        let mut told = false;
+        while let Some(first) = flows.recv().await {
+            let records = gather(first, &mut flows).await;
+            let count = records.len() as u64;
+            let refused = loop {
+                let status = match self.send(records.clone()).await {
+                    Ok(refused) => {
+                        if std::mem::take(&mut told) {
+                            info!(collector = self.url, "flows are sent again");
+                        }
+                        break refused;
+                    }
+                    Err(status) => status,
+                };
+                let again = is_transient(status.code());
+                if !std::mem::replace(&mut told, true) {
+                    let (code, error) = (status.code(), status.message());
+                    warn!(
+                        collector = self.url,
+                        ?code,
+                        error,
+                        again,
+                        "the collector does not take flows"
+                    );
+                }
+                if !again {
+                    break count;
+                }
+                sleep(self.retry_after).await;
+            };
+            self.count("refused", refused);
+            self.count("taken", count.saturating_sub(refused));
+        }
+    }
+
+    /// Sends records. Returns how many of them the collector has refused.
+    async fn send(&self, log_records: Vec<LogRecord>) -> Result<u64, Status> {
+        let request = ExportLogsServiceRequest {
+            resource_logs: vec![ResourceLogs {
+                resource: Some(self.resource.clone()),
+                scope_logs: vec![ScopeLogs { log_records }],
+            }],
+        };
+        let answer = self.client.clone().export(request).await?.into_inner();
+        let refused = answer.partial_success.map(|part| part.rejected_log_records);
+        Ok(u64::try_from(refused.unwrap_or(0)).unwrap_or(0))
+    }
+
+    fn count(&self, outcome: &str, records: u64) {
+        let counter = self.sent.get_or_create(&label("outcome", outcome));
+        counter.inc_by(records);
+    }
+}
+
+/// Returns whether OTLP asks clients to retry after this code.
+const fn is_transient(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Cancelled
+            | Code::DeadlineExceeded
+            | Code::Aborted
+            | Code::OutOfRange
+            | Code::Unavailable
+            | Code::DataLoss
+            | Code::ResourceExhausted
+            // tonic reports a broken connection with this code.
+            | Code::Unknown
+    )
+}
+
+/// Collects the record and others that come soon after it.
+async fn gather(first: Result<GetFlowsResponse, Status>, flows: &mut Flows) -> Vec<LogRecord> {
+    let end = Instant::now() + GATHER;
+    let (mut records, mut next) = (Vec::new(), Some(first));
+    while let Some(message) = next {
+        let message = message.ok();
+        records.extend(message.and_then(|message| log_record(&message, now_unix_ns())));
+        next = match records.len() < RECORDS_AT_ONCE_MAX {
+            true => timeout_at(end, flows.recv()).await.unwrap_or(None),
+            false => None,
+        };
+    }
+    records
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use clustermesh_api::hubble::flow::{Flow, LostEvent, Verdict};
+    use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
+    use clustermesh_api::otlp::any_value::Value;
+    use clustermesh_api::otlp::logs_service_server::{LogsService, LogsServiceServer};
+    use clustermesh_api::otlp::{ExportLogsServiceResponse, SeverityNumber};
+    use tokio::net::TcpListener;
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::{Request, Response};
+
+    use super::*;
+
+    /// A collector that fails once and then accepts everything.
+    struct Collector(
+        Mutex<Vec<ExportLogsServiceRequest>>,
+        mpsc::Sender<ResourceLogs>,
+    );
+
+    #[tonic::async_trait]
+    impl LogsService for Collector {
+        async fn export(
+            &self,
+            request: Request<ExportLogsServiceRequest>,
+        ) -> Result<Response<ExportLogsServiceResponse>, Status> {
+            let request = request.into_inner();
+            let is_first = {
+                let mut seen = self.0.lock().unwrap();
+                seen.push(request.clone());
+                seen.len() == 1
+            };
+            if is_first {
+                return Err(Status::unavailable("starting"));
+            }
+            for logs in request.resource_logs {
+                self.1.send(logs).await.unwrap();
+            }
+            Ok(Response::new(ExportLogsServiceResponse::default()))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_collector_that_was_away_gets_the_flows_later() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (taken, mut logs) = mpsc::channel(8);
+        let collector = LogsServiceServer::new(Collector(Mutex::default(), taken));
+        let server = tonic::transport::Server::builder().add_service(collector);
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+
+        let sent = Family::default();
+        let mut otlp = Otlp::new(&url, "east/n1", sent.clone()).unwrap();
+        otlp.retry_after = Duration::from_millis(10);
+        let (sender, flows) = mpsc::channel(8);
+        let flow = Flow {
+            verdict: Verdict::Dropped.into(),
+            summary: "TCP Flags: SYN; no-route".to_owned(),
+            ..Flow::default()
+        };
+        let lost = LostEvent {
+            num_events_lost: 3,
+            ..LostEvent::default()
+        };
+        for said in [ResponseTypes::Flow(flow), ResponseTypes::LostEvents(lost)] {
+            let message = GetFlowsResponse {
+                response_types: Some(said),
+                ..GetFlowsResponse::default()
+            };
+            sender.send(Ok(message)).await.unwrap();
+        }
+        drop(sender);
+        otlp.send_all(flows).await;
+        let logs = logs.recv().await.unwrap();
+        let resource = logs.resource.unwrap();
+        let has_node = |of: &clustermesh_api::otlp::KeyValue| {
+            let name = Value::StringValue("n1".to_owned());
+            of.key == "k8s.node.name" && of.value.as_ref().unwrap().value == Some(name)
+        };
+        assert!(resource.attributes.iter().any(has_node), "{resource:?}");
+        let records = &logs.scope_logs[0].log_records;
+        assert_eq!(records.len(), 2);
+        for (record, text) in records
+            .iter()
+            .zip(["TCP Flags: SYN; no-route", "3 flows were lost"])
+        {
+            assert_eq!(record.severity_number(), SeverityNumber::Warn);
+            let body = record.body.clone().unwrap().value;
+            assert_eq!(body, Some(Value::StringValue(text.to_owned())));
+        }
+        assert_eq!(sent.get_or_create(&label("outcome", "taken")).get(), 2);
+    }
+}

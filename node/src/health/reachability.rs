@@ -1,0 +1,378 @@
+//! Sends echo requests to the other nodes, through tunnel and WireGuard, and removes dead nodes' backends from
+//! services.
+//!
+//! It works without a server, because a lost connection to the server says nothing about a backend. These requests do
+//! not delay a change of WireGuard keys. This node answers the other nodes' requests without a session, too.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
+use clustermesh_api::v1::{self, ReachabilityReport};
+use clustermesh_node_core::health::reachability::knocks::Knock;
+use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
+use clustermesh_process::Drain;
+use ipnetwork::IpNetwork;
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::base::metrics::node_labels;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::contract::reconciler::Reconciler;
+use crate::contract::signals::Signals;
+use crate::kernel::mesh_echo::{MeshEcho, leads_into_the_mesh};
+use crate::kernel::sockets::half_open;
+
+/// Shortest interval at which due requests are sent: at most 1,000 a second. While all nodes answer, it is longer.
+const TICK: Duration = Duration::from_millis(50);
+/// Interval at which the list of nodes is read again, even without a notice of changes.
+const REFRESH_EVERY: Duration = Duration::from_secs(2);
+/// Shortest time between two such readings after other changes, which may have made a node host a backend.
+const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(300);
+/// These readings take at most one part in so many of a processor's time. In a large mesh each one takes long.
+const REFRESH_SHARE: u32 = 50;
+/// Shortest time between two writes of the state of nodes to disk.
+const STORE_EVERY: Duration = Duration::from_secs(1);
+/// Any port will do, because a living node refuses connections to all.
+const DISCARD_PORT: u16 = 9;
+/// Number of nodes that one log line names.
+const NAMED_MAX: usize = 10;
+/// Time without an answer after which a node counts as gone, so that connections to it need not wait. Unstable paths
+/// recover sooner.
+const GONE_AFTER_MS: u64 = 5_000;
+/// Time limit for a node that was never heard to refuse a connection.
+const KNOCK_WAIT: Duration = Duration::from_secs(1);
+/// Limit of results that wait to be noted. Each node has one at most.
+const OUTCOMES_WAITING_MAX: usize = 64;
+
+/// A node, and whether it has refused a connection.
+type KnockOutcome = (NodeName, Option<bool>);
+
+/// Asks until the drain.
+pub async fn run(node: Node, drain: Drain) {
+    let interval_ms = node.config.node_probe_interval_ms;
+    if interval_ms == 0 {
+        return;
+    }
+    let echo = MeshEcho::open(|v6, error| {
+        warn!(%error, v6, "cannot ask other nodes for echoes over this family; dead ones keep their backends");
+    });
+    let known = node.files.known_nodes().unwrap_or_else(|error| {
+        warn!(
+            %error,
+            "cannot read which nodes have answered before; a node that is silent from now on may not count as dead"
+        );
+        Vec::new()
+    });
+    let mut changes = node.reconciler.node_changes.subscribe();
+    let mut applied = node.reconciler.applied.subscribe();
+    let (knocked, mut outcomes) = mpsc::channel(OUTCOMES_WAITING_MAX);
+    let mut task = Task {
+        core: Reachability::new(interval_ms, rand::random(), known),
+        node,
+        started: Instant::now(),
+        unstored: None,
+        refresh_from: Instant::now(),
+        knocked,
+    };
+    let mut refreshes = ticks::every(REFRESH_EVERY);
+    let mut asks = tokio::time::interval(TICK);
+    asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            // Answers that have arrived are handled before timeouts.
+            biased;
+            () = drain.draining() => break,
+            Some(sequence) = echo.answer() => task.take(sequence),
+            Some(outcome) = outcomes.recv() => task.note(&outcome),
+            _ = asks.tick() => {
+                task.ask(&echo);
+                asks.reset_after(task.pause());
+            }
+            Ok(()) = changes.changed() => task.refresh(),
+            // A change that comes earlier is read after a later tick.
+            Ok(()) = applied.changed(), if Instant::now() >= task.refresh_from => task.refresh(),
+            () = refreshes.tick() => task.refresh(),
+        }
+    }
+    task.store();
+}
+
+/// Returns the report for the server; `None` if this node asks no other one. `interval_ms` says how often it does.
+pub fn report(
+    interval_ms: u64,
+    signals: &Signals,
+    reconciler: &Reconciler,
+) -> Option<ReachabilityReport> {
+    if interval_ms == 0 {
+        return None;
+    }
+    let dead = signals.dead_nodes.borrow().clone();
+    if dead.is_empty() {
+        return Some(ReachabilityReport::default());
+    }
+    let model = reconciler.model();
+    let mut by_cluster: BTreeMap<&str, v1::DeadNodes> = BTreeMap::new();
+    for (place, (cluster, node)) in dead.iter().enumerate() {
+        let of = by_cluster.entry(cluster).or_default();
+        of.dead_total += 1;
+        if place < MAX_DEAD_NODES_NAMED {
+            of.nodes.push(node.to_owned());
+        }
+    }
+    let complete = |(cluster, of): (&str, v1::DeadNodes)| {
+        let known = model.as_ref().map_or(0, |m| m.other_nodes_of(cluster));
+        v1::DeadNodes {
+            cluster: cluster.to_owned(),
+            nodes_total: u32::try_from(known).unwrap_or(u32::MAX).max(of.dead_total),
+            ..of
+        }
+    };
+    let services = model.as_ref().map(|model| {
+        let services = model.services_on_dead_nodes().take(MAX_SERVICES_NAMED);
+        services.map(ToString::to_string).collect()
+    });
+    Some(ReachabilityReport {
+        dead: by_cluster.into_iter().map(complete).collect(),
+        services_without_others: services.unwrap_or_default(),
+    })
+}
+
+struct Task {
+    node: Node,
+    core: Reachability,
+    started: Instant,
+    /// Time since which there is a change that is not stored.
+    unstored: Option<Instant>,
+    /// From then on, any change makes it read the nodes again.
+    refresh_from: Instant,
+    knocked: mpsc::Sender<KnockOutcome>,
+}
+
+impl Task {
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the time until the next action.
+    fn pause(&self) -> Duration {
+        Duration::from_millis(self.core.pause_ms(self.now_ms()))
+    }
+
+    /// Reads the present nodes.
+    fn refresh(&mut self) {
+        let begun = Instant::now();
+        self.read_nodes();
+        let pause = (begun.elapsed() * REFRESH_SHARE).clamp(REFRESH_PAUSE_MIN, REFRESH_EVERY);
+        self.refresh_from = Instant::now() + pause;
+    }
+
+    fn read_nodes(&mut self) {
+        let targets = match self.node.reconciler.model().as_ref() {
+            Some(model) if model.is_listed() => model.reachability_targets(),
+            _ => return,
+        };
+        let now_ms = self.now_ms();
+        self.core.set_targets(targets, now_ms);
+        // The model may have been replaced.
+        self.publish();
+        let gone = self.core.gone(GONE_AFTER_MS, now_ms);
+        self.node.signals.gone_nodes.send_if_modified(|held| {
+            let is_news = *held != gone;
+            *held = gone;
+            is_news
+        });
+    }
+
+    fn note(&mut self, (name, refused): &KnockOutcome) {
+        let now_ms = self.now_ms();
+        self.core.knocked(name, *refused, now_ms);
+    }
+
+    fn take(&mut self, sequence: u16) {
+        let now_ms = self.now_ms();
+        self.core.answered(sequence, now_ms);
+    }
+
+    fn ask(&mut self, echo: &MeshEcho) {
+        let now_ms = self.now_ms();
+        let own = self.node.signals.own_pod_cidrs();
+        for probe in self.core.poll(now_ms) {
+            echo.ask(probe.address, probe.sequence, own);
+        }
+        for knock in self.core.take_knocks(now_ms) {
+            tokio::spawn(knock_at(knock, own, self.knocked.clone()));
+        }
+        if self.core.take_news() {
+            self.unstored.get_or_insert_with(Instant::now);
+            self.publish();
+        }
+        if self
+            .unstored
+            .is_some_and(|since| since.elapsed() >= STORE_EVERY)
+        {
+            self.store();
+        }
+    }
+
+    /// Makes services follow the findings, and logs those that an operator must know.
+    fn publish(&self) {
+        let dead = self.core.dead();
+        let is_news = match self.node.reconciler.model().as_mut() {
+            Some(model) => model.set_dead_nodes(&dead),
+            None => false,
+        };
+        if is_news {
+            // The task that follows the records retries what fails.
+            tokio::task::block_in_place(|| self.node.reconciler.round());
+        }
+        let before = self.node.signals.dead_nodes.borrow().clone();
+        if dead == before {
+            return;
+        }
+        self.say(&before, &dead);
+        self.node.signals.dead_nodes.send_replace(dead);
+        // This makes the session send its report.
+        self.node.reconciler.applied.send_modify(|_| ());
+    }
+
+    fn say(&self, before: &DeadNodes, dead: &DeadNodes) {
+        let metric = &self.node.metrics.dead_nodes;
+        let new: Vec<_> = dead
+            .iter()
+            .filter(|(c, n)| !before.contains(c, n))
+            .collect();
+        let back: Vec<_> = before
+            .iter()
+            .filter(|(c, n)| !dead.contains(c, n))
+            .collect();
+        for (cluster, node) in &new {
+            metric.get_or_create(&node_labels(cluster, node)).set(1);
+        }
+        for (cluster, node) in &back {
+            metric.remove(&node_labels(cluster, node));
+        }
+        if !new.is_empty() {
+            warn!(
+                nodes = names(&new),
+                "nodes do not answer; new connections go to other backends; \
+                 check these machines and the network between them and this one"
+            );
+        }
+        if !back.is_empty() {
+            info!(nodes = names(&back), "nodes answer again");
+        }
+    }
+
+    fn store(&mut self) {
+        if self.unstored.take().is_none() {
+            return;
+        }
+        let known = self.core.known();
+        let stored = tokio::task::block_in_place(|| self.node.files.store_known_nodes(&known));
+        if let Err(error) = stored {
+            warn!(
+                %error,
+                "cannot store which nodes are dead; after a restart, their backends get new connections again"
+            );
+        }
+    }
+}
+
+/// Tries a connection that a living node of ours refuses.
+async fn knock_at(knock: Knock, own: [Option<IpNetwork>; 2], outcomes: mpsc::Sender<KnockOutcome>) {
+    let refused = if leads_into_the_mesh(knock.address, own) {
+        let connection = half_open(SocketAddr::new(knock.address, DISCARD_PORT));
+        // Any answer shows that the node lives. Without a key or a route, pods' connections would fail like this one.
+        Some(match tokio::time::timeout(KNOCK_WAIT, connection).await {
+            Ok(Ok(())) => true,
+            Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
+            Err(_) => false,
+        })
+    } else {
+        None
+    };
+    // The receiving task may have ended.
+    let _ = outcomes.send((knock.name, refused)).await;
+}
+
+fn names(nodes: &[(&str, &str)]) -> String {
+    let named = nodes.iter().take(NAMED_MAX);
+    let mut text: Vec<String> = named.map(|(c, n)| format!("{c}/{n}")).collect();
+    if nodes.len() > NAMED_MAX {
+        text.push(format!("{} more", nodes.len() - NAMED_MAX));
+    }
+    text.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::Fixture;
+
+    fn task(fixture: &Fixture) -> Task {
+        let known = fixture.files.known_nodes().unwrap();
+        Task {
+            core: Reachability::new(300, 7, known),
+            node: fixture.node.clone(),
+            started: Instant::now(),
+            unstored: None,
+            refresh_from: Instant::now(),
+            knocked: mpsc::channel(1).0,
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_node_is_told_counted_and_known_to_the_next_run() {
+        let fixture = Fixture::new("");
+        fixture.add_node(2);
+        fixture.add_node(3);
+        assert!(fixture.reconciler.round());
+        let mut task = task(&fixture);
+        task.refresh();
+        // Node 3 answers. Node 2 has answered only once.
+        let mut now_ms = 1_000;
+        let n2 = "10.1.2.2".parse::<std::net::IpAddr>().unwrap();
+        while task.core.dead().is_empty() {
+            for probe in task.core.poll(now_ms) {
+                if probe.address != n2 || now_ms == 1_000 {
+                    task.core.answered(probe.sequence, now_ms);
+                }
+            }
+            now_ms += 50;
+            assert!(now_ms < 60_000);
+        }
+        task.publish();
+        let dead = fixture.signals.dead_nodes.borrow().clone();
+        assert_eq!(dead.iter().collect::<Vec<_>>(), [("a", "n2")]);
+        let told = |interval_ms| report(interval_ms, &fixture.signals, &fixture.reconciler);
+        assert_eq!(told(0), None);
+        let told = told(300).unwrap();
+        let [of] = &told.dead[..] else {
+            panic!("{told:?}");
+        };
+        assert_eq!((of.dead_total, of.nodes_total), (1, 2));
+        assert_eq!(of.nodes, ["n2"]);
+        let metric = &fixture.metrics.dead_nodes;
+        assert!(metric.get(&node_labels("a", "n2")).is_some());
+        task.unstored = Some(Instant::now());
+        task.store();
+        let mut next = self::task(&fixture);
+        next.refresh();
+        assert!(next.core.dead().contains("a", "n2"));
+        fixture.remove_node(2);
+        task.refresh();
+        assert!(fixture.signals.dead_nodes.borrow().is_empty());
+        assert!(metric.get(&node_labels("a", "n2")).is_none());
+    }
+
+    #[test]
+    fn a_log_line_names_a_few_nodes() {
+        let nodes = [("a", "n1"); NAMED_MAX + 2];
+        assert!(names(&nodes).ends_with("a/n1, 2 more"));
+        assert_eq!(names(&nodes[..2]), "a/n1, a/n1");
+    }
+}

@@ -1,0 +1,178 @@
+//! The host's addresses in the mesh, and its routes to pods of this and other nodes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use ipnetwork::IpNetwork;
+use rtnetlink::Handle;
+use tracing::debug;
+
+use super::pair::{HOST_DEVICE, HostPair, LOOPBACK_DEVICE, ensure_forwarding};
+use super::tunnels::Tunnels;
+use super::underlay::Underlay;
+use crate::base::state::NodeFacts;
+use crate::netlink::{self, Route, Table};
+
+/// Smallest MTU that IPv6 allows for a link, bytes (RFC 8200, 5).
+const IPV6_LINK_BYTES: u32 = 1_280;
+
+/// Routes that the host needs to pods of other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RemoteCidrs {
+    /// Pod CIDRs of other nodes, sorted, each with the largest packet on the path to its node, bytes; 0 = unknown.
+    pub cidrs: Vec<(IpNetwork, u16)>,
+    /// True if the list is complete. Until all records have been listed, earlier routes stay.
+    pub complete: bool,
+}
+
+/// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds routes
+/// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the ways to other
+/// nodes where routes carry the packets; `None` = kernel programs do.
+///
+/// # Errors
+/// The kernel refused something.
+pub async fn ensure_addresses_and_routes(
+    handle: &Handle,
+    pair: HostPair,
+    facts: &NodeFacts,
+    underlay: &Underlay,
+    remote: &RemoteCidrs,
+    tunnels: Option<&Tunnels>,
+    written: &mut BTreeMap<(Table, IpNetwork), Route>,
+) -> anyhow::Result<()> {
+    let mut ipam = Ipam::default();
+    ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
+    let routers = ipam.routers();
+    let present = netlink::addresses(handle, pair.host_ifindex).await?;
+    let health = ipam.health();
+    let knows_nodes = remote.complete || !remote.cidrs.is_empty();
+    if !knows_nodes && health.iter().any(|ip| !present.contains(ip)) {
+        // After a boot, other nodes ask for echoes before there are routes to them. The answers would leave in clear.
+        silence(handle, &health).await;
+    }
+    for ip in routers.iter().chain(&health) {
+        if !present.contains(ip) {
+            netlink::add_address(handle, pair.host_ifindex, *ip).await?;
+        }
+    }
+    let own = [facts.pod_cidr_v4, facts.pod_cidr_v6];
+    let pod_mtu = |destination: &IpNetwork, path_bytes: u16| {
+        let of_family = if destination.is_ipv4() {
+            underlay.pod_mtu
+        } else {
+            underlay.pod_mtu_v6
+        };
+        match u32::from(path_bytes) {
+            0 => of_family,
+            // The difference between the families' MTUs also applies on a narrow path. IPv6 allows no link below its
+            // smallest MTU.
+            bytes => {
+                let narrower = underlay.pod_mtu.saturating_sub(bytes);
+                let least = if destination.is_ipv4() {
+                    0
+                } else {
+                    IPV6_LINK_BYTES
+                };
+                of_family.saturating_sub(narrower).max(least.min(of_family))
+            }
+        }
+    };
+    let mut wanted: BTreeMap<(Table, IpNetwork), u32> = BTreeMap::new();
+    let ranges = facts.cluster_pod_cidrs.iter().map(|cidr| (*cidr, 0));
+    let own = own.into_iter().flatten().map(|cidr| (cidr, 0));
+    let of_nodes = || own.clone().chain(remote.cidrs.iter().copied());
+    // A cluster's range may contain addresses of others, to which the machine's own table has a more specific route.
+    let in_main = ranges.chain(of_nodes()).map(|of| (Table::Main, of));
+    let first = of_nodes().map(|of| (Table::First, of));
+    for (table, (cidr, path_bytes)) in in_main.chain(first) {
+        let mtu = pod_mtu(&cidr, path_bytes);
+        let held = wanted.entry((table, cidr)).or_insert(mtu);
+        *held = mtu.min(*held);
+    }
+    let held = netlink::routes_of(handle, pair.host_ifindex).await?;
+    for (place, mtu) in &wanted {
+        let (table, destination) = *place;
+        let Some(source) = routers
+            .iter()
+            .find(|ip| ip.is_ipv4() == destination.is_ipv4())
+        else {
+            continue;
+        };
+        let route = Route {
+            destination,
+            gateway: None,
+            source: Some(*source),
+            mtu: *mtu,
+            table,
+            // A packet without one is dropped by the device.
+            tunnel: tunnels.and_then(|tunnels| tunnels.to(&destination)),
+        };
+        if held.contains(place) && written.get(place) == Some(&route) {
+            continue;
+        }
+        netlink::put_route(handle, pair.host_ifindex, &route).await?;
+        written.insert(*place, route);
+    }
+    // A restarted agent does not know the other clusters' ranges before the first listing. Losing the server removes no
+    // route.
+    let gone = held
+        .iter()
+        .filter(|held| remote.complete && !wanted.contains_key(held));
+    for gone in gone {
+        let (table, destination) = *gone;
+        netlink::delete_route(handle, pair.host_ifindex, table, destination).await?;
+        written.remove(gone);
+    }
+    if knows_nodes {
+        silence(handle, &[]).await;
+    }
+    Ok(())
+}
+
+/// Makes the host send nothing from these addresses of its own, and lets all others send again.
+async fn silence(handle: &Handle, addresses: &[IpAddr]) {
+    if let Err(error) = netlink::set_silent(handle, addresses).await {
+        // Kernels without such rules also lack the others, of which the log warns.
+        debug!(%error, "cannot choose which addresses of the mesh answer");
+    }
+}
+
+/// Restores forwarding and routing rules that another program may have removed. Returns what cannot be restored and
+/// what that costs. `has_programs`: kernel programs translate the virtual addresses that the machine itself uses.
+pub async fn put_back(
+    handle: &Handle,
+    facts: &NodeFacts,
+    has_pods: bool,
+    has_programs: bool,
+) -> Vec<String> {
+    let forwards = ensure_forwarding(handle, has_pods).await;
+    // Clouds and machines with several uplinks have rules that choose routes by a packet's source. Without this table
+    // the host would answer pods by a network card.
+    let first = netlink::set_first_table(handle, true).await;
+    // Without this rule, packets of pods to a virtual address without a service would leave by the host's routes, in
+    // clear.
+    let from = if has_programs {
+        HOST_DEVICE
+    } else {
+        LOOPBACK_DEVICE
+    };
+    let refuses = netlink::set_unreachable(handle, from, &facts.service_cidrs).await;
+    [
+        (
+            forwards,
+            "cannot turn on forwarding; pods cannot reach outside networks",
+        ),
+        (
+            first,
+            "cannot put clustermesh's routing table first; other routing rules may misdirect replies to pods",
+        ),
+        (
+            refuses,
+            "cannot reject packets to unused service addresses; they leave unencrypted, and pods wait for an answer",
+        ),
+    ]
+    .into_iter()
+    .filter_map(|(done, cost)| Some(format!("{cost}: {}", done.err()?)))
+    .collect()
+}

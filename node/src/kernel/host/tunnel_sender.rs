@@ -1,0 +1,84 @@
+//! Lets machines whose kernels take no programs exchange packets with each other.
+//!
+//! Their VXLAN devices all have the hardware address to which other nodes send. A kernel drops packets that come from the
+//! address of its own device, because it takes them for its own. So each machine sends from the address that programs use.
+
+use clustermesh_ebpf::abi::TUNNEL_MAC_SOURCE;
+use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority};
+
+use super::pair::HOST_DEVICE;
+use crate::netlink;
+
+const TABLE: TableId = TableId::netdev("clustermesh_tunnel");
+
+/// Changes the source address of all packets that leave by the tunnel's device. The rule may end with the device.
+///
+/// # Errors
+/// There is no such device, or the kernel does not know such rules. They need Linux 5.16.
+pub(super) async fn write() -> anyhow::Result<()> {
+    let leaving = Chain::filter("leaving", Hook::Egress(HOST_DEVICE), priority::FILTER);
+    let table = Table {
+        id: TABLE,
+        sets: Vec::new(),
+        chains: vec![leaving.with([Rule::new().set_ether_source(TUNNEL_MAC_SOURCE)])],
+    };
+    Ok(netlink::commit(Batch::replace(&table)).await?)
+}
+
+/// Writes the table again if somebody has removed it.
+///
+/// # Errors
+/// As [`write`].
+pub(super) async fn put_back() -> anyhow::Result<()> {
+    if netlink::has_table(TABLE)? {
+        return Ok(());
+    }
+    write().await
+}
+
+/// Removes the table, if it is there.
+///
+/// # Errors
+/// The kernel refused it.
+pub(super) async fn remove() -> anyhow::Result<()> {
+    Ok(netlink::delete_table(TABLE).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::Features;
+
+    use super::*;
+    use crate::kernel::host::ensure_tunnel_device;
+    use crate::netlink::test_support::{in_own_namespace, nft, ruleset};
+
+    /// Number of rules that change the source address.
+    fn rules_found() -> usize {
+        ruleset()
+            .matches("ether saddr set 02:63:6d:00:00:01")
+            .count()
+    }
+
+    #[test]
+    fn the_device_sends_as_nodes_do_also_after_somebody_has_removed_all_rules() {
+        // The devices of Linux 5.18 are recognised here. The rules need 5.16.
+        if !Features::probe().closed_vxlan {
+            return;
+        }
+        in_own_namespace(async {
+            let handle = netlink::connect().unwrap();
+            // With the second port, the device is made anew.
+            for port in [8_472, 8_472, 8_473] {
+                ensure_tunnel_device(&handle, port).await.unwrap();
+                assert_eq!(rules_found(), 1);
+            }
+            nft("flush ruleset");
+            for _ in 0..2 {
+                put_back().await.unwrap();
+                assert_eq!(rules_found(), 1);
+            }
+            remove().await.unwrap();
+            assert!(!netlink::has_table(TABLE).unwrap());
+        });
+    }
+}

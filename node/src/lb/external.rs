@@ -1,0 +1,444 @@
+//! Node ports, external and virtual addresses of services, and ports of this node that lead to pods
+//! (`kube_proxy_replacement`). The kernel programs forward such packets to backends.
+//!
+//! The programs use the backend lists that [`crate::records`] keeps. This task adds the addresses and ports to which
+//! clients connect, and a Maglev table for each list. It follows the records on its own. Until a new list has its
+//! table, the programs choose a backend by the connection's hash and the number of backends.
+
+mod health_check;
+mod host_ports;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue};
+use clustermesh_ebpf::{Error, Maps};
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::lb::external::{
+    Entrance, LocalBackends, MAGLEV_WANTED_MAX, OUTSIDE_WANTED_MAX, Outside, health_ports,
+    is_of_pod, outside,
+};
+use clustermesh_node_core::lb::maglev;
+use clustermesh_process::Drain;
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use crate::base::metrics::label;
+use crate::base::state::StoredEndpoint;
+use crate::contract::node::Node;
+use health_check::HealthPorts;
+
+/// Changes within this time are handled together.
+const SETTLES: Duration = Duration::from_millis(100);
+/// Interval at which lists are compared without a change of the records, because backends of dead nodes leave them.
+const COMPARED_EVERY: Duration = Duration::from_secs(5);
+
+/// The entries that services and pods need.
+#[derive(Default)]
+struct Wanted {
+    outside: Outside,
+    /// `None` until the services have been listed.
+    health: Option<BTreeMap<u16, LocalBackends>>,
+    /// True if entries of services that `outside` does not name must stay. They are not listed yet, or a new store that
+    /// lacks services was not told to delete them.
+    keeps_all: bool,
+}
+
+/// The entries that the maps hold.
+#[derive(Default)]
+struct Held {
+    frontends: BTreeMap<FrontendKey, OutsideValue>,
+    tables: BTreeSet<u32>,
+    /// True if the tables are of an earlier run. A list can have the number of one that is gone, whose table is still there.
+    are_tables_old: bool,
+}
+
+impl Held {
+    fn read(maps: &Maps) -> Result<Self, Error> {
+        // Tables are large, so the map is only read if it has any.
+        let tables = if maps.maglev.is_empty()? {
+            Vec::new()
+        } else {
+            maps.maglev.entries()?
+        };
+        Ok(Self {
+            frontends: maps.outside.entries()?.into_iter().collect(),
+            tables: tables.into_iter().map(|(id, _)| id).collect(),
+            are_tables_old: true,
+        })
+    }
+}
+
+/// Makes the kernel's entries those that the services need.
+struct Task(Node);
+
+/// Follows services and pods until the drain. Unless it `is_wanted`, removes the entries of an earlier run and returns.
+pub async fn run(
+    node: Node,
+    mut pods: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
+    is_wanted: bool,
+    drain: Drain,
+) {
+    let mut records = node.reconciler.applied.subscribe();
+    let mut services = node.reconciler.service_changes.subscribe();
+    let mut underlay = node.signals.underlay.subscribe();
+    let mut facts = node.signals.facts.subscribe();
+    let mut trusted = node.reconciler.trusted.subscribe();
+    let task = Task(node);
+    let mut held = None;
+    let mut left_out = 0;
+    let mut health = HealthPorts::default();
+    loop {
+        // Read first: it then holds for the records that are read next.
+        let is_trusted = *trusted.borrow_and_update();
+        let wanted = if is_wanted {
+            let pods = pods.borrow_and_update().clone();
+            task.wanted(&pods)
+        } else {
+            Some(Wanted::default())
+        };
+        if let Some(wanted) = wanted {
+            let (keeps_all, asked) = (wanted.keeps_all, wanted.health);
+            let wanted = wanted.outside;
+            let is_listed = asked.is_some();
+            if let Some(asked) = asked {
+                health.follow(asked).await;
+                if left_out != wanted.left_out {
+                    left_out = wanted.left_out;
+                    tell_left_out(left_out);
+                }
+            }
+            match task.follow(&mut held, wanted, keeps_all, is_listed) {
+                Ok(()) if !is_wanted => return,
+                Ok(()) => {
+                    task.0.signals.is_balanced.send_replace(is_trusted);
+                }
+                Err(error) => {
+                    task.count(&error);
+                    // It is unknown which entries the kernel accepted.
+                    held = None;
+                }
+            }
+        }
+        tokio::select! {
+            () = drain.draining() => return,
+            Ok(()) = records.changed() => {}
+            Ok(()) = services.changed() => {}
+            Ok(()) = pods.changed() => {}
+            Ok(()) = underlay.changed() => {}
+            Ok(()) = facts.changed() => {}
+            Ok(()) = trusted.changed() => {}
+            () = tokio::time::sleep(COMPARED_EVERY) => {}
+        }
+        tokio::time::sleep(SETTLES).await;
+        records.mark_unchanged();
+        services.mark_unchanged();
+    }
+}
+
+fn tell_left_out(count: usize) {
+    if count == 0 {
+        info!("all node ports and external addresses of services fit into the kernel map again");
+    } else {
+        warn!(
+            count,
+            "more than {OUTSIDE_WANTED_MAX} node ports and external addresses: the kernel programs do not serve the rest"
+        );
+    }
+}
+
+impl Task {
+    /// Returns `None` until the server's facts about this node are known.
+    fn wanted(&self, pods: &[StoredEndpoint]) -> Option<Wanted> {
+        let entrance = self.entrance()?;
+        let model = self.0.reconciler.model();
+        let listed = model.as_ref().filter(|model| model.is_listed());
+        let mut wanted = match listed {
+            Some(model) => Wanted {
+                outside: outside(model.declared_services(), model.actual(), &entrance),
+                health: Some(health_ports(model.declared_services(), model.actual())),
+                keeps_all: model.is_distrusted(),
+            },
+            None => Wanted {
+                keeps_all: true,
+                ..Wanted::default()
+            },
+        };
+        let pods = pods.iter().map(|pod| (&*pod.addresses, &*pod.host_ports));
+        wanted.outside.add_host_ports(pods, &entrance);
+        Some(wanted)
+    }
+
+    fn entrance(&self) -> Option<Entrance> {
+        let mut ipam = Ipam::default();
+        {
+            let facts = self.0.signals.facts.borrow();
+            let facts = facts.as_ref()?;
+            ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
+        }
+        Some(Entrance {
+            addresses: self.0.signals.underlay.borrow().addresses.clone(),
+            // The host sends only echo requests from these addresses, nothing that has ports.
+            sources: ipam.health(),
+        })
+    }
+
+    /// Adds tables before the frontends that use them, and deletes them afterwards.
+    fn follow(
+        &self,
+        held: &mut Option<Held>,
+        mut wanted: Outside,
+        keeps_all: bool,
+        is_listed: bool,
+    ) -> Result<(), Error> {
+        let is_read_anew = held.is_none();
+        if is_read_anew {
+            *held = Some(Held::read(&self.0.maps)?);
+        }
+        let Some(held) = held else {
+            return Ok(());
+        };
+        if keeps_all {
+            // If there is no room for both, wanted entries go first.
+            let of_services = held.frontends.iter();
+            for (key, value) in of_services.filter(|(_, value)| !is_of_pod(&value.service)) {
+                if wanted.frontends.len() >= OUTSIDE_WANTED_MAX {
+                    break;
+                }
+                let way = wanted.frontends.entry(*key).or_insert(*value);
+                if is_of_pod(&way.service) {
+                    *way = *value;
+                }
+            }
+            let room = MAGLEV_WANTED_MAX.saturating_sub(wanted.lists.len());
+            wanted.lists.extend(held.tables.iter().rev().take(room));
+        }
+        let right = if is_listed && std::mem::take(&mut held.are_tables_old) {
+            BTreeSet::new()
+        } else {
+            held.tables.clone()
+        };
+        let had = host_ports::behind(&held.frontends);
+        let wants = host_ports::behind(&wanted.frontends);
+        host_ports::remove(&self.0.maps, had.difference(&wants))?;
+        let new_tables = self.tables(wanted.lists.difference(&right));
+        self.0.maps.maglev.upsert(&new_tables)?;
+        // Before new ones, which need the room.
+        let is_old = |key: &&FrontendKey| !wanted.frontends.contains_key(*key);
+        let old: Vec<FrontendKey> = held.frontends.keys().filter(is_old).copied().collect();
+        self.0.maps.outside.delete(&old)?;
+        let is_new =
+            |(key, value): &(&FrontendKey, &OutsideValue)| held.frontends.get(*key) != Some(*value);
+        let upserts: Vec<(FrontendKey, OutsideValue)> = wanted
+            .frontends
+            .iter()
+            .filter(is_new)
+            .map(|(key, value)| (*key, *value))
+            .collect();
+        self.0.maps.outside.upsert(&upserts)?;
+        let known = if is_read_anew { BTreeSet::new() } else { had };
+        host_ports::add(&self.0.maps, wants.difference(&known))?;
+        let old: Vec<u32> = held.tables.difference(&wanted.lists).copied().collect();
+        self.0.maps.maglev.delete(&old)?;
+        held.tables.retain(|id| wanted.lists.contains(id));
+        held.tables.extend(new_tables.iter().map(|(id, _)| *id));
+        held.frontends = wanted.frontends;
+        Ok(())
+    }
+
+    /// Computes the tables of these lists. A list that has just been deleted gets none.
+    fn tables<'a>(&self, lists: impl Iterator<Item = &'a u32>) -> Vec<(u32, MaglevValue)> {
+        let lists: Vec<_> = {
+            let model = self.0.reconciler.model();
+            let Some(model) = model.as_ref() else {
+                return Vec::new();
+            };
+            let known = &model.actual().lists;
+            lists
+                .filter_map(|id| Some((*id, known.get(id)?.clone())))
+                .collect()
+        };
+        // Computed without the model's lock, because other tasks wait for it.
+        let tables = lists.iter().map(|(id, list)| (*id, maglev::table(list)));
+        tables.collect()
+    }
+
+    fn count(&self, cause: &Error) {
+        error!(error = %cause, "cannot write all node ports and external addresses to the kernel; retrying");
+        let failures = &self.0.metrics.map_failures;
+        failures.get_or_create(&label("map", "outside")).inc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::abi::{MAGLEV_ROOM, OUTSIDE_MAX, v4_mapped};
+    use clustermesh_node_core::change::Change;
+    use clustermesh_node_core::lb::external::HostPort;
+    use clustermesh_node_core::records::{
+        BackendEndpoint, BackendPort, Condition, EndpointGroup, NodePort, ServiceDeclaration,
+        ServiceName, ServicePort, SliceRecord, Zone,
+    };
+    use clustermesh_process::drain;
+
+    use super::*;
+    use crate::contract::reconciler::read_tables;
+    use crate::fixture::{Fixture, stored_pod};
+
+    const TCP: u8 = 6;
+
+    /// A service with a node port and one backend.
+    fn changes() -> [Change; 2] {
+        let service = ServiceName {
+            namespace: "shop".into(),
+            name: "cart".into(),
+        };
+        let declaration = ServiceDeclaration {
+            addresses: vec![[10, 101, 0, 7].into()],
+            ports: vec![ServicePort {
+                name: "http".into(),
+                protocol: TCP,
+                port: 80,
+                target_port: 8_080,
+            }],
+            node_ports: vec![NodePort {
+                node_port: 30_080,
+                port: 80,
+                protocol: TCP,
+            }],
+            ..ServiceDeclaration::default()
+        };
+        let group = EndpointGroup {
+            ports: vec![BackendPort {
+                name: "http".into(),
+                protocol: TCP,
+                port: 8_080,
+            }],
+            endpoints: vec![BackendEndpoint {
+                address: [10, 1, 1, 4].into(),
+                condition: Condition::Ready,
+                zone: Zone::default(),
+            }],
+            hostnames: Vec::new(),
+        };
+        [
+            Change::Service {
+                service: service.clone(),
+                declaration: Some(Box::new(declaration)),
+            },
+            Change::Slice {
+                cluster: "a".into(),
+                name: "shop/cart".into(),
+                slice: Some(Box::new(SliceRecord { service, group })),
+            },
+        ]
+    }
+
+    /// To a service that is gone.
+    fn left_way(number: u32) -> (FrontendKey, OutsideValue) {
+        let [a, b, c, d] = number.to_be_bytes();
+        let key = FrontendKey {
+            address: v4_mapped([100 + a, b, c, d]),
+            port_be: 80_u16.to_be_bytes(),
+            protocol: TCP,
+            reserved: 0,
+        };
+        let value = OutsideValue {
+            frontend_tag: key.tag(),
+            service: key,
+            source: key.address,
+            flags: 0,
+        };
+        (key, value)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_port_is_in_the_kernel_while_it_is_wanted() {
+        let fixture = Fixture::new("");
+        fixture.signals.facts.send_replace(Some(Fixture::facts()));
+        fixture.know_all();
+        for change in changes() {
+            fixture.reconciler.model().as_mut().unwrap().apply(change);
+        }
+        assert!(fixture.reconciler.round());
+        // An earlier run has had lists with the same numbers.
+        let slots = [7; MAGLEV_ROOM];
+        let left: Vec<_> = (1..9).map(|id| (id, MaglevValue { slots })).collect();
+        fixture.maps.maglev.upsert(&left).unwrap();
+        // And as many ways as there is room for.
+        let ways: Vec<_> = (0..OUTSIDE_MAX).map(left_way).collect();
+        fixture.maps.outside.upsert(&ways).unwrap();
+        let pods = watch::Sender::new(Arc::default());
+        let (trigger, ending) = drain();
+        let task = tokio::spawn(run(fixture.node.clone(), pods.subscribe(), true, ending));
+        let held = async {
+            // The node port, and the virtual address.
+            while fixture.maps.outside.len().unwrap() != 2 {
+                tokio::time::sleep(SETTLES).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), held)
+            .await
+            .unwrap();
+        let frontends = fixture.maps.frontends.entries().unwrap();
+        let (service, list) = frontends.first().unwrap();
+        let ways = fixture.maps.outside.entries().unwrap();
+        let port = 30_080_u16.to_be_bytes();
+        let (_, value) = ways.iter().find(|(way, _)| way.port_be == port).unwrap();
+        assert_eq!(value.service, *service);
+        let table = fixture.maps.maglev.get(&list.list_id).unwrap();
+        assert_eq!(table.map(|table| table.slots), Some([0; MAGLEV_ROOM]));
+        assert!(trigger.drain(Duration::from_secs(60)).await);
+        task.await.unwrap();
+
+        // The next run has the feature switched off.
+        let (_trigger, ending) = drain();
+        run(fixture.node.clone(), pods.subscribe(), false, ending).await;
+        assert!(fixture.maps.outside.is_empty().unwrap());
+        assert!(fixture.maps.maglev.is_empty().unwrap());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_port_of_the_node_leads_to_a_pod_until_that_is_gone() {
+        let fixture = Fixture::new("");
+        fixture.signals.facts.send_replace(Some(Fixture::facts()));
+        let port = HostPort {
+            protocol: TCP,
+            port: 8_080,
+            pod_port: 80,
+            address: None,
+        };
+        let pod = StoredEndpoint {
+            addresses: vec![[10, 1, 1, 4].into()],
+            host_ports: vec![port],
+            ..stored_pod("web-0")
+        };
+        let pods = watch::Sender::new(Arc::new(vec![pod]));
+        let (_trigger, ending) = drain();
+        tokio::spawn(run(fixture.node.clone(), pods.subscribe(), true, ending));
+        let maps = &fixture.maps;
+        let held = async |count| {
+            let held = async {
+                while maps.backends.len().unwrap() != count {
+                    tokio::time::sleep(SETTLES).await;
+                }
+            };
+            let held = tokio::time::timeout(Duration::from_secs(60), held);
+            held.await.unwrap();
+        };
+        held(1).await;
+        // Before it all ways to it are there.
+        let ways = maps.outside.entries().unwrap();
+        assert!(
+            ways.iter()
+                .all(|(way, _)| way.port_be == 8_080_u16.to_be_bytes())
+        );
+        assert!(!ways.is_empty());
+        let tables = read_tables(maps).unwrap();
+        assert!(tables.frontends.is_empty() && tables.lists.is_empty());
+        pods.send_replace(Arc::default());
+        held(0).await;
+        assert!(maps.frontends.is_empty().unwrap());
+    }
+}

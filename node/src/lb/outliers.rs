@@ -1,0 +1,226 @@
+//! Checks backends to which connections of this node have failed, and stops using those that refuse.
+//!
+//! The kernel programs note where a connection to a service ended before its program closed it. It may have been refused, or
+//! reset, or ended in an ordinary way; one look at the backend tells. Nothing is sent to others.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::lb::outliers::{Refusals, SUSPECTS_MAX};
+use clustermesh_process::Drain;
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::kernel::mesh_echo::leads_into_the_mesh;
+use crate::kernel::sockets::half_open;
+
+/// Interval at which the programs' notes are read.
+const READ_EVERY: Duration = Duration::from_millis(100);
+/// The same interval while no backend is in doubt.
+const IDLE_READ_EVERY: Duration = Duration::from_millis(250);
+/// Interval at which backends that no longer serve are forgotten.
+const KEEP_EVERY: Duration = Duration::from_secs(2);
+/// Time limit for a test connection. Without an answer nothing is concluded.
+const LOOK_WAIT: Duration = Duration::from_secs(1);
+/// Number of backends that one log line names.
+const NAMED_MAX: usize = 10;
+
+/// Result of a test connection: whether the backend has refused. `None` if it did not answer or could not be tried.
+type Outcome = (SocketAddr, Option<bool>);
+
+struct Task {
+    node: Node,
+    core: Refusals,
+    started: Instant,
+    looked: mpsc::Sender<Outcome>,
+}
+
+/// Follows failed connections until the drain.
+pub async fn run(node: Node, drain: Drain) {
+    // Each suspect has at most one test connection at a time.
+    let (looked, mut outcomes) = mpsc::channel(SUSPECTS_MAX);
+    let mut task = Task {
+        node,
+        core: Refusals::default(),
+        started: Instant::now(),
+        looked,
+    };
+    let [mut reads, mut keeps] = [READ_EVERY, KEEP_EVERY].map(ticks::every);
+    let mut is_told = false;
+    loop {
+        tokio::select! {
+            () = drain.draining() => return,
+            Some((backend, refused)) = outcomes.recv() => task.note(backend, refused),
+            () = keeps.tick() => task.keep(),
+            () = reads.tick() => {
+                if let Err(error) = task.read() && !std::mem::replace(&mut is_told, true) {
+                    warn!(
+                        %error,
+                        "cannot read failed connections from the kernel; a backend that refuses connections stays in \
+                         use until its own agent reports it"
+                    );
+                }
+                task.look();
+                if task.core.suspects().is_empty() {
+                    reads.next_as_every(IDLE_READ_EVERY);
+                }
+            }
+        }
+    }
+}
+
+impl Task {
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Reads the programs' notes.
+    fn read(&mut self) -> Result<(), clustermesh_ebpf::Error> {
+        let noted = &self.node.maps.suspects;
+        if noted.is_empty()? {
+            return Ok(());
+        }
+        let noted_keys: Vec<_> = noted.entries()?.into_iter().map(|(key, _)| key).collect();
+        noted.delete(&noted_keys)?;
+        let now_ms = self.now_ms();
+        for key in noted_keys {
+            let backend = SocketAddr::new(ip(&key.address), u16::from_be_bytes(key.port_be));
+            self.core.suspect(backend, now_ms);
+        }
+        Ok(())
+    }
+
+    fn look(&mut self) {
+        let now_ms = self.now_ms();
+        let due = self.core.take_due(now_ms);
+        if due.is_empty() {
+            return;
+        }
+        let own = self.node.signals.own_pod_cidrs();
+        for backend in due {
+            let looked = self.looked.clone();
+            tokio::spawn(async move {
+                let refused = if leads_into_the_mesh(backend.ip(), own) {
+                    refuses(backend).await
+                } else {
+                    None
+                };
+                // The receiving task may have ended.
+                let _ = looked.send((backend, refused)).await;
+            });
+        }
+    }
+
+    fn note(&mut self, backend: SocketAddr, refused: Option<bool>) {
+        let now_ms = self.now_ms();
+        if self.core.looked(backend, refused, now_ms) {
+            if refused == Some(true) {
+                warn!(
+                    %backend,
+                    "a backend refuses connections although it is reported as ready; new ones go to others"
+                );
+            } else {
+                info!(%backend, "a backend accepts connections again");
+            }
+        }
+        self.publish();
+    }
+
+    fn keep(&mut self) {
+        let suspects = self.core.suspects();
+        if suspects.is_empty() {
+            return;
+        }
+        let serving = match self.node.reconciler.model().as_ref() {
+            Some(model) if model.is_listed() => model.serving_among(&suspects),
+            _ => return,
+        };
+        let before = self.core.refusing();
+        if self.core.keep(&serving) {
+            let gone: Vec<_> = before.difference(&serving).take(NAMED_MAX).collect();
+            info!(backends = ?gone, "backends that refused connections no longer belong to a service");
+        }
+        // The model may have been replaced.
+        self.publish();
+    }
+
+    /// Makes services follow the findings.
+    fn publish(&self) {
+        let refusing: BTreeSet<SocketAddr> = self.core.refusing();
+        let count = i64::try_from(refusing.len()).unwrap_or(i64::MAX);
+        self.node.metrics.refusing_backends.set(count);
+        let is_news = match self.node.reconciler.model().as_mut() {
+            Some(model) => model.set_refusing(&refusing),
+            None => false,
+        };
+        if is_news {
+            // The task that follows the records retries what fails.
+            tokio::task::block_in_place(|| self.node.reconciler.round());
+        }
+    }
+}
+
+async fn refuses(backend: SocketAddr) -> Option<bool> {
+    match tokio::time::timeout(LOOK_WAIT, half_open(backend)).await {
+        Ok(Ok(())) => Some(false),
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Some(true),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_ebpf::abi::FrontendKey;
+    use clustermesh_node_core::kernel::tables::address;
+
+    use super::*;
+    use crate::fixture::Fixture;
+
+    #[tokio::test]
+    async fn an_open_port_accepts_and_a_closed_one_refuses() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let backend = listener.local_addr().unwrap();
+        assert_eq!(refuses(backend).await, Some(false));
+        // A program that another test starts has a copy of each descriptor for a moment.
+        socket2::SockRef::from(&listener)
+            .shutdown(std::net::Shutdown::Both)
+            .unwrap();
+        assert_eq!(refuses(backend).await, Some(true));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_the_programs_note_is_taken_once_and_forgotten_where_nothing_serves() {
+        let fixture = Fixture::new("");
+        let (looked, _outcomes) = mpsc::channel(1);
+        let mut task = Task {
+            node: fixture.node.clone(),
+            core: Refusals::default(),
+            started: Instant::now(),
+            looked,
+        };
+        let backend: SocketAddr = "10.1.2.4:8080".parse().unwrap();
+        let key = FrontendKey {
+            address: address(backend.ip()),
+            port_be: backend.port().to_be_bytes(),
+            protocol: 6,
+            reserved: 0,
+        };
+        fixture.maps.suspects.upsert(&[(key, 1)]).unwrap();
+        task.read().unwrap();
+        assert!(fixture.maps.suspects.is_empty().unwrap());
+        assert_eq!(task.core.suspects(), [backend].into());
+        for _ in 0..2 {
+            task.note(backend, Some(true));
+        }
+        let metric = &fixture.metrics.refusing_backends;
+        assert_eq!(metric.get(), 1);
+        task.keep();
+        assert!(task.core.suspects().is_empty());
+        assert_eq!(metric.get(), 0);
+    }
+}

@@ -1,0 +1,258 @@
+//! Names in policies: the addresses that the node's resolver learns for them, and the names that a pod may ask for.
+
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use clustermesh_api::manifest::CiliumName;
+use clustermesh_ebpf::abi::ConnectionKey;
+use clustermesh_ebpf::{Error, Maps};
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::policy::{
+    API_SERVER_NAME, Answered, KnownAddress, KnownNames, PolicyRecords, answered,
+};
+use tracing::warn;
+
+use super::PolicyKeeper;
+use crate::base::state::{StateError, StateFiles};
+use crate::dns::standby::{Askers, is_among, may_ask};
+use crate::kernel::host::HOST_DEVICE;
+
+/// Interval at which expired addresses are removed.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// Time without a packet after which a connection counts as ended. Linux sends keepalives every two hours.
+const QUIET_SECONDS_MAX: u32 = 7_500;
+
+/// Names and addresses that are known.
+#[derive(Default)]
+pub(super) struct Names(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    known: KnownNames,
+    /// Names that some policy allows.
+    allowed: Vec<CiliumName>,
+    /// Names that pods may ask for, by their identity. Identities without an entry may ask for everything.
+    asked: HashMap<u32, Vec<CiliumName>>,
+    /// Number that grows with each address that is added or removed.
+    version: u64,
+    /// Version that the kernel has.
+    in_force: u64,
+    /// The file lacks an address, or has one too many.
+    is_unstored: bool,
+    /// Addresses count for longer than the file says.
+    has_new_times: bool,
+    looked: Option<Instant>,
+}
+
+/// Seconds since 1970.
+pub(crate) fn now_unix_seconds() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.map_or(0, |now| now.as_secs())
+}
+
+impl Names {
+    /// Reads the names of an earlier run, and the address of the API server, which the kubelet passes to every pod.
+    pub(super) fn open(files: &StateFiles) -> Result<Self, StateError> {
+        let mut known = files.policy_names()?;
+        known.retain(|known| *known.name != *API_SERVER_NAME);
+        let variable = |name: &str| std::env::var(name).unwrap_or_default();
+        let service = variable("KUBERNETES_PORT");
+        let service = service.strip_prefix("tcp://").unwrap_or_default();
+        let service = service.parse().map(|at: SocketAddr| at.ip());
+        // The chart may have replaced the service's address with another one.
+        let direct = variable("KUBERNETES_SERVICE_HOST").parse::<IpAddr>();
+        let addresses = service.into_iter().chain(direct);
+        known.extend(addresses.map(|address| KnownAddress {
+            name: API_SERVER_NAME.into(),
+            address,
+            until_unix_seconds: u64::MAX,
+            is_latest: false,
+        }));
+        Ok(Self(Mutex::new(State {
+            known: KnownNames::new(known),
+            ..State::default()
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the kernel's addresses are out of date.
+    pub(super) fn are_due(&self) -> bool {
+        let state = self.lock();
+        state.version != state.in_force
+    }
+
+    /// Returns the names with which policies must be compiled, and their version.
+    pub(super) fn known(&self) -> (Arc<KnownNames>, u64) {
+        let state = self.lock();
+        (Arc::new(state.known.clone()), state.version)
+    }
+
+    /// Notes that the kernel has the addresses of this version.
+    pub(super) fn are_in_force(&self, version: u64) {
+        self.lock().in_force = version;
+    }
+
+    /// Takes over what policies say of names, for pods of the identities `own`. Those `on_trial` are judged by addresses, too.
+    pub(super) fn follow(
+        &self,
+        policies: &PolicyRecords,
+        on_trial: &PolicyRecords,
+        own: impl Iterator<Item = u32>,
+    ) {
+        let asked = own.filter_map(|identity| {
+            let subject = policies.subjects.get(&identity)?;
+            Some((identity, policies.asked_names(subject)?))
+        });
+        let asked = asked.collect();
+        let mut allowed = policies.allowed_names();
+        allowed.extend(on_trial.allowed_names());
+        let mut state = self.lock();
+        state.allowed = allowed;
+        state.asked = asked;
+    }
+}
+
+impl PolicyKeeper {
+    /// Learns addresses from an answer before the resolver passes it on. If it returns true, a round must first bring
+    /// them into the kernel, because the pod connects at once.
+    pub fn hear(&self, answer: &[u8]) -> bool {
+        self.hear_of(|| answered(answer))
+    }
+
+    /// As [`Self::hear`], for answers that are read only if some policy allows a name.
+    pub fn hear_of<A: IntoIterator<Item = Answered>>(&self, answers: impl FnOnce() -> A) -> bool {
+        let mut state = self.names.lock();
+        if state.allowed.is_empty() {
+            return false;
+        }
+        let mut is_any_allowed = false;
+        for answer in answers() {
+            if !is_among(&state.allowed, &answer.name) {
+                continue;
+            }
+            is_any_allowed = true;
+            if state.known.learn(&answer, now_unix_seconds()) {
+                state.version += 1;
+                state.is_unstored = true;
+            }
+            state.has_new_times = true;
+        }
+        is_any_allowed && state.version != state.in_force
+    }
+
+    /// Returns whether policies let a client of the resolver ask for a name.
+    #[must_use]
+    pub fn may_ask(&self, client: IpAddr, query: &[u8]) -> bool {
+        let state = self.names.lock();
+        if state.asked.is_empty() {
+            return true;
+        }
+        let endpoints = self.handles.endpoints.borrow();
+        let pod = endpoints.iter().find(|pod| pod.addresses.contains(&client));
+        let limits = pod.and_then(|pod| state.asked.get(&pod.identity));
+        limits.is_none_or(|limits| may_ask(limits, query))
+    }
+
+    /// Returns this node's pods with the names that they may ask for.
+    #[must_use]
+    pub fn askers(&self) -> Askers {
+        let state = self.names.lock();
+        let mut askers = Askers {
+            allowed: state.allowed.clone(),
+            ..Askers::default()
+        };
+        let endpoints = self.handles.endpoints.borrow();
+        for pod in endpoints
+            .iter()
+            .filter(|pod| pod.host_interface != HOST_DEVICE)
+        {
+            let addresses = pod.addresses.iter().copied();
+            match state.asked.get(&pod.identity) {
+                Some(names) => askers
+                    .limited
+                    .extend(addresses.map(|at| (at, names.clone()))),
+                None => askers.unlimited.extend(addresses),
+            }
+        }
+        askers
+    }
+
+    /// Stores new addresses, and removes those that no longer count. If it returns true, a round must remove them from
+    /// the kernel.
+    pub fn tend_names(&self, may_forget: bool) -> bool {
+        let is_due = {
+            let mut state = self.names.lock();
+            let is_due = state.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY);
+            if is_due {
+                state.looked = Some(Instant::now());
+            }
+            is_due
+        };
+        self.store_names(is_due);
+        is_due && may_forget && self.forget_names()
+    }
+
+    /// Stores new addresses at once, and new times only if `is_due`. Disks may be slow: no query waits for this one.
+    fn store_names(&self, is_due: bool) {
+        let known: Vec<KnownAddress> = {
+            let mut state = self.names.lock();
+            let is_needed = state.is_unstored || is_due && state.has_new_times;
+            if !is_needed {
+                return;
+            }
+            state.is_unstored = false;
+            state.has_new_times = false;
+            state.known.addresses().collect()
+        };
+        if let Err(error) = self.handles.files.store_policy_names(&known) {
+            warn!(
+                %error,
+                "cannot store the addresses of DNS names in policies; after a restart, new ones are blocked until \
+                 pods look the names up again; retrying"
+            );
+            // It is tried again when it is due.
+            self.names.lock().has_new_times = true;
+        }
+    }
+
+    /// True if an address no longer counts.
+    fn forget_names(&self) -> bool {
+        if !self.names.lock().known.has_old(now_unix_seconds()) {
+            return false;
+        }
+        // There may be many connections: no query waits for them.
+        let used = match used(&self.handles.maps) {
+            Ok(used) => used,
+            Err(error) => {
+                warn!(%error, "cannot list open connections; outdated addresses of DNS names stay allowed");
+                return false;
+            }
+        };
+        let mut state = self.names.lock();
+        let has_forgotten = state
+            .known
+            .forget(now_unix_seconds(), |address| used.contains(&address));
+        state.has_new_times = true;
+        if has_forgotten {
+            state.version += 1;
+            state.is_unstored = true;
+        }
+        has_forgotten
+    }
+}
+
+/// Returns the addresses to which pods have connections.
+fn used(maps: &Maps) -> Result<HashSet<IpAddr>, Error> {
+    let connections = maps.connections_where(ConnectionKey::is_pods)?;
+    let seen = connections.values().map(|value| value.seen_seconds);
+    let latest = seen.max().unwrap_or(0);
+    let live = connections
+        .iter()
+        .filter(|(_, value)| latest.saturating_sub(value.seen_seconds) <= QUIET_SECONDS_MAX);
+    Ok(live.map(|(key, _)| ip(&key.destination)).collect())
+}
