@@ -226,21 +226,17 @@ impl AdminServer {
 
 /// Ends the admin listener with the drain without holding the drain up.
 #[derive(Debug, Clone)]
-pub struct DrainEnd(tokio::sync::watch::Receiver<crate::drain::DrainPhase>);
+pub struct DrainEnd(crate::Tasks);
 
 impl DrainEnd {
     /// Follows `drain` without counting as a task of it.
     #[must_use]
     pub fn of(drain: &Drain) -> Self {
-        Self(drain.observe())
+        Self(crate::Tasks::clone(drain))
     }
 
     async fn ended(&self) {
-        let mut phase = self.0.clone();
-        // Also ends when the trigger is gone.
-        let _ = phase
-            .wait_for(|phase| *phase >= crate::drain::DrainPhase::Forced)
-            .await;
+        self.0.forced().await;
     }
 }
 

@@ -1,10 +1,13 @@
 //! Drain: SIGTERM or SIGINT asks tasks to finish; past a deadline they are dropped.
 
+use std::ops::Deref;
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
+
+use crate::tasks::{TaskFailed, Tasks};
 
 /// How far the end of the process has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,10 +20,10 @@ pub enum DrainPhase {
     Forced,
 }
 
-/// A task's handle of the drain. The process waits for every clone to be dropped.
+/// A task's handle of the drain and of the process's [`Tasks`]. The process waits for every clone to be dropped.
 #[derive(Debug, Clone)]
 pub struct Drain {
-    phase: watch::Receiver<DrainPhase>,
+    tasks: Tasks,
     _alive: mpsc::Sender<()>,
 }
 
@@ -29,6 +32,7 @@ pub struct Drain {
 pub struct DrainTrigger {
     phase: watch::Sender<DrainPhase>,
     drained: mpsc::Receiver<()>,
+    tasks: Tasks,
 }
 
 /// A trigger and the handle to clone into tasks.
@@ -36,44 +40,33 @@ pub struct DrainTrigger {
 pub fn drain() -> (DrainTrigger, Drain) {
     let (phase, ending) = watch::channel(DrainPhase::Running);
     let (alive, drained) = mpsc::channel(1);
-    (
-        DrainTrigger { phase, drained },
-        Drain {
-            phase: ending,
-            _alive: alive,
-        },
-    )
+    let tasks = Tasks::new(ending);
+    let drain = Drain {
+        tasks: tasks.clone(),
+        _alive: alive,
+    };
+    let trigger = DrainTrigger {
+        phase,
+        drained,
+        tasks,
+    };
+    (trigger, drain)
 }
 
-impl Drain {
-    /// The phase now.
-    #[must_use]
-    pub fn phase(&self) -> DrainPhase {
-        *self.phase.borrow()
-    }
+impl Deref for Drain {
+    type Target = Tasks;
 
-    /// Waits until the drain begins (a vanished trigger counts as that).
-    pub async fn draining(&self) {
-        self.reached(DrainPhase::Draining).await;
-    }
-
-    /// Waits until work must stop at once.
-    pub async fn forced(&self) {
-        self.reached(DrainPhase::Forced).await;
-    }
-
-    /// A handle that the drain does not wait for.
-    pub(crate) fn observe(&self) -> watch::Receiver<DrainPhase> {
-        self.phase.clone()
-    }
-
-    async fn reached(&self, wanted: DrainPhase) {
-        let mut phase = self.phase.clone();
-        let _ = phase.wait_for(|phase| *phase >= wanted).await;
+    fn deref(&self) -> &Tasks {
+        &self.tasks
     }
 }
 
 impl DrainTrigger {
+    /// Waits for the first failure of a task.
+    pub async fn failed(&self) -> TaskFailed {
+        self.tasks.failed().await
+    }
+
     /// Begins the drain, waits at most `deadline` until all clones of [`Drain`] are dropped, then forces the rest.
     /// True when everything ended in time.
     pub async fn drain(mut self, deadline: Duration) -> bool {

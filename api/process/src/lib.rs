@@ -1,27 +1,35 @@
 //! Parts that every process of the project needs: logging, TLS material, startup, drain, HTTP for metrics and health.
 
 pub mod admin;
+pub mod clock;
 pub mod dial;
 pub mod drain;
 pub mod errors;
 pub mod files;
 pub mod heartbeat;
 pub mod identity;
+pub mod listener;
 pub mod logging;
 pub mod memory;
 pub mod notify;
 pub mod permits;
+pub mod retry;
 pub mod startup;
+pub mod tasks;
 pub mod tls;
 
 pub use admin::{AdminPages, AdminServer, DrainEnd, HealthCheck};
+pub use clock::Stopwatch;
 pub use drain::{Drain, DrainPhase, DrainTrigger, drain, shutdown_signal};
 pub use errors::said_once;
 pub use heartbeat::{Heartbeat, Heartbeats};
 pub use identity::{CertificateSubject, Organisation};
+pub use listener::Listener;
 pub use logging::{LogFormat, LoggingError};
 pub use notify::{notify_ready, notify_starting, notify_stopping};
+pub use retry::{Backoff, LastFault};
 pub use startup::{ReadyToken, Startup};
+pub use tasks::{TaskFailed, TaskGroup, Tasks};
 pub use tls::strangers::KnownAuthority;
 pub use tls::{ClientTls, ServerTls, TlsConnection, TlsError, TlsPaths, install_crypto_provider};
 

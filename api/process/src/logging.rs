@@ -69,7 +69,10 @@ pub fn init(format: LogFormat) -> Result<(), LoggingError> {
         .log_internal_errors(false);
     let outcome = match format {
         LogFormat::Text => builder.with_ansi(false).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Json => {
+            let json = builder.json().flatten_event(true);
+            json.with_span_list(false).try_init()
+        }
     };
     outcome.map_err(|_| LoggingError::AlreadySet)
 }
