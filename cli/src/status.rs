@@ -367,7 +367,10 @@ fn node_table(nodes: &[NodeStatus], targets: &BTreeMap<&str, (u64, i64)>) -> Tab
             (Some(revision), Some(behind)) => format!("{cluster}={revision} ({behind} behind)"),
             _ => format!("{cluster}={NONE}"),
         };
-        let cells: Vec<String> = applied(node, targets).into_iter().map(cell).collect();
+        let mut cells: Vec<String> = applied(node, targets).into_iter().map(cell).collect();
+        if !node.lagging_features.is_empty() {
+            cells.push(format!("(waits for {})", node.lagging_features.join(", ")));
+        }
         table.row(vec![
             node.node.clone(),
             node_state(node).to_owned(),
@@ -469,6 +472,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "name": node.node,
             "state": node_state(node),
             "applied": applied,
+            "laggingFeatures": node.lagging_features,
             "lastReportAgeMs": node.last_report_age_ms,
             "agentVersion": node.agent_version,
             "mapLayoutVersion": node.map_layout_version,

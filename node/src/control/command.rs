@@ -97,6 +97,9 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
             format!("revision {} of {}", source.revision, source.cluster),
         );
     }
+    if !status.lagging_features.is_empty() {
+        line("Lagging:", status.lagging_features.join(", "));
+    }
     for endpoint in &status.endpoints {
         let ports: Vec<String> = endpoint
             .ports
@@ -218,6 +221,7 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
         "server_connected": status.server_connected,
         "server_problem": status.server_problem,
         "applied": applied,
+        "lagging_features": status.lagging_features,
         "attach_mode": status.attach_mode,
         "routing_mode": status.routing_mode,
         "map_layout_version": status.map_layout_version,

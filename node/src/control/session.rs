@@ -404,6 +404,7 @@ fn report(applied: &Applied) -> ReportApplied {
         reachability: None,
         sending: None,
         policies: None,
+        lagging_features: Vec::new(),
     }
 }
 

@@ -144,6 +144,7 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         reachability: open.reachability,
         sending: open.sending,
         policies: open.policies,
+        lagging_features: open.lagging_features,
     };
     let session = Session {
         instance_id: open.instance_id,
@@ -169,6 +170,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         reachability: report.reachability.clone(),
         sending: report.sending.clone(),
         policies: report.policies,
+        lagging_features: report.lagging_features.clone(),
     }
 }
 

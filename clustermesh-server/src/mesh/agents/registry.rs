@@ -328,6 +328,7 @@ impl OpenSession {
             reachability,
             sending,
             policies,
+            mut lagging_features,
         } = told;
         // An honest agent has no more to say; another one shall not fill this server's memory.
         let sources = sources.into_iter().take(MAX_PEERS + 1).collect();
@@ -336,6 +337,10 @@ impl OpenSession {
             .filter(|(reason, _)| reason.len() <= MAX_REASON_BYTES)
             .take(MAX_REASONS)
             .collect();
+        // People read these names in a terminal.
+        let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic());
+        lagging_features.retain(|name| name.len() <= MAX_REASON_BYTES && is_name(name));
+        lagging_features.truncate(MAX_REASONS);
         let encryption = encryption.filter(|told| told.backend.len() <= MAX_REASON_BYTES);
         let reachability = reachability.map(bounded);
         let sending = sending.filter(is_bounded);
@@ -353,6 +358,7 @@ impl OpenSession {
             entry.report.reachability = reachability;
             entry.report.sending = sending;
             entry.report.policies = policies;
+            entry.report.lagging_features = lagging_features;
             entry.report.reported = Some(Instant::now());
         }
         drop(nodes);

@@ -34,6 +34,8 @@ pub struct Report {
     pub sending: Option<SendingReport>,
     /// How it enforces network policies; `None`: it does not say.
     pub policies: Option<PolicyReport>,
+    /// Features of the agent that hold `applied` back.
+    pub lagging_features: Vec<String>,
 }
 
 impl Report {

@@ -162,6 +162,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         reachability: report.reachability,
         sending: report.sending,
         policies: report.policies,
+        lagging_features: report.lagging_features,
         ignored_policy_parts: ignored.into_iter().map(str::to_owned).collect(),
         node: record.name,
     }

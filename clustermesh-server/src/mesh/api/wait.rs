@@ -203,5 +203,9 @@ fn lag(shared: &Shared, targets: &[SourceRevision], node: &RecordedNode) -> Opti
             }
         })
         .collect();
-    (!missing.is_empty()).then(|| missing.join("; "))
+    let waits = match report.lagging_features.join(", ") {
+        features if features.is_empty() => String::new(),
+        features => format!(" (waits for {features}; see the agent's log)"),
+    };
+    (!missing.is_empty()).then(|| missing.join("; ") + &waits)
 }

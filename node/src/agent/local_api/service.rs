@@ -180,6 +180,7 @@ impl Agent for AgentService {
             .concat(),
             missing: missing.map(str::to_owned).collect(),
             reduced: reduced.unwrap_or_default(),
+            lagging_features: Vec::new(),
         };
         Ok(Response::new(response))
     }

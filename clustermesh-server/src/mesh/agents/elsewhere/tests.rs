@@ -49,12 +49,14 @@ fn another_replica_knows_sessions_reports_and_ends() {
             ..Default::default()
         }),
         policies: None,
+        lagging_features: vec!["lb".into(), "\x1b[2J".into()],
     });
     let second = here.open("w2", "b", Report::default()).unwrap();
     let taken = pass(&here, &there, taken).unwrap();
     let report = there.report("w1").unwrap();
     assert!(report.has_applied(&revision(5)) && report.age().is_some());
     assert_eq!(report.refused_records["too_long"], 2);
+    assert_eq!(report.lagging_features, ["lb"]);
     assert_eq!(report.encryption, Some(encryption));
     let reachability = report.reachability.unwrap();
     assert_eq!(reachability.services_without_others, ["shop/web"]);
