@@ -1,51 +1,17 @@
 //! Puts the agent together: takes over what the kernel holds, starts the tasks, and ends them.
 //!
-//! This is the only module that knows all others. `agent::handles` opens the parts that tasks share, and `agent::tasks` gives
-//! each task the [node](crate::contract::node::Node), which has them. Most tasks use three of its parts. The
-//! [reconciler](crate::contract::reconciler::Reconciler) owns the model, writes it into the maps and reports changes. The
-//! [signals](crate::contract::signals::Signals) hold the newest facts about this node, each written by one task. The
-//! [files](StateFiles) outlive the process.
+//! `features` lists the features, `handles` opens them, and `tasks` starts them. `main_loop` keeps the eBPF programs, addresses
+//! and routes in step with the host's network. Every task has a name and is supervised: if one panics or ends early, the
+//! agent exits with an error.
 //!
-//! | task | module | follows | writes |
-//! |---|---|---|---|
-//! | main loop | `agent::machine` | underlay, the server's facts about this node, pod CIDRs, encryption devices | attachments, the settings map, the host's addresses and routes |
-//! | records | `records::stream` | the agents' stream | the model; which store the kernel's entries come from |
-//! | session | `session` | endpoints, readiness, applied revisions, keys | to the server; its facts about this node |
-//! | servers' addresses | `servers` | the configuration's file | the client of all connections to the server |
-//! | ports of pods | `readiness` | endpoints, services | readiness; the model: which pods have ended |
-//! | dead nodes | `reachability` | nodes | the model: whose backends are left out |
-//! | ended pods elsewhere | `absent` | backends on other nodes, while the server is away | the model: which of them have no pod |
-//! | backends that refuse | `refusals` | failed connections to services | the model: which backends are left out |
-//! | lost UDP sockets | `connected` | backends of UDP services, dead nodes | ends sockets of pods and of the machine |
-//! | paths to nodes | `paths` | nodes | the model: path MTU of each node |
-//! | keys and devices | `encryption::task` | nodes, underlay | WireGuard devices, key files; the model: what the devices know |
-//! | relays | `relay` | the devices' counters of peers | endpoints of peers without a direct way |
-//! | masquerading | `masquerade` | pod CIDRs, underlay, nodes | the netfilter table `clustermesh` |
-//! | names | `dns` | services, other nodes | answers to pods; the netfilter table `clustermesh_names`; orders for the stand-by resolver |
-//! | policies for this node | `host_policies` | policies, nodes | the netfilter table `clustermesh_host` |
-//! | gateways in use | `egress::probes` | egress policies, pods | the model: which gateways are silent; connections through them |
-//! | a machine's own way out | `egress::own` | egress policies that select the machine | the netfilter table `clustermesh_own_egress`, a route |
-//! | addresses of outgoing connections | `egress::outwards` | the duty as a gateway, devices | the map of sources |
-//! | log of outgoing connections | `egress::log` | notices of netfilter and of the programs | the log of egress gateways |
-//! | right to shared addresses | `egress::lease` | answers of servers and nodes | whether this gateway may have them |
-//! | copies of connections | `egress::copies` | egress policies, tracked connections | those that the next gateway continues |
-//! | egress gateway | `egress`, `clustermesh-egress-gw` | egress policies that name this node | the netfilter table `clustermesh_egress` |
-//! | connections from outside | `balance` | services, their backend lists, ports of pods, underlay | the maps of node ports and external addresses |
-//! | strict mode | `strict_mode` | prefixes in the records | the mesh map and its file |
-//! | queued DELs | `endpoints::del_queue` | a folder that the plugin writes | the same as CNI DEL |
-//! | local API | `local_api` | the plugin, local commands | CNI ADD and DEL: endpoints and interfaces, their maps and file |
-//! | flow records | `flows`, while there are listeners | the programs' ring | the settings map: whether programs write records |
-//! | flows with names | `hubble`, if it is enabled | flow records, endpoints | the history that Hubble's clients read |
+//! A task that changes the model asks the [reconciler](crate::contract::reconciler) for a round. The record stream repeats a
+//! round that could not finish. The model's lock is held during a round's map calls, the endpoints' lock during a whole CNI
+//! call, all others for short computations.
 //!
-//! A task that changes the model calls the reconciler. It writes nodes, node addresses, ipcache, frontends and backends
-//! in one round. The task of the records repeats a round that could not finish. The model's lock is held during a
-//! round's map calls, the endpoints' lock during a whole CNI call, all others for short computations.
-//!
-//! On a machine whose kernel takes no programs, the maps are tables of this process, and routes carry the packets
-//! ([`crate::kernel::reduced`]). All tasks stay the same.
-//!
-//! Threads: a tokio runtime for the tasks, and one short-lived thread per visit to a pod's namespace.
+//! In [reduced mode](crate::kernel::reduced) the maps are tables of this process, and routes carry the packets. All tasks stay
+//! the same.
 
+mod features;
 mod handles;
 mod local_api;
 mod main_loop;
@@ -69,13 +35,12 @@ use crate::base::privileges;
 use crate::base::state::StateFiles;
 use crate::egress;
 use crate::kernel::reduced;
+pub use features::{FEATURES, config_help, load_config, parse_config};
 use handles::{Handles, Kernel};
 use main_loop::MainLoop;
 
 /// A loop that shows no sign of life for this long is stuck.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Time for which the start of a machine waits for its egress policies.
-const OWN_EGRESS_WAIT: Duration = Duration::from_secs(10);
 /// Time limit for all tasks to end.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -98,7 +63,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let kernel = Kernel::open(&config).await?;
     let mut registry = Registry::default();
     let layout_changed = kernel.layout_changed;
-    let handles = Handles::open(Arc::clone(&config), files, kernel, &mut registry)?;
+    let handles = Handles::open(Arc::clone(&config), files, kernel, &mut registry).await?;
     let cached_facts = handles.node.files.facts()?;
     let api = LocalApi::bind(&config.socket())?;
     let startup = Startup::new();
@@ -106,36 +71,32 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let admin = bind_admin(&config, registry, &startup, &heartbeats).await?;
     let (trigger, ending) = drain();
     let pair = handles.ensure_devices().await?;
-    let mut machine =
+    let mut main_loop =
         MainLoop::new(handles.clone(), pair, heartbeats, &startup, layout_changed).await?;
     if let Some(facts) = cached_facts {
-        machine.take_facts(facts.clone(), &ending).await?;
+        main_loop.take_facts(facts.clone(), &ending).await?;
         handles.node.signals.facts.send_replace(Some(facts));
     }
-    tokio::spawn(admin.serve(DrainEnd::of(&ending)));
-    let workloads = Arc::clone(&handles.workloads);
-    let mut has_own_egress = handles.node.signals.has_own_egress.subscribe();
-    tasks::start(handles, api, &ending)?;
-    if config.machine.is_some() {
-        // Units that wait for this one must not leave under the machine's own address. The task logs what fails.
-        let kept = has_own_egress.wait_for(|is_kept| *is_kept);
-        let _ = tokio::time::timeout(OWN_EGRESS_WAIT, kept).await;
+    ending.spawn("admin", admin.serve(DrainEnd::of(&ending)));
+    tasks::start(&handles, api, &ending)?;
+    for feature in handles.node.features.all() {
+        feature.wait_started().await;
     }
     // Units that wait for this one want to call the plugin. From here on ADD and DEL get answers, even without a
     // server. `/readyz` says whether the records are in the kernel.
     if let Err(error) = notify_ready() {
         warn!(%error, "cannot notify the service manager (systemd) that the agent is ready");
     }
-    let ended = machine.follow(&ending).await;
+    let ended = main_loop.follow(&ending).await;
     drop(ending);
-    drop(machine);
+    drop(main_loop);
     if let Err(error) = notify_stopping() {
         warn!(%error, "cannot notify the service manager (systemd) that the agent is stopping");
     }
     if !trigger.drain(DRAIN_DEADLINE).await {
         warn!("some tasks did not end in time");
     }
-    if let Err(error) = workloads.store() {
+    if let Err(error) = handles.workloads.store() {
         warn!(%error, "cannot store the workloads; a start without the server would use an older list");
     }
     info!("stopped; programs and maps stay, traffic goes on");

@@ -5,8 +5,11 @@
 //! is away.
 
 mod away;
+pub mod config;
+mod feature;
 mod forward;
 mod listen;
+mod metrics;
 pub mod standby;
 
 use std::collections::BTreeSet;
@@ -20,17 +23,22 @@ use clustermesh_node_core::endpoints::ipam::Ipam;
 use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
 use clustermesh_process::Drain;
 use clustermesh_process::permits::{Permit, Permits};
+use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use crate::base::config::dns::Dns;
 use crate::base::metrics::label;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
+use crate::contract::inputs::Input;
 use crate::contract::node::Node;
+use crate::dns::config::Dns;
+use crate::flows::FlowsFeature;
 use crate::flows::hubble::Outside;
+use crate::policy::PolicyFeature;
 
-pub use away::remove;
+pub use feature::DnsFeature;
 use listen::{Listeners, Resolver};
+use metrics::DnsMetrics;
 
 /// Limit of forwarded queries and TCP connections at once, all clients together.
 const PENDING_MAX: usize = 1_024;
@@ -44,38 +52,39 @@ const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// The address at which it listens.
 const RESOLVED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
+/// The names of services, for a start without the server.
+const NAMES_FILE: &str = "names.json";
+
 /// The state that all listeners share.
 struct OfAgent {
     node: Node,
+    policy: Arc<PolicyFeature>,
+    metrics: DnsMetrics,
+    /// Addresses on which this node answers; `None` until it has tried to listen.
+    resolvers: watch::Sender<Option<Vec<IpAddr>>>,
     /// Learns the names of addresses outside the mesh from the answers.
     outside: Option<Outside>,
     names: RwLock<Option<Arc<Names>>>,
     permits: Permits,
 }
 
-/// Answers until the drain. `outside` learns the names of addresses outside the mesh.
-pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
-    if !node.config.dns.enabled {
-        node.signals.resolvers.send_replace(Some(Vec::new()));
-        // An earlier run may have answered.
-        if let Err(error) = away::remove().await {
-            debug!(%error, "the table that sends DNS queries to other nodes stays");
-        }
-        return;
-    }
-    tokio::spawn(away::run(node.clone(), drain.clone()));
-    let resolver = Arc::new(OfAgent::new(node, outside));
+/// Answers until the drain.
+async fn run(resolver: Arc<OfAgent>, mut input: Input, drain: Drain) {
     let mut facts = resolver.node.signals.facts.subscribe();
     facts.mark_changed();
-    let mut changes = resolver.node.reconciler.service_changes.subscribe();
-    changes.mark_changed();
     let mut listening = Listening::default();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut is_stored = true;
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
     loop {
         tokio::select! {
-            Ok(()) = changes.changed() => is_stored &= !resolver.refresh(),
+            () = input.changed() => {
+                let pass = input.begin();
+                if let Some(has_changed) = resolver.refresh() {
+                    is_stored &= !has_changed;
+                    input.finish(pass);
+                }
+            }
             Ok(()) = facts.changed() => {
                 let addresses = facts.borrow_and_update().as_ref().map(router_addresses);
                 if let Some(addresses) = addresses {
@@ -87,16 +96,16 @@ pub async fn run(node: Node, outside: Option<Outside>, drain: Drain) {
                 listening.follow(&resolver);
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {
-                    is_stored &= !resolver.refresh();
+                    is_stored &= resolver.refresh() != Some(true);
                 }
                 if !is_stored {
                     is_stored = resolver.store();
                 }
                 let reconciler = &resolver.node.reconciler;
-                let has_news = reconciler.policies.hear_of(|| standby::take_heard(&resolver.node.files));
+                let has_news = resolver.policy.hear_of(|| standby::take_heard(&resolver.node.files));
                 // Until the switch to a new layout, the connections are in maps that nobody reads here.
-                let may_forget = resolver.node.metrics.takeover_pending.get() == 0;
-                if reconciler.policies.tend_names(may_forget) || has_news {
+                let may_forget = !*resolver.node.signals.is_taking_over.borrow();
+                if resolver.policy.tend_names(may_forget) || has_news {
                     reconciler.round();
                 }
             }
@@ -147,20 +156,23 @@ fn led_to_backends(
 }
 
 impl OfAgent {
-    fn new(node: Node, outside: Option<Outside>) -> Self {
-        let names = match node.files.names() {
+    fn new(node: Node, metrics: DnsMetrics) -> anyhow::Result<Self> {
+        let names = match node.files.read::<Vec<_>>(NAMES_FILE) {
             Ok(names) => names.map(|services| Arc::new(Names::new(services))),
             Err(error) => {
                 warn!(%error, "names of services are not known until the server has been reached");
                 None
             }
         };
-        Self {
+        Ok(Self {
+            policy: node.features.get()?,
+            outside: node.features.get::<FlowsFeature>()?.outside.clone(),
             node,
-            outside,
+            metrics,
+            resolvers: watch::Sender::new(None),
             names: RwLock::new(names),
             permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
-        }
+        })
     }
 
     fn names(&self) -> Option<Arc<Names>> {
@@ -168,13 +180,11 @@ impl OfAgent {
         names.clone()
     }
 
-    /// Takes the names from the records; true if they differ from the previous ones.
-    fn refresh(&self) -> bool {
+    /// Takes the names from the records; true if they differ from the previous ones, `None` during a listing.
+    fn refresh(&self) -> Option<bool> {
         let names = {
             let model = self.node.reconciler.model();
-            let Some(model) = model.as_ref().filter(|model| model.is_listed()) else {
-                return false;
-            };
+            let model = model.as_ref().filter(|model| model.is_listed())?;
             let backends = |name: &_, declaration: &_| model.named_backends(name, declaration);
             if self.node.signals.reduced.borrow().is_some() {
                 let led = model.declared_services().map(led_to_backends);
@@ -186,10 +196,10 @@ impl OfAgent {
         };
         let mut held = self.names.write().unwrap_or_else(PoisonError::into_inner);
         if held.as_deref() == Some(&names) {
-            return false;
+            return Some(false);
         }
         *held = Some(Arc::new(names));
-        true
+        Some(true)
     }
 
     /// Stores the names for a start without a server; false if that failed.
@@ -198,7 +208,7 @@ impl OfAgent {
             return true;
         };
         let services: Vec<_> = names.services().collect();
-        match self.node.files.store_names(&services) {
+        match self.node.files.write(NAMES_FILE, &services) {
             Ok(()) => true,
             Err(error) => {
                 debug!(
@@ -211,7 +221,7 @@ impl OfAgent {
     }
 
     fn count(&self, outcome: &str) {
-        let queries = &self.node.metrics.dns.queries;
+        let queries = &self.metrics.queries;
         queries.get_or_create(&label("outcome", outcome)).inc();
     }
 }
@@ -252,7 +262,7 @@ impl Resolver for OfAgent {
     }
 
     fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()> {
-        if !self.node.reconciler.policies.may_ask(client, query) {
+        if !self.policy.may_ask(client, query) {
             self.count("policy_denied");
             return Ok(hidden(query));
         }
@@ -270,25 +280,25 @@ impl Resolver for OfAgent {
     }
 
     async fn forward(&self, query: &[u8], by_udp: bool) -> Option<Vec<u8>> {
-        let port = self.node.config.dns.port;
+        let port = self.node.config.section::<Dns>().port;
         let own: Vec<SocketAddr> = {
-            let addresses = self.node.signals.resolvers.borrow();
+            let addresses = self.resolvers.borrow();
             let addresses = addresses.iter().flatten();
             addresses.map(|ip| SocketAddr::new(*ip, port)).collect()
         };
-        let config = &self.node.config.dns;
+        let config = &self.node.config.section::<Dns>();
         let upstreams = forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own);
         let started = Instant::now();
         match forward::forward(&upstreams, query, by_udp).await {
             Ok(answer) => {
                 let took = started.elapsed().as_secs_f64();
-                self.node.metrics.dns.forward_seconds.observe(took);
+                self.metrics.forward_seconds.observe(took);
                 self.count("forwarded");
                 if let Some(outside) = &self.outside {
                     outside.learn(&answer);
                 }
                 let reconciler = &self.node.reconciler;
-                if reconciler.policies.hear(&answer) {
+                if self.policy.hear(&answer) {
                     tokio::task::block_in_place(|| reconciler.round());
                 }
                 Some(answer)
@@ -312,12 +322,12 @@ struct Listening {
 
 impl Listening {
     fn follow(&mut self, resolver: &Arc<OfAgent>) {
-        let port = resolver.node.config.dns.port;
+        let port = resolver.node.config.section::<Dns>().port;
         let fault = self.listeners.follow(resolver, &self.addresses, port);
         if self.addresses.is_empty() {
             return;
         }
-        let metrics = &resolver.node.metrics.dns;
+        let metrics = &resolver.metrics;
         metrics.fault.set(fault.is_some().into());
         if fault != self.fault {
             match &fault {
@@ -330,7 +340,7 @@ impl Listening {
             self.fault = fault;
         }
         let served = self.listeners.served();
-        let resolvers = &resolver.node.signals.resolvers;
+        let resolvers = &resolver.resolvers;
         resolvers.send_if_modified(|held| {
             let is_new = held.as_ref() != Some(&served);
             *held = Some(served);

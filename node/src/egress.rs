@@ -4,29 +4,31 @@
 //! services drop the backends of the dead node. The library `clustermesh-egress-gw` does the machine's part of a
 //! gateway.
 
+mod config;
 mod copies;
 mod devices;
 mod duty;
+mod feature;
 mod lease;
 pub mod log;
 mod machine;
 mod metrics;
 mod outwards;
-pub mod own;
+mod own;
 mod probes;
 mod shares;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use clustermesh_api::v1::EgressReport;
+use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
-    CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EgressKey, EgressValue, way_gateway,
-    way_group,
+    CONFIG_EGRESS, CONFIG_EGRESS_FAST, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
+    EgressKey, EgressValue, way_gateway, way_group,
 };
-use clustermesh_ebpf::{Error, Maps};
 use clustermesh_egress_gw::{Duty, Faults, TABLE};
 use clustermesh_node_core::Model;
 use clustermesh_node_core::egress::{
@@ -40,44 +42,41 @@ use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use crate::base::metrics::{Metrics, label};
-use crate::base::state::StateFiles;
-use crate::contract::reconciler::write;
-use crate::contract::signals::Signals;
-use crate::kernel::settings::SettingsMap;
+use crate::base::metrics::label;
+use crate::contract::node::Node;
+use crate::health::{HealthFeature, Liveness};
+use crate::kernel::maps::write;
 use crate::netlink;
 
-pub use clustermesh_egress_gw::remove;
+use config::Egress;
 use copies::Copies;
-pub use copies::{run_copies, run_sources};
-pub use lease::run as run_lease;
-pub use machine::run;
-pub use metrics::EgressMetrics;
+use metrics::EgressMetrics;
 pub use own::CONTROL_MARK;
-pub use probes::run as run_probes;
 
 /// After a change, connections through gateways no longer in use are checked this many times.
 const SWEEPS: u8 = 2;
 
-/// Everything that the keeper needs.
-pub struct Handles {
-    /// Kernel maps with the entries in force.
-    pub maps: Maps,
-    /// Settings that make the programs read the map.
-    pub settings: SettingsMap,
-    /// State folder, which keeps the entries for a start without the server.
-    pub files: Arc<StateFiles>,
-    /// The server's facts about this node.
-    pub signals: Arc<Signals>,
-    /// Counters.
-    pub metrics: Metrics,
-    /// The setting `egress.fast`.
-    pub is_fast: bool,
-}
+/// The entries and the duty of an earlier run.
+const EGRESS_FILE: &str = "egress.json";
+/// Directory of the gateway's log, in the state directory.
+const LOG_DIR: &str = "egress-log";
 
 /// Keeps the egress map in step with the records and the gateways that answer.
-pub struct EgressKeeper {
-    handles: Handles,
+pub struct EgressFeature {
+    node: Node,
+    config: Egress,
+    metrics: EgressMetrics,
+    liveness: Liveness,
+    /// True while this node is a gateway whose eBPF programs do SNAT.
+    pub is_fast_gateway: watch::Sender<bool>,
+    /// Devices by which such connections may leave, because they have the programs. The main loop writes them.
+    pub gateway_devices: watch::Sender<Vec<u32>>,
+    /// Source ports that no service has; `None` = any. Masquerading chooses them for all SNAT of this node.
+    pub source_ports: watch::Sender<Option<RangeInclusive<u16>>>,
+    /// This node's report as a gateway; `None` = nothing to report.
+    report: watch::Sender<Option<EgressReport>>,
+    /// True once a machine has tried to put its last known egress policies into force for its own programs.
+    has_own_egress: watch::Sender<bool>,
     inner: Mutex<Inner>,
     /// The node's tasks as a gateway; `None` until the records are known.
     duty: watch::Sender<Option<Duty>>,
@@ -139,20 +138,20 @@ struct Inner {
     stored: KnownEgress,
 }
 
-impl EgressKeeper {
+impl EgressFeature {
     /// Takes over the kernel's entries. After a boot the map is empty. Packets that policies selected before are
     /// dropped then until the records have been read.
     ///
     /// # Errors
     /// The map or the state folder cannot be read or written.
-    pub fn open(handles: Handles) -> anyhow::Result<Self> {
-        let stored = handles.files.egress()?;
+    fn take_over(node: Node, metrics: EgressMetrics) -> anyhow::Result<Self> {
+        let stored: KnownEgress = node.files.read_or_default(EGRESS_FILE)?;
         let mut entries: HashMap<EgressKey, EgressValue> =
-            handles.maps.egress.entries()?.into_iter().collect();
+            node.maps.egress.entries()?.into_iter().collect();
         if entries.is_empty() {
             let closed: Vec<(EgressKey, EgressValue)> =
                 stored.entries.iter().map(KnownEntry::closed).collect();
-            handles.maps.egress.upsert(&closed)?;
+            node.maps.egress.upsert(&closed)?;
             entries.extend(closed);
         }
         let numbers: BTreeMap<Vec<IpAddr>, u8> = stored
@@ -179,9 +178,17 @@ impl EgressKeeper {
             stored,
             ..Inner::default()
         };
-        handles.settings.set_egress(!entries.is_empty())?;
+        node.settings.set_flag(CONFIG_EGRESS, !entries.is_empty())?;
         let keeper = Self {
-            handles,
+            config: node.config.section::<Egress>().into_owned(),
+            liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
+            node,
+            metrics,
+            is_fast_gateway: watch::Sender::default(),
+            gateway_devices: watch::Sender::default(),
+            source_ports: watch::Sender::default(),
+            report: watch::Sender::default(),
+            has_own_egress: watch::Sender::default(),
             inner: Mutex::new(Inner { entries, ..inner }),
             duty: watch::Sender::new(None),
             copies: Copies::default(),
@@ -189,22 +196,21 @@ impl EgressKeeper {
         };
         keeper.tell(&keeper.lock());
         // The connections of an earlier run go on.
-        let was_gateway =
-            keeper.lock().service.is_ready || !keeper.handles.maps.sources.is_empty()?;
+        let was_gateway = keeper.lock().service.is_ready || !keeper.node.maps.sources.is_empty()?;
         keeper.set_fast(was_gateway && keeper.may_be_fast())?;
         Ok(keeper)
     }
 
     /// Returns whether the kernel programs are to translate connections when this node is a gateway.
     fn may_be_fast(&self) -> bool {
-        self.handles.is_fast && self.handles.signals.reduced.borrow().is_none()
+        self.config.fast && self.node.signals.reduced.borrow().is_none()
     }
 
     /// Makes the programs look for a gateway's connections, or stop.
     fn set_fast(&self, is_fast: bool) -> Result<(), Error> {
-        let signal = &self.handles.signals.is_fast_gateway;
+        let signal = &self.is_fast_gateway;
         if *signal.borrow() != is_fast {
-            self.handles.settings.set_egress_fast(is_fast)?;
+            self.node.settings.set_flag(CONFIG_EGRESS_FAST, is_fast)?;
             signal.send_replace(is_fast);
         }
         Ok(())
@@ -214,15 +220,8 @@ impl EgressKeeper {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns false while the kernel may lack entries of an identity. A pod that starts then could leave under a wrong
-    /// address.
-    #[must_use]
-    pub fn is_in_force(&self) -> bool {
-        !self.lock().has_missed
-    }
-
     /// Brings the kernel in step with the records and the living gateways; false if something must be tried again.
-    pub fn follow(&self, model: &mut Model) -> bool {
+    fn follow(&self, model: &mut Model) -> bool {
         let mut inner = self.lock();
         let has_news = model.take_egress_changed();
         let mut sights = Vec::new();
@@ -281,10 +280,10 @@ impl EgressKeeper {
                     error = %cause,
                     "cannot write all egress policies to the kernel; some are missing or outdated; retrying"
                 );
-                let failures = &self.handles.metrics.map_failures;
+                let failures = &self.node.metrics.map_failures;
                 failures.get_or_create(&label("map", "egress")).inc();
                 // It is unknown which entries the kernel accepted.
-                match self.handles.maps.egress.entries() {
+                match self.node.maps.egress.entries() {
                     Ok(entries) => inner.entries = entries.into_iter().collect(),
                     Err(cause) => {
                         error!(error = %cause, "cannot read the egress map after a failed write; retrying")
@@ -297,7 +296,7 @@ impl EgressKeeper {
 
     /// Returns the networks that belong to the mesh according to the server, and this machine's addresses.
     fn inside(&self) -> Vec<IpNetwork> {
-        let signals = &self.handles.signals;
+        let signals = &self.node.signals;
         let own = signals.underlay.borrow().addresses.clone();
         let mut inside: Vec<IpNetwork> = own.into_iter().map(IpNetwork::from).collect();
         if let Some(facts) = &*signals.facts.borrow() {
@@ -309,11 +308,11 @@ impl EgressKeeper {
 
     /// Adds new entries before it deletes old ones, because a longer prefix may replace a shorter one.
     fn write(&self, inner: &mut Inner, compiled: Compiled) -> Result<(), Error> {
-        let Handles { maps, settings, .. } = &self.handles;
+        let Node { maps, settings, .. } = &self.node;
         let wanted = compiled.entries;
         let [new, old] = changes(&wanted, &inner.entries);
         write(&maps.egress, &new)?;
-        settings.set_egress(!wanted.is_empty())?;
+        settings.set_flag(CONFIG_EGRESS, !wanted.is_empty())?;
         write(&maps.egress, &old)?;
         inner.selected = wanted.keys().map(|key| key.identity).collect();
         inner.entries = wanted;
@@ -322,12 +321,11 @@ impl EgressKeeper {
     }
 
     fn report(&self, inner: &mut Inner, model: &Model, compiled: &Compiled) {
-        let metrics = &self.handles.metrics;
+        let metrics = &self.metrics;
         if inner.too_large != compiled.too_large {
             inner.too_large.clone_from(&compiled.too_large);
             let count = inner.too_large.len();
             metrics
-                .egress
                 .too_large
                 .set(i64::try_from(count).unwrap_or(i64::MAX));
             if count == 0 {
@@ -369,8 +367,7 @@ impl EgressKeeper {
                 );
             }
             metrics
-                .egress
-                .closed
+                .policies_without_gateway
                 .set(i64::try_from(closed.len()).unwrap_or(i64::MAX));
             inner.closed = closed;
         }
@@ -401,7 +398,7 @@ impl EgressKeeper {
                 && (gone.contains(&gateway)
                     || (!is_tcp && left.contains(&(gateway, way_group(value.way)))))
         };
-        let maps = &self.handles.maps;
+        let maps = &self.node.maps;
         for connections in [&maps.kept_connections, &maps.connections] {
             let mut over = connections.entries()?;
             over.retain(|(key, value)| is_over(key, value));
@@ -449,7 +446,7 @@ impl EgressKeeper {
         }
         inner.is_fenced = is_fenced;
         inner.is_due = true;
-        self.handles.metrics.egress.fenced.set(is_fenced.into());
+        self.metrics.fenced.set(is_fenced.into());
         if is_fenced && !inner.shared.is_empty() {
             warn!(
                 addresses = ?inner.shared,
@@ -462,7 +459,7 @@ impl EgressKeeper {
 
     /// Returns the ports that translated connections may have; `None` = any.
     fn source_ports(&self) -> Option<RangeInclusive<u16>> {
-        self.handles.signals.source_ports.borrow().clone()
+        self.source_ports.borrow().clone()
     }
 
     /// Keeps a copy of the connections under addresses that this gateway is about to give up. If nobody else takes these, it has
@@ -470,7 +467,7 @@ impl EgressKeeper {
     fn keep_own_connections(&self) {
         // The next round empties the list.
         let addresses = self.shared();
-        match outwards::entries::all_translations(&self.handles.maps) {
+        match outwards::entries::all_translations(&self.node.maps) {
             Ok(found) => self.copies.note_own(&addresses, &found),
             Err(error) => {
                 let error = format!("{error:#}");
@@ -488,13 +485,6 @@ impl EgressKeeper {
         self.lock().shared.clone()
     }
 
-    /// Returns whether servers must confirm again and again that they hear this gateway.
-    #[must_use]
-    pub fn needs_lease(&self) -> bool {
-        let inner = self.lock();
-        inner.is_fenced || !inner.shared.is_empty()
-    }
-
     /// Tells all nodes through the session.
     fn tell(&self, inner: &Inner) {
         let faults = &inner.faults;
@@ -505,11 +495,9 @@ impl EgressKeeper {
             fault: faults.all.clone(),
             policies: policies.chain(faults.past.clone()).collect(),
         });
-        self.handles.signals.egress.send_if_modified(|held| {
-            let is_news = *held != report;
-            *held = report;
-            is_news
-        });
+        if self.report.send_replace(report.clone()) != report {
+            self.node.signals.hello_changes.send_replace(());
+        }
     }
 
     /// Remembers whether the machine has an address only as a gateway.
@@ -546,7 +534,7 @@ impl EgressKeeper {
         if stored == inner.stored {
             return;
         }
-        match self.handles.files.store_egress(&stored) {
+        match self.node.files.write(EGRESS_FILE, &stored) {
             Ok(()) => inner.stored = stored,
             Err(error) => {
                 warn!(%error, "cannot store the egress policies; a start without the server would use older ones");

@@ -12,10 +12,12 @@
 
 mod change;
 mod devices;
+mod feature;
 mod handles;
 mod handshakes;
 pub mod keys;
 mod link;
+mod metrics;
 mod peers;
 pub mod relay;
 pub mod report;
@@ -25,6 +27,5 @@ pub mod verify;
 mod warnings;
 
 pub use devices::{DEVICE_NAMES, Encryption, MARK, left_over, remove_devices};
-pub use handles::Handles;
+pub use feature::EncryptionFeature;
 pub use report::RelayablePeer;
-pub use task::run;

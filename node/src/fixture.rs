@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use clustermesh_client::Client;
 use clustermesh_ebpf::abi::IdentitySplit;
 use clustermesh_ebpf::{AttachMode, Datapath, Maps, Options};
 use clustermesh_node_core::change::Change;
@@ -12,20 +13,24 @@ use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::records::NodeRecord;
 use clustermesh_node_core::{IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath};
+use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
+use tokio::runtime::Runtime;
 
-use crate::base::config::{Config, PolicyMode};
-use crate::base::metrics::Metrics;
+use crate::agent::{FEATURES, parse_config};
+use crate::base::config::Config;
 use crate::base::state::{NodeFacts, StateFiles, StoredEndpoint, StoredEndpoints};
+use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
-use crate::contract::reconciler::{Reconciler, read_tables};
-use crate::contract::signals::Signals;
-use crate::egress::{self, EgressKeeper};
+use crate::egress::EgressFeature;
 use crate::endpoints::Endpoints;
+use crate::endpoints::readiness::Prober;
+use crate::health::HealthFeature;
 use crate::kernel::host::Underlay;
-use crate::kernel::settings::SettingsMap;
-use crate::policy::PolicyKeeper;
-use crate::{netlink, policy};
+use crate::kernel::maps::read_tables;
+use crate::lb::LbFeature;
+use crate::netlink;
+use crate::policy::PolicyFeature;
 
 /// Largest packet to another node of [`Fixture::add_node`], bytes.
 pub const PATH_BYTES: u16 = 1_450;
@@ -33,9 +38,15 @@ pub const PATH_BYTES: u16 = 1_450;
 /// An agent without its tasks: node `n1` of cluster `a`.
 pub struct Fixture {
     pub node: Node,
+    pub health: Arc<HealthFeature>,
+    pub lb: Arc<LbFeature>,
+    pub policy: Arc<PolicyFeature>,
+    pub egress: Arc<EgressFeature>,
     datapath: Arc<Mutex<Datapath>>,
     _bpffs: Bpffs,
     _dir: tempfile::TempDir,
+    /// For tests that have none.
+    _runtime: Option<Runtime>,
 }
 
 impl Deref for Fixture {
@@ -74,10 +85,13 @@ impl Drop for Bpffs {
 impl Fixture {
     /// Creates an agent with these settings below `[encryption]`. The listing of its model is complete and empty.
     pub fn new(encryption: &str) -> Self {
+        let has_none = tokio::runtime::Handle::try_current().is_err();
+        let runtime = has_none.then(|| Runtime::new().unwrap());
+        let entered = runtime.as_ref().map(|runtime| runtime.handle().enter());
         let dir = tempfile::tempdir().unwrap();
         let bpffs = Bpffs::mount(&dir.path().join("bpf"));
-        let config = Config::parse(&format!(
-            "node = \"n1\"\ncluster = \"a\"\n[server]\nendpoints = [\"https://127.0.0.1:2379\"]\n[encryption]\n{encryption}\n"
+        let config = parse_config(&format!(
+            "node = \"n1\"\ncluster = \"a\"\n[server]\nendpoints = [\"http://127.0.0.1:2379\"]\n[encryption]\n{encryption}\n"
         ))
         .unwrap();
         let options = Options {
@@ -89,38 +103,52 @@ impl Fixture {
         let (datapath, _) = Datapath::open(&options).unwrap();
         let maps = datapath.maps().clone();
         let files = Arc::new(StateFiles::open(&dir.path().join("state")).unwrap());
-        let metrics = Metrics::register(&mut Registry::default(), maps.clone());
-        let policies = Arc::new(keeper(&maps, &files, &metrics));
-        let signals = Arc::new(Signals::new(underlay()));
-        let egress = egress_keeper(&maps, &files, &signals, &metrics);
-        let reconciler = Reconciler::new(maps.clone(), metrics.clone(), policies, egress);
-        let reconciler = Arc::new(reconciler);
-        *reconciler.model() = Some(model(&config, &maps));
-        let node = Node {
-            config: Arc::new(config),
+        let datapath = Arc::new(Mutex::new(datapath));
+        let netlink = netlink::connect().unwrap();
+        let endpoints = Endpoints::open(
+            Arc::clone(&files),
+            maps.clone(),
+            Arc::clone(&datapath),
+            netlink,
+            None,
+        );
+        let endpoints = Arc::new(endpoints.unwrap());
+        let client = Client::new(&config.client()).unwrap();
+        // Features open without encryption, which would start a device.
+        let (mut plain, registry) = (config.clone(), &mut Registry::default());
+        plain.encryption = Default::default();
+        let mut node = Node::new(
+            Arc::new(plain),
             files,
-            settings: SettingsMap::new(maps.clone()),
             maps,
-            signals,
-            reconciler,
-            metrics,
+            underlay(),
+            endpoints.watch(),
+            registry,
+        );
+        let mut setup = Setup {
+            node: &node,
+            endpoints: &endpoints,
+            prober: &Arc::new(Prober::new(1_000)),
+            client: &client,
+            registry,
         };
+        for feature in FEATURES {
+            (feature.open)(&mut setup).now_or_never().unwrap().unwrap();
+        }
+        *node.reconciler.model() = Some(model(&config, &node.maps));
+        node.config = Arc::new(config);
+        drop(entered);
         Self {
+            health: node.features.get().unwrap(),
+            lb: node.features.get().unwrap(),
+            policy: node.features.get().unwrap(),
+            egress: node.features.get().unwrap(),
             node,
-            datapath: Arc::new(Mutex::new(datapath)),
+            datapath,
             _bpffs: bpffs,
             _dir: dir,
+            _runtime: runtime,
         }
-    }
-
-    /// Opens the policies as another run would find them in the same kernel and state folder.
-    pub fn policies(&self) -> PolicyKeeper {
-        keeper(&self.maps, &self.files, &self.metrics)
-    }
-
-    /// Like [`Self::policies`], for egress gateways.
-    pub fn egress(&self) -> EgressKeeper {
-        egress_keeper(&self.maps, &self.files, &self.signals, &self.metrics)
     }
 
     /// Opens endpoints that an earlier run has left. Must be called on a runtime.
@@ -163,9 +191,14 @@ impl Fixture {
 
     /// Marks the own cluster's records as complete.
     pub fn know_all(&self) {
+        self.know_up_to(1);
+    }
+
+    /// The same, as of that revision.
+    pub fn know_up_to(&self, revision: i64) {
         let position = Position {
             store_id: 1,
-            revision: 1,
+            revision,
         };
         let mut model = self.reconciler.model();
         model.as_mut().unwrap().progress(&"a".into(), position);
@@ -205,38 +238,6 @@ pub fn stored_pod(name: &str) -> StoredEndpoint {
         is_limited: false,
         host_ports: Vec::new(),
     }
-}
-
-fn egress_keeper(
-    maps: &Maps,
-    files: &Arc<StateFiles>,
-    signals: &Arc<Signals>,
-    metrics: &Metrics,
-) -> EgressKeeper {
-    let handles = egress::Handles {
-        maps: maps.clone(),
-        settings: SettingsMap::new(maps.clone()),
-        files: Arc::clone(files),
-        signals: Arc::clone(signals),
-        metrics: metrics.clone(),
-        is_fast: true,
-    };
-    EgressKeeper::open(handles).unwrap()
-}
-
-/// Creates the policy keeper of a node without pods.
-fn keeper(maps: &Maps, files: &Arc<StateFiles>, metrics: &Metrics) -> PolicyKeeper {
-    let (_, endpoints) = tokio::sync::watch::channel(Arc::default());
-    let handles = policy::Handles {
-        mode: PolicyMode::Enforce,
-        is_node_judged: false,
-        maps: maps.clone(),
-        settings: SettingsMap::new(maps.clone()),
-        files: Arc::clone(files),
-        endpoints,
-        metrics: metrics.clone(),
-    };
-    PolicyKeeper::open(handles).unwrap()
 }
 
 fn path() -> UnderlayPath {

@@ -1,6 +1,8 @@
 //! Distributes flow records from the kernel to listeners. The programs write records only while there are any.
 
+pub mod config;
 mod epoll;
+mod feature;
 pub mod hubble;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,8 +10,9 @@ use std::time::Duration;
 
 use clustermesh_api::v1::Flow;
 use clustermesh_ebpf::abi::{
-    DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD, HOOK_FROM_WIREGUARD,
-    HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
+    CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
+    HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath,
+    VERDICT_AUDITED, VERDICT_DROPPED,
 };
 use clustermesh_ebpf::{FlowReader, Maps};
 use clustermesh_node_core::kernel::tables::ip;
@@ -18,6 +21,7 @@ use tokio::sync::broadcast;
 use tracing::warn;
 
 use crate::kernel::settings::SettingsMap;
+pub use feature::FlowsFeature;
 
 /// Limit of records that wait for one listener. Beyond it, the oldest are lost and counted.
 pub const FLOWS_WAITING_MAX: usize = 4_096;
@@ -50,7 +54,11 @@ impl Drop for EveryPacket {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.exact_listeners -= 1;
-        if let Err(error) = self.0.settings.set_flows_brief(state.exact_listeners == 0) {
+        if let Err(error) = self
+            .0
+            .settings
+            .set_flag(CONFIG_FLOWS_BRIEF, state.exact_listeners == 0)
+        {
             warn!(%error, "the kernel programs go on recording each packet, although nobody needs that");
         }
     }
@@ -78,7 +86,7 @@ impl Flows {
     /// The settings cannot be written.
     pub fn every_packet(&self) -> anyhow::Result<EveryPacket> {
         let mut state = self.state();
-        self.settings.set_flows_brief(false)?;
+        self.settings.set_flag(CONFIG_FLOWS_BRIEF, false)?;
         state.exact_listeners += 1;
         Ok(EveryPacket(self.clone()))
     }
@@ -92,8 +100,9 @@ impl Flows {
         let receiver = self.sender.subscribe();
         if !state.is_running {
             let ring = epoll::wait_for(self.maps.flows()?)?;
-            self.settings.set_flows_brief(state.exact_listeners == 0)?;
-            self.settings.set_flows(true)?;
+            self.settings
+                .set_flag(CONFIG_FLOWS_BRIEF, state.exact_listeners == 0)?;
+            self.settings.set_flag(CONFIG_FLOWS, true)?;
             state.is_running = true;
             tokio::spawn(self.clone().pump(ring));
         }
@@ -121,7 +130,7 @@ impl Flows {
             {
                 let mut state = self.state();
                 if self.sender.receiver_count() == 0 {
-                    if let Err(error) = self.settings.set_flows(false) {
+                    if let Err(error) = self.settings.set_flag(CONFIG_FLOWS, false) {
                         warn!(
                             %error,
                             "cannot turn off flow records in the kernel programs, although nobody reads them"

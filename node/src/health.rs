@@ -1,5 +1,11 @@
-//! Probes of other nodes: reachability, path MTU, and pods that have ended.
+//! Probes: readiness of local pods, reachability and path MTU of other nodes, and their pods that have ended.
 
-pub mod ended_pods;
+mod ended_pods;
+mod feature;
+mod metrics;
 pub mod path_mtu;
-pub mod reachability;
+mod reachability;
+mod readiness;
+
+pub use feature::HealthFeature;
+pub use reachability::Liveness;

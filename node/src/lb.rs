@@ -1,5 +1,9 @@
 //! Load balancing beyond the backend lists: external traffic, outlier detection, and stale UDP sockets.
 
-pub mod external;
-pub mod outliers;
-pub mod udp_sockets;
+mod external;
+mod feature;
+mod metrics;
+mod outliers;
+mod udp_sockets;
+
+pub use feature::LbFeature;

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::Client;
-use clustermesh_node::base::config::{Config, DEFAULT_CONFIG, HELP};
+use clustermesh_node::base::config::{Config, DEFAULT_CONFIG};
 use clustermesh_node::control::{command, uninstall};
 use clustermesh_node::{agent, dns};
 use clustermesh_process::{LogFormat, install_crypto_provider, logging};
 
 /// The Clustermesh node agent: keeps the kernel's state equal to the mesh's records.
 #[derive(Parser)]
-#[command(name = "clustermesh-node", version, after_help = HELP)]
+#[command(name = "clustermesh-node", version, after_help = agent::config_help())]
 struct Arguments {
     /// Configuration file.
     #[arg(long, global = true, default_value = DEFAULT_CONFIG, env = "CLUSTERMESH_NODE_CONFIG")]
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
         Some(Command::OfAgent(command)) => command,
         None => OfAgent::Run,
     };
-    let config = match Config::load(&arguments.config) {
+    let config = match agent::load_config(&arguments.config) {
         Ok(config) => config,
         Err(error) => {
             eprintln!("clustermesh-node: {error:#}");
@@ -127,8 +127,8 @@ fn start(config: Config, command: OfAgent) -> anyhow::Result<()> {
             OfAgent::Status { output } => command::status(&config, output).await,
             OfAgent::Flows => command::flows(&config).await,
             OfAgent::EgressDrain(args) => command::egress_drain(&config, args).await,
-            OfAgent::Uninstall => uninstall::uninstall(&config).await,
-            OfAgent::Cleanup => uninstall::cleanup(&config).await,
+            OfAgent::Uninstall => uninstall::uninstall(&config, agent::FEATURES).await,
+            OfAgent::Cleanup => uninstall::cleanup(&config, agent::FEATURES).await,
         }
     })
 }

@@ -7,6 +7,8 @@
 //! * Packets whose destination the host has translated, as kube-proxy does. The answer must come back through this
 //!   host. Otherwise the pod would get it from an address that it never contacted.
 
+mod feature;
+
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -26,11 +28,14 @@ use tracing::{info, warn};
 
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
 use crate::dns;
+use crate::dns::config::Dns;
 use crate::kernel::host::HOST_DEVICE;
 use crate::netlink;
+pub use feature::MasqueradeFeature;
 
 const TABLE: TableId = TableId::inet("clustermesh");
 /// After the rules of other programs, such as kube-proxy's (100). Packets that they translate are not translated again.
@@ -61,17 +66,22 @@ struct Parts {
 }
 
 /// Keeps the table in step with the node's pod CIDRs and the records of other nodes.
-pub async fn run(node: Node, drain: Drain) {
+async fn run(feature: Arc<MasqueradeFeature>, drain: Drain) {
+    let MasqueradeFeature {
+        node,
+        egress,
+        metrics,
+    } = &*feature;
     let Node {
         config,
         signals,
         reconciler,
-        metrics,
+        inputs,
         ..
     } = node;
     let mut facts = signals.facts.subscribe();
     let underlay = signals.underlay.subscribe();
-    let mut changes = reconciler.node_changes.subscribe();
+    let mut changes = inputs.subscribe(&[Topic::Nodes]);
     changes.mark_changed();
     let mut members = Arc::default();
     let mut members_after = Instant::now();
@@ -81,10 +91,13 @@ pub async fn run(node: Node, drain: Drain) {
     let routed = config
         .translates_pods()
         .then_some(&*config.masquerade_except);
-    let dns_port = config.dns.enabled.then_some(config.dns.port);
-    let mut services = reconciler.service_changes.subscribe();
+    let dns_port = config
+        .section::<Dns>()
+        .enabled
+        .then_some(config.section::<Dns>().port);
+    let mut services = inputs.subscribe(&[Topic::Services, Topic::Workloads]);
     services.mark_changed();
-    let mut gateway = signals.is_fast_gateway.subscribe();
+    let mut gateway = egress.is_fast_gateway.subscribe();
     gateway.mark_changed();
     let (mut ports, mut least_port) = (None, UNPRIVILEGED_FIRST);
     loop {
@@ -99,7 +112,7 @@ pub async fn run(node: Node, drain: Drain) {
         if begun >= members_after && changes.has_changed().unwrap_or(false) {
             // The end of the listing counts as a change, too.
             changes.mark_unchanged();
-            if let Some(mesh) = other_nodes(&reconciler) {
+            if let Some(mesh) = other_nodes(reconciler) {
                 members = members_of(&mesh).into();
                 has_new_members = true;
             }
@@ -118,10 +131,10 @@ pub async fn run(node: Node, drain: Drain) {
         if ports.is_some() && services.has_changed().unwrap_or(false) {
             services.mark_unchanged();
             let addresses = underlay.borrow().addresses.clone();
-            ports = free_ports(&reconciler, &addresses, least_port).or(ports);
+            ports = free_ports(reconciler, &addresses, least_port).or(ports);
         }
-        if *signals.source_ports.borrow() != ports {
-            signals.source_ports.send_replace(ports.clone());
+        if *egress.source_ports.borrow() != ports {
+            egress.source_ports.send_replace(ports.clone());
         }
         let rules = {
             let facts = facts.borrow_and_update();
@@ -179,14 +192,6 @@ fn free_ports(
     let model = model.as_ref().filter(|model| model.is_listed())?;
     let services = model.declared_services().map(|(_, service)| service);
     Some(source_ports(services, addresses, least))
-}
-
-/// Removes the table, if it is there.
-///
-/// # Errors
-/// The kernel refused it.
-pub async fn remove() -> anyhow::Result<()> {
-    Ok(netlink::delete_table(TABLE).await?)
 }
 
 /// Writes the parts that differ from those `written` last, or everything if the table is gone.
@@ -506,7 +511,7 @@ mod tests {
                 assert_eq!(text.matches("return").count(), kept, "{text}");
             }
             for _ in 0..2 {
-                remove().await.unwrap();
+                netlink::delete_table(TABLE).await.unwrap();
                 assert!(!has_table());
             }
         });

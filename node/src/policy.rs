@@ -3,70 +3,58 @@
 
 mod connections;
 mod earlier;
-pub mod host;
+mod feature;
+mod host;
 mod names;
+mod state;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use clustermesh_api::manifest::{ClusterNetworkPolicySpec, NetworkPolicySpec};
-use clustermesh_ebpf::abi::{FlowRecord, POLICED_EGRESS, PolicedValue};
+use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS, PolicedValue};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
-    CiliumRules, Compiled, PolicyName, PolicyRecords, PolicyStep, PolicyTables,
-    RANGES_PER_IDENTITY_MAX, Room, Subject, TooLarge,
+    Compiled, PolicyRecords, PolicyStep, PolicyTables, RANGES_PER_IDENTITY_MAX, Room, Subject,
+    TooLarge,
 };
 use clustermesh_node_core::records::WorkloadName;
-use tokio::sync::watch;
+use prometheus_client::metrics::gauge::Gauge;
 use tracing::{error, info, warn};
 
 use crate::base::config::PolicyMode;
-use crate::base::metrics::{Metrics, label};
-use crate::base::state::{
-    StateError, StateFiles, StoredCiliumPolicy, StoredEndpoint, StoredPolicy, StoredTierPolicy,
-};
-use crate::contract::reconciler::write;
-use crate::kernel::settings::SettingsMap;
+use crate::base::metrics::{label, metrics};
+use crate::contract::inputs::Topic;
+use crate::contract::node::Node;
+use crate::kernel::maps::write;
 
-pub use connections::tend_connections;
 use names::Names;
-pub(crate) use names::now_unix_seconds;
+pub(crate) use names::{Askers, is_among, may_ask, now_unix_seconds};
+pub(crate) use state::POLICY_NAMES_FILE;
 
 /// Time that ADD waits for the records. After it, a pod that policies select starts with the kernel's entries for its
 /// identity. These are from an earlier run. If there are none, no packet goes in or out yet.
 const RECORDS_WAIT: Duration = Duration::from_secs(5);
 
-/// Everything that the keeper needs.
-pub struct Handles {
-    /// Tells whether policies drop packets.
-    pub mode: PolicyMode,
-    /// Tells whether policies are also for what the node itself sends to its pods.
-    pub is_node_judged: bool,
-    /// Kernel maps with the policies in force.
-    pub maps: Maps,
-    /// Settings that make the programs read the maps.
-    pub settings: SettingsMap,
-    /// State folder, which keeps the policies for a start without the server.
-    pub files: Arc<StateFiles>,
-    /// Pods of this node.
-    pub endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
-    /// Counters.
-    pub metrics: Metrics,
+metrics! {
+    /// Metrics of network policies.
+    pub struct PolicyMetrics in "clustermesh_node" {
+        /// Identities whose policies do not fit into the kernel maps: their pods get and send nothing; see the log
+        policies_too_large: Gauge,
+    }
 }
 
 /// Keeps the policy maps in step with the records and the node's pods.
-pub struct PolicyKeeper {
-    handles: Handles,
+pub struct PolicyFeature {
+    node: Node,
+    metrics: PolicyMetrics,
     inner: Mutex<Inner>,
     names: Names,
     /// Rules that would apply if the policies on trial were in force, too. Empty if there are none.
     audited: RwLock<PolicyTables>,
-    /// Notifies tasks after policies have been compiled.
-    compiled: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -92,7 +80,7 @@ struct Inner {
 
 /// Keeps the policies of an identity in the kernel while its first pod is being added.
 pub struct Held<'a> {
-    keeper: &'a PolicyKeeper,
+    keeper: &'a PolicyFeature,
     identity: u32,
 }
 
@@ -108,53 +96,28 @@ impl Drop for Held<'_> {
     }
 }
 
-impl PolicyKeeper {
+impl PolicyFeature {
     /// Takes over the kernel's policies. They stay until the records have been read.
     ///
     /// # Errors
     /// The maps or the state folder cannot be read.
-    pub fn open(handles: Handles) -> anyhow::Result<Self> {
-        let stored = handles.files.policies()?.into_iter().map(|policy| {
-            let name = PolicyName {
-                namespace: policy.namespace.into(),
-                name: policy.name.into(),
-            };
-            (name, Arc::new(policy.spec))
-        });
-        let cilium = handles.files.cilium_policies()?.into_iter().map(|policy| {
-            let name = PolicyName {
-                namespace: policy.namespace.into(),
-                name: policy.name.into(),
-            };
-            (name, CiliumRules::from(policy.rules))
-        });
-        let tiers = handles.files.tier_policies()?.into_iter().map(|policy| {
-            let name = PolicyName {
-                namespace: "".into(),
-                name: policy.name.into(),
-            };
-            (name, Arc::new(policy.spec))
-        });
+    fn take_over(node: Node, metrics: PolicyMetrics) -> anyhow::Result<Self> {
         let inner = Inner {
-            tables: read(&handles.maps)?,
+            tables: read(&node.maps)?,
             stored: PolicyRecords {
-                policies: stored.collect(),
-                cilium: cilium.collect(),
-                tiers: tiers.collect(),
-                is_node_judged: handles.is_node_judged,
-                ..PolicyRecords::default()
+                is_node_judged: node.config.policies_for_node,
+                ..state::load(&node.files)?
             },
             ..Inner::default()
         };
-        handles
-            .settings
-            .set_policies(!inner.tables.policed.is_empty())?;
+        node.settings
+            .set_flag(CONFIG_POLICY, !inner.tables.policed.is_empty())?;
         let keeper = Self {
-            names: Names::open(&handles.files)?,
-            handles,
+            names: Names::open(&node.files)?,
+            node,
+            metrics,
             inner: Mutex::new(inner),
             audited: RwLock::default(),
-            compiled: watch::Sender::new(()),
         };
         keeper.hold_to_earlier()?;
         Ok(keeper)
@@ -173,23 +136,18 @@ impl PolicyKeeper {
         }
     }
 
-    /// Waits until a pod of a held identity may start. `round` brings the records into the kernel.
+    /// Waits until a pod of a held identity may start.
     ///
     /// # Errors
     /// The kernel refused the policies.
-    pub async fn admit(
-        &self,
-        identity: u32,
-        subject: &Subject,
-        round: impl Fn() -> bool,
-    ) -> Result<(), Error> {
+    async fn wait_enforced(&self, identity: u32, subject: &Subject) -> Result<(), Error> {
         let is_known = || self.lock().known.contains(&identity);
         if is_known() {
             return Ok(());
         }
-        let mut compiled = self.compiled.subscribe();
-        round();
-        let is_audit = self.handles.mode == PolicyMode::Audit;
+        let mut compiled = self.node.inputs.subscribe(&[Topic::Policies]);
+        tokio::task::block_in_place(|| self.node.reconciler.round());
+        let is_audit = self.node.config.policy_mode == PolicyMode::Audit;
         if is_known() || is_audit || self.lock().stored.policed(subject) == 0 {
             return Ok(());
         }
@@ -205,7 +163,7 @@ impl PolicyKeeper {
         let mut inner = self.lock();
         let flags = inner.stored.policed(subject);
         let value = PolicedValue { flags };
-        let pods = self.handles.endpoints.borrow().clone();
+        let pods = self.node.pods.borrow().clone();
         // A new policy waits for all pods of the identity alike. Those that run must not be cut off.
         let is_open = inner.lacks_pods && pods.iter().any(|pod| pod.identity == identity);
         let is_known = inner.known.contains(&identity);
@@ -217,12 +175,12 @@ impl PolicyKeeper {
     }
 
     /// Brings the kernel in step with the records; false if something must be tried again.
-    pub fn follow(&self, model: &mut Model) -> bool {
+    fn follow(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
         let mut inner = self.lock();
         let own = self.own_identities(model, &inner);
         let has_news = model.take_policies_changed();
         // A new store that lacks policies was not told to delete them.
-        let is_audit = self.handles.mode == PolicyMode::Audit;
+        let is_audit = self.node.config.policy_mode == PolicyMode::Audit;
         let keeps_all = model.is_distrusted() && !is_audit;
         let is_due = has_news
             || inner.has_missed
@@ -234,7 +192,7 @@ impl PolicyKeeper {
         }
         let (names, version) = self.names.known();
         model.set_known_names(&names);
-        model.set_node_judged(self.handles.is_node_judged);
+        model.set_node_judged(self.node.config.policies_for_node);
         let policies = model.policies();
         // The identities of receivers decide about what a pod sends. Such pods stay as they are until the records have
         // all of these identities.
@@ -268,7 +226,7 @@ impl PolicyKeeper {
                 error = %cause,
                 "cannot write all network policies to the kernel; some are missing or outdated; retrying"
             );
-            let failures = &self.handles.metrics.map_failures;
+            let failures = &self.node.metrics.map_failures;
             failures.get_or_create(&label("map", "policies")).inc();
             inner.known.clear();
             self.read_back(&mut inner);
@@ -278,14 +236,13 @@ impl PolicyKeeper {
         if !keeps_all {
             self.store(&mut inner, model);
         }
-        drop(inner);
-        self.compiled.send_replace(());
+        changed.push(Topic::Policies);
         !lacks_pods
     }
 
     /// Compiles the policies on trial, with which flows are compared. They do not affect pods that they do not select.
     fn try_audited(&self, model: &mut Model, own: &BTreeSet<u32>) {
-        let is_audit = self.handles.mode == PolicyMode::Audit;
+        let is_audit = self.node.config.policy_mode == PolicyMode::Audit;
         let (policies, audited) = (model.policies(), model.audited_policies());
         let is_selected = |identity: &&u32| {
             let subject = policies.subjects.get(*identity);
@@ -316,7 +273,7 @@ impl PolicyKeeper {
     /// being added.
     fn own_identities(&self, model: &Model, inner: &Inner) -> BTreeSet<u32> {
         let mut own: BTreeSet<u32> = inner.held.keys().copied().collect();
-        for endpoint in self.handles.endpoints.borrow().iter() {
+        for endpoint in self.node.pods.borrow().iter() {
             let name = WorkloadName {
                 namespace: endpoint.namespace.as_str().into(),
                 name: endpoint.name.as_str().into(),
@@ -344,9 +301,9 @@ impl PolicyKeeper {
             }
             result => result?,
         }
-        self.handles
+        self.node
             .settings
-            .set_policies(!inner.tables.policed.is_empty())
+            .set_flag(CONFIG_POLICY, !inner.tables.policed.is_empty())
     }
 
     fn take_all(
@@ -361,14 +318,14 @@ impl PolicyKeeper {
 
     /// Carries out one step.
     fn take(&self, inner: &mut Inner, step: &PolicyStep) -> Result<(), Error> {
-        let Handles { maps, settings, .. } = &self.handles;
+        let Node { maps, settings, .. } = &self.node;
         match step {
             PolicyStep::Policies(entries) => write(&maps.policies, entries)?,
             PolicyStep::Blocks(entries) => write(&maps.blocks, entries)?,
             PolicyStep::Policed(entries) => {
                 write(&maps.policed, entries)?;
                 if matches!(entries, Entries::Upsert(_)) {
-                    settings.set_policies(true)?;
+                    settings.set_flag(CONFIG_POLICY, true)?;
                 }
             }
         }
@@ -378,7 +335,7 @@ impl PolicyKeeper {
 
     /// Reads the maps again. After a failed call it is unknown which entries the kernel accepted.
     fn read_back(&self, inner: &mut Inner) {
-        match read(&self.handles.maps) {
+        match read(&self.node.maps) {
             Ok(tables) => inner.tables = tables,
             Err(cause) => {
                 error!(error = %cause, "cannot read the policy maps after a failed write; retrying")
@@ -392,7 +349,7 @@ impl PolicyKeeper {
         }
         inner.too_large.clone_from(&compiled.too_large);
         let count = i64::try_from(inner.too_large.len()).unwrap_or(i64::MAX);
-        self.handles.metrics.policies_too_large.set(count);
+        self.metrics.policies_too_large.set(count);
         if inner.too_large.is_empty() {
             info!("all network policies fit into the kernel maps again");
         }
@@ -409,20 +366,6 @@ impl PolicyKeeper {
         is_known.then(|| !inner.tables.policed.is_empty())
     }
 
-    /// Returns whether policies need all pods of other clusters: those in the kernel, those on trial, or new ones that
-    /// wait for the pods.
-    #[must_use]
-    pub fn need_remote_pods(&self) -> bool {
-        let inner = self.lock();
-        inner.lacks_pods || judge_outgoing(&inner.tables) || judge_outgoing(&self.audited())
-    }
-
-    /// Notifies after each compilation.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<()> {
-        self.compiled.subscribe()
-    }
-
     /// Returns a description of each policy that is not fully in force.
     #[must_use]
     pub fn faults(&self) -> Vec<String> {
@@ -430,46 +373,10 @@ impl PolicyKeeper {
     }
 
     fn store(&self, inner: &mut Inner, model: &Model) {
-        if let Err(error) = store(&self.handles.files, &mut inner.stored, model.policies()) {
+        if let Err(error) = state::store(&self.node.files, &mut inner.stored, model.policies()) {
             warn!(%error, "cannot store the network policies; a start without the server would use older ones");
         }
     }
-}
-
-/// Writes the kinds of policies that have changed since they were `stored`.
-fn store(
-    files: &StateFiles,
-    stored: &mut PolicyRecords,
-    records: &PolicyRecords,
-) -> Result<(), StateError> {
-    if stored.policies != records.policies {
-        let list = records.policies.iter().map(|(name, spec)| StoredPolicy {
-            namespace: name.namespace.to_string(),
-            name: name.name.to_string(),
-            spec: NetworkPolicySpec::clone(spec),
-        });
-        files.store_policies(&list.collect::<Vec<_>>())?;
-        stored.policies.clone_from(&records.policies);
-    }
-    if stored.cilium != records.cilium {
-        let list = records.cilium.iter();
-        let list = list.map(|(name, rules)| StoredCiliumPolicy {
-            namespace: name.namespace.to_string(),
-            name: name.name.to_string(),
-            rules: rules.to_vec(),
-        });
-        files.store_cilium_policies(&list.collect::<Vec<_>>())?;
-        stored.cilium.clone_from(&records.cilium);
-    }
-    if stored.tiers != records.tiers {
-        let list = records.tiers.iter().map(|(name, spec)| StoredTierPolicy {
-            name: name.name.to_string(),
-            spec: ClusterNetworkPolicySpec::clone(spec),
-        });
-        files.store_tier_policies(&list.collect::<Vec<_>>())?;
-        stored.tiers.clone_from(&records.tiers);
-    }
-    Ok(())
 }
 
 /// Returns whether policies decide about what any pod sends.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
+use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::base::privileges;
 use clustermesh_node::control::command::{self, Output};
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::resolver::{self, resolved};
 use crate::{clock, service, settings};
+use clustermesh_node::dns::config::Dns;
 use judge::{Check, Facts, Membership};
 
 /// Longest wait until the other nodes have answered the agent.
@@ -52,7 +54,7 @@ fn print(check: &Check) {
 }
 
 async fn look(config_path: &Path) -> Facts {
-    let loaded = Config::load(config_path);
+    let loaded = agent::load_config(config_path);
     let membership = match &loaded {
         Ok(_) => Membership::Member,
         Err(_) if !config_path.exists() && service::is_there() => Membership::HalfWay,
@@ -82,7 +84,7 @@ async fn look(config_path: &Path) -> Facts {
     facts.certificate = Some(certificate.map_err(|error| error.to_string()));
     let agent = settled_status(&config).await;
     facts.agent = Some(agent.map_err(|error| format!("{error:#}")));
-    if config.dns.enabled && config.dns.port == resolver::PORT {
+    if config.section::<Dns>().enabled && config.section::<Dns>().port == resolver::PORT {
         if resolved::is_in_charge() {
             facts.resolved = Some(resolved::knows_agent());
         } else {

@@ -12,6 +12,7 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
+use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command;
 use clustermesh_node::kernel::host::remove_tunnel_address;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::settings::{self, Place};
 use crate::{clock, place, resolver, service};
+use clustermesh_node::dns::config::Dns;
 
 /// Longest wait until the agent is a member.
 const MEMBER_WAIT: Duration = Duration::from_secs(60);
@@ -167,18 +169,18 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     check_clock(&member)?;
     settings::way_back(&member.node).remember(&member)?;
     let text = settings::text(&member, &Place::default())?;
-    let config = Config::parse(&text).context("the server's answer")?;
+    let config = agent::parse_config(&text).context("the server's answer")?;
     let (place, needs_encryption) = place::find(&member, &config, args.roaming).await?;
     if needs_encryption && !config.encryption.is_on() {
         println!("{}", nat_needs_encryption(&member.seen_address));
     }
     let text = settings::text(&member, &place)?;
-    let config = Config::parse(&text).context("the server's answer")?;
+    let config = agent::parse_config(&text).context("the server's answer")?;
     if reduced::is_expected(&config) {
         reduced::check(&config)?;
     }
     // An attempt of before had another address. If that is another machine's, this one would not reach it.
-    if let Ok(before) = Config::load(config_path) {
+    if let Ok(before) = agent::load_config(config_path) {
         remove_tunnel_address(&netlink::connect()?, &before).await?;
     }
     write(config_path, &text)?;
@@ -189,7 +191,10 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         println!("{text}");
     }
     if let Some(address) = resolver::agent_address(&status) {
-        println!("{}", resolver::add(address, config.dns.port).await);
+        println!(
+            "{}",
+            resolver::add(address, config.section::<Dns>().port).await
+        );
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clustermesh_client::{Client, ClientError};
+use clustermesh_node::agent::FEATURES;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::uninstall;
 use clustermesh_node::kernel::host::last_session;
@@ -32,7 +33,7 @@ pub async fn run(config: &Config, config_path: &Path) -> anyhow::Result<()> {
     if settings::tls_files().cert.exists() {
         remove_records(config).await;
     }
-    uninstall::cleanup(config).await?;
+    uninstall::cleanup(config, FEATURES).await?;
     remove_files(config_path)?;
     remove_if_empty(&config.run_dir);
     // Other programs may have WireGuard devices, too.

@@ -105,7 +105,7 @@ fn main() -> ExitCode {
             Err(error) => failed(&error),
         };
     }
-    let config = match Config::load(&arguments.config) {
+    let config = match agent::load_config(&arguments.config) {
         Ok(config) => config,
         Err(_) if matches!(arguments.command, Command::Leave) && !arguments.config.exists() => {
             return match leave::without_configuration(&arguments.config) {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use clustermesh_api::address::parse_cidr;
 use clustermesh_api::v1::EnrolResponse;
+use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::kernel::host::{Underlay, device_with, is_behind_nat, own_addresses};
 use clustermesh_node::netlink;
@@ -72,7 +73,7 @@ pub async fn find(
             device: device_with(*seen),
             ..Place::default()
         };
-        let config = Config::parse(&settings::text(member, &place)?)?;
+        let config = agent::parse_config(&settings::text(member, &place)?)?;
         // The kernel programs cannot work on every device.
         let found = Underlay::find(&handle, &config, &[]).await;
         if found.is_ok_and(|found| found.addresses.contains(seen)) {

@@ -117,7 +117,7 @@ pub fn text(member: &EnrolResponse, place: &Place) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_node::base::config::Config;
+    use clustermesh_node::agent;
 
     use super::*;
 
@@ -138,7 +138,7 @@ mod tests {
             tunnel_address: Some(tunnel),
             device: Some("eth1".to_owned()),
         };
-        let config = Config::parse(&text(&member, &place).unwrap()).unwrap();
+        let config = agent::parse_config(&text(&member, &place).unwrap()).unwrap();
         assert_eq!(config.underlay_devices, ["eth1"]);
         let machine = config.machine.unwrap();
         assert_eq!(machine.tunnel_address, Some(tunnel));

@@ -5,31 +5,27 @@ use std::sync::{Arc, Mutex};
 use clustermesh_client::Client;
 use clustermesh_ebpf::{AttachMode, Datapath, Takeover};
 use clustermesh_encryption::link::set_segments_max;
-use clustermesh_encryption::userspace::udp::segments_per_call;
 use clustermesh_process::tls::CertificateEnds;
 use prometheus_client::registry::Registry;
 use rtnetlink::Handle;
 use tracing::{info, warn};
 
+use super::features::FEATURES;
 use crate::base::config::Config;
-use crate::base::metrics::Metrics;
 use crate::base::state::StateFiles;
+use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
-use crate::contract::reconciler::Reconciler;
-use crate::contract::signals::Signals;
 use crate::control::stream::Sinks;
 use crate::control::workloads::Workloads;
-use crate::egress::{self, EgressKeeper};
-use crate::encryption::Encryption;
-use crate::encryption::strict_mode::MeshGuard;
+use crate::egress::EgressFeature;
+use crate::encryption::EncryptionFeature;
 use crate::endpoints::readiness::Prober;
 use crate::endpoints::{DelQueue, Endpoints};
-use crate::health::path_mtu::Paths;
+use crate::kernel::counters::DatapathCounters;
 use crate::kernel::host::{self, HostPair, Underlay};
 use crate::kernel::reduced;
-use crate::kernel::settings::SettingsMap;
 use crate::netlink;
-use crate::policy::{self, PolicyKeeper};
+use crate::policy::PolicyFeature;
 
 /// The kernel's state as the start has found it.
 pub(super) struct Kernel {
@@ -39,13 +35,12 @@ pub(super) struct Kernel {
     pub(super) layout_changed: bool,
     attach_mode: &'static str,
     underlay: Underlay,
-    encryption: Option<Arc<Encryption>>,
     /// Why the kernel takes no programs; `None` = it does.
     cause: Option<String>,
 }
 
 impl Kernel {
-    /// Takes over programs, maps and WireGuard devices of an earlier run, or creates them.
+    /// Takes over programs and maps of an earlier run, or creates them.
     ///
     /// # Errors
     /// The kernel refused something, or the underlay is unusable.
@@ -58,7 +53,6 @@ impl Kernel {
             AttachMode::Tcx => "tcx",
             AttachMode::Clsact => "clsact",
         };
-        let encryption = Encryption::start(config, &underlay, &handle).await?;
         let reduced::Opened {
             datapath,
             takeover,
@@ -78,7 +72,6 @@ impl Kernel {
             layout_changed: matches!(takeover, Takeover::LayoutChanged { .. }),
             attach_mode,
             underlay,
-            encryption,
             cause,
         })
     }
@@ -96,12 +89,11 @@ pub(super) struct Handles {
     pub(super) attach_mode: &'static str,
     pub(super) endpoints: Arc<Endpoints>,
     pub(super) workloads: Arc<Workloads>,
-    /// `None` without strict mode.
-    pub(super) guard: Option<Arc<MeshGuard>>,
-    /// `None` if nothing is encrypted.
-    pub(super) encryption: Option<Arc<Encryption>>,
+    /// Features for whose devices the main loop attaches programs, or whose state it needs in reduced mode.
+    pub(super) encryption: Arc<EncryptionFeature>,
+    pub(super) egress: Arc<EgressFeature>,
+    pub(super) policy: Arc<PolicyFeature>,
     pub(super) prober: Arc<Prober>,
-    pub(super) paths: Arc<Paths>,
     pub(super) queue: Arc<DelQueue>,
     pub(super) client: Client,
 }
@@ -111,7 +103,7 @@ impl Handles {
     ///
     /// # Errors
     /// The state folder or a kernel map cannot be read or written, or the server's settings are unusable.
-    pub(super) fn open(
+    pub(super) async fn open(
         config: Arc<Config>,
         files: Arc<StateFiles>,
         kernel: Kernel,
@@ -119,7 +111,10 @@ impl Handles {
     ) -> anyhow::Result<Self> {
         let maps = kernel.datapath.maps().clone();
         let datapath = Arc::new(Mutex::new(kernel.datapath));
-        let metrics = Metrics::register(registry, maps.clone());
+        let counters = Box::new(DatapathCounters(maps.clone()));
+        registry
+            .sub_registry_with_prefix("clustermesh_node")
+            .register_collector(counters);
         registry.register_collector(Box::new(CertificateEnds::new(config.client().tls)));
         let endpoints = Arc::new(Endpoints::open(
             Arc::clone(&files),
@@ -128,56 +123,40 @@ impl Handles {
             netlink::connect()?,
             config.machine.clone(),
         )?);
-        let signals = Arc::new(Signals::new(kernel.underlay));
-        signals.reduced.send_replace(kernel.cause);
-        let settings = SettingsMap::new(maps.clone());
-        settings.set_balance(config.kube_proxy_replacement)?;
-        let policies = Arc::new(PolicyKeeper::open(policy::Handles {
-            mode: config.policy_mode,
-            is_node_judged: config.policies_for_node,
-            maps: maps.clone(),
-            settings: settings.clone(),
-            files: Arc::clone(&files),
-            endpoints: endpoints.watch(),
-            metrics: metrics.clone(),
-        })?);
-        let egress = EgressKeeper::open(egress::Handles {
-            maps: maps.clone(),
-            settings: settings.clone(),
-            files: Arc::clone(&files),
-            signals: Arc::clone(&signals),
-            metrics: metrics.clone(),
-            is_fast: config.egress.fast,
-        })?;
-        let reconciler = Reconciler::new(maps.clone(), metrics.clone(), policies, egress);
-        let reconciler = Arc::new(reconciler);
-        let node = Node {
+        let node = Node::new(
             config,
             files,
             maps,
-            settings,
-            signals,
-            reconciler,
-            metrics,
-        };
-        let guard = MeshGuard::open(node.clone())?;
-        let workloads = Arc::new(Workloads::open(&node.files, &node.reconciler)?);
+            kernel.underlay,
+            endpoints.watch(),
+            registry,
+        );
+        node.signals.reduced.send_replace(kernel.cause);
         let prober = Arc::new(Prober::new(node.config.probe_interval_ms));
-        let queue = Arc::new(DelQueue::new(node.config.queue_dir()));
         let client = Client::new(&node.config.client())?;
+        let mut setup = Setup {
+            node: &node,
+            endpoints: &endpoints,
+            prober: &prober,
+            client: &client,
+            registry,
+        };
+        for feature in FEATURES {
+            (feature.open)(&mut setup).await?;
+        }
         Ok(Self {
-            node,
             datapath,
             netlink: kernel.netlink,
             attach_mode: kernel.attach_mode,
             endpoints,
-            workloads,
-            guard,
-            encryption: kernel.encryption,
+            workloads: Arc::new(Workloads::open(&node)?),
+            encryption: node.features.get()?,
+            egress: node.features.get()?,
+            policy: node.features.get()?,
             prober,
-            paths: Arc::default(),
-            queue,
+            queue: Arc::new(DelQueue::new(node.config.queue_dir())),
             client,
+            node,
         })
     }
 
@@ -202,11 +181,7 @@ impl Handles {
 
     /// Keeps the host's packets into the mesh as short as the WireGuard device takes them in one piece, as those of pods are.
     fn limit_segments(&self) {
-        let mtu = self.node.signals.underlay.borrow().wireguard_mtu;
-        let segments = match self.node.config.encryption.is_on() {
-            true => segments_per_call(usize::try_from(mtu).unwrap_or(usize::MAX)),
-            false => u16::MAX.into(),
-        };
+        let segments = self.encryption.segments_max().unwrap_or(u16::MAX.into());
         if let Err(error) = set_segments_max(host::HOST_DEVICE, segments) {
             warn!(%error, "cannot limit the segments of the host's packets; its encrypted connections may be slower");
         }
@@ -215,11 +190,9 @@ impl Handles {
     /// Returns the places where the records go.
     pub(super) fn sinks(&self) -> Sinks {
         Sinks {
-            reconciler: Arc::clone(&self.node.reconciler),
+            node: self.node.clone(),
             workloads: Arc::clone(&self.workloads),
             endpoints: Arc::clone(&self.endpoints),
-            files: Arc::clone(&self.node.files),
-            metrics: self.node.metrics.clone(),
         }
     }
 }

@@ -26,12 +26,15 @@ use super::program_settings::{Chosen, node_config};
 use crate::base::config::Routing;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
-use crate::contract::reconciler::{RETRY_AFTER, read_tables};
+use crate::contract::reconciler::RETRY_AFTER;
 use crate::control::stream::Follower;
 use crate::encryption;
 use crate::endpoints::{Vanished, work_off_queue};
+use crate::flows::config::Hubble;
 use crate::kernel::host::{self, HostPair, TunnelGuard, Underlay, Warnings};
+use crate::kernel::maps::read_tables;
 use crate::netlink::{self, Route, Table};
 
 /// Each map layout numbers its backend lists from another place. The upper half of the numbers is for ports of pods.
@@ -102,7 +105,7 @@ impl MainLoop {
         startup: &Startup,
         layout_changed: bool,
     ) -> anyhow::Result<Self> {
-        let left_over = match &handles.encryption {
+        let left_over = match &handles.encryption.devices {
             Some(_) => Vec::new(),
             None => encryption::left_over(&handles.netlink).await?,
         };
@@ -151,16 +154,12 @@ impl MainLoop {
         let mut facts = self.node.signals.facts.subscribe();
         let mut cidrs = self.node.reconciler.remote_cidrs.subscribe();
         let mut synced = self.node.reconciler.synced.subscribe();
-        // Without the entries of node ports, this build's programs would let the host reset their connections.
-        let mut filled = match self.node.config.kube_proxy_replacement {
-            true => self.node.signals.is_balanced.subscribe(),
-            false => self.node.reconciler.trusted.subscribe(),
-        };
-        let mut nodes = self.node.reconciler.node_changes.subscribe();
-        let mut wireguard = self.node.signals.wireguard_changes.subscribe();
-        let mut gateway = self.node.signals.is_fast_gateway.subscribe();
+        let node = self.node.clone();
+        let mut nodes = self.node.inputs.subscribe(&[Topic::Nodes]);
+        let mut wireguard = self.handles.encryption.signals.changed.subscribe();
+        let mut gateway = self.handles.egress.is_fast_gateway.subscribe();
         let mut endpoints = self.handles.endpoints.watch();
-        let mut policies = self.node.reconciler.policies.watch();
+        let mut policies = self.node.inputs.subscribe(&[Topic::Policies]);
         let is_reduced = self.is_reduced();
         let heartbeat = self.heartbeats.watch("the main loop");
         let mut beats = ticks::every(BEAT_EVERY);
@@ -175,6 +174,7 @@ impl MainLoop {
         loop {
             tokio::select! {
                 signal = &mut stop => return signal.context("signals"),
+                failed = drain.failed() => return Err(failed.into()),
                 () = beats.tick() => {
                     heartbeat.beat();
                     // While maps are being filled, programs of this build would know too little.
@@ -244,8 +244,7 @@ impl MainLoop {
                         );
                     }
                 }
-                // Its result is a lock that rounds need.
-                true = async { filled.wait_for(|is| *is).await.is_ok() }, if self.layout_changed => {
+                () = wait_filled(&node), if self.layout_changed => {
                     self.activate().await?;
                     self.lock_datapath().finish_takeover()?;
                     self.set_layout_changed(false);
@@ -289,7 +288,7 @@ impl MainLoop {
         self.ensure_routes().await?;
         self.put_back().await;
         // This comes before the programs, and before the settings that ask for them.
-        if let Some(guard) = &self.handles.guard {
+        if let Some(guard) = &self.handles.encryption.guard {
             guard.fill(&facts)?;
         }
         self.node.settings.set_node(self.node_config(&facts))?;
@@ -301,11 +300,14 @@ impl MainLoop {
         if first {
             // This comes before the plugin gets answers: an ADD must not meet pods that ended while no agent ran.
             self.handles.queue.work_off(&self.handles.endpoints).await;
-            tokio::spawn(work_off_queue(
-                Arc::clone(&self.handles.queue),
-                Arc::clone(&self.handles.endpoints),
-                drain.clone(),
-            ));
+            drain.spawn(
+                "cni-del-queue",
+                work_off_queue(
+                    Arc::clone(&self.handles.queue),
+                    Arc::clone(&self.handles.endpoints),
+                    drain.clone(),
+                ),
+            );
             let bits = split.local_bits();
             self.reroute_unlisted_nodes()?;
             let model = self.model(&facts, bits)?;
@@ -315,12 +317,12 @@ impl MainLoop {
                 self.activate().await?;
             }
             // With another map layout, the earlier programs guard the node until the new maps are full.
-            if let Some(guard) = &self.handles.guard {
+            if let Some(guard) = &self.handles.encryption.guard {
                 guard.set_attached();
             }
             let cluster: ClusterName = self.node.config.cluster.as_str().into();
             let decoder = Decoder::new(cluster.clone(), split)
-                .with_pod_names(self.node.config.hubble.enabled);
+                .with_pod_names(self.node.config.section::<Hubble>().enabled);
             // Without kernel programs, only complete knowledge tells whether policies close the machine.
             let remote_pods_max = match self.is_reduced() {
                 true => 0,
@@ -336,7 +338,7 @@ impl MainLoop {
                 self.heartbeats.watch("the record stream"),
             )
             .with_remote_pods_max(remote_pods_max);
-            tokio::spawn(follower.run(drain.clone()));
+            drain.spawn("records", follower.run(drain.clone()));
             self.server_token = None;
         }
         Ok(())
@@ -369,7 +371,7 @@ impl MainLoop {
             model.set_service_ranges(&facts.service_cidrs);
         }
         // This comes before the first listing, so that encrypted traffic stays encrypted.
-        if let Some(encryption) = &self.handles.encryption {
+        if let Some(encryption) = &self.handles.encryption.devices {
             model.set_wireguard(encryption.state());
         }
         Ok(model)
@@ -403,7 +405,8 @@ impl MainLoop {
                 self.activate().await?;
             }
         }
-        self.node.signals.announcements.send_replace(());
+        self.handles.encryption.signals.attached.send_replace(());
+        self.node.signals.hello_changes.send_replace(());
         Ok(())
     }
 
@@ -420,6 +423,7 @@ impl MainLoop {
                 encryption: self
                     .handles
                     .encryption
+                    .devices
                     .as_deref()
                     .map(|encryption| (&self.node.config.encryption, encryption)),
             },
@@ -476,6 +480,14 @@ impl MainLoop {
             self.guard_tunnel().await?;
         }
         Ok(())
+    }
+}
+
+/// Waits until the maps of this layout lack nothing that the earlier ones have.
+async fn wait_filled(node: &Node) {
+    let _ = node.reconciler.trusted.subscribe().wait_for(|is| *is).await;
+    for feature in node.features.all() {
+        feature.wait_filled().await;
     }
 }
 

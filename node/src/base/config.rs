@@ -1,5 +1,6 @@
 //! The agent's configuration file.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -17,20 +18,17 @@ use clustermesh_node_core::endpoints::readiness::{INTERVAL_MS_DEFAULT, INTERVAL_
 use clustermesh_node_core::health::reachability;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
+use toml::de::{DeTable, Deserializer};
 
-pub mod dns;
-pub mod egress;
 pub mod encryption;
 mod help;
-pub mod hubble;
 pub mod relay;
+pub mod section;
 
-use dns::Dns;
-use egress::Egress;
 use encryption::Encryption;
-pub use help::HELP;
-use hubble::Hubble;
+pub use help::help;
 use relay::Relay;
+use section::{Section, SectionReader, Sections, with_line};
 
 /// Largest number of prefixes in `masquerade_except`.
 const MASQUERADE_EXCEPT_MAX: usize = 64;
@@ -40,10 +38,6 @@ pub const DEFAULT_CONFIG: &str = "/etc/clustermesh/node.toml";
 const INSTANCE_NAME: &str = "agent.instance";
 /// File of the last session, in the state folder.
 const LAST_SESSION_NAME: &str = "last-session.json";
-/// Name of the folder of flows in the state folder.
-const FLOWS_NAME: &str = "flows";
-/// Name of the folder of the egress gateway's log in the state folder.
-const EGRESS_LOG_NAME: &str = "egress-log";
 
 /// All settings.
 #[derive(Clone, Debug, Deserialize)]
@@ -139,18 +133,11 @@ pub struct Config {
     /// The Workload that this machine itself is, if it runs no pods; `clustermesh-vm` sets it.
     #[serde(default)]
     pub machine: Option<MachineWorkload>,
-    /// The DNS resolver for pods and this machine.
-    #[serde(default)]
-    pub dns: Dns,
-    /// Flows for Hubble's clients.
-    #[serde(default)]
-    pub hubble: Hubble,
-    /// This node as an egress gateway.
-    #[serde(default)]
-    pub egress: Egress,
     /// Relays, and this node as one.
     #[serde(default)]
     pub relay: Relay,
+    #[serde(skip)]
+    sections: Sections,
 }
 
 /// `[machine]`: the Workload that a machine outside Kubernetes represents.
@@ -320,17 +307,32 @@ impl Config {
     ///
     /// # Errors
     /// It cannot be read, is not TOML of this shape, or a value cannot work; the error names file and key.
-    pub fn load(path: &Path) -> anyhow::Result<Self> {
+    pub fn load(path: &Path, sections: &[SectionReader]) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| {
             format!(
                 "cannot read the configuration {}, which --config names; --help shows what belongs into it",
                 path.display()
             )
         })?;
-        let mut config = Self::parse(&text).with_context(|| format!("in {}", path.display()))?;
+        let mut config =
+            Self::parse(&text, sections).with_context(|| format!("in {}", path.display()))?;
         config.find_certificates(path.parent().unwrap_or(Path::new("")));
         config.file = path.to_owned();
         Ok(config)
+    }
+
+    /// Reads the same file again.
+    ///
+    /// # Errors
+    /// As [`Config::load`].
+    pub fn reload(&self) -> anyhow::Result<Self> {
+        Self::load(&self.file, &self.sections.readers)
+    }
+
+    /// Returns the settings of a feature.
+    #[must_use]
+    pub fn section<S: Section>(&self) -> Cow<'_, S> {
+        self.sections.get()
     }
 
     /// Resolves file names relative to the folder of the configuration. A file that exists only in the working
@@ -349,8 +351,12 @@ impl Config {
     ///
     /// # Errors
     /// As [`Config::load`].
-    pub fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut config: Self = toml::from_str(text)?;
+    pub fn parse(text: &str, sections: &[SectionReader]) -> anyhow::Result<Self> {
+        let mut file = DeTable::parse(text)?;
+        let sections = Sections::take(sections, file.get_mut(), text)?;
+        let own = Self::deserialize(Deserializer::from(file));
+        let mut config = own.map_err(|error| with_line(error, text))?;
+        config.sections = sections;
         check_dns_subdomain(&config.node).context("node")?;
         check_cluster_name(&config.cluster).context("cluster")?;
         if config.server.endpoints.is_empty() {
@@ -408,9 +414,6 @@ impl Config {
             }
         }
         config.encryption.check()?;
-        config.dns.check()?;
-        config.hubble.check()?;
-        config.egress.check()?;
         Ok(config)
     }
 
@@ -462,28 +465,6 @@ impl Config {
         self.state_dir.join(LAST_SESSION_NAME)
     }
 
-    /// Returns the folder of the flows that are kept for the next run.
-    #[must_use]
-    pub fn flows_dir(&self) -> PathBuf {
-        self.state_dir.join(FLOWS_NAME)
-    }
-
-    /// Returns the folder of the egress gateway's log.
-    #[must_use]
-    pub fn egress_log_dir(&self) -> PathBuf {
-        self.state_dir.join(EGRESS_LOG_NAME)
-    }
-
-    /// Path of the socket for Hubble's clients.
-    #[must_use]
-    pub fn hubble_socket(&self) -> PathBuf {
-        if self.hubble.socket.as_os_str().is_empty() {
-            self.run_dir.join(hubble::SOCKET_NAME)
-        } else {
-            self.hubble.socket.clone()
-        }
-    }
-
     /// Returns the folder of DELs that came while no agent answered.
     #[must_use]
     pub fn queue_dir(&self) -> PathBuf {
@@ -519,6 +500,3 @@ impl Config {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

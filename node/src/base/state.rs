@@ -7,14 +7,9 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use clustermesh_api::manifest::{CiliumRule, ClusterNetworkPolicySpec, NetworkPolicySpec};
-use clustermesh_node_core::dns::NamedService;
-use clustermesh_node_core::egress::KnownEgress;
-use clustermesh_node_core::encryption::mesh_prefixes::MeshPrefix;
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
-use clustermesh_node_core::health::reachability::KnownNode;
 use clustermesh_node_core::lb::external::HostPort;
-use clustermesh_node_core::policy::{KnownAddress, Subject};
+use clustermesh_node_core::policy::Subject;
 use clustermesh_process::files::{sync_directory_of, write_durably};
 use ipnetwork::IpNetwork;
 use nix::fcntl::{Flock, FlockArg};
@@ -31,43 +26,13 @@ const WORKLOADS_FILE: &str = "workloads.json";
 const IDENTITIES_FILE: &str = "identities.json";
 /// The store from which the kernel's entries came.
 const STORE_FILE: &str = "store.json";
-/// Prefixes of the mesh, for strict mode.
-const MESH_FILE: &str = "mesh.json";
-/// Nodes that have answered echo requests.
-const KNOWN_NODES_FILE: &str = "known-nodes.json";
-/// Network policies, as ADD needs them.
-const POLICIES_FILE: &str = "policies.json";
-/// Policies of Cilium's kinds.
-const CILIUM_POLICIES_FILE: &str = "cilium-policies.json";
-/// Policies in tiers.
-const TIER_POLICIES_FILE: &str = "tier-policies.json";
-/// Addresses of names that policies allow.
-pub(crate) const POLICY_NAMES_FILE: &str = "policy-names.json";
-/// Names of services.
-pub(crate) const NAMES_FILE: &str = "names.json";
-/// Orders for the stand-by resolver.
-pub(crate) const STANDBY_FILE: &str = "standby.json";
-/// Answers with new addresses that the stand-by resolver has passed on. It writes this file itself.
-pub(crate) const STANDBY_HEARD_FILE: &str = "standby-heard.json";
-/// Entries of egress policies.
-const EGRESS_FILE: &str = "egress.json";
-/// All of these files.
-pub const FILES: [&str; 15] = [
-    STANDBY_FILE,
-    STANDBY_HEARD_FILE,
+/// The files that belong to no feature.
+pub const FILES: [&str; 5] = [
     NODE_FILE,
     ENDPOINTS_FILE,
     WORKLOADS_FILE,
     IDENTITIES_FILE,
     STORE_FILE,
-    MESH_FILE,
-    KNOWN_NODES_FILE,
-    POLICIES_FILE,
-    CILIUM_POLICIES_FILE,
-    TIER_POLICIES_FILE,
-    POLICY_NAMES_FILE,
-    NAMES_FILE,
-    EGRESS_FILE,
 ];
 
 /// The server's facts about this node, as of its last Welcome.
@@ -156,37 +121,6 @@ pub struct StoredIdentity {
     pub subject: Subject,
 }
 
-/// A network policy as ADD needs it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredPolicy {
-    /// Namespace.
-    pub namespace: String,
-    /// Name.
-    pub name: String,
-    /// Its contents.
-    pub spec: NetworkPolicySpec,
-}
-
-/// A policy of Cilium's kinds as ADD needs it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredCiliumPolicy {
-    /// Namespace; empty if the policy applies to all.
-    pub namespace: String,
-    /// Name.
-    pub name: String,
-    /// Its contents.
-    pub rules: Vec<CiliumRule>,
-}
-
-/// A policy in a tier as ADD needs it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredTierPolicy {
-    /// Name.
-    pub name: String,
-    /// Its contents.
-    pub spec: ClusterNetworkPolicySpec,
-}
-
 /// The agent's files.
 #[derive(Debug)]
 pub struct StateFiles {
@@ -263,9 +197,9 @@ impl StateFiles {
         })
     }
 
-    /// Returns the path of the folder.
+    /// Returns the path of the directory.
     #[must_use]
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
@@ -290,7 +224,7 @@ impl StateFiles {
     /// # Errors
     /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn endpoints(&self) -> Result<StoredEndpoints, StateError> {
-        Ok(self.read(ENDPOINTS_FILE)?.unwrap_or_default())
+        self.read_or_default(ENDPOINTS_FILE)
     }
 
     /// Stores endpoints and allocations.
@@ -306,7 +240,7 @@ impl StateFiles {
     /// # Errors
     /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn workloads(&self) -> Result<Vec<StoredWorkload>, StateError> {
-        Ok(self.read(WORKLOADS_FILE)?.unwrap_or_default())
+        self.read_or_default(WORKLOADS_FILE)
     }
 
     /// Stores the known workloads.
@@ -322,7 +256,7 @@ impl StateFiles {
     /// # Errors
     /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn identities(&self) -> Result<Vec<StoredIdentity>, StateError> {
-        Ok(self.read(IDENTITIES_FILE)?.unwrap_or_default())
+        self.read_or_default(IDENTITIES_FILE)
     }
 
     /// Stores the known identities.
@@ -349,143 +283,20 @@ impl StateFiles {
         self.write(STORE_FILE, &store_id)
     }
 
-    /// Returns the learnt prefixes of the mesh; `None` if there never were any.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn mesh_prefixes(&self) -> Result<Option<Vec<MeshPrefix>>, StateError> {
-        self.read(MESH_FILE)
-    }
-
-    /// Stores the prefixes of the mesh.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_mesh_prefixes(&self, prefixes: &[MeshPrefix]) -> Result<(), StateError> {
-        self.write(MESH_FILE, &prefixes)
-    }
-
-    /// Returns the nodes that have answered echo requests, and which of them were dead.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn known_nodes(&self) -> Result<Vec<KnownNode>, StateError> {
-        Ok(self.read(KNOWN_NODES_FILE)?.unwrap_or_default())
-    }
-
-    /// Stores the nodes that have answered.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_known_nodes(&self, nodes: &[KnownNode]) -> Result<(), StateError> {
-        self.write(KNOWN_NODES_FILE, &nodes)
-    }
-
-    /// Returns the network policies that were last known.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn policies(&self) -> Result<Vec<StoredPolicy>, StateError> {
-        Ok(self.read(POLICIES_FILE)?.unwrap_or_default())
-    }
-
-    /// Stores the known network policies.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_policies(&self, policies: &[StoredPolicy]) -> Result<(), StateError> {
-        self.write(POLICIES_FILE, &policies)
-    }
-
-    /// Returns the policies of Cilium's kinds that were last known.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn cilium_policies(&self) -> Result<Vec<StoredCiliumPolicy>, StateError> {
-        Ok(self.read(CILIUM_POLICIES_FILE)?.unwrap_or_default())
-    }
-
-    /// Stores the known policies of Cilium's kinds.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_cilium_policies(&self, policies: &[StoredCiliumPolicy]) -> Result<(), StateError> {
-        self.write(CILIUM_POLICIES_FILE, &policies)
-    }
-
-    /// Returns the policies in tiers that were last known.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn tier_policies(&self) -> Result<Vec<StoredTierPolicy>, StateError> {
-        Ok(self.read(TIER_POLICIES_FILE)?.unwrap_or_default())
-    }
-
-    /// Stores the known policies in tiers.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_tier_policies(&self, policies: &[StoredTierPolicy]) -> Result<(), StateError> {
-        self.write(TIER_POLICIES_FILE, &policies)
-    }
-
-    /// Returns the addresses of names that policies allow, as last known.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn policy_names(&self) -> Result<Vec<KnownAddress>, StateError> {
-        Ok(self.read(POLICY_NAMES_FILE)?.unwrap_or_default())
-    }
-
-    /// Stores the addresses of names that policies allow.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_policy_names(&self, names: &[KnownAddress]) -> Result<(), StateError> {
-        self.write(POLICY_NAMES_FILE, &names)
-    }
-
-    /// Returns the entries of egress policies that were last known.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn egress(&self) -> Result<KnownEgress, StateError> {
-        Ok(self.read(EGRESS_FILE)?.unwrap_or_default())
-    }
-
-    /// Stores the entries of egress policies.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_egress(&self, known: &KnownEgress) -> Result<(), StateError> {
-        self.write(EGRESS_FILE, known)
-    }
-
-    /// Returns the services that last had names; `None` if none were ever stored.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
-    pub fn names(&self) -> Result<Option<Vec<NamedService>>, StateError> {
-        self.read(NAMES_FILE)
-    }
-
-    /// Stores the services that have names.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
-    pub fn store_names(&self, names: &[&NamedService]) -> Result<(), StateError> {
-        self.write(NAMES_FILE, &names)
-    }
-
-    /// The folder.
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
-    }
-
-    fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StateError> {
+    /// Reads a file; `None` if it is not there.
+    pub(crate) fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StateError> {
         read(&self.dir.join(name))
     }
 
+    /// Reads a file. One that is not there counts as empty.
+    pub(crate) fn read_or_default<T: DeserializeOwned + Default>(
+        &self,
+        name: &str,
+    ) -> Result<T, StateError> {
+        Ok(self.read(name)?.unwrap_or_default())
+    }
+
+    /// Replaces a file durably.
     pub(crate) fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StateError> {
         // Two writers of one file would use the same temporary name.
         let _writing = self.writes.lock().unwrap_or_else(PoisonError::into_inner);

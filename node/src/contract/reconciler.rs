@@ -1,156 +1,61 @@
 //! The model of the records, and the rounds of map calls that follow it. Records reach the kernel only here.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::SourceRevision;
-use clustermesh_ebpf::abi::NODE_PRESENT;
-use clustermesh_ebpf::{Error, Maps, Plain, Table};
+use clustermesh_ebpf::Maps;
 use clustermesh_node_core::Model;
-use clustermesh_node_core::kernel::plan::{Entries, Step};
-use clustermesh_node_core::kernel::tables::Tables;
-use clustermesh_node_core::lb::external::{is_of_pod, is_pod_behind};
-use clustermesh_node_core::progress::Vector;
+use clustermesh_node_core::kernel::plan::Step;
 use tokio::sync::watch;
 use tracing::{error, warn};
 
+use super::feature::{Features, Round, Stage};
+use super::inputs::{Inputs, Topic};
 use crate::base::metrics::{Metrics, label};
-use crate::egress::EgressKeeper;
 use crate::kernel::host::RemoteCidrs;
-use crate::policy::PolicyKeeper;
+use crate::kernel::maps::{read_tables, take};
 
 /// Pause before the next attempt after a failed map call.
 pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Limit of refused records that the log names for one round.
 const REFUSALS_LOGGED_MAX: usize = 8;
 
-/// Reads the kernel's present entries, without those of pods that have ports of this node: [`crate::lb::external`] keeps these.
-///
-/// # Errors
-/// A map cannot be read.
-pub fn read_tables(maps: &Maps) -> Result<Tables, Error> {
-    let nodes = maps.nodes.entries()?.into_iter();
-    let frontends = maps.frontends.entries()?.into_iter();
-    let mut backends = maps.backends.entries()?;
-    backends.retain(|(_, backend)| !is_pod_behind(backend));
-    Ok(Tables {
-        nodes: nodes
-            .filter(|(_, node)| node.flags & NODE_PRESENT != 0)
-            .collect(),
-        node_addresses: maps.node_addresses.entries()?.into_iter().collect(),
-        ipcache: maps.ipcache.entries()?.into_iter().collect(),
-        frontends: frontends.filter(|(key, _)| !is_of_pod(key)).collect(),
-        ..Tables::of_backends(backends)
-    })
-}
-
-/// Writes entries to a map, or removes them.
-///
-/// # Errors
-/// The kernel refused it. It may have accepted a part.
-pub fn write<K: Plain, V: Plain>(map: &Table<K, V>, entries: &Entries<K, V>) -> Result<(), Error> {
-    match entries {
-        Entries::Upsert(entries) => map.upsert(entries),
-        Entries::Delete(keys) => map.delete(keys),
-    }
-}
-
-/// State of the kernel as it is reported to the server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
-    /// Revision that the kernel has reached, by source cluster.
-    pub vector: Vector,
-    /// Numbers of refused records, by reason.
-    pub refused: Vec<(&'static str, u64)>,
-}
-
-impl Applied {
-    /// Converts the revisions to their wire form.
-    #[must_use]
-    pub fn source_revisions(&self) -> Vec<SourceRevision> {
-        self.vector
-            .iter()
-            .map(|(cluster, position)| SourceRevision {
-                cluster: cluster.to_string(),
-                store_id: position.store_id,
-                revision: position.revision,
-            })
-            .collect()
-    }
-
-    /// Converts the refusals to their wire form.
-    #[must_use]
-    pub fn refused_records(&self) -> BTreeMap<String, u64> {
-        self.refused
-            .iter()
-            .map(|(reason, count)| ((*reason).to_owned(), *count))
-            .collect()
-    }
-}
-
 /// Keeps the kernel's maps in step with the model, in rounds that any task may start. It also publishes the
 /// consequences.
 pub struct Reconciler {
     maps: Maps,
     metrics: Metrics,
-    /// Network policies. Each round brings them into the kernel, too.
-    pub policies: Arc<PolicyKeeper>,
-    /// Egress policies. Each round brings them into the kernel, too.
-    pub egress: EgressKeeper,
+    features: Features,
+    inputs: Inputs,
     model: Mutex<Option<Model>>,
     /// Held for a whole round. Otherwise a slow round could publish its results over those of a later one.
     turn: Mutex<()>,
     /// True if the last round could not complete.
     has_missed: AtomicBool,
-    /// State of the kernel. Each message on this channel makes the session report it to the server.
-    pub applied: watch::Sender<Applied>,
     /// True once the kernel has held everything of a complete listing.
     pub synced: watch::Sender<bool>,
     /// True if a kernel state that is filled from the records alone would be complete.
     pub trusted: watch::Sender<bool>,
     /// Pod CIDRs of other nodes.
     pub remote_cidrs: watch::Sender<RemoteCidrs>,
-    /// Notifies tasks when workloads have changed.
-    pub workload_changes: watch::Sender<()>,
-    /// Notifies tasks when services or workloads have changed, and with them perhaps the ports to probe.
-    pub service_changes: watch::Sender<()>,
-    /// Notifies tasks when the kernel has other backends for a UDP service.
-    pub udp_changes: watch::Sender<()>,
-    /// Notifies tasks when the mesh's prefixes have changed.
-    pub mesh_changes: watch::Sender<()>,
-    /// Notifies tasks when other nodes have changed, or the way to them. WireGuard devices and path probes depend on
-    /// that.
-    pub node_changes: watch::Sender<()>,
 }
 
 impl Reconciler {
     /// Creates the reconciler without a model. Until it has one, rounds do nothing.
     #[must_use]
-    pub fn new(
-        maps: Maps,
-        metrics: Metrics,
-        policies: Arc<PolicyKeeper>,
-        egress: EgressKeeper,
-    ) -> Self {
+    pub fn new(maps: Maps, metrics: Metrics, features: Features, inputs: Inputs) -> Self {
         Self {
             maps,
             metrics,
-            policies,
-            egress,
+            features,
+            inputs,
             model: Mutex::new(None),
             turn: Mutex::new(()),
             has_missed: AtomicBool::new(false),
-            applied: watch::Sender::new(Applied::default()),
             synced: watch::Sender::new(false),
             trusted: watch::Sender::new(false),
             remote_cidrs: watch::Sender::new(RemoteCidrs::default()),
-            workload_changes: watch::Sender::new(()),
-            service_changes: watch::Sender::new(()),
-            udp_changes: watch::Sender::new(()),
-            mesh_changes: watch::Sender::new(()),
-            node_changes: watch::Sender::new(()),
         }
     }
 
@@ -178,45 +83,71 @@ impl Reconciler {
         };
         let plan = model.plan();
         let listed = model.is_listed();
-        // Addresses that the records have left out come before the policies that need them.
+        let mut changed = Vec::new();
+        let mut run = |stage, model: &mut Model| {
+            let changed = &mut changed;
+            let mut round = Round {
+                stage,
+                model,
+                changed,
+            };
+            let features = self.features.all().into_iter();
+            // A feature that fails does not hold up the others.
+            !listed
+                || features
+                    .filter(|feature| !feature.reconcile(&mut round))
+                    .count()
+                    == 0
+        };
+        // Addresses that the records have left out come first, because features have waited for them.
         let has_new_pods = model.has_new_remote_pods();
-        let early = has_new_pods.then(|| plan.is_empty() || self.carry_out(model, &plan));
-        // Otherwise policies come first, because an address may reach other nodes only after its policies are in force.
-        let has_policies = !listed || self.policies.follow(model);
-        let has_nodes = early.unwrap_or_else(|| plan.is_empty() || self.carry_out(model, &plan));
-        // Egress entries refer to nodes, so they come after these. They come before new pods hear of their Workloads.
-        let has_egress = !listed || self.egress.follow(model);
-        let complete = has_nodes && has_policies && has_egress;
+        let early = has_new_pods.then(|| self.carry_out(model, &plan));
+        let before = run(Stage::BeforeAddresses, model);
+        let has_addresses = early.unwrap_or_else(|| self.carry_out(model, &plan));
+        let after = run(Stage::AfterAddresses, model);
+        let complete = before && has_addresses && after;
         self.has_missed.store(!complete, Ordering::Relaxed);
         if complete && listed {
             model.finish();
         }
         self.publish_refusals(model);
-        let applied = Applied {
-            vector: model.applied().clone(),
-            refused: model
-                .refused()
-                .counts()
-                .map(|(reason, count)| (reason.name(), count))
-                .collect(),
-        };
+        let applied = model.applied().clone();
+        let refused = model.refused().counts();
+        let refused = refused
+            .map(|(reason, count)| (reason.name().to_owned(), count))
+            .collect();
         let cidrs = model
             .take_pod_cidrs_changed()
             .then(|| model.remote_pod_cidrs());
         let settled = complete && model.is_settled();
         let trusted = complete && model.is_trusted();
-        let services = model.take_services_changed();
-        let workloads = model.take_workloads_changed();
-        let udp = complete && listed && model.take_udp_lists_changed();
-        let peers = model.take_nodes_changed();
-        let mesh = model.has_mesh_changed();
+        if listed {
+            let topics = [
+                (
+                    Topic::Maps,
+                    !plan.is_empty() || trusted != *self.trusted.borrow(),
+                ),
+                (Topic::Nodes, model.take_nodes_changed()),
+                (Topic::Mesh, model.take_mesh_changed()),
+                (Topic::Services, model.take_services_changed()),
+                (
+                    Topic::UdpBackends,
+                    complete && model.take_udp_lists_changed(),
+                ),
+                (Topic::Workloads, model.take_workloads_changed()),
+            ];
+            changed.extend(
+                topics
+                    .into_iter()
+                    .filter_map(|(topic, is)| is.then_some(topic)),
+            );
+        }
         drop(guard);
         if !plan.is_empty() {
             self.metrics
                 .apply_seconds
                 .observe(started.elapsed().as_secs_f64());
         }
-        self.publish(applied);
         if listed {
             self.remote_cidrs.send_if_modified(|held| {
                 let new = RemoteCidrs {
@@ -228,44 +159,14 @@ impl Reconciler {
                 changed
             });
         }
-        if mesh && listed {
-            self.mesh_changes.send_replace(());
-        }
-        if peers && listed {
-            self.node_changes.send_replace(());
-        }
-        if workloads && listed {
-            self.workload_changes.send_replace(());
-        }
-        if udp {
-            self.udp_changes.send_replace(());
-        }
-        if (services || workloads) && listed {
-            self.service_changes.send_replace(());
-        }
         self.trusted
             .send_if_modified(|held| std::mem::replace(held, trusted) != trusted);
+        self.inputs.advance(applied, refused, changed);
         if complete && listed {
             self.synced
                 .send_if_modified(|synced| !std::mem::replace(synced, true));
         }
         complete
-    }
-
-    fn publish(&self, applied: Applied) {
-        let held = self.applied.borrow().vector.clone();
-        let news = applied.vector.iter();
-        for (cluster, position) in news.filter(|(name, new)| held.get(name) != Some(*new)) {
-            self.metrics
-                .applied_revision
-                .get_or_create(&label("source", cluster))
-                .set(position.revision);
-        }
-        self.applied.send_if_modified(|held| {
-            let changed = *held != applied;
-            *held = applied;
-            changed
-        });
     }
 
     fn publish_refusals(&self, model: &mut Model) {
@@ -328,26 +229,41 @@ impl Reconciler {
     }
 }
 
-fn take(maps: &Maps, step: &Step) -> Result<(), Error> {
-    match step {
-        Step::Nodes(Entries::Upsert(entries)) => maps.nodes.upsert(entries),
-        Step::Nodes(Entries::Delete(keys)) => {
-            maps.nodes.clear(keys)?;
-            // The next node with this index starts at zero.
-            maps.forget_sent(keys)
-        }
-        Step::NodeAddresses(entries) => write(&maps.node_addresses, entries),
-        Step::Ipcache(entries) => write(&maps.ipcache, entries),
-        Step::Backends(entries) => write(&maps.backends, entries),
-        Step::Frontends(entries) => write(&maps.frontends, entries),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::{NODES_MAX, NodeAddressValue, v4_mapped};
 
+    use crate::contract::inputs::Topic;
     use crate::fixture::Fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_revision_waits_for_a_feature_only_after_changes_of_its_topics() {
+        let fixture = Fixture::new("");
+        let mut input = fixture.inputs.track("slow", &[Topic::Nodes]);
+        let applied = fixture.inputs.applied();
+        let round_at = |revision| {
+            fixture.know_up_to(revision);
+            assert!(fixture.reconciler.round());
+        };
+        let state = || {
+            let applied = applied.borrow();
+            let revision = applied.vector.get("a").map(|at| at.revision);
+            (revision, applied.lagging.join(","))
+        };
+        round_at(1);
+        assert_eq!(state(), (None, "slow".into()));
+        let pass = input.begin();
+        input.finish(pass);
+        round_at(2);
+        assert_eq!(state(), (Some(2), String::new()));
+        fixture.add_node(2);
+        round_at(3);
+        assert_eq!(state(), (Some(2), "slow".into()));
+        input.changed().await;
+        let pass = input.begin();
+        input.finish(pass);
+        assert_eq!(state(), (Some(3), String::new()));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_round_does_not_overtake_one_that_is_still_publishing() {

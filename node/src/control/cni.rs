@@ -8,30 +8,24 @@ use std::time::Duration;
 use clustermesh_api::v1::cni_server::Cni;
 use clustermesh_api::v1::{
     CniAddResponse, CniAddress, CniBandwidth, CniCheckRequest, CniCheckResponse, CniDelResponse,
-    CniDns, CniError as WireError, CniGcRequest, CniGcResponse, CniRequest, CniRoute,
-    CniStatusRequest, CniStatusResponse,
+    CniError as WireError, CniGcRequest, CniGcResponse, CniRequest, CniRoute, CniStatusRequest,
+    CniStatusResponse,
 };
-use clustermesh_encryption::userspace::udp::segments_per_call;
-use clustermesh_node_core::dns::MESH_DOMAIN;
 use clustermesh_node_core::endpoints::cni::{CniError, code, host_ports};
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam, IpamError};
-use clustermesh_node_core::policy::Subject;
 use clustermesh_node_core::records::WorkloadName;
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 use tracing::{info, warn};
 
 use crate::base::state::{NodeFacts, StoredEndpoint};
+use crate::contract::feature::Admission;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::control::workloads::{Known, WORKLOAD_WAIT, Workloads};
-use crate::encryption::strict_mode::MeshGuard;
 use crate::endpoints::{AddRequest, DelQueue, EndpointError, Endpoints, Limits};
 use crate::netlink::Rate;
 
-/// Time that ADD waits for strict mode.
-const GUARD_WAIT: Duration = Duration::from_secs(5);
-/// Time that ADD then waits for the DNS resolver to listen.
-const RESOLVERS_WAIT: Duration = Duration::from_secs(2);
 /// Time that ADD waits for the maps of a new layout to be filled.
 const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
 
@@ -45,8 +39,6 @@ pub struct CniService {
     pub endpoints: Arc<Endpoints>,
     /// DELs that came while no agent answered.
     pub queue: Arc<DelQueue>,
-    /// Tells whether strict mode is in force, so that pods may start; `None` without strict mode.
-    pub guard: Option<Arc<MeshGuard>>,
 }
 
 impl CniService {
@@ -107,13 +99,6 @@ impl CniService {
     async fn attach(&self, request: &CniRequest) -> Result<CniAddResponse, CniError> {
         let facts = self.facts()?;
         let host_ports = host_ports(&request.port_mappings_json)?;
-        if !host_ports.is_empty() && !self.node.config.kube_proxy_replacement {
-            return Err(CniError::new(
-                code::INVALID_CONFIG,
-                "this agent opens no ports of the host",
-                "set kube_proxy_replacement, or give the capability portMappings to the plugin portmap instead",
-            ));
-        }
         let workload = WorkloadName {
             namespace: request.namespace.as_str().into(),
             name: request.name.as_str().into(),
@@ -134,59 +119,34 @@ impl CniService {
                 ),
             ));
         };
-        if let Some(guard) = &self.guard
-            && !guard.wait_ready(GUARD_WAIT).await
-        {
-            return Err(CniError::new(
-                code::TRY_AGAIN_LATER,
-                "strict mode is not in force yet: the node does not know the mesh's addresses",
-                "it learns them from the first complete list of records, or has them from an earlier run; \
-                 see `clustermesh-node status`",
-            ));
-        }
-        // The pod's policies apply from its first packet on.
         let Known { identity, labels } = known;
-        let policies = Arc::clone(&self.node.reconciler.policies);
-        let subject = Subject::new(&workload.namespace, labels);
-        let _held = policies.hold(identity);
-        let round = || tokio::task::block_in_place(|| self.node.reconciler.round());
-        policies
-            .admit(identity, &subject, round)
-            .await
-            .map_err(|error| {
-                CniError::new(
-                    code::TRY_AGAIN_LATER,
-                    "the pod's network policies cannot be put in force",
-                    error.to_string(),
-                )
-            })?;
-        if !self.node.reconciler.egress.is_in_force() {
-            return Err(CniError::new(
-                code::TRY_AGAIN_LATER,
-                "the pod's egress policies cannot be put in force",
-                "the kernel does not take their entries; see the agent's log",
-            ));
+        let features = self.node.features.all();
+        let mut pod = Admission {
+            workload: workload.clone(),
+            identity,
+            labels,
+            host_ports,
+            segments_max: None,
+            dns: None,
+            held: Vec::new(),
+        };
+        for feature in &features {
+            feature.admit(&mut pod).await?;
         }
         // A pod should start on maps that are full. If that takes too long, it starts anyway.
         let mut is_taking_over = self.node.signals.is_taking_over.subscribe();
         let over = is_taking_over.wait_for(|is_taking_over| !is_taking_over);
         let _ = tokio::time::timeout(TAKE_OVER_WAIT, over).await;
-        let resolvers = self.resolvers().await;
-        let underlay = self.node.signals.underlay.borrow().clone();
-        // Packets that go to the device in user space should fit into one call there.
-        let mtu = usize::try_from(underlay.wireguard_mtu).unwrap_or(usize::MAX);
-        let is_encrypted = self.node.config.encryption.is_on();
-        let segments_max = is_encrypted.then(|| segments_per_call(mtu));
         let request = AddRequest {
             network: request.network.clone(),
             limits: limits(request.bandwidth),
-            host_ports,
+            host_ports: pod.host_ports,
             attachment: attachment(request),
             netns: request.netns.clone(),
             workload: workload.clone(),
             identity,
-            mtu: underlay.pod_mtu,
-            segments_max,
+            mtu: self.node.signals.underlay.borrow().pod_mtu,
+            segments_max: pod.segments_max,
         };
         let (queue, endpoints) = (Arc::clone(&self.queue), Arc::clone(&self.endpoints));
         let endpoint = Self::to_its_end(async move {
@@ -197,7 +157,7 @@ impl CniService {
         // The labels may have changed during the waits above, when this pod was no endpoint yet.
         let now = self.workloads.identity_of(&workload);
         if now.is_some_and(|now| now != identity) {
-            self.node.reconciler.workload_changes.send_replace(());
+            self.node.inputs.notify(Topic::Workloads);
         }
         info!(
             workload = %format!("{}/{}", endpoint.namespace, endpoint.name),
@@ -205,35 +165,11 @@ impl CniService {
             addresses = ?endpoint.addresses,
             "endpoint attached"
         );
-        let dns = pod_dns(&endpoint.namespace, &resolvers);
         Ok(CniAddResponse {
-            dns,
+            dns: pod.dns,
             ..response(&endpoint, &facts)
         })
     }
-
-    /// Returns the addresses on which this node answers names. The task that listens may only just have started.
-    async fn resolvers(&self) -> Vec<IpAddr> {
-        let mut resolvers = self.node.signals.resolvers.subscribe();
-        let known = resolvers.wait_for(Option::is_some);
-        match tokio::time::timeout(RESOLVERS_WAIT, known).await {
-            Ok(Ok(resolvers)) => resolvers.clone().unwrap_or_default(),
-            _ => Vec::new(),
-        }
-    }
-}
-
-/// Returns the entries for a pod's `resolv.conf`. A restarting agent gives no answer for about a second. With these
-/// options, resolvers in programs ask again each second, five times.
-fn pod_dns(namespace: &str, resolvers: &[IpAddr]) -> Option<CniDns> {
-    (!resolvers.is_empty()).then(|| CniDns {
-        nameservers: resolvers.iter().map(IpAddr::to_string).collect(),
-        search: vec![
-            format!("{namespace}.svc.{MESH_DOMAIN}"),
-            format!("svc.{MESH_DOMAIN}"),
-        ],
-        options: vec!["timeout:1".to_owned(), "attempts:5".to_owned()],
-    })
 }
 
 fn attachment(request: &CniRequest) -> Attachment {

@@ -30,7 +30,7 @@ pub async fn follow(config: &Config, client: &Client) {
 }
 
 fn read_again(config: &Config, client: &Client, known: &mut ClientConfig) -> anyhow::Result<()> {
-    let new = Config::load(&config.file)?;
+    let new = config.reload()?;
     let wanted = new.client();
     // A change of cluster or certificates needs a restart. The new endpoints belong to that change, so they are not
     // used before.
@@ -60,7 +60,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
         };
         write("a", "http://127.0.0.1:1");
-        let config = Config::load(&path).unwrap();
+        let config = Config::load(&path, &[]).unwrap();
         let client = Client::new(&config.client()).unwrap();
         let mut known = config.client();
         let mut read_again = || read_again(&config, &client, &mut known);

@@ -8,12 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clustermesh_api::address::parse_cidr;
-use clustermesh_api::manifest::POLICY_LEVEL;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
 use clustermesh_api::v1::{
-    EgressReport, EndpointReadiness, Heartbeat, Hello, PolicyReport, ReportApplied,
-    ReportReadiness, SendingReport, Welcome, WireguardKeys,
+    EndpointReadiness, Heartbeat, Hello, ReportApplied, ReportReadiness, SendingReport, Welcome,
 };
 use clustermesh_client::{Client, NodeSession};
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
@@ -23,26 +21,21 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::base::config::encryption::Switch;
-use crate::base::config::{Config, PolicyMode};
 use crate::base::metrics::label;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
+use crate::contract::inputs::Applied;
 use crate::contract::node::Node;
-use crate::contract::reconciler::Applied;
-use crate::encryption::Encryption;
 use crate::endpoints::Endpoints;
 use crate::endpoints::readiness::{AddressReadiness, Prober, port_readiness};
-use crate::flows::hubble::Summary;
-use crate::health::reachability;
 use crate::kernel::host::{Underlay, own_addresses, remember_session};
 use beats::Beats;
 use claims::Claims;
 
 /// Shortest time between two reports of applied revisions.
 const REPORT_EVERY: Duration = Duration::from_millis(50);
-/// Interval at which the server learns who spoke to whom.
-const FLOWS_REPORTED_EVERY: Duration = Duration::from_secs(10);
+/// Interval of the features' statistics.
+const STATISTICS_EVERY: Duration = Duration::from_secs(10);
 /// The same for each cluster that a report names. It names all of them, and in a large mesh one changes all the time.
 const REPORT_EVERY_PER_CLUSTER: Duration = Duration::from_millis(2);
 /// Time limit for the server's Welcome.
@@ -53,11 +46,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Interval at which refused claims are made again.
 const CLAIMS_RETRIED_EVERY: Duration = Duration::from_secs(1);
-/// Interval of heartbeats while this node is an egress gateway with shared addresses. Their answers let it keep these.
+/// Interval of heartbeats while a feature needs a lease.
 const LEASE_ASKED_EVERY: Duration = Duration::from_secs(1);
-
-/// Reason why other nodes must not choose a machine in reduced mode as an egress gateway.
-const NO_GATEWAY: &str = "its kernel takes no programs from the agent";
 
 /// Identifiers that stay the same in all sessions of this run.
 #[derive(Clone, Debug)]
@@ -77,16 +67,23 @@ pub struct Handles {
     pub endpoints: Arc<Endpoints>,
     /// Readiness of their ports.
     pub prober: Arc<Prober>,
-    /// Keys and devices; `None` if nothing is encrypted.
-    pub encryption: Option<Arc<Encryption>>,
-    /// Sums of the node's flows; `None` if it records none.
-    pub flows: Option<Summary>,
 }
 
-impl Handles {
-    fn announcement(&self) -> Option<WireguardKeys> {
-        self.encryption.as_ref().map(|e| e.announcement())
+/// Returns the features' part of the first message.
+fn hello_of_features(node: &Node) -> Hello {
+    let mut hello = Hello::default();
+    for feature in node.features.all() {
+        feature.hello(&mut hello);
     }
+    hello
+}
+
+fn statistics(node: &Node) -> Vec<Request> {
+    let features = node.features.all();
+    features
+        .iter()
+        .filter_map(|of| of.take_statistics())
+        .collect()
 }
 
 /// Keeps a session open until the drain.
@@ -133,11 +130,8 @@ pub async fn run(handles: Handles, client: Client, identity: Identity, drain: Dr
 async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyhow::Result<()> {
     let node = &handles.node;
     let mut underlay = node.signals.underlay.subscribe();
-    let mut announcements = node.signals.announcements.subscribe();
-    announcements.mark_unchanged();
-    let mut egress = node.signals.egress.subscribe();
-    let egress_report = egress.borrow_and_update().clone();
-    let keys = handles.announcement();
+    let hello_changes = node.signals.hello_changes.subscribe();
+    let of_features = hello_of_features(node);
     let (underlay_addresses, device_address, devices) = {
         let underlay = underlay.borrow_and_update();
         let devices = underlay.device_names();
@@ -152,14 +146,6 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
         None => Vec::new(),
     };
     let reduced = node.signals.reduced.borrow().is_some();
-    let egress_report = if reduced {
-        Some(EgressReport {
-            fault: NO_GATEWAY.to_owned(),
-            ..EgressReport::default()
-        })
-    } else {
-        egress_report
-    };
     let hello = Hello {
         node: node.config.node.clone(),
         boot_id: identity.boot_id.clone(),
@@ -170,12 +156,11 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
         session_ttl_seconds: node.config.session_ttl_seconds,
         pod_cidrs_held,
         instance_id: identity.instance_id.clone(),
-        wireguard: keys.clone(),
         tunnel_port: node.config.tunnel_port.into(),
         local_addresses,
         device_address: device_address.map_or_else(String::new, |ip| ip.to_string()),
-        egress: egress_report,
         reduced,
+        ..of_features.clone()
     };
     let mut session = client.node_session(hello).await?;
     let welcome = tokio::time::timeout(WELCOME_WAIT, welcome(&mut session))
@@ -208,9 +193,8 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
     let beats = Beats::new(welcome.answers_heartbeats);
     let news = News {
         underlay,
-        announcements,
-        egress,
-        keys,
+        hello_changes,
+        of_features,
     };
     talk(handles, session, (beat, beats), news).await
 }
@@ -218,10 +202,9 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
 /// Changes that require another Hello.
 struct News {
     underlay: watch::Receiver<Underlay>,
-    announcements: watch::Receiver<()>,
-    egress: watch::Receiver<Option<EgressReport>>,
-    /// The keys in the last Hello.
-    keys: Option<WireguardKeys>,
+    hello_changes: watch::Receiver<()>,
+    /// The features' part of the last Hello.
+    of_features: Hello,
 }
 
 async fn welcome(session: &mut NodeSession) -> anyhow::Result<Welcome> {
@@ -292,15 +275,15 @@ async fn talk(
     if let Some(report) = readiness(&mut claims, handles.prober.all()) {
         sender.send(report).await?;
     }
-    let mut applied = node.reconciler.applied.subscribe();
+    let mut applied = node.inputs.applied();
     applied.mark_changed();
     let mut applied_waits = false;
     let mut next_report = Instant::now();
     let mut beats = ticks::every(beat);
     let mut retries = ticks::every(CLAIMS_RETRIED_EVERY);
-    let mut flow_reports = ticks::every(FLOWS_REPORTED_EVERY);
+    let mut statistics_due = ticks::every(STATISTICS_EVERY);
     // The server counts a report for the present minute. Flows from the time without a session do not belong there.
-    drop(handles.flows.as_ref().and_then(Summary::take));
+    drop(statistics(node));
     let mut leases = ticks::every(LEASE_ASKED_EVERY);
     loop {
         tokio::select! {
@@ -315,16 +298,11 @@ async fn talk(
                 claims.answer(response.message);
                 node.signals.registered.send_modify(|held| held.clone_from(claims.stored()));
             }
-            Ok(()) = news.announcements.changed() => {
-                let keys = handles.announcement();
-                if keys != news.keys {
-                    info!("WireGuard keys have changed; reconnecting to the server to report them");
+            Ok(()) = news.hello_changes.changed() => {
+                if hello_of_features(node) != news.of_features {
+                    info!("this node's keys or abilities have changed; reconnecting to the server to report them");
                     return Ok(());
                 }
-            }
-            Ok(()) = news.egress.changed() => {
-                info!("this node's abilities as an egress gateway have changed; reconnecting to report them");
-                return Ok(());
             }
             Ok(()) = news.underlay.changed() => {
                 info!("the underlay has changed; reconnecting to the server to report it");
@@ -332,7 +310,7 @@ async fn talk(
             }
             () = beats.tick() => sender.send(Request::Heartbeat(Heartbeat::default())).await?,
             () = leases.tick() => {
-                if node.reconciler.egress.needs_lease() {
+                if node.features.all().iter().any(|of| of.needs_lease()) {
                     let now = Instant::now().into_std();
                     match sent.send(now) {
                         Some(beat) => sender.send(Request::Heartbeat(beat)).await?,
@@ -360,9 +338,9 @@ async fn talk(
                     sender.send(report).await?;
                 }
             }
-            () = flow_reports.tick() => {
-                if let Some(report) = handles.flows.as_ref().and_then(Summary::take) {
-                    sender.send(Request::ReportFlows(report)).await?;
+            () = statistics_due.tick() => {
+                for report in statistics(node) {
+                    sender.send(report).await?;
                 }
             }
             () = handles.prober.changed.notified() => {
@@ -376,14 +354,9 @@ async fn talk(
             }
             () = tokio::time::sleep_until(next_report), if applied_waits => {
                 applied_waits = false;
-                let mut report = report(&applied.borrow_and_update());
+                let applied = applied.borrow_and_update().clone();
+                let report = report(node, applied);
                 next_report = Instant::now() + report_pause(report.sources.len());
-                report.encryption = handles.encryption.as_ref().map(|e| e.report().summary());
-                let interval_ms = node.config.node_probe_interval_ms;
-                report.reachability =
-                    reachability::report(interval_ms, &node.signals, &node.reconciler);
-                report.sending = Some(sending(&node.config));
-                report.policies = Some(policies(&node.config));
                 sender.send(Request::ReportApplied(report)).await?;
             }
         }
@@ -396,40 +369,21 @@ fn report_pause(clusters: usize) -> Duration {
     REPORT_EVERY.max(REPORT_EVERY_PER_CLUSTER.saturating_mul(clusters))
 }
 
-fn report(applied: &Applied) -> ReportApplied {
-    ReportApplied {
+fn report(node: &Node, applied: Applied) -> ReportApplied {
+    let mut report = ReportApplied {
         sources: applied.source_revisions(),
-        refused_records: applied.refused_records(),
-        encryption: None,
-        reachability: None,
-        sending: None,
-        policies: None,
-        lagging_features: Vec::new(),
+        refused_records: applied.refused,
+        lagging_features: applied.lagging,
+        sending: Some(SendingReport {
+            routing: node.config.routing.name().to_owned(),
+            ..SendingReport::default()
+        }),
+        ..ReportApplied::default()
+    };
+    for feature in node.features.all() {
+        feature.report(&mut report);
     }
-}
-
-/// Returns how this node enforces network policies.
-fn policies(config: &Config) -> PolicyReport {
-    PolicyReport {
-        for_node: config.policies_for_node,
-        on_trial: config.policy_mode == PolicyMode::Audit,
-        level: POLICY_LEVEL,
-        host_firewall: config.host_firewall,
-    }
-}
-
-/// Returns how this node is configured to send to others.
-fn sending(config: &Config) -> SendingReport {
-    let encryption = &config.encryption;
-    let clusters = encryption.clusters.iter();
-    SendingReport {
-        routing: config.routing.name().to_owned(),
-        encryption: encryption.mode.name().to_owned(),
-        clusters: clusters
-            .map(|(cluster, switch)| (cluster.clone(), *switch == Switch::On))
-            .collect(),
-        strict: encryption.strict,
-    }
+    report
 }
 
 fn readiness(claims: &mut Claims, changes: Vec<AddressReadiness>) -> Option<Request> {

@@ -18,10 +18,11 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::workloads::Workloads;
-use crate::base::metrics::{Metrics, label};
-use crate::base::state::StateFiles;
+use crate::base::metrics::label;
 use crate::base::ticks;
-use crate::contract::reconciler::{RETRY_AFTER, Reconciler};
+use crate::contract::inputs::Topic;
+use crate::contract::node::Node;
+use crate::contract::reconciler::RETRY_AFTER;
 use crate::endpoints::Endpoints;
 
 /// Limit of messages that are handled before the maps are written.
@@ -40,16 +41,12 @@ const WORKLOADS_STORED_EVERY: Duration = Duration::from_secs(1);
 /// Receivers of the records and of everything that follows from them.
 #[derive(Clone)]
 pub struct Sinks {
-    /// The model and the maps.
-    pub reconciler: Arc<Reconciler>,
+    /// This node.
+    pub node: Node,
     /// The known workloads, which are stored for the next start.
     pub workloads: Arc<Workloads>,
     /// The endpoints, whose identities follow their workloads.
     pub endpoints: Arc<Endpoints>,
-    /// State folder, which records the store that the kernel's entries are from.
-    pub files: Arc<StateFiles>,
-    /// Counters.
-    pub metrics: Metrics,
 }
 
 /// Follows the server's records.
@@ -95,7 +92,7 @@ impl Follower {
         heartbeat: Heartbeat,
     ) -> Self {
         Self {
-            workload_changes: sinks.reconciler.workload_changes.subscribe(),
+            workload_changes: sinks.node.inputs.subscribe(&[Topic::Workloads]),
             has_old_identities: false,
             store_due: None,
             sinks,
@@ -149,6 +146,7 @@ impl Follower {
                 self.store_id = 0;
             }
             self.sinks
+                .node
                 .metrics
                 .reconnects
                 .get_or_create(&label("stream", "records"))
@@ -158,7 +156,7 @@ impl Follower {
             }
             // Applies the last messages now, because the server may stay away for long.
             if !self.listing || self.has_missed() {
-                tokio::task::block_in_place(|| self.sinks.reconciler.round());
+                tokio::task::block_in_place(|| self.sinks.node.reconciler.round());
             }
             if !self.listing && self.workload_changes.has_changed().unwrap_or_default() {
                 self.workload_changes.mark_unchanged();
@@ -194,7 +192,7 @@ impl Follower {
             .context("the server does not answer the request for records")??;
         let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
-        let mut policies = self.sinks.reconciler.policies.watch();
+        let mut policies = self.sinks.node.inputs.subscribe(&[Topic::Policies]);
         loop {
             if self.has_to_list_again() {
                 return Ok(());
@@ -243,9 +241,8 @@ impl Follower {
 
     /// Returns whether the node needs all pods of other clusters, by the records and by the policies in the kernel.
     fn needs_remote_pods(&self) -> bool {
-        let reconciler = &self.sinks.reconciler;
-        let is_gateway = || reconciler.model().as_ref().is_some_and(Model::is_gateway);
-        reconciler.policies.need_remote_pods() || is_gateway()
+        let features = self.sinks.node.features.all();
+        features.iter().any(|feature| feature.needs_remote_pods())
     }
 
     /// Returns whether the node needs pods of other clusters that the records leave out. The next stream then lists
@@ -264,7 +261,7 @@ impl Follower {
     /// Does one round of map calls. Returns false if another round is needed without a new message.
     fn round(&mut self) -> bool {
         let now_ms = self.now_ms();
-        if let Some(model) = self.sinks.reconciler.model().as_mut() {
+        if let Some(model) = self.sinks.node.reconciler.model().as_mut() {
             model.pass_time(now_ms);
             if model.kept_entries() > 0
                 && let Some(peers) = &self.peers
@@ -272,13 +269,14 @@ impl Follower {
                 model.peers_configured(peers);
             }
         }
-        let complete = self.sinks.reconciler.round();
-        let (kept, trusted) = match self.sinks.reconciler.model().as_ref() {
+        let complete = self.sinks.node.reconciler.round();
+        let (kept, trusted) = match self.sinks.node.reconciler.model().as_ref() {
             Some(model) => (model.kept_entries(), model.is_trusted()),
             None => (0, false),
         };
         let kept_before = self
             .sinks
+            .node
             .metrics
             .kept_entries
             .set(i64::try_from(kept).unwrap_or(i64::MAX));
@@ -292,7 +290,7 @@ impl Follower {
             );
         }
         if complete && trusted && self.held_store != Some(self.store_id) {
-            match self.sinks.files.store_store_id(self.store_id) {
+            match self.sinks.node.files.store_store_id(self.store_id) {
                 Ok(()) => {
                     self.held_store = Some(self.store_id);
                     self.over_entries = true;
@@ -307,7 +305,7 @@ impl Follower {
 
     /// Returns whether the last round of any task could not complete.
     fn has_missed(&self) -> bool {
-        self.sinks.reconciler.has_missed()
+        self.sinks.node.reconciler.has_missed()
     }
 
     /// Returns whether the kernel's entries are from another store than the server's.
@@ -353,7 +351,7 @@ impl Follower {
 
     fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
         let now_ms = self.now_ms();
-        let mut guard = self.sinks.reconciler.model();
+        let mut guard = self.sinks.node.reconciler.model();
         let Some(model) = guard.as_mut() else {
             bail!("internal error: records arrived before the agent was ready for them");
         };

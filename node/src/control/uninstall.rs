@@ -8,30 +8,37 @@ use clustermesh_ebpf::{Datapath, Error};
 use rtnetlink::Handle;
 
 use crate::base::config::Config;
-use crate::base::state::{StateFiles, StoredEndpoint};
-use crate::base::{privileges, state};
-use crate::encryption::keys::{KEY_FILE, NEXT_KEY_FILE};
+use crate::base::privileges;
+use crate::base::state::{self, StateFiles, StoredEndpoint};
+use crate::contract::lifecycle::{Entry, Uninstall};
 use crate::kernel::{host, reduced};
-use crate::policy;
-use crate::{dns, egress, encryption, masquerade, netlink};
+use crate::netlink;
 
 /// Detaches the programs, and removes all pins and the host's pair. Pods keep their interfaces, but these are down
 /// until an agent runs again.
 ///
 /// # Errors
 /// An agent runs, or the kernel refused something.
-pub async fn uninstall(config: &Config) -> anyhow::Result<()> {
+pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()> {
     let lacks_programs = reduced::is_expected(config);
     if !lacks_programs {
         privileges::require()?;
     }
     let files = StateFiles::open(&config.state_dir)?;
     let handle = netlink::connect()?;
-    // The programs are removed after pods' interfaces and WireGuard devices. Without the programs, the host would route
-    // pods' packets in clear. It would also answer packets that the WireGuard devices still decrypt, and quote them in
-    // clear.
+    let target = Uninstall {
+        files: &files,
+        netlink: &handle,
+    };
+    let remove = async |first| {
+        for feature in features.iter().filter(|of| of.uninstalls_first == first) {
+            (feature.uninstall)(&target).await?;
+        }
+        anyhow::Ok(())
+    };
+    // Without the programs, the host would route pods' packets in clear.
     silence_pods(&handle, &files.endpoints()?.endpoints).await?;
-    encryption::remove_devices(&handle).await?;
+    remove(true).await?;
     let uninstalled = if lacks_programs {
         Ok(())
     } else {
@@ -44,16 +51,8 @@ pub async fn uninstall(config: &Config) -> anyhow::Result<()> {
     }
     host::remove(&handle).await?;
     host::remove_tunnel_address(&handle, config).await?;
-    masquerade::remove().await?;
-    policy::host::remove().await?;
-    dns::remove().await?;
     host::remove_tunnel_guard().await?;
-    egress::remove().await?;
-    egress::own::remove(&handle).await?;
-    // Another gateway may take these addresses next.
-    for ip in files.egress()?.taken {
-        netlink::drop_floating(&handle, ip).await?;
-    }
+    remove(false).await?;
     println!("kernel programs, maps and {} removed", host::HOST_DEVICE);
     Ok(())
 }
@@ -75,37 +74,32 @@ async fn silence_pods(handle: &Handle, endpoints: &[StoredEndpoint]) -> anyhow::
 ///
 /// # Errors
 /// An agent runs, or the kernel or the file system refused something.
-pub async fn cleanup(config: &Config) -> anyhow::Result<()> {
-    uninstall(config).await?;
+pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> {
+    uninstall(config, features).await?;
     let files = StateFiles::open(&config.state_dir)?;
     let handle = netlink::connect()?;
     for endpoint in files.endpoints()?.endpoints {
         netlink::delete_link(&handle, &endpoint.host_interface).await?;
     }
-    for name in state::FILES.into_iter().chain([KEY_FILE, NEXT_KEY_FILE]) {
-        remove_file(&config.state_dir.join(name))?;
-    }
-    remove_file(&config.socket())?;
-    remove_file(&config.hubble_socket())?;
-    remove_file(&config.instance_file())?;
-    remove_file(&config.last_session_file())?;
-    for folder in [
+    let mut paths = vec![
+        config.socket(),
+        config.instance_file(),
+        config.last_session_file(),
         config.queue_dir(),
-        config.egress_log_dir(),
-        config.flows_dir(),
-    ] {
-        match std::fs::remove_dir_all(&folder) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("remove {}", folder.display()));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    ];
+    paths.extend(state::FILES.map(|name| config.state_dir.join(name)));
+    paths.extend(features.iter().flat_map(|of| (of.paths)(config)));
+    paths.iter().try_for_each(|path| remove_path(config, path))
 }
 
-fn remove_file(path: &Path) -> anyhow::Result<()> {
-    match std::fs::remove_file(path) {
+fn remove_path(config: &Config, path: &Path) -> anyhow::Result<()> {
+    // Other paths come from the configuration, where a mistake must not cost a directory.
+    let removed = if path.is_dir() && path.parent() == Some(&config.state_dir) {
+        std::fs::remove_dir_all(path)
+    } else {
+        std::fs::remove_file(path)
+    };
+    match removed {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(error).with_context(|| format!("remove {}", path.display()))
         }

@@ -12,6 +12,9 @@ use clustermesh_node_core::records::WorkloadName;
 use tracing::{info, warn};
 
 use crate::base::state::{StateError, StateFiles, StoredIdentity, StoredWorkload};
+use crate::contract::inputs::Inputs;
+use crate::contract::inputs::Topic;
+use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
 
 /// Time that ADD waits for its workload.
@@ -32,6 +35,7 @@ pub struct Known {
 pub struct Workloads {
     reconciler: Arc<Reconciler>,
     files: Arc<StateFiles>,
+    inputs: Inputs,
     /// Workloads that an earlier run knew, with identities and labels.
     cached: HashMap<WorkloadName, (u32, BTreeMap<String, String>)>,
 }
@@ -41,8 +45,8 @@ impl Workloads {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn open(files: &Arc<StateFiles>, reconciler: &Arc<Reconciler>) -> Result<Self, StateError> {
-        let cached = files.workloads()?.into_iter().map(|workload| {
+    pub fn open(node: &Node) -> Result<Self, StateError> {
+        let cached = node.files.workloads()?.into_iter().map(|workload| {
             let name = WorkloadName {
                 namespace: workload.namespace.into(),
                 name: workload.name.into(),
@@ -50,8 +54,9 @@ impl Workloads {
             (name, (workload.identity, workload.labels))
         });
         Ok(Self {
-            reconciler: Arc::clone(reconciler),
-            files: Arc::clone(files),
+            reconciler: Arc::clone(&node.reconciler),
+            files: Arc::clone(&node.files),
+            inputs: node.inputs.clone(),
             cached: cached.collect(),
         })
     }
@@ -95,7 +100,7 @@ impl Workloads {
     }
 
     async fn by_its_labels(&self, workload: &WorkloadName) -> Option<Known> {
-        let told = lookup::ask(self.files.folder(), workload).await?;
+        let told = lookup::ask(self.files.dir(), workload).await?;
         let identity = self.identity_of_labels(&told)?;
         info!(
             %workload,
@@ -129,7 +134,7 @@ impl Workloads {
     }
 
     async fn wait_for(&self, workload: &WorkloadName, wait: Duration) -> Option<u32> {
-        let mut changes = self.reconciler.workload_changes.subscribe();
+        let mut changes = self.inputs.subscribe(&[Topic::Workloads]);
         let known = async {
             loop {
                 if let Some(identity) = self.identity_of(workload) {
@@ -205,13 +210,13 @@ mod tests {
             subject: Some(Box::new(Subject::of_identity(&labels))),
         };
         fixture.reconciler.model().as_mut().unwrap().apply(change);
-        let open = || Workloads::open(&fixture.files, &fixture.reconciler).unwrap();
+        let open = || Workloads::open(&fixture).unwrap();
         open().store().unwrap();
 
         // Another run, to which no server speaks.
         let model = || fixture.reconciler.model();
         model().as_mut().unwrap().begin_listing();
-        let listener = UnixListener::bind(fixture.files.folder().join(PODS_SOCKET)).unwrap();
+        let listener = UnixListener::bind(fixture.files.dir().join(PODS_SOCKET)).unwrap();
         tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut lines = BufReader::new(&mut socket);

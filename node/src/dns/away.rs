@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_nftables::End::{Destination, Source};
@@ -19,12 +20,14 @@ use tracing::{info, warn};
 
 use super::forward::{RESOLV_CONF, forward, upstreams};
 use super::router_addresses;
-use super::standby::{Askers, Orders};
-use crate::base::state::STANDBY_FILE;
+use super::standby::{Orders, STANDBY_FILE};
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
+use crate::dns::config::Dns;
 use crate::kernel::host::HOST_DEVICE;
 use crate::netlink;
+use crate::policy::{Askers, PolicyFeature};
 
 const TABLE: TableId = TableId::inet("clustermesh_names");
 /// Number of other nodes that are asked whether they answer. All that do get a share of the queries.
@@ -47,8 +50,8 @@ const QUERY: &[u8] = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x0aclusterset\x05local\0\0\x
 const OUTCOME: (usize, u8) = (3, 0x0f);
 
 /// Keeps the table until the drain. It stays while no agent runs.
-pub(super) async fn run(node: Node, drain: Drain) {
-    let mut compiled = node.reconciler.policies.watch();
+pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
+    let mut compiled = node.inputs.subscribe(&[Topic::Policies]);
     let mut looks = ticks::every(LOOK_EVERY);
     let mut asking = JoinSet::new();
     let mut ask_from = Instant::now();
@@ -72,13 +75,13 @@ pub(super) async fn run(node: Node, drain: Drain) {
             && let Some(routers) = next_routers(&node)
         {
             ask_from = Instant::now() + ASK_EVERY;
-            let dns = &node.config.dns;
+            let dns = &node.config.section::<Dns>();
             let standby = own.iter().map(|ip| SocketAddr::new(*ip, dns.standby_port));
             let of_nodes = routers.iter().map(|ip| SocketAddr::new(*ip, dns.port));
             asking.spawn(answering(standby.chain(of_nodes).collect()));
         }
         let Some(others) = &others else { continue };
-        let followed = kept.follow(&node, own, others).await;
+        let followed = kept.follow(&node, policy.askers(), own, others).await;
         let fault = followed.err().map(|error| format!("{error:#}"));
         let fault = fault.unwrap_or_default();
         if !fault.is_empty() {
@@ -112,11 +115,11 @@ impl Kept {
     async fn follow(
         &mut self,
         node: &Node,
+        askers: Askers,
         own: Vec<IpAddr>,
         others: &BTreeSet<SocketAddr>,
     ) -> anyhow::Result<()> {
-        let dns = &node.config.dns;
-        let askers = node.reconciler.policies.askers();
+        let dns = &node.config.section::<Dns>();
         let (standby, of_nodes): (BTreeSet<SocketAddr>, _) =
             others.iter().partition(|at| own.contains(&at.ip()));
         let leaves_some_out = standby.is_empty() && !askers.limited.is_empty();

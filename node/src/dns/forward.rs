@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::base::config::dns::{Dns, PORT_DEFAULT};
+use crate::dns::config::{Dns, PORT_DEFAULT};
 
 /// The machine's own list of resolvers.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -204,8 +204,8 @@ mod tests {
         assert!(!has_others(&path, &[own.ip(), "fd00::1".parse().unwrap()]));
         let config = Dns {
             upstreams: vec![
-                crate::base::config::dns::Upstream::WithPort(own),
-                crate::base::config::dns::Upstream::Address([192, 0, 2, 1].into()),
+                crate::dns::config::Upstream::WithPort(own),
+                crate::dns::config::Upstream::Address([192, 0, 2, 1].into()),
             ],
             ..Dns::default()
         };

@@ -4,16 +4,14 @@
 //! that policies allow. It answers with the addresses that the kernel has instead. If there are none, it asks upstream and leaves
 //! the answer for the agent. The pod's connection then gets through when the agent is back.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use clustermesh_api::manifest::CiliumName;
 use clustermesh_node_core::dns::{
-    NamedService, Names, Reply, answer, answer_known, asked_name, failure, hidden,
+    NamedService, Names, Reply, answer, answer_known, failure, hidden,
 };
 use clustermesh_node_core::policy::{Answered, KnownAddress, KnownNames, answered};
 use clustermesh_process::permits::{Permit, Permits};
@@ -22,13 +20,15 @@ use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
 
 use super::listen::{Listeners, Resolver};
-use super::{LOOK_EVERY, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
-use crate::base::state::{
-    self, NAMES_FILE, POLICY_NAMES_FILE, STANDBY_FILE, STANDBY_HEARD_FILE, StateFiles,
-};
+use super::{LOOK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
+use crate::base::state::{self, StateFiles};
 use crate::base::ticks;
-use crate::policy::now_unix_seconds;
+use crate::policy::{Askers, POLICY_NAMES_FILE, is_among, may_ask, now_unix_seconds};
 
+/// Orders for the stand-by resolver.
+pub(super) const STANDBY_FILE: &str = "standby.json";
+/// Answers with new addresses that the stand-by resolver has passed on. It writes this file itself.
+pub(super) const STANDBY_HEARD_FILE: &str = "standby-heard.json";
 /// Answers that are kept for the agent; the oldest make room.
 const HEARD_MAX: usize = 256;
 /// Addresses that are kept of each; programs try the first ones.
@@ -43,17 +43,6 @@ pub(super) struct Orders {
     pub upstreams: Vec<SocketAddr>,
     /// Empty until the agent has found it.
     pub pods: Askers,
-}
-
-/// This node's pods, and what policies say of names.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Askers {
-    /// Addresses of pods that may ask for all names.
-    pub unlimited: BTreeSet<IpAddr>,
-    /// The others, with the names that each one may ask for.
-    pub limited: BTreeMap<IpAddr, Vec<CiliumName>>,
-    /// Names whose addresses some policy allows.
-    pub allowed: Vec<CiliumName>,
 }
 
 /// Returns the answers that the stand-by resolver has left for the agent, once.
@@ -242,14 +231,4 @@ impl Resolver for Standby {
         }
         Some(answer)
     }
-}
-
-/// Whether one of the patterns fits a name.
-pub(crate) fn is_among(patterns: &[CiliumName], name: &str) -> bool {
-    patterns.iter().any(|pattern| pattern.matches(name))
-}
-
-/// Whether a pod with these limits may send a query. The resolver answers unreadable ones with an error.
-pub(crate) fn may_ask(limits: &[CiliumName], query: &[u8]) -> bool {
-    asked_name(query).is_none_or(|name| is_among(limits, &name))
 }

@@ -8,15 +8,15 @@ use rtnetlink::Handle;
 use tracing::warn;
 
 use crate::base::ticks;
-use crate::contract::reconciler::Reconciler;
+use crate::egress::EgressFeature;
 use crate::netlink::{self, NetlinkError};
 
 /// Interval at which the devices are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Follows them. Does not end.
-pub(super) async fn follow(reconciler: Arc<Reconciler>, netlink: Handle) {
-    let mut duties = reconciler.egress.duty.subscribe();
+pub(super) async fn follow(egress: Arc<EgressFeature>, netlink: Handle) {
+    let mut duties = egress.duty.subscribe();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut told = false;
     loop {
@@ -25,10 +25,10 @@ pub(super) async fn follow(reconciler: Arc<Reconciler>, netlink: Handle) {
             Ok(()) = duties.changed() => {}
         }
         let mut is_news = false;
-        for device in reconciler.egress.devices() {
+        for device in egress.devices() {
             match first_addresses(&netlink, &device).await {
                 Ok(found) => {
-                    is_news |= reconciler.egress.set_device(&device, found);
+                    is_news |= egress.set_device(&device, found);
                     told = false;
                 }
                 // Its last known addresses stay in use.
@@ -40,7 +40,7 @@ pub(super) async fn follow(reconciler: Arc<Reconciler>, netlink: Handle) {
         }
         if is_news {
             // The task that follows the records retries what fails.
-            tokio::task::block_in_place(|| reconciler.round());
+            tokio::task::block_in_place(|| egress.node.reconciler.round());
         }
     }
 }

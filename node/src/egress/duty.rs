@@ -11,7 +11,7 @@ use clustermesh_node_core::egress::Place;
 use ipnetwork::IpNetwork;
 use tracing::warn;
 
-use super::{EgressKeeper, Inner};
+use super::{EgressFeature, Inner};
 
 /// Network devices that policies name here, with their addresses; `None` = not looked up yet.
 pub(super) type Devices = BTreeMap<String, Option<Vec<IpAddr>>>;
@@ -54,12 +54,12 @@ impl Inner {
     }
 }
 
-impl EgressKeeper {
+impl EgressFeature {
     /// Publishes the node's tasks as a gateway. With `keeps_all`, old entries stay in force, so the addresses that they
     /// use here stay, too.
     pub(super) fn assign(&self, inner: &mut Inner, model: &Model, keeps_all: bool) {
         // The programs of an earlier layout still serve, by entries that are not known here. They need table and addresses.
-        if keeps_all && *self.handles.signals.is_taking_over.borrow() {
+        if keeps_all && *self.node.signals.is_taking_over.borrow() {
             return;
         }
         let policies = model.egress_policies().iter();

@@ -1,5 +1,6 @@
 //! Makes this gateway give up the addresses that it shares with others when it is cut off from the mesh.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::egress::{Lease, Silence};
@@ -8,7 +9,9 @@ use clustermesh_process::Drain;
 use tracing::{info, warn};
 
 use crate::base::ticks;
+use crate::contract::feature::Feature as _;
 use crate::contract::node::Node;
+use crate::egress::EgressFeature;
 
 /// Interval at which the lease is judged.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -23,13 +26,13 @@ fn notices_silence(interval_ms: u64) -> bool {
 }
 
 /// Judges the lease until the drain.
-pub async fn run(node: Node, drain: Drain) {
+pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
     let Node {
         config,
         reconciler,
         signals,
         ..
-    } = node;
+    } = &egress.node;
     let started = Instant::now();
     let ms = |at: Instant| {
         let elapsed = at.saturating_duration_since(started);
@@ -46,11 +49,11 @@ pub async fn run(node: Node, drain: Drain) {
         }
         let now_ms = ms(Instant::now());
         {
-            let dead = signals.dead_nodes.borrow();
+            let dead = egress.liveness.dead_nodes.borrow();
             let own = dead.iter().filter(|(of, _)| *of == config.cluster);
             silence.note(now_ms, own.map(|(_, node)| node));
         }
-        if !reconciler.egress.needs_lease() {
+        if !egress.needs_lease() {
             needed_since_ms = None;
             looks.next_as_every(IDLE_LOOK_EVERY);
             continue;
@@ -74,12 +77,12 @@ pub async fn run(node: Node, drain: Drain) {
             !notices_silence(interval_ms) || silence.is_alone(answered_ms, names)
         };
         let has_lease = lease.judge(now_ms, answered_ms, is_alone);
-        if reconciler.egress.set_fenced(!has_lease) {
+        if egress.set_fenced(!has_lease) {
             tokio::task::block_in_place(|| {
                 if has_lease {
                     info!("this node may have addresses that egress gateways share again");
                 } else {
-                    reconciler.egress.keep_own_connections();
+                    egress.keep_own_connections();
                 }
                 // The task that follows the records retries what fails.
                 reconciler.round();

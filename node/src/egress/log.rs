@@ -21,12 +21,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tracing::warn;
 
+use super::LOG_DIR;
 use super::outwards::entries::{all_translations, seconds};
 use super::outwards::watched::{Event, Watched};
 use super::shares::Limits;
 use crate::base::metrics::Labels;
 use crate::base::ticks;
-use crate::contract::node::Node;
+use crate::egress::EgressFeature;
 use crate::flows::hubble::{Export, Lines};
 use crate::netlink::{Translation, Translations, translations};
 
@@ -51,8 +52,8 @@ const PORTS: u32 = 64_512;
 const FILE_NAME: &str = "connections.json";
 
 /// Writes the log while this node is a gateway, until the drain.
-pub async fn run(node: Node, drain: Drain) {
-    let mut duties = node.reconciler.egress.duty.subscribe();
+pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
+    let mut duties = egress.duty.subscribe();
     let mut told = false;
     loop {
         let is_gateway = duties
@@ -61,7 +62,7 @@ pub async fn run(node: Node, drain: Drain) {
             .is_some_and(|duty| duty.is_gateway);
         if is_gateway {
             let followed = tokio::select! {
-                followed = follow(&node) => followed,
+                followed = follow(&egress) => followed,
                 () = drain.draining() => return,
             };
             match followed {
@@ -90,23 +91,23 @@ pub async fn run(node: Node, drain: Drain) {
 }
 
 /// Logs the kernel's messages until this node is no longer a gateway.
-async fn follow(node: &Node) -> anyhow::Result<()> {
-    let settings = &node.config.egress;
+async fn follow(egress: &EgressFeature) -> anyhow::Result<()> {
+    let settings = &egress.config;
     let export = Export {
-        path: node.config.egress_log_dir().join(FILE_NAME),
+        path: egress.node.config.state_dir.join(LOG_DIR).join(FILE_NAME),
         bytes_max: u64::from(settings.log_mb) * 1_000_000,
         files_max: settings.log_files,
     };
-    let mut log = tokio::task::block_in_place(|| Log::open(node, &export))?;
+    let mut log = tokio::task::block_in_place(|| Log::open(egress, &export))?;
     let mut limits = Limits::default();
     let mut reads = ticks::every(READ_EVERY);
-    let duty = &node.reconciler.egress.duty;
+    let duty = &egress.duty;
     while duty.borrow().as_ref().is_some_and(|duty| duty.is_gateway) {
         reads.tick().await;
         tokio::task::block_in_place(|| log.read())?;
         let ports = log.book.ports();
         limits
-            .follow(&log.book.shares, ports, &node.metrics.egress)
+            .follow(&log.book.shares, ports, &egress.metrics)
             .await;
     }
     Ok(())
@@ -114,7 +115,7 @@ async fn follow(node: &Node) -> anyhow::Result<()> {
 
 /// The file, and where its lines come from.
 struct Log<'a> {
-    node: &'a Node,
+    egress: &'a EgressFeature,
     netfilter: Translations,
     /// `None` where the programs translate nothing.
     programs: Option<RingReader<Notice>>,
@@ -130,28 +131,28 @@ struct Log<'a> {
 
 impl<'a> Log<'a> {
     /// Begins with what has happened while no agent ran.
-    fn open(node: &'a Node, export: &'a Export) -> anyhow::Result<Self> {
+    fn open(egress: &'a EgressFeature, export: &'a Export) -> anyhow::Result<Self> {
         let mut lines = None;
         if export.bytes_max > 0 {
-            let folder = node.config.egress_log_dir();
+            let folder = egress.node.config.state_dir.join(LOG_DIR);
             std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
             lines = Some(Lines::open(export)?);
         }
-        let is_fast = node.reconciler.egress.may_be_fast();
+        let is_fast = egress.may_be_fast();
         let mut log = Self {
-            node,
+            egress,
             netfilter: Translations::listen()?,
-            programs: is_fast.then(|| node.maps.notices()).transpose()?,
+            programs: is_fast.then(|| egress.node.maps.notices()).transpose()?,
             watched: Watched::default(),
             swept: Instant::now(),
-            book: Book::new(node),
+            book: Book::new(egress),
             lines,
             read_at: Instant::now(),
             has_missed: false,
         };
         log.read()?;
         if is_fast {
-            log.watched.add_earlier(&node.maps)?;
+            log.watched.add_earlier(&egress.node.maps)?;
         }
         log.read_anew()?;
         Ok(log)
@@ -160,7 +161,7 @@ impl<'a> Log<'a> {
     fn read(&mut self) -> anyhow::Result<()> {
         let (found, is_incomplete) = self.netfilter.read()?;
         if is_incomplete {
-            self.node.metrics.egress.log_gaps.inc();
+            self.egress.metrics.log_gaps.inc();
             self.has_missed = true;
         }
         let now = seconds();
@@ -176,7 +177,8 @@ impl<'a> Log<'a> {
             }
         }
         if self.swept.elapsed() >= SWEEP_EVERY {
-            self.watched.sweep(&self.node.maps, now, &mut events)?;
+            self.watched
+                .sweep(&self.egress.node.maps, now, &mut events)?;
             self.swept = Instant::now();
         }
         self.book.forget_strangers();
@@ -277,7 +279,7 @@ struct Owner {
 
 /// The open connections.
 struct Book<'a> {
-    node: &'a Node,
+    egress: &'a EgressFeature,
     open: HashMap<(u8, SocketAddr, SocketAddr), Arc<Owner>>,
     /// By the addresses of pod and receiver; `None` if this gateway does not serve the connection.
     known: HashMap<(IpAddr, IpAddr), Option<Arc<Owner>>>,
@@ -291,10 +293,10 @@ struct Book<'a> {
 }
 
 impl<'a> Book<'a> {
-    fn new(node: &'a Node) -> Self {
-        node.metrics.egress.connections.clear();
+    fn new(egress: &'a EgressFeature) -> Self {
+        egress.metrics.connections.clear();
         Self {
-            node,
+            egress,
             open: HashMap::new(),
             known: HashMap::new(),
             known_since: Instant::now(),
@@ -310,7 +312,7 @@ impl<'a> Book<'a> {
         &mut self,
         of_programs: &Watched,
     ) -> anyhow::Result<Vec<(Translation, Arc<Owner>)>> {
-        let before = std::mem::replace(self, Self::new(self.node)).open;
+        let before = std::mem::replace(self, Self::new(self.egress)).open;
         let mut unknown = Vec::new();
         for found in translations()?.iter().chain(of_programs.open()) {
             if let Some(owner) = self.note(found)?
@@ -344,7 +346,7 @@ impl<'a> Book<'a> {
                 None => return Ok(None),
             },
         };
-        let metrics = &self.node.metrics.egress;
+        let metrics = &self.egress.metrics;
         let place = (owner.policy.clone(), found.seen_as.ip());
         let labels = labels(&place);
         let change = if found.is_over {
@@ -371,7 +373,7 @@ impl<'a> Book<'a> {
 
     /// Returns how many ports there are for the connections from one address to one receiver.
     fn ports(&self) -> u32 {
-        let free = self.node.reconciler.egress.source_ports();
+        let free = self.egress.source_ports();
         let free = free.and_then(|free| u32::try_from(free.len()).ok());
         free.unwrap_or(PORTS)
     }
@@ -406,7 +408,7 @@ impl<'a> Book<'a> {
         if let Some(known) = self.known.get(&ends) {
             return Ok(known.clone());
         }
-        let owner = match served_identity(&self.node.maps, found)? {
+        let owner = match served_identity(&self.egress.node.maps, found)? {
             Some(identity) => self.look_up(identity, ends),
             None => None,
         };
@@ -416,7 +418,7 @@ impl<'a> Book<'a> {
     }
 
     fn look_up(&self, identity: u32, (from, to): (IpAddr, IpAddr)) -> Option<Owner> {
-        let model = self.node.reconciler.model();
+        let model = self.egress.node.reconciler.model();
         let model = model.as_ref()?;
         let subject = model.policies().subjects.get(&identity)?;
         let node = model.node_of_pod(from);
@@ -539,7 +541,7 @@ mod tests {
             seen_as: "198.51.100.7:40000".parse().unwrap(),
             bytes: 0,
         };
-        let mut book = Book::new(&fixture.node);
+        let mut book = Book::new(&fixture.egress);
         let mut line_of = |found: &Translation| -> Option<Value> {
             let owner = book.note(found).unwrap()?;
             let line = line("begin", found, &owner, "2026-01-01T00:00:00Z").unwrap();
@@ -551,7 +553,7 @@ mod tests {
             (&json!("shop/billing"), &json!(40_000))
         );
         assert_eq!(line["pod"]["labels"]["app"], "billing");
-        let metrics = &fixture.metrics.egress;
+        let metrics = &fixture.egress.metrics;
         let labels = labels(&("shop/billing".to_owned(), begun.seen_as.ip()));
         let open = || metrics.connections.get(&labels).map(|gauge| gauge.get());
         assert_eq!(open(), Some(1));

@@ -19,10 +19,7 @@ use tracing::{info, warn};
 use super::log::is_meant;
 use super::outwards::entries;
 use super::{devices, outwards};
-use crate::base::config::Config;
-use crate::base::metrics::Metrics;
-use crate::contract::node::Node;
-use crate::contract::reconciler::Reconciler;
+use crate::egress::EgressFeature;
 use crate::kernel::host;
 use crate::netlink::{self, HeldAddress};
 
@@ -44,10 +41,8 @@ pub(super) struct Asked {
 
 /// This machine, as the gateway's library needs it.
 pub(super) struct Machine {
-    pub(super) config: Arc<Config>,
-    pub(super) reconciler: Arc<Reconciler>,
+    pub(super) egress: Arc<EgressFeature>,
     pub(super) netlink: Handle,
-    pub(super) metrics: Metrics,
 }
 
 impl Machine {
@@ -63,11 +58,11 @@ impl Machine {
         // Answers that come before that are taken for packets to this machine, which refuses them.
         self.continue_connections(ip);
         // Noted before the address is added, so that a later process gives it up if this one crashes.
-        self.reconciler.egress.note_taken(ip, true);
+        self.egress.note_taken(ip, true);
         let taken = netlink::take_floating(&self.netlink, ip, held).await;
         // Whoever then adds it by hand keeps it.
         if taken.is_err() && netlink::drop_floating(&self.netlink, ip).await.is_ok() {
-            self.reconciler.egress.note_taken(ip, false);
+            self.egress.note_taken(ip, false);
         }
         taken?;
         info!(%ip, "this gateway has taken an address");
@@ -76,23 +71,23 @@ impl Machine {
 
     /// Gives the kernel the connections that the last gateway had under an address.
     fn continue_connections(&self, ip: IpAddr) {
-        let egress = &self.reconciler.egress;
+        let egress = &self.egress;
         let mut copied = egress.copies.under(ip);
         // Another gateway cannot open a way into this node for anything else.
-        copied.retain(|found| is_meant(&egress.handles.maps, found));
+        copied.retain(|found| is_meant(&egress.node.maps, found));
         if copied.is_empty() {
             return;
         }
         let continued = tokio::task::block_in_place(|| -> anyhow::Result<u64> {
             if egress.may_be_fast() {
-                entries::leave_to_netfilter(&egress.handles.maps, &copied)?;
+                entries::leave_to_netfilter(&egress.node.maps, &copied)?;
             }
             Ok(netlink::put_translations(&copied)?)
         });
         match continued {
             Ok(0) => {}
             Ok(count) => {
-                self.metrics.egress.continued.inc_by(count);
+                self.egress.metrics.continued.inc_by(count);
                 info!(%ip, count, "this gateway continues the connections of the last one under an address");
             }
             Err(error) => {
@@ -115,11 +110,11 @@ impl Machine {
 
     /// Clouds send packets for an address only to the machine that it is assigned to.
     async fn call_hook(&self, what: &'static str, ip: IpAddr) -> anyhow::Result<()> {
-        let hook = &self.config.egress.hook;
+        let hook = &self.egress.config.hook;
         if hook.as_os_str().is_empty() {
             return Ok(());
         }
-        let egress = &self.reconciler.egress;
+        let egress = &self.egress;
         let last = egress.lock().asked.get(&ip).cloned();
         let outcome = match last {
             Some(last) if last.what == what && last.at.elapsed() < HOOK_AGAIN_AFTER => last.outcome,
@@ -158,7 +153,7 @@ async fn run_hook(hook: &Path, what: &str, ip: IpAddr) -> anyhow::Result<()> {
 
 impl clustermesh_egress_gw::Machine for Machine {
     fn refusal(&self) -> Option<String> {
-        let signals = &self.reconciler.egress.handles.signals;
+        let signals = &self.egress.node.signals;
         let is_reduced = signals.reduced.borrow().is_some();
         // Without the programs' marks, packets of pods would leave under the pods' own addresses.
         is_reduced.then(|| "its kernel takes no programs from the agent".to_owned())
@@ -173,7 +168,7 @@ impl clustermesh_egress_gw::Machine for Machine {
     }
 
     fn ports(&self) -> Option<RangeInclusive<u16>> {
-        self.reconciler.egress.source_ports()
+        self.egress.source_ports()
     }
 
     async fn forward(&self) -> anyhow::Result<()> {
@@ -181,7 +176,7 @@ impl clustermesh_egress_gw::Machine for Machine {
     }
 
     async fn take(&self, wanted: Vec<IpAddr>) -> anyhow::Result<BTreeMap<IpAddr, String>> {
-        let egress = &self.reconciler.egress;
+        let egress = &self.egress;
         let taken = egress.lock().taken.clone();
         let mut missing = BTreeMap::new();
         if wanted.is_empty() && taken.is_empty() {
@@ -226,18 +221,18 @@ impl clustermesh_egress_gw::Machine for Machine {
     }
 
     fn forget(&self) {
-        let left_over = std::mem::take(&mut self.reconciler.egress.lock().left_over);
+        let left_over = std::mem::take(&mut self.egress.lock().left_over);
         if left_over.is_empty() {
             return;
         }
         let forgotten = tokio::task::block_in_place(|| -> anyhow::Result<()> {
             let is_lost = |ip| left_over.contains(&ip);
-            entries::forget(&self.reconciler.egress.handles.maps, is_lost)?;
+            entries::forget(&self.egress.node.maps, is_lost)?;
             Ok(netlink::forget_connections(|found| {
                 found.seen_as.is_some_and(is_lost)
             })?)
         });
-        let mut inner = self.reconciler.egress.lock();
+        let mut inner = self.egress.lock();
         let has_failed_before = std::mem::replace(&mut inner.cannot_forget, forgotten.is_err());
         if let Err(error) = forgotten {
             if !has_failed_before {
@@ -250,7 +245,7 @@ impl clustermesh_egress_gw::Machine for Machine {
 
     fn set_ready(&self, duty: &Duty, is_ready: bool) {
         {
-            let mut inner = self.reconciler.egress.lock();
+            let mut inner = self.egress.lock();
             let service = Service {
                 is_ready,
                 numbers: duty.addresses.clone(),
@@ -263,33 +258,22 @@ impl clustermesh_egress_gw::Machine for Machine {
             inner.is_due = true;
         }
         // The task that follows the records retries what fails.
-        tokio::task::block_in_place(|| self.reconciler.round());
+        tokio::task::block_in_place(|| self.egress.node.reconciler.round());
     }
 
     fn set_faults(&self, faults: &Faults) {
         let is_faulty = !faults.is_empty();
-        self.metrics.egress.fault.set(is_faulty.into());
-        self.reconciler.egress.set_faults(faults.clone());
+        self.egress.metrics.gateway_fault.set(is_faulty.into());
+        self.egress.set_faults(faults.clone());
     }
 }
 
 /// Does this machine's work as a gateway while policies name it.
-pub async fn run(node: Node, netlink: Handle, drain: Drain) {
-    let outwards = outwards::follow(node.clone(), netlink.clone());
-    let Node {
-        config,
-        reconciler,
-        metrics,
-        ..
-    } = node;
-    let duties = reconciler.egress.duty.subscribe();
-    let devices = devices::follow(Arc::clone(&reconciler), netlink.clone());
-    let machine = Machine {
-        config,
-        reconciler,
-        netlink,
-        metrics,
-    };
+pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
+    let outwards = outwards::follow(Arc::clone(&egress), netlink.clone());
+    let duties = egress.duty.subscribe();
+    let devices = devices::follow(Arc::clone(&egress), netlink.clone());
+    let machine = Machine { egress, netlink };
     tokio::select! {
         () = devices => {}
         () = outwards => {}

@@ -8,6 +8,7 @@ pub(super) mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -17,7 +18,7 @@ use rtnetlink::Handle;
 use tracing::warn;
 
 use crate::base::ticks;
-use crate::contract::node::Node;
+use crate::egress::EgressFeature;
 use crate::netlink;
 
 /// Interval at which devices and addresses are looked at.
@@ -90,8 +91,8 @@ struct State {
 }
 
 /// Follows the node's duty as a gateway. Does not end.
-pub(super) async fn follow(node: Node, netlink: Handle) {
-    let mut duties = node.reconciler.egress.duty.subscribe();
+pub(super) async fn follow(egress: Arc<EgressFeature>, netlink: Handle) {
+    let mut duties = egress.duty.subscribe();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut state = State::default();
     let (mut is_busy, mut told) = (true, false);
@@ -105,18 +106,25 @@ pub(super) async fn follow(node: Node, netlink: Handle) {
             .borrow_and_update()
             .as_ref()
             .map(|duty| duty.is_gateway);
-        let egress = &node.reconciler.egress;
         // It stays in use, too, until the machine has given its addresses up. The machine would otherwise reset connections that
         // the next gateway is about to continue.
         let is_on = is_gateway
             .filter(|is_gateway| *is_gateway || egress.lock().taken.is_empty())
             .map(|is_gateway| is_gateway && egress.may_be_fast());
         let kept = match is_on {
-            Some(true) => state.keep(&node, &netlink).await,
-            Some(false) => state.stop(&node),
+            Some(true) => state.keep(&egress, &netlink).await,
+            Some(false) => state.stop(&egress),
             // On other nodes, the question would only load a module of the kernel.
-            None if node.maps.sources.is_empty().is_ok_and(|is_empty| is_empty) => Ok(()),
-            None => state.yield_to_ipsec(&node).map(drop),
+            None if egress
+                .node
+                .maps
+                .sources
+                .is_empty()
+                .is_ok_and(|is_empty| is_empty) =>
+            {
+                Ok(())
+            }
+            None => state.yield_to_ipsec(&egress).map(drop),
         };
         is_busy = is_on != Some(false) || kept.is_err();
         match kept {
@@ -132,10 +140,9 @@ pub(super) async fn follow(node: Node, netlink: Handle) {
 }
 
 impl State {
-    async fn keep(&mut self, node: &Node, netlink: &Handle) -> anyhow::Result<()> {
-        let egress = &node.reconciler.egress;
+    async fn keep(&mut self, egress: &EgressFeature, netlink: &Handle) -> anyhow::Result<()> {
         egress.set_fast(true)?;
-        if self.yield_to_ipsec(node)? {
+        if self.yield_to_ipsec(egress)? {
             return Ok(());
         }
         let ports = egress.source_ports();
@@ -149,43 +156,49 @@ impl State {
         if self.noted.is_none_or(|at| at.elapsed() >= NOTED_EVERY) {
             tokio::task::block_in_place(|| -> anyhow::Result<()> {
                 Ok(entries::leave_to_netfilter(
-                    &node.maps,
+                    &egress.node.maps,
                     &netlink::translations()?,
                 )?)
             })?;
             self.noted = Some(Instant::now());
         }
-        let sources = offer(node, netlink).await?.sources();
+        let sources = offer(egress, netlink).await?.sources();
         if self.written.as_ref() != Some(&sources) {
             if self.written.is_none() {
                 self.used.extend(addresses(
-                    node.maps.sources.entries()?.iter().map(|(_, value)| value),
+                    egress
+                        .node
+                        .maps
+                        .sources
+                        .entries()?
+                        .iter()
+                        .map(|(_, value)| value),
                 ));
             }
             self.used.extend(addresses(sources.values()));
             self.written = None;
-            node.maps.sources.replace_all(&sources)?;
+            egress.node.maps.sources.replace_all(&sources)?;
             self.written = Some(sources);
-            node.metrics.egress.sources.set(self.count());
+            egress.metrics.fast_sources.set(self.count());
         }
-        self.forget_lost(node, netlink).await
+        self.forget_lost(egress, netlink).await
     }
 
     /// Withdraws if the host has IPsec policies, because the programs send past them, in clear. Returns whether it has some.
-    fn yield_to_ipsec(&mut self, node: &Node) -> anyhow::Result<bool> {
+    fn yield_to_ipsec(&mut self, egress: &EgressFeature) -> anyhow::Result<bool> {
         let has_policies =
-            netlink::has_ipsec_policies().inspect_err(|_| self.offer_nothing(node))?;
+            netlink::has_ipsec_policies().inspect_err(|_| self.offer_nothing(egress))?;
         if has_policies {
-            self.withdraw(node)?;
+            self.withdraw(egress)?;
         }
         Ok(has_policies)
     }
 
     /// Leaves new connections to netfilter until the next look. Open ones go on.
-    fn offer_nothing(&mut self, node: &Node) {
+    fn offer_nothing(&mut self, egress: &EgressFeature) {
         self.written = None;
         // The caller reports a fault already, and tries again.
-        let _ = node.maps.sources.replace_all(&BTreeMap::new());
+        let _ = egress.node.maps.sources.replace_all(&BTreeMap::new());
     }
 
     fn count(&self) -> i64 {
@@ -194,7 +207,11 @@ impl State {
     }
 
     /// Ends connections under addresses that the machine has lost, as netfilter does.
-    async fn forget_lost(&mut self, node: &Node, netlink: &Handle) -> anyhow::Result<()> {
+    async fn forget_lost(
+        &mut self,
+        egress: &EgressFeature,
+        netlink: &Handle,
+    ) -> anyhow::Result<()> {
         let mut lost = self.used.clone();
         for ip in addresses(self.written.iter().flat_map(BTreeMap::values)) {
             lost.remove(&ip);
@@ -206,28 +223,30 @@ impl State {
             lost.remove(&held.ip);
         }
         if !lost.is_empty() {
-            tokio::task::block_in_place(|| entries::forget(&node.maps, |ip| lost.contains(&ip)))?;
+            tokio::task::block_in_place(|| {
+                entries::forget(&egress.node.maps, |ip| lost.contains(&ip))
+            })?;
             self.used.retain(|ip| !lost.contains(ip));
         }
         Ok(())
     }
 
-    fn stop(&mut self, node: &Node) -> anyhow::Result<()> {
-        self.withdraw(node)?;
-        Ok(node.reconciler.egress.set_fast(false)?)
+    fn stop(&mut self, egress: &EgressFeature) -> anyhow::Result<()> {
+        self.withdraw(egress)?;
+        Ok(egress.set_fast(false)?)
     }
 
     /// Ends the programs' connections, and leaves new ones to netfilter.
-    fn withdraw(&mut self, node: &Node) -> anyhow::Result<()> {
+    fn withdraw(&mut self, egress: &EgressFeature) -> anyhow::Result<()> {
         // An earlier run may have been a gateway.
-        if !self.used.is_empty() || !node.maps.sources.is_empty()? {
+        if !self.used.is_empty() || !egress.node.maps.sources.is_empty()? {
             tokio::task::block_in_place(|| -> anyhow::Result<()> {
-                node.maps.sources.replace_all(&BTreeMap::new())?;
-                Ok(entries::forget(&node.maps, |_| true)?)
+                egress.node.maps.sources.replace_all(&BTreeMap::new())?;
+                Ok(entries::forget(&egress.node.maps, |_| true)?)
             })?;
         }
         *self = Self::default();
-        node.metrics.egress.sources.set(0);
+        egress.metrics.fast_sources.set(0);
         Ok(())
     }
 }
@@ -236,17 +255,17 @@ fn addresses<'a>(sources: impl Iterator<Item = &'a SourceValue>) -> impl Iterato
     sources.map(|source| tables::ip(&source.address))
 }
 
-async fn offer(node: &Node, netlink: &Handle) -> anyhow::Result<Offer> {
+async fn offer(egress: &EgressFeature, netlink: &Handle) -> anyhow::Result<Offer> {
     let mut devices = BTreeMap::new();
-    let indexes = node.signals.gateway_devices.borrow().clone();
+    let indexes = egress.gateway_devices.borrow().clone();
     for index in indexes {
         devices.insert(index, netlink::addresses(netlink, index).await?);
     }
     let ports = std::fs::read_to_string(SOCKET_PORTS).context(SOCKET_PORTS)?;
     let first_port = ports.split_whitespace().next();
     let first_port = first_port.and_then(|port| port.parse::<u16>().ok());
-    let packet_bytes = node.signals.underlay.borrow().pod_mtu;
-    let inner = node.reconciler.egress.lock();
+    let packet_bytes = egress.node.signals.underlay.borrow().pod_mtu;
+    let inner = egress.lock();
     Ok(Offer {
         devices,
         numbers: inner.service.numbers.clone(),

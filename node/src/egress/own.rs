@@ -15,12 +15,12 @@ use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
-use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
-use crate::contract::node::Node;
+use crate::dns::config::Dns;
+use crate::egress::EgressFeature;
 use crate::endpoints::is_machine;
 use crate::kernel::host::HOST_DEVICE;
 use crate::netlink::{self, Route, Table, Tracked};
@@ -42,13 +42,9 @@ struct Written {
 }
 
 /// Follows the policies until the drain. The machine itself is among the `endpoints`.
-pub async fn run(
-    node: Node,
-    mut endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
-    netlink: Handle,
-    drain: Drain,
-) {
-    let mut entries = node.reconciler.egress.written.subscribe();
+pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
+    let mut endpoints = egress.node.pods.clone();
+    let mut entries = egress.written.subscribe();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut written = Written::default();
     let mut ways = Ways::default();
@@ -63,17 +59,17 @@ pub async fn run(
             _ = looks.tick() => false,
         };
         let own = endpoints.borrow().iter().find(|of| is_machine(of)).cloned();
-        let has_looked = &node.signals.has_own_egress;
+        let has_looked = &egress.has_own_egress;
         let Some(own) = own else {
             has_looked.send_replace(true);
             continue;
         };
         if has_news {
-            ways = Ways::of(own.identity, &node.reconciler.egress.lock().entries);
+            ways = Ways::of(own.identity, &egress.lock().entries);
         }
-        let kept = keep(&node, &netlink, &own, &ways, &mut written).await;
+        let kept = keep(&egress, &netlink, &own, &ways, &mut written).await;
         has_looked.send_replace(true);
-        node.metrics.egress.own_fault.set(kept.is_err().into());
+        egress.metrics.own_fault.set(kept.is_err().into());
         let fault = kept.err().map(|error| format!("{error:#}"));
         let fault = fault.unwrap_or_default();
         if fault != last_fault {
@@ -93,7 +89,7 @@ pub async fn run(
 
 /// Writes what differs from the wanted state, or is gone.
 async fn keep(
-    node: &Node,
+    egress: &EgressFeature,
     netlink: &Handle,
     own: &StoredEndpoint,
     ways: &Ways,
@@ -115,24 +111,24 @@ async fn keep(
         };
         return Ok(());
     }
-    let has_programs = node.signals.reduced.borrow().is_none();
+    let has_programs = egress.node.signals.reduced.borrow().is_none();
     // Without the routes the table drops what it marks, so it is written in any case.
     let routed = match has_programs {
         true => keep_routes(netlink, own).await,
         false => Ok(()),
     };
-    let nodes = other_nodes(node);
+    let nodes = other_nodes(egress);
     if nodes.is_none() && netlink::has_table(TABLE)? {
         // The table of an earlier run knows more.
         return routed;
     }
-    let numbers = node.reconciler.egress.lock().service.numbers.clone();
+    let numbers = egress.lock().service.numbers.clone();
     let rules = ways.table(&Machine {
         device: has_programs.then_some(HOST_DEVICE),
         addresses: &own.addresses,
         numbers: &numbers,
         nodes: &nodes.unwrap_or_default(),
-        resolvers: dns::machines_resolvers(&node.config.dns).as_ref(),
+        resolvers: dns::machines_resolvers(&egress.node.config.section::<Dns>()).as_ref(),
         own_marks: &[CONTROL_MARK, encryption::MARK, PROBE_MARK],
     });
     if written.rules.as_ref() != Some(&rules) || !netlink::has_table(TABLE)? {
@@ -164,8 +160,8 @@ fn forget_others(ways: &Ways) -> anyhow::Result<()> {
 }
 
 /// Returns the addresses of the other nodes; `None` until they have been listed.
-fn other_nodes(node: &Node) -> Option<BTreeSet<IpNetwork>> {
-    let model = node.reconciler.model();
+fn other_nodes(egress: &EgressFeature) -> Option<BTreeSet<IpNetwork>> {
+    let model = egress.node.reconciler.model();
     let all = model
         .as_ref()
         .filter(|model| model.is_listed())?

@@ -18,9 +18,7 @@ use tracing::{info, warn};
 
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
-use crate::contract::node::Node;
-use crate::contract::reconciler::Reconciler;
-use crate::contract::signals::Signals;
+use crate::egress::EgressFeature;
 use crate::kernel::mesh_echo::MeshEcho;
 
 /// Interval at which due requests are sent.
@@ -29,26 +27,19 @@ const TICK: Duration = Duration::from_millis(TICK_MS);
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Asks until the drain.
-pub async fn run(node: Node, endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>, drain: Drain) {
-    let Node {
-        config,
-        reconciler,
-        signals,
-        ..
-    } = node;
-    let interval_ms = config.node_probe_interval_ms;
+pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
+    let interval_ms = egress.node.config.node_probe_interval_ms;
     let echo = if interval_ms > 0 {
         // The task that asks all nodes warns of families that do not work.
         MeshEcho::open(|_, _| ())
     } else {
         MeshEcho::closed()
     };
-    let mut gone = signals.gone_nodes.subscribe();
+    let mut gone = egress.liveness.gone_nodes.subscribe();
     let mut task = Task {
         core: Reachability::of_gateways(interval_ms, rand::random()),
-        reconciler,
-        signals,
-        endpoints,
+        endpoints: egress.node.pods.clone(),
+        egress,
         started: Instant::now(),
         has_targets: false,
         published: Doubts::default(),
@@ -63,7 +54,7 @@ pub async fn run(node: Node, endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>
             () = drain.draining() => return,
             Some(sequence) = echo.answer() => task.take(sequence),
             _ = asks.tick(), if task.has_targets => task.ask(&echo),
-            Ok(()) = gone.changed() => task.reconciler.egress.ask_for_sweep(),
+            Ok(()) = gone.changed() => task.egress.ask_for_sweep(),
             () = refreshes.tick() => task.refresh(),
         }
     }
@@ -71,8 +62,7 @@ pub async fn run(node: Node, endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>
 
 struct Task {
     core: Reachability,
-    reconciler: Arc<Reconciler>,
-    signals: Arc<Signals>,
+    egress: Arc<EgressFeature>,
     endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
     started: Instant,
     has_targets: bool,
@@ -91,19 +81,19 @@ impl Task {
 
     /// Reads the present gateways if a pod of this node needs one.
     fn refresh(&mut self) {
-        let egress = &self.reconciler.egress;
+        let egress = &self.egress;
         let is_needed = {
             let endpoints = self.endpoints.borrow();
             egress.selects(endpoints.iter().map(|endpoint| endpoint.identity))
         };
-        let (targets, gone) = match self.reconciler.model().as_ref() {
+        let (targets, gone) = match self.egress.node.reconciler.model().as_ref() {
             Some(model) if model.is_listed() => {
                 let targets = if is_needed {
                     model.gateway_targets()
                 } else {
                     Vec::new()
                 };
-                let gone = self.signals.gone_nodes.borrow();
+                let gone = self.egress.liveness.gone_nodes.borrow();
                 let mut indexes = HashSet::new();
                 for (name, policy) in model.egress_policies() {
                     for gateway in &policy.status.gateways {
@@ -134,7 +124,7 @@ impl Task {
 
     fn ask(&mut self, echo: &MeshEcho) {
         let now_ms = self.now_ms();
-        let own = self.signals.own_pod_cidrs();
+        let own = self.egress.node.signals.own_pod_cidrs();
         for probe in self.core.poll(now_ms) {
             echo.ask(probe.address, probe.sequence, own);
         }
@@ -146,7 +136,7 @@ impl Task {
     /// Makes new connections follow the findings.
     fn publish(&mut self) {
         let doubts = self.core.doubts();
-        let is_news = match self.reconciler.model().as_mut() {
+        let is_news = match self.egress.node.reconciler.model().as_mut() {
             Some(model) => model.set_gateway_doubts(doubts.clone()),
             None => false,
         };
@@ -163,7 +153,7 @@ impl Task {
         self.published = doubts;
         if is_news {
             // The task that follows the records retries what fails.
-            tokio::task::block_in_place(|| self.reconciler.round());
+            tokio::task::block_in_place(|| self.egress.node.reconciler.round());
         }
     }
 }
@@ -204,8 +194,7 @@ mod tests {
             assert!(fixture.reconciler.round());
             let mut task = Task {
                 core: Reachability::of_gateways(INTERVAL_MS_DEFAULT, 7),
-                reconciler: Arc::clone(&fixture.reconciler),
-                signals: Arc::clone(&fixture.signals),
+                egress: Arc::clone(&fixture.egress),
                 endpoints: watch::channel(Arc::default()).1,
                 started: Instant::now(),
                 has_targets: true,

@@ -33,8 +33,8 @@ impl Limits {
             return;
         }
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        metrics.scarce.set(count(shares.scarce()));
-        metrics.greedy.set(count(greedy.len()));
+        metrics.ports_scarce.set(count(shares.scarce()));
+        metrics.pods_limited.set(count(greedy.len()));
         match netlink::commit(rules::greedy(&greedy)).await {
             Ok(()) => self.has_failed = false,
             // The table may be missing for a moment.
@@ -65,7 +65,7 @@ mod tests {
             netlink::commit(rules::table(&Table::default()))
                 .await
                 .unwrap();
-            let metrics = EgressMetrics::default();
+            let metrics = EgressMetrics::register(&mut Default::default());
             let (mut shares, mut limits) = (Shares::default(), Limits::default());
             let ends: [(IpAddr, SocketAddr); 2] = [
                 ([10, 1, 1, 4].into(), ([203, 0, 113, 9], 443).into()),
@@ -99,7 +99,10 @@ mod tests {
             ] {
                 assert!(text.contains(pod), "{text}");
             }
-            assert_eq!((metrics.scarce.get(), metrics.greedy.get()), (2, 2));
+            assert_eq!(
+                (metrics.ports_scarce.get(), metrics.pods_limited.get()),
+                (2, 2)
+            );
             // Other rules of the gateway take nothing from this.
             netlink::commit(rules::table(&Table::default()))
                 .await
@@ -112,7 +115,10 @@ mod tests {
             }
             limits.follow(&shares, PORTS, &metrics).await;
             assert!(!ruleset().contains("10.1.1.4"));
-            assert_eq!((metrics.scarce.get(), metrics.greedy.get()), (0, 0));
+            assert_eq!(
+                (metrics.ports_scarce.get(), metrics.pods_limited.get()),
+                (0, 0)
+            );
         });
     }
 }

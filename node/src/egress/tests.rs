@@ -8,14 +8,20 @@ use clustermesh_ebpf::abi::{
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName};
 use clustermesh_node_core::policy::{PolicyName, Subject};
+use std::sync::Arc;
 
 use super::machine::Machine;
 use super::*;
-use crate::base::config::Config;
+use crate::contract::feature::Feature as _;
 use crate::fixture::Fixture;
 use crate::netlink::test_support::in_own_namespace;
 
 pub(super) const BILLING: u32 = 65_537;
+
+/// Opens the feature as another run would find it in the same kernel and state directory.
+fn again(fixture: &Fixture) -> EgressFeature {
+    EgressFeature::take_over(fixture.node.clone(), fixture.egress.metrics.clone()).unwrap()
+}
 
 pub(super) fn tell(fixture: &Fixture, change: Change) {
     fixture.reconciler.model().as_mut().unwrap().apply(change);
@@ -140,7 +146,7 @@ async fn a_dead_gateway_is_left_for_the_next_one_and_without_any_nothing_leaves(
         let value = entry(&fixture);
         let open = (value.flags & EGRESS_OPEN != 0).then_some(value.node_index);
         assert_eq!(open, expected);
-        let is_closed = fixture.metrics.egress.closed.get() == 1;
+        let is_closed = fixture.egress.metrics.policies_without_gateway.get() == 1;
         assert_eq!(is_closed, expected.is_none());
     }
 }
@@ -159,14 +165,12 @@ async fn this_node_is_a_gateway_once_its_host_translates() {
     tell_all(&fixture, &["n1"]);
     assert!(fixture.reconciler.round());
     assert_eq!(entry(&fixture).flags, 0);
-    let egress = &fixture.reconciler.egress;
+    let egress = &fixture.egress;
     let duty = egress.duty.borrow().clone().unwrap();
     assert!(duty.is_gateway);
     let machine = Machine {
-        config: Arc::clone(&fixture.config),
-        reconciler: Arc::clone(&fixture.reconciler),
+        egress: Arc::clone(&fixture.egress),
         netlink: netlink::connect().unwrap(),
-        metrics: fixture.metrics.clone(),
     };
     clustermesh_egress_gw::Machine::set_ready(&machine, &duty, true);
     let value = entry(&fixture);
@@ -188,7 +192,7 @@ async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
     let fixture = Fixture::new("");
     let address: IpAddr = "198.51.100.7".parse().unwrap();
     tell_shared(&fixture, address);
-    let egress = &fixture.reconciler.egress;
+    let egress = &fixture.egress;
     let given = || -> Vec<IpAddr> {
         assert!(fixture.reconciler.round());
         let duty = egress.duty.borrow().clone().unwrap();
@@ -213,13 +217,11 @@ async fn a_gateway_that_is_cut_off_gives_up_shared_addresses_of_policies_that_a_
     tell_all(&fixture, &["n1"]);
     tell_shared(&fixture, address);
     assert!(fixture.reconciler.round());
-    let egress = &fixture.reconciler.egress;
+    let egress = &fixture.egress;
     let duty = || egress.duty.borrow().clone().unwrap();
     let machine = Machine {
-        config: Arc::clone(&fixture.config),
-        reconciler: Arc::clone(&fixture.reconciler),
+        egress: Arc::clone(&fixture.egress),
         netlink: netlink::connect().unwrap(),
-        metrics: fixture.metrics.clone(),
     };
     clustermesh_egress_gw::Machine::set_ready(&machine, &duty(), true);
     assert_ne!(entry(&fixture).flags & EGRESS_SERVED, 0);
@@ -250,7 +252,7 @@ async fn a_new_store_takes_no_duty_from_the_programs_of_an_earlier_layout() {
     }
     let duty = || {
         assert!(fixture.reconciler.round());
-        fixture.reconciler.egress.duty.borrow().clone()
+        fixture.egress.duty.borrow().clone()
     };
     assert!(duty().is_none());
     fixture.know_all();
@@ -283,9 +285,7 @@ fn flow(protocol: u8, gateway: u32, group: u32) -> (ConnectionKey, ConnectionVal
 #[test]
 fn a_gateway_gives_up_what_it_has_taken_and_nothing_else() {
     let fixture = Fixture::new("");
-    let config = Arc::clone(&fixture.config);
-    let reconciler = Arc::clone(&fixture.reconciler);
-    let metrics = fixture.metrics.clone();
+    let egress = Arc::clone(&fixture.egress);
     in_own_namespace(async move {
         let ip = |line: &str| {
             let mut ip = std::process::Command::new("ip");
@@ -298,10 +298,8 @@ fn a_gateway_gives_up_what_it_has_taken_and_nothing_else() {
         ip("address add 198.51.100.6/24 dev out");
         let netlink = netlink::connect().unwrap();
         let machine = Machine {
-            config,
-            reconciler,
+            egress,
             netlink: netlink.clone(),
-            metrics,
         };
         let wanted = [6, 7, 8].map(|number| IpAddr::from([198, 51, 100, number]));
         let take = |wanted| clustermesh_egress_gw::Machine::take(&machine, wanted);
@@ -332,10 +330,9 @@ fn a_cloud_assigns_addresses_and_takes_them_back() {
     let mut install = std::process::Command::new("install");
     let installed = install.args(["-m", "700"]).args([&text, &hook]).status();
     assert!(installed.unwrap().success());
-    let mut config = Config::clone(&fixture.config);
-    config.egress.hook = hook;
-    let reconciler = Arc::clone(&fixture.reconciler);
-    let metrics = fixture.metrics.clone();
+    let mut egress = again(&fixture);
+    egress.config.hook = hook;
+    let egress = Arc::new(egress);
     in_own_namespace(async move {
         let ip = |line: &str| {
             let mut ip = std::process::Command::new("ip");
@@ -346,10 +343,8 @@ fn a_cloud_assigns_addresses_and_takes_them_back() {
         ip("link set out up");
         ip("address add 198.51.100.1/24 dev out");
         let machine = Machine {
-            config: Arc::new(config),
-            reconciler,
+            egress,
             netlink: netlink::connect().unwrap(),
-            metrics,
         };
         let [first, second] = [7, 8].map(|number| IpAddr::from([198, 51, 100, number]));
         let take = |wanted| clustermesh_egress_gw::Machine::take(&machine, wanted);
@@ -385,7 +380,7 @@ async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
         found.sort_unstable();
         found
     };
-    let egress = &fixture.reconciler.egress;
+    let egress = &fixture.egress;
     egress.ask_for_sweep();
     egress.sweep(&HashSet::new()).unwrap();
     assert_eq!(have_ways(), [(PROTOCOL_TCP, true), (UDP, true)]);
@@ -406,13 +401,13 @@ async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_tells_the_others_what_it_cannot_do_and_that_it_is_drained() {
     let fixture = Fixture::new("");
-    let egress = &fixture.reconciler.egress;
-    let told = || fixture.signals.egress.borrow().clone();
+    let egress = &fixture.egress;
+    let told = || fixture.egress.report.borrow().clone();
     assert_eq!(told(), None);
     egress.set_draining(true);
     assert!(told().unwrap().drains);
     // The next run reports the same.
-    assert!(fixture.egress().is_draining());
+    assert!(again(&fixture).is_draining());
     egress.set_draining(false);
     egress.set_faults(Faults {
         policies: [("shop/billing".to_owned(), "no route".to_owned())].into(),
@@ -477,7 +472,7 @@ async fn after_a_boot_without_records_selected_pods_are_closed() {
     let held = entry(&fixture);
     assert_eq!(held.flags, EGRESS_OPEN);
     // Only the process ends; the kernel's entries stay.
-    drop(fixture.egress());
+    drop(again(&fixture));
     assert_eq!(entry(&fixture), held);
     let keys: Vec<_> = fixture
         .maps
@@ -488,6 +483,6 @@ async fn after_a_boot_without_records_selected_pods_are_closed() {
         .map(|(key, _)| key)
         .collect();
     fixture.maps.egress.delete(&keys).unwrap();
-    drop(fixture.egress());
+    drop(again(&fixture));
     assert_eq!(entry(&fixture).flags, 0);
 }

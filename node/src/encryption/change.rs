@@ -329,7 +329,7 @@ impl KeyChange {
         );
         // The programs learn of the device before the record is written, because other nodes send to it as soon as they
         // read the record.
-        self.handles.node.signals.wireguard_changes.send_replace(());
+        self.handles.signals.changed.send_replace(());
     }
 
     /// Makes the next key the present one for this run. [`Self::end_change`] removes what is left of the old one.
@@ -384,7 +384,7 @@ impl KeyChange {
                         epoch,
                         device, "key rotation finished; the old key is removed"
                     );
-                    self.handles.node.signals.wireguard_changes.send_replace(());
+                    self.handles.signals.changed.send_replace(());
                 }
             }
         }

@@ -46,7 +46,12 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 
 /// Relays for others and uses relays, as the configuration says, until the drain.
 /// `encryption` has the WireGuard devices; `None` = nothing is encrypted.
-pub async fn run(node: Node, encryption: Option<Arc<Encryption>>, drain: Drain) {
+pub async fn run(
+    node: Node,
+    encryption: Option<Arc<Encryption>>,
+    metrics: RelayMetrics,
+    drain: Drain,
+) {
     let config = Arc::clone(&node.config);
     let Some(certificates) = config.client().tls else {
         return;
@@ -54,8 +59,9 @@ pub async fn run(node: Node, encryption: Option<Arc<Encryption>>, drain: Drain) 
     if let Some(address) = config.relay.listen() {
         match ServerTls::load(certificates.clone()) {
             Ok(tls) => {
-                let served = server::serve(address, tls, node.clone(), drain.clone());
-                tokio::spawn(served);
+                let served =
+                    server::serve(address, tls, node.clone(), metrics.clone(), drain.clone());
+                drain.spawn_finite("relay-server", served);
             }
             Err(error) => error!(%error, "this node does not relay for others"),
         }
@@ -67,7 +73,7 @@ pub async fn run(node: Node, encryption: Option<Arc<Encryption>>, drain: Drain) 
         return leave_relays(&encryption, &config.cluster, &drain).await;
     }
     match ClientTls::load(certificates) {
-        Ok(tls) => follow(&node, encryption, &tls, &drain).await,
+        Ok(tls) => follow(&node, encryption, &tls, &metrics, &drain).await,
         Err(error) => error!(%error, "this node uses no relay"),
     }
 }
@@ -108,7 +114,13 @@ fn relay_port(peer: &RelayablePeer) -> Option<u16> {
 }
 
 /// Keeps the connections to all relays, and decides for each node of the cluster whether to use them.
-async fn follow(node: &Node, encryption: Arc<Encryption>, tls: &ClientTls, drain: &Drain) {
+async fn follow(
+    node: &Node,
+    encryption: Arc<Encryption>,
+    tls: &ClientTls,
+    metrics: &RelayMetrics,
+    drain: &Drain,
+) {
     let config = &node.config;
     let room = Room::new(WAITING_BYTES_MAX);
     let servers = config.relay.servers.iter();
@@ -118,8 +130,7 @@ async fn follow(node: &Node, encryption: Arc<Encryption>, tls: &ClientTls, drain
             (Arc::new(link), queue)
         })
         .unzip();
-    let metrics = node.metrics.relay.clone();
-    let ends = Ends::new(links.clone(), Arc::clone(&encryption), metrics);
+    let ends = Ends::new(links.clone(), Arc::clone(&encryption), metrics.clone());
     let ends = Arc::new(ends);
     // The connections end with this function.
     let mut connections = JoinSet::new();
@@ -145,7 +156,7 @@ async fn follow(node: &Node, encryption: Arc<Encryption>, tls: &ClientTls, drain
             () = drain.draining() => return,
         }
         let relayed = tokio::task::block_in_place(|| follower.look(&config.cluster));
-        node.metrics.relay.peers.set(relayed);
+        metrics.peers.set(relayed);
     }
 }
 

@@ -14,8 +14,9 @@ use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::{KeylessNode, Protection, WireguardPeer, WireguardState};
 
 use super::handshakes::Handshakes;
+use super::metrics::DeviceMetrics;
 use crate::base::config::encryption::Encryption as Settings;
-use crate::base::metrics::{EncryptionMetrics, Labels};
+use crate::base::metrics::Labels;
 
 /// Devices renew sessions every two minutes while there is traffic. A session older than this has ended
 /// (`REJECT_AFTER_TIME` of the protocol).
@@ -289,7 +290,7 @@ impl Report {
     }
 
     /// Updates the metrics.
-    pub fn publish(&self, metrics: &EncryptionMetrics) {
+    pub fn publish(&self, metrics: &DeviceMetrics) {
         let (statuses, now) = (self.statuses(), Instant::now());
         let gauge = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         for peer in &self.peers {
@@ -305,17 +306,20 @@ impl Report {
             let age = self.handshakes.age(&key, now);
             let age = age.map_or(-1, |age| i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
             metrics
-                .received_bytes
+                .peer_received_bytes
                 .get_or_create(&labels)
                 .set(gauge(status.rx_bytes));
             metrics
-                .sent_bytes
+                .peer_sent_bytes
                 .get_or_create(&labels)
                 .set(gauge(status.tx_bytes));
-            metrics.handshake_age.get_or_create(&labels).set(age);
+            metrics
+                .peer_last_handshake_seconds
+                .get_or_create(&labels)
+                .set(age);
             for (family, number) in [
-                (&metrics.handshakes, status.handshakes),
-                (&metrics.errors, status.errors),
+                (&metrics.peer_handshakes, status.handshakes),
+                (&metrics.peer_errors, status.errors),
             ] {
                 if let Some(number) = number {
                     family.get_or_create(&labels).set(gauge(number));

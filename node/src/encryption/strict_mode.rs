@@ -18,9 +18,13 @@ use tracing::{error, info, warn};
 use crate::base::metrics::label;
 use crate::base::state::{NodeFacts, StateError};
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
-use crate::contract::reconciler::{RETRY_AFTER, write};
+use crate::contract::reconciler::RETRY_AFTER;
+use crate::kernel::maps::write;
 
+/// The prefixes of earlier runs.
+pub(super) const MESH_FILE: &str = "mesh.json";
 /// Changes of records within this time are handled together.
 const GATHER: Duration = Duration::from_millis(200);
 /// Interval at which prefixes that are about to expire are checked.
@@ -56,7 +60,7 @@ impl MeshGuard {
         if !node.config.encryption.strict {
             return Ok(None);
         }
-        let stored = node.files.mesh_prefixes()?;
+        let stored = node.files.read::<Vec<_>>(MESH_FILE)?;
         let inner = Inner {
             has_learnt: stored.is_some(),
             // An empty list must be stored, too, because it shows that the prefixes are known.
@@ -133,22 +137,17 @@ impl MeshGuard {
 
     /// Learns the prefixes that the records name now. Returns true if the kernel and the state folder must follow.
     fn learn(&self, now_ms: u64) -> bool {
-        let mut guard = self.node.reconciler.model();
-        let Some(model) = guard.as_mut() else {
+        let guard = self.node.reconciler.model();
+        let Some(model) = guard.as_ref() else {
             return false;
         };
         let mut inner = self.lock();
-        let has_news = model.take_mesh_changed();
         if !model.is_listed() {
             return false;
         }
         // An attacker who cuts the node off from the records must not make it forget prefixes.
         if !*self.node.signals.connected.borrow() {
             inner.prefixes.restart_grace(now_ms);
-        }
-        if !has_news && !inner.prefixes.has_absent() {
-            // The last attempt may not have stored everything.
-            return !inner.is_stored;
         }
         let named = model.mesh_prefixes();
         let is_complete = |cluster: &str| model.is_complete(cluster);
@@ -169,7 +168,7 @@ impl MeshGuard {
 
     fn store(&self) -> Result<(), StateError> {
         let prefixes: Vec<_> = self.lock().prefixes.iter().cloned().collect();
-        self.node.files.store_mesh_prefixes(&prefixes)?;
+        self.node.files.write(MESH_FILE, &prefixes)?;
         let mut inner = self.lock();
         inner.is_stored = true;
         inner.has_learnt = true;
@@ -195,11 +194,9 @@ impl MeshGuard {
 pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
     let started = Instant::now();
     let Node {
-        reconciler,
-        metrics,
-        ..
+        inputs, metrics, ..
     } = &guard.node;
-    let mut changes = reconciler.mesh_changes.subscribe();
+    let mut changes = inputs.subscribe(&[Topic::Mesh]);
     let mut looks = ticks::every(LOOK_EVERY);
     let mut last_fault = String::new();
     loop {
@@ -230,7 +227,7 @@ pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
                     .get_or_create(&label("map", "mesh"))
                     .inc();
                 tokio::time::sleep(RETRY_AFTER).await;
-                reconciler.mesh_changes.send_replace(());
+                changes.mark_changed();
             }
         }
     }
@@ -240,6 +237,8 @@ pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
 mod tests {
     use clustermesh_ebpf::abi::{MESH_LISTED, MESH_NODES, MESH_PODS, MESH_VIRTUAL};
     use clustermesh_node_core::encryption::mesh_prefixes::{MESH_PREFIX_GRACE_MS, mesh_key};
+
+    use clustermesh_node_core::encryption::mesh_prefixes::MeshPrefix;
 
     use super::*;
     use crate::fixture::Fixture;
@@ -318,7 +317,11 @@ mod tests {
         assert!(flags(&fixture, "10.1.2.0/24").is_some());
         guard.follow(3 * MESH_PREFIX_GRACE_MS).unwrap();
         assert_eq!(flags(&fixture, "10.1.2.0/24"), None);
-        let stored = fixture.files.mesh_prefixes().unwrap().unwrap();
+        let stored = fixture
+            .files
+            .read::<Vec<MeshPrefix>>(MESH_FILE)
+            .unwrap()
+            .unwrap();
         assert!(stored.is_empty(), "{stored:?}");
     }
 

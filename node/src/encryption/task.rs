@@ -17,6 +17,7 @@ use super::handles::Handles;
 use super::warnings::{self, Kind, Warnings};
 use super::{link, peers};
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 
 /// Interval of rounds when no record changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ const GATHER: Duration = Duration::from_millis(10);
 
 /// Keeps the devices in step with the records until the drain.
 pub async fn run(handles: Handles, drain: Drain) {
-    let mut changes = handles.node.reconciler.node_changes.subscribe();
+    let mut changes = handles.node.inputs.subscribe(&[Topic::Nodes]);
     let mut underlay = handles.node.signals.underlay.subscribe();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut task = Task {
@@ -70,7 +71,7 @@ struct Task {
 impl Task {
     /// Reports the outcome of the last round in metric, status and log. Each fault is logged once.
     fn note_fault(&mut self, fault: Option<String>) {
-        let metric = &self.handles.node.metrics.encryption_fault;
+        let metric = &self.handles.faults.encryption_fault;
         metric.set(i64::from(fault.is_some()));
         let fault = fault.unwrap_or_default();
         if fault == self.last_fault {
@@ -112,7 +113,7 @@ impl Task {
             ),
             (
                 Kind::Unguarded,
-                warnings::unguarded(&self.handles.node.signals.unguarded.borrow()),
+                warnings::unguarded(&self.handles.signals.unguarded.borrow()),
             ),
         ];
         {
@@ -138,7 +139,7 @@ impl Task {
             }
         }
         let texts = self.warnings.texts();
-        let metric = &self.handles.node.metrics.encryption_warnings;
+        let metric = &self.handles.faults.encryption_warnings;
         metric.set(i64::try_from(texts.len()).unwrap_or(i64::MAX));
         self.handles.encryption.lock().report.warnings = texts;
     }
@@ -148,7 +149,7 @@ impl Task {
         let summary = self.handles.encryption.report().summary();
         if summary != self.told_server {
             self.told_server = summary;
-            self.handles.node.reconciler.applied.send_modify(|_| ());
+            self.handles.node.inputs.report_again();
         }
     }
 
@@ -188,7 +189,7 @@ impl Task {
         self.handles
             .encryption
             .report()
-            .publish(&self.handles.node.metrics.encryption);
+            .publish(&self.handles.metrics);
         let is_news = match self.handles.node.reconciler.model().as_mut() {
             Some(model) if *model.wireguard() != state => {
                 model.set_wireguard(state);
@@ -229,7 +230,7 @@ impl Task {
                 "peers of the WireGuard devices changed"
             );
         }
-        self.handles.node.metrics.encryption.clear_peers();
+        self.handles.metrics.clear_peers();
         self.configured = Some((wanted.to_vec(), is_settled));
         Ok(())
     }
@@ -302,8 +303,8 @@ impl Task {
         }
         self.configured = None;
         // The programs learn of the device first, because peers answer as soon as the device knows them.
-        let mut known = self.handles.node.signals.announcements.subscribe();
-        self.handles.node.signals.wireguard_changes.send_replace(());
+        let mut known = self.handles.signals.attached.subscribe();
+        self.handles.signals.changed.send_replace(());
         let _ = tokio::time::timeout(PROGRAMS_WAIT, known.changed()).await;
         Ok(())
     }

@@ -1,28 +1,22 @@
-//! Readiness of local pods' ports. Probes check the ports, and run the checks that services declare. Pods that have
-//! ended are removed from the services of this node.
+//! Readiness of local pods' ports. Probes check the ports, and run the checks that services declare.
 
 mod own_check;
 mod probe;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_api::v1::PortReadiness;
-use clustermesh_node_core::endpoints::readiness::{
-    Job, LocalEndpoint, Look, PortHealth, Probes, Wanted, wanted,
-};
+use clustermesh_node_core::endpoints::readiness::{Job, Look, PortHealth, Probes, Wanted};
 use clustermesh_node_core::records::PROTOCOL_UDP;
-use clustermesh_node_core::records::{WorkloadDeclaration, WorkloadName};
 use clustermesh_process::Drain;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tracing::warn;
 
 use crate::base::state::StoredEndpoint;
-use crate::contract::reconciler::Reconciler;
-use crate::endpoints::Endpoints;
 use crate::kernel::sockets::Visitor;
 use own_check::Objection;
 pub use own_check::run as run_own_check;
@@ -114,7 +108,16 @@ impl Prober {
         judged.into_iter().flat_map(|(_, ports)| ports).collect()
     }
 
-    fn set_targets(&self, targets: Wanted) {
+    /// Replaces the pods in whose namespaces probes look for sockets.
+    pub fn set_pods(&self, pods: &[StoredEndpoint]) {
+        let addresses = pods
+            .iter()
+            .flat_map(|pod| pod.addresses.iter().map(|ip| (*ip, pod.netns.clone())));
+        *self.namespaces() = addresses.collect();
+    }
+
+    /// Replaces the ports to probe.
+    pub fn set_targets(&self, targets: Wanted) {
         let now = self.now_ms();
         self.probes().set_targets(targets, now);
         self.targets_changed.notify_one();
@@ -163,74 +166,9 @@ pub fn port_readiness(ports: &[PortHealth]) -> Vec<PortReadiness> {
         .collect()
 }
 
-/// Returns the ports to probe, by the present endpoints, workloads and services; `None` until the records have been
-/// listed.
-fn wanted_targets(reconciler: &Reconciler, endpoints: &Endpoints) -> Option<Wanted> {
-    let endpoints = endpoints.watch().borrow().clone();
-    let model = reconciler.model();
-    let model = model.as_ref().filter(|model| model.is_listed())?;
-    let locals: Vec<(WorkloadName, &WorkloadDeclaration, &[IpAddr])> = endpoints
-        .iter()
-        .filter_map(|endpoint| {
-            let name = WorkloadName {
-                namespace: endpoint.namespace.as_str().into(),
-                name: endpoint.name.as_str().into(),
-            };
-            let declaration = model.workload(&name)?;
-            Some((name, declaration, endpoint.addresses.as_slice()))
-        })
-        .collect();
-    let services: Vec<_> = model.declared_services().collect();
-    Some(wanted(
-        locals
-            .iter()
-            .map(|(workload, declaration, addresses)| LocalEndpoint {
-                workload,
-                declaration,
-                addresses,
-            }),
-        services.iter().copied(),
-    ))
-}
-
-/// Removes pods that have ended from this node's services. The server tells the other nodes, but may be away.
-fn drop_ended(reconciler: &Reconciler, present: &[StoredEndpoint]) {
-    let addresses = present.iter().flat_map(|endpoint| &endpoint.addresses);
-    let attached: HashSet<IpAddr> = addresses.copied().collect();
-    let is_news = match reconciler.model().as_mut() {
-        Some(model) => model.set_attached(attached),
-        None => false,
-    };
-    if is_news {
-        // The task that follows the records retries what fails.
-        tokio::task::block_in_place(|| reconciler.round());
-    }
-}
-
 /// Probes until the drain.
-pub async fn run(
-    prober: Arc<Prober>,
-    reconciler: Arc<Reconciler>,
-    endpoints: Arc<Endpoints>,
-    drain: Drain,
-) {
-    let refresh = || {
-        let present = endpoints.watch().borrow().clone();
-        let addresses = present.iter().flat_map(|endpoint| {
-            let addresses = endpoint.addresses.iter();
-            addresses.map(|address| (*address, endpoint.netns.clone()))
-        });
-        *prober.namespaces() = addresses.collect();
-        drop_ended(&reconciler, &present);
-        if let Some(targets) = wanted_targets(&reconciler, &endpoints) {
-            prober.set_targets(targets);
-        }
-    };
+pub async fn run(prober: Arc<Prober>, drain: Drain) {
     let [ports, declared] = [(); 2].map(|()| Arc::new(Semaphore::new(PROBES_RUNNING_MAX)));
-    let mut endpoint_changes = endpoints.watch();
-    let mut service_changes = reconciler.service_changes.subscribe();
-    // The records may have been listed before this task began.
-    refresh();
     loop {
         let due = {
             let now = prober.now_ms();
@@ -258,123 +196,7 @@ pub async fn run(
         tokio::select! {
             () = until => {}
             () = prober.targets_changed.notified() => {}
-            changed = endpoint_changes.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                refresh();
-            }
-            Ok(()) = service_changes.changed() => refresh(),
             () = drain.draining() => return,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use clustermesh_node_core::change::Change;
-    use clustermesh_node_core::records::PROTOCOL_TCP;
-    use clustermesh_node_core::records::{ServiceDeclaration, ServiceName, ServicePort};
-    use tokio::net::TcpListener;
-
-    use super::*;
-    use crate::base::state::StoredEndpoints;
-    use crate::fixture::{Fixture, stored_pod};
-
-    const ADDRESS: Ipv4Addr = Ipv4Addr::LOCALHOST;
-    const WAIT: Duration = Duration::from_secs(30);
-
-    fn endpoint() -> StoredEndpoints {
-        let endpoint = StoredEndpoint {
-            addresses: vec![ADDRESS.into()],
-            ..stored_pod("cart-0")
-        };
-        StoredEndpoints {
-            endpoints: vec![endpoint],
-            ..StoredEndpoints::default()
-        }
-    }
-
-    fn apply(fixture: &Fixture, change: Change) {
-        fixture.reconciler.model().as_mut().unwrap().apply(change);
-        fixture.reconciler.round();
-    }
-
-    fn workload() -> Change {
-        Change::Workload {
-            workload: WorkloadName {
-                namespace: "shop".into(),
-                name: "cart-0".into(),
-            },
-            declaration: Some(Box::new(WorkloadDeclaration {
-                labels: [("app".to_owned(), "cart".to_owned())].into(),
-                identity: Some(70_000),
-            })),
-        }
-    }
-
-    fn service(port: u16) -> Change {
-        Change::Service {
-            service: ServiceName {
-                namespace: "shop".into(),
-                name: "cart".into(),
-            },
-            declaration: Some(Box::new(ServiceDeclaration {
-                ports: vec![ServicePort {
-                    name: "".into(),
-                    protocol: PROTOCOL_TCP,
-                    port: 80,
-                    target_port: port,
-                }],
-                selector: [("app".to_owned(), "cart".to_owned())].into(),
-                ..ServiceDeclaration::default()
-            })),
-        }
-    }
-
-    async fn until_readiness_is(prober: &Prober, port: u16, expected: bool) {
-        let known = async {
-            loop {
-                let ports = prober.ports_of(ADDRESS.into());
-                if let [known] = &ports[..]
-                    && (known.target.port, known.is_ready) == (port, expected)
-                {
-                    return;
-                }
-                prober.changed.notified().await;
-            }
-        };
-        tokio::time::timeout(WAIT, known).await.unwrap();
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn ports_are_probed_whether_they_were_known_before_or_are_learnt_from_a_round() {
-        let fixture = Fixture::new("");
-        let endpoints = fixture.endpoints(&endpoint());
-        let listener = TcpListener::bind((ADDRESS, 0)).await.unwrap();
-        let open = listener.local_addr().unwrap().port();
-        // These records exist before the first probe.
-        apply(&fixture, workload());
-        apply(&fixture, service(open));
-        let prober = Arc::new(Prober::new(100));
-        let (_trigger, drain) = clustermesh_process::drain();
-        tokio::spawn(run(
-            Arc::clone(&prober),
-            Arc::clone(&fixture.reconciler),
-            endpoints,
-            drain,
-        ));
-        until_readiness_is(&prober, open, true).await;
-        let closed = {
-            let other = TcpListener::bind((ADDRESS, 0)).await.unwrap();
-            other.local_addr().unwrap().port()
-        };
-        apply(&fixture, service(closed));
-        until_readiness_is(&prober, closed, false).await;
-        drop(listener);
-        apply(&fixture, service(open));
-        until_readiness_is(&prober, open, false).await;
     }
 }

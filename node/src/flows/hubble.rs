@@ -27,6 +27,7 @@ use clustermesh_ebpf::abi::IDENTITY_WORLD;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_observer::{OutsideNames, Seen, dns_words};
 use clustermesh_process::{Drain, ServerTls};
+use prometheus_client::metrics::counter::Counter;
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::UnixListenerStream;
@@ -34,11 +35,13 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tracing::{error, warn};
 
+use crate::base::metrics::{Counters, metrics};
 use crate::base::root_socket::listen_for_root;
-use crate::base::state::StoredEndpoint;
 use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
+use crate::flows::config::Hubble;
 use crate::flows::{EveryPacket, Flows};
+use crate::policy::PolicyFeature;
 
 use disk::Disk;
 pub(crate) use export::{Export, Lines};
@@ -57,6 +60,19 @@ const CLIENTS_MAX: usize = 16;
 /// Limit of clients that watch nodes at once.
 const RELAYS_MAX: usize = 16;
 
+/// Directory of the history, in the state directory.
+pub(super) const HISTORY_DIR: &str = "flows";
+
+metrics! {
+    /// Metrics of the delivery of flows.
+    pub struct ExportMetrics in "clustermesh_node" {
+        /// Flow records that the agent was too slow to keep for Hubble's clients
+        lost_flows: Counter,
+        /// Flows sent to the collector in `hubble.otlp`, by whether it has taken them
+        sent_flows: Counters,
+    }
+}
+
 /// Everything that recording and serving flows needs.
 pub struct Handles {
     /// This node. Its records have the names of remote pods, labels of identities, and other nodes.
@@ -65,8 +81,10 @@ pub struct Handles {
     pub flows: Flows,
     /// The server, which knows the pods that the records leave out.
     pub client: Client,
-    /// The node's own pods.
-    pub endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
+    /// Marks the flows that audit mode would drop.
+    pub policy: Arc<PolicyFeature>,
+    /// Counts flows that are lost or exported.
+    pub metrics: ExportMetrics,
     /// Names of outside addresses, as the resolver learns them.
     pub outside: Outside,
     /// Sums of the flows, for the session.
@@ -122,7 +140,7 @@ impl Outside {
 }
 
 /// The bound socket, and the recorder, which already receives records.
-pub struct Hubble {
+pub struct Server {
     listener: UnixListener,
     tls: Option<ServerTls>,
     recorder: Recorder,
@@ -132,7 +150,7 @@ pub struct Hubble {
     observer: Arc<Observer>,
 }
 
-impl Hubble {
+impl Server {
     /// Reads the flows of earlier runs, makes the kernel programs write records, and binds the socket, for root only.
     ///
     /// # Errors
@@ -142,26 +160,33 @@ impl Hubble {
             config,
             signals,
             reconciler,
-            metrics,
+            inputs,
+            pods,
             ..
         } = handles.node;
-        let socket = std::path::absolute(config.hubble_socket()).context("hubble.socket")?;
+        let socket = std::path::absolute(config.section::<Hubble>().socket(&config.run_dir))
+            .context("hubble.socket")?;
         let listener = listen_for_root(&socket)?;
         let tls = match config.client().tls {
-            Some(paths) if config.hubble.port != 0 => Some(ServerTls::load(paths)?),
-            None if config.hubble.port != 0 => {
+            Some(paths) if config.section::<Hubble>().port != 0 => Some(ServerTls::load(paths)?),
+            None if config.section::<Hubble>().port != 0 => {
                 warn!("without [server.tls] Hubble's clients reach this node by its socket only");
                 None
             }
             _ => None,
         };
-        let (disk, history) = Disk::open(config.flows_dir(), config.hubble.flows_kept);
+        let (disk, history) = Disk::open(
+            config.state_dir.join(HISTORY_DIR),
+            config.section::<Hubble>().flows_kept,
+        );
         let observer = Arc::new(Observer {
             node_name: format!("{}/{}", config.cluster, config.node),
             socket,
             has_port: tls.is_some(),
             reconciler,
             signals,
+            inputs,
+            policy: handles.policy,
             history: Mutex::new(history),
             news: watch::Sender::new(()),
             clients: Arc::new(Semaphore::new(CLIENTS_MAX)),
@@ -170,27 +195,27 @@ impl Hubble {
             drain: handles.drain,
             config,
         });
-        let otlp = match observer.config.hubble.otlp.as_str() {
+        let otlp = match observer.config.section::<Hubble>().otlp.as_str() {
             "" => None,
             url => {
-                let sent = metrics.sent_flows.clone();
+                let sent = handles.metrics.sent_flows.clone();
                 let otlp = Otlp::new(url, &observer.node_name, sent);
                 Some(otlp.context("hubble.otlp")?)
             }
         };
-        let is_exact = observer.config.hubble.repeat_seconds == 0;
+        let is_exact = observer.config.section::<Hubble>().repeat_seconds == 0;
         let every_packet = is_exact.then(|| handles.flows.every_packet()).transpose()?;
         let records = handles.flows.listen()?;
         let recorder = Recorder::new(
             Arc::clone(&observer),
             records,
-            handles.endpoints,
+            pods,
             Names {
                 outside: handles.outside,
                 remote_pods: RemotePods::new(handles.client),
             },
             handles.summary,
-            metrics,
+            handles.metrics.lost_flows,
         );
         Ok(Self {
             listener,
@@ -208,7 +233,7 @@ impl Hubble {
         let observer = self.observer;
         let recorded = tokio::spawn(self.recorder.run());
         tokio::spawn(self.disk.follow(Arc::clone(&observer), recorded));
-        if let Some(export) = Export::of(&observer.config.hubble) {
+        if let Some(export) = Export::of(&observer.config.section::<Hubble>()) {
             tokio::spawn(export.run(Arc::clone(&observer)));
         }
         if let Some(otlp) = self.otlp {

@@ -11,8 +11,10 @@ use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
 use clustermesh_process::Drain;
 use tracing::{info, warn};
 
+use super::metrics::HealthMetrics;
 use crate::base::metrics::node_labels;
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::kernel::mesh_echo::MeshEcho;
 
@@ -73,23 +75,21 @@ impl Paths {
 }
 
 /// Probes until the drain. Leaves its findings in `paths`.
-pub async fn run(node: Node, paths: Arc<Paths>, drain: Drain) {
+pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, drain: Drain) {
     let seconds = node.config.path_probe_seconds;
-    if seconds == 0 {
-        return;
-    }
     let echo = MeshEcho::open(|v6, error| {
         warn!(%error, v6, "paths to other nodes are not probed over this family");
     });
     let mut prober = Prober {
         node,
+        metrics,
         paths,
         next_sequence: rand::random(),
         waiting: HashMap::new(),
         started: Instant::now(),
         confirm_every_ms: u64::from(seconds) * 1_000,
     };
-    let mut changes = prober.node.reconciler.node_changes.subscribe();
+    let mut changes = prober.node.inputs.subscribe(&[Topic::Nodes]);
     let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut send_at = Instant::now();
     loop {
@@ -114,6 +114,7 @@ pub async fn run(node: Node, paths: Arc<Paths>, drain: Drain) {
 
 struct Prober {
     node: Node,
+    metrics: HealthMetrics,
     paths: Arc<Paths>,
     next_sequence: u16,
     /// Paths by the sequence numbers of their probes; at most [`ATTEMPTS_MAX`] for each path.
@@ -179,8 +180,8 @@ impl Prober {
                 self.waiting.remove(sequence);
             }
             let labels = node_labels(&cluster, &node);
-            self.node.metrics.path_mtu.remove(&labels);
-            self.node.metrics.path_black_hole.remove(&labels);
+            self.metrics.path_mtu_bytes.remove(&labels);
+            self.metrics.path_black_hole.remove(&labels);
             if let Some(model) = self.node.reconciler.model().as_mut() {
                 model.forget_path_mtu(&cluster, &node);
             }
@@ -269,11 +270,14 @@ impl Prober {
     }
 
     fn show(&self, cluster: &str, node: &str, path: &Path, was_black_hole: bool) {
-        let metrics = &self.node.metrics;
+        let metrics = &self.metrics;
         let labels = node_labels(cluster, node);
         let (bytes, most) = (path.mtu.usable_bytes(), path.mtu.most_bytes());
         let is_black_hole = path.mtu.is_black_hole();
-        metrics.path_mtu.get_or_create(&labels).set(bytes.into());
+        metrics
+            .path_mtu_bytes
+            .get_or_create(&labels)
+            .set(bytes.into());
         let hole = metrics.path_black_hole.get_or_create(&labels);
         hole.set(is_black_hole.into());
         if is_black_hole == was_black_hole {
@@ -314,6 +318,7 @@ mod tests {
     fn prober(fixture: &Fixture) -> Prober {
         Prober {
             node: fixture.node.clone(),
+            metrics: fixture.health.metrics.clone(),
             paths: Arc::default(),
             next_sequence: u16::MAX,
             waiting: HashMap::new(),
@@ -360,7 +365,7 @@ mod tests {
         assert!(narrow_bytes(&fixture).is_empty());
         let labels = node_labels("a", "n2");
         let hole = |fixture: &Fixture| {
-            let metrics = &fixture.metrics;
+            let metrics = &fixture.health.metrics;
             metrics.path_black_hole.get_or_create(&labels).get()
         };
         let mut now_ms = 10_000;
@@ -424,7 +429,7 @@ mod tests {
         assert_eq!(left, ["n3"]);
         let paths = prober.paths.statuses();
         assert_eq!((paths.len(), &*paths[0].node), (1, "n3"));
-        let metric = &fixture.metrics.path_mtu;
+        let metric = &fixture.health.metrics.path_mtu_bytes;
         assert!(metric.get(&node_labels("a", "n2")).is_none());
         assert!(metric.get(&node_labels("a", "n3")).is_some());
     }

@@ -15,14 +15,15 @@ use clustermesh_node_core::health::reachability::knocks::Knock;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
+use super::metrics::HealthMetrics;
 use crate::base::metrics::node_labels;
 use crate::base::ticks;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
-use crate::contract::signals::Signals;
 use crate::kernel::mesh_echo::{MeshEcho, leads_into_the_mesh};
 use crate::kernel::sockets::half_open;
 
@@ -51,28 +52,39 @@ const OUTCOMES_WAITING_MAX: usize = 64;
 /// A node, and whether it has refused a connection.
 type KnockOutcome = (NodeName, Option<bool>);
 
-/// Asks until the drain.
-pub async fn run(node: Node, drain: Drain) {
+/// Nodes that have answered echo requests.
+pub(super) const KNOWN_NODES_FILE: &str = "known-nodes.json";
+
+/// The verdicts on other nodes. Clones share them.
+#[derive(Clone, Default)]
+pub struct Liveness {
+    /// Nodes that no longer answer echo requests on the path of pods' packets.
+    pub dead_nodes: watch::Sender<DeadNodes>,
+    /// Those of them that have been silent for so long that nothing should wait for them.
+    pub gone_nodes: watch::Sender<DeadNodes>,
+}
+
+/// Probes until the drain.
+pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: Drain) {
     let interval_ms = node.config.node_probe_interval_ms;
-    if interval_ms == 0 {
-        return;
-    }
     let echo = MeshEcho::open(|v6, error| {
         warn!(%error, v6, "cannot ask other nodes for echoes over this family; dead ones keep their backends");
     });
-    let known = node.files.known_nodes().unwrap_or_else(|error| {
+    let known = node.files.read_or_default(KNOWN_NODES_FILE).unwrap_or_else(|error| {
         warn!(
             %error,
             "cannot read which nodes have answered before; a node that is silent from now on may not count as dead"
         );
         Vec::new()
     });
-    let mut changes = node.reconciler.node_changes.subscribe();
-    let mut applied = node.reconciler.applied.subscribe();
+    let mut changes = node.inputs.subscribe(&[Topic::Nodes]);
+    let mut applied = node.inputs.subscribe(&[Topic::Records]);
     let (knocked, mut outcomes) = mpsc::channel(OUTCOMES_WAITING_MAX);
     let mut task = Task {
         core: Reachability::new(interval_ms, rand::random(), known),
         node,
+        liveness,
+        metrics,
         started: Instant::now(),
         unstored: None,
         refresh_from: Instant::now(),
@@ -104,13 +116,13 @@ pub async fn run(node: Node, drain: Drain) {
 /// Returns the report for the server; `None` if this node asks no other one. `interval_ms` says how often it does.
 pub fn report(
     interval_ms: u64,
-    signals: &Signals,
+    liveness: &Liveness,
     reconciler: &Reconciler,
 ) -> Option<ReachabilityReport> {
     if interval_ms == 0 {
         return None;
     }
-    let dead = signals.dead_nodes.borrow().clone();
+    let dead = liveness.dead_nodes.borrow().clone();
     if dead.is_empty() {
         return Some(ReachabilityReport::default());
     }
@@ -143,6 +155,8 @@ pub fn report(
 
 struct Task {
     node: Node,
+    liveness: Liveness,
+    metrics: HealthMetrics,
     core: Reachability,
     started: Instant,
     /// Time since which there is a change that is not stored.
@@ -180,7 +194,7 @@ impl Task {
         // The model may have been replaced.
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
-        self.node.signals.gone_nodes.send_if_modified(|held| {
+        self.liveness.gone_nodes.send_if_modified(|held| {
             let is_news = *held != gone;
             *held = gone;
             is_news
@@ -229,18 +243,18 @@ impl Task {
             // The task that follows the records retries what fails.
             tokio::task::block_in_place(|| self.node.reconciler.round());
         }
-        let before = self.node.signals.dead_nodes.borrow().clone();
+        let before = self.liveness.dead_nodes.borrow().clone();
         if dead == before {
             return;
         }
         self.say(&before, &dead);
-        self.node.signals.dead_nodes.send_replace(dead);
+        self.liveness.dead_nodes.send_replace(dead);
         // This makes the session send its report.
-        self.node.reconciler.applied.send_modify(|_| ());
+        self.node.inputs.report_again();
     }
 
     fn say(&self, before: &DeadNodes, dead: &DeadNodes) {
-        let metric = &self.node.metrics.dead_nodes;
+        let metric = &self.metrics.dead_nodes;
         let new: Vec<_> = dead
             .iter()
             .filter(|(c, n)| !before.contains(c, n))
@@ -272,7 +286,8 @@ impl Task {
             return;
         }
         let known = self.core.known();
-        let stored = tokio::task::block_in_place(|| self.node.files.store_known_nodes(&known));
+        let stored =
+            tokio::task::block_in_place(|| self.node.files.write(KNOWN_NODES_FILE, &known));
         if let Err(error) = stored {
             warn!(
                 %error,
@@ -314,10 +329,12 @@ mod tests {
     use crate::fixture::Fixture;
 
     fn task(fixture: &Fixture) -> Task {
-        let known = fixture.files.known_nodes().unwrap();
+        let known = fixture.files.read_or_default(KNOWN_NODES_FILE).unwrap();
         Task {
             core: Reachability::new(300, 7, known),
             node: fixture.node.clone(),
+            liveness: fixture.health.liveness.clone(),
+            metrics: fixture.health.metrics.clone(),
             started: Instant::now(),
             unstored: None,
             refresh_from: Instant::now(),
@@ -346,9 +363,9 @@ mod tests {
             assert!(now_ms < 60_000);
         }
         task.publish();
-        let dead = fixture.signals.dead_nodes.borrow().clone();
+        let dead = fixture.health.liveness.dead_nodes.borrow().clone();
         assert_eq!(dead.iter().collect::<Vec<_>>(), [("a", "n2")]);
-        let told = |interval_ms| report(interval_ms, &fixture.signals, &fixture.reconciler);
+        let told = |interval_ms| report(interval_ms, &fixture.health.liveness, &fixture.reconciler);
         assert_eq!(told(0), None);
         let told = told(300).unwrap();
         let [of] = &told.dead[..] else {
@@ -356,7 +373,7 @@ mod tests {
         };
         assert_eq!((of.dead_total, of.nodes_total), (1, 2));
         assert_eq!(of.nodes, ["n2"]);
-        let metric = &fixture.metrics.dead_nodes;
+        let metric = &fixture.health.metrics.dead_nodes;
         assert!(metric.get(&node_labels("a", "n2")).is_some());
         task.unstored = Some(Instant::now());
         task.store();
@@ -365,7 +382,7 @@ mod tests {
         assert!(next.core.dead().contains("a", "n2"));
         fixture.remove_node(2);
         task.refresh();
-        assert!(fixture.signals.dead_nodes.borrow().is_empty());
+        assert!(fixture.health.liveness.dead_nodes.borrow().is_empty());
         assert!(metric.get(&node_labels("a", "n2")).is_none());
     }
 

@@ -13,10 +13,8 @@ use tracing::warn;
 
 use crate::base::config::{Config, Routing};
 use crate::base::privileges;
-use crate::contract::signals::Signals;
 use crate::kernel::host;
 use crate::netlink;
-use crate::policy::PolicyKeeper;
 
 /// Everything that a machine cannot do in this mode, each with a way round it if there is one.
 pub const MISSING: [&str; 5] = [
@@ -26,11 +24,6 @@ pub const MISSING: [&str; 5] = [
     "egress gateways: while a policy selects this machine, it does not reach that policy's destinations",
     "connections with other machines in reduced mode, if one of the two has a kernel older than Linux 5.16",
 ];
-
-/// Fault of a machine that network policies select.
-const SELECTED: &str = "network policies select this machine, and its kernel takes no programs to enforce them: it \
-     exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall judge connections and \
-     set policy_mode = \"audit\" in the agent's configuration";
 
 /// The reason for the mode if rights are missing.
 const NO_RIGHTS: &str = "this process lacks CAP_SYS_ADMIN";
@@ -58,14 +51,6 @@ pub struct Opened {
 #[must_use]
 pub fn is_expected(config: &Config) -> bool {
     config.machine.is_some() && privileges::lacks_programs()
-}
-
-/// Returns the fault if the mode is reduced and network policies select this machine.
-#[must_use]
-pub fn fault(signals: &Signals, policies: &PolicyKeeper) -> Option<String> {
-    let is_reduced = signals.reduced.borrow().is_some();
-    let is_selected = is_reduced && policies.selects_any() == Some(true);
-    is_selected.then(|| SELECTED.to_owned())
 }
 
 /// Opens the kernel state. A machine without pods gets along without programs.
@@ -147,7 +132,7 @@ mod tests {
     fn config(more: &str) -> Config {
         Config::parse(&format!(
             "node = \"vm\"\ncluster = \"a\"\n{more}\n[server]\nendpoints = [\"https://127.0.0.1:2379\"]\n"
-        ))
+        ), &[])
         .unwrap()
     }
 

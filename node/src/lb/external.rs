@@ -9,7 +9,6 @@ mod health_check;
 mod host_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue};
@@ -26,12 +25,13 @@ use tracing::{error, info, warn};
 
 use crate::base::metrics::label;
 use crate::base::state::StoredEndpoint;
+use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use health_check::HealthPorts;
 
-/// Changes within this time are handled together.
-const SETTLES: Duration = Duration::from_millis(100);
-/// Interval at which lists are compared without a change of the records, because backends of dead nodes leave them.
+/// Pause after each pass, so that further changes are handled together.
+const REST: Duration = Duration::from_millis(100);
+/// Interval of passes without a change. They retry a `healthCheckNodePort` that was taken, and failed writes.
 const COMPARED_EVERY: Duration = Duration::from_secs(5);
 
 /// The entries that services and pods need.
@@ -73,47 +73,35 @@ impl Held {
 /// Makes the kernel's entries those that the services need.
 struct Task(Node);
 
-/// Follows services and pods until the drain. Unless it `is_wanted`, removes the entries of an earlier run and returns.
-pub async fn run(
-    node: Node,
-    mut pods: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
-    is_wanted: bool,
-    drain: Drain,
-) {
-    let mut records = node.reconciler.applied.subscribe();
-    let mut services = node.reconciler.service_changes.subscribe();
+/// Follows services and pods until the drain. `is_filled` is true while the maps are those of trusted records.
+pub async fn run(node: Node, mut input: Input, is_filled: watch::Sender<bool>, drain: Drain) {
+    let mut pods = node.pods.clone();
     let mut underlay = node.signals.underlay.subscribe();
     let mut facts = node.signals.facts.subscribe();
-    let mut trusted = node.reconciler.trusted.subscribe();
     let task = Task(node);
     let mut held = None;
     let mut left_out = 0;
     let mut health = HealthPorts::default();
     loop {
+        let pass = input.begin();
         // Read first: it then holds for the records that are read next.
-        let is_trusted = *trusted.borrow_and_update();
-        let wanted = if is_wanted {
-            let pods = pods.borrow_and_update().clone();
-            task.wanted(&pods)
-        } else {
-            Some(Wanted::default())
-        };
-        if let Some(wanted) = wanted {
-            let (keeps_all, asked) = (wanted.keeps_all, wanted.health);
-            let wanted = wanted.outside;
-            let is_listed = asked.is_some();
-            if let Some(asked) = asked {
-                health.follow(asked).await;
-                if left_out != wanted.left_out {
-                    left_out = wanted.left_out;
+        let is_trusted = *task.0.reconciler.trusted.borrow();
+        let present = pods.borrow_and_update().clone();
+        if let Some(wanted) = task.wanted(&present) {
+            let is_listed = wanted.health.is_some();
+            if let Some(ports) = wanted.health {
+                health.follow(ports).await;
+                if left_out != wanted.outside.left_out {
+                    left_out = wanted.outside.left_out;
                     tell_left_out(left_out);
                 }
             }
-            match task.follow(&mut held, wanted, keeps_all, is_listed) {
-                Ok(()) if !is_wanted => return,
-                Ok(()) => {
-                    task.0.signals.is_balanced.send_replace(is_trusted);
+            match task.follow(&mut held, wanted.outside, wanted.keeps_all, is_listed) {
+                Ok(()) if is_listed => {
+                    is_filled.send_replace(is_trusted);
+                    input.finish(pass);
                 }
+                Ok(()) => {}
                 Err(error) => {
                     task.count(&error);
                     // It is unknown which entries the kernel accepted.
@@ -121,19 +109,24 @@ pub async fn run(
                 }
             }
         }
+        tokio::time::sleep(REST).await;
         tokio::select! {
             () = drain.draining() => return,
-            Ok(()) = records.changed() => {}
-            Ok(()) = services.changed() => {}
+            () = input.changed() => {}
             Ok(()) = pods.changed() => {}
             Ok(()) = underlay.changed() => {}
             Ok(()) = facts.changed() => {}
-            Ok(()) = trusted.changed() => {}
             () = tokio::time::sleep(COMPARED_EVERY) => {}
         }
-        tokio::time::sleep(SETTLES).await;
-        records.mark_unchanged();
-        services.mark_unchanged();
+    }
+}
+
+/// Removes the entries of an earlier run that replaced kube-proxy.
+pub async fn clear(node: Node) {
+    let task = Task(node);
+    while let Err(error) = task.follow(&mut None, Outside::default(), false, false) {
+        task.count(&error);
+        tokio::time::sleep(COMPARED_EVERY).await;
     }
 }
 
@@ -273,6 +266,8 @@ impl Task {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use clustermesh_ebpf::abi::{MAGLEV_ROOM, OUTSIDE_MAX, v4_mapped};
     use clustermesh_node_core::change::Change;
     use clustermesh_node_core::lb::external::HostPort;
@@ -283,8 +278,8 @@ mod tests {
     use clustermesh_process::drain;
 
     use super::*;
-    use crate::contract::reconciler::read_tables;
     use crate::fixture::{Fixture, stored_pod};
+    use crate::kernel::maps::read_tables;
 
     const TCP: u8 = 6;
 
@@ -335,6 +330,11 @@ mod tests {
         ]
     }
 
+    fn start(node: Node, drain: Drain) -> tokio::task::JoinHandle<()> {
+        let input = node.inputs.track("lb", &[]);
+        tokio::spawn(run(node, input, watch::Sender::default(), drain))
+    }
+
     /// To a service that is gone.
     fn left_way(number: u32) -> (FrontendKey, OutsideValue) {
         let [a, b, c, d] = number.to_be_bytes();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_port_is_in_the_kernel_while_it_is_wanted() {
+    async fn a_node_port_is_in_the_kernel_from_its_revision_on_while_it_is_wanted() {
         let fixture = Fixture::new("");
         fixture.signals.facts.send_replace(Some(Fixture::facts()));
         fixture.know_all();
@@ -369,18 +369,17 @@ mod tests {
         // And as many ways as there is room for.
         let ways: Vec<_> = (0..OUTSIDE_MAX).map(left_way).collect();
         fixture.maps.outside.upsert(&ways).unwrap();
-        let pods = watch::Sender::new(Arc::default());
         let (trigger, ending) = drain();
-        let task = tokio::spawn(run(fixture.node.clone(), pods.subscribe(), true, ending));
-        let held = async {
-            // The node port, and the virtual address.
-            while fixture.maps.outside.len().unwrap() != 2 {
-                tokio::time::sleep(SETTLES).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), held)
-            .await
-            .unwrap();
+        let task = start(fixture.node.clone(), ending);
+        let mut applied = fixture.inputs.applied();
+        let applied = applied.wait_for(|applied| applied.vector.get("a").is_some());
+        drop(
+            tokio::time::timeout(Duration::from_secs(60), applied)
+                .await
+                .unwrap(),
+        );
+        // The node port, and the virtual address.
+        assert_eq!(fixture.maps.outside.len().unwrap(), 2);
         let frontends = fixture.maps.frontends.entries().unwrap();
         let (service, list) = frontends.first().unwrap();
         let ways = fixture.maps.outside.entries().unwrap();
@@ -393,8 +392,7 @@ mod tests {
         task.await.unwrap();
 
         // The next run has the feature switched off.
-        let (_trigger, ending) = drain();
-        run(fixture.node.clone(), pods.subscribe(), false, ending).await;
+        clear(fixture.node.clone()).await;
         assert!(fixture.maps.outside.is_empty().unwrap());
         assert!(fixture.maps.maglev.is_empty().unwrap());
     }
@@ -416,12 +414,18 @@ mod tests {
         };
         let pods = watch::Sender::new(Arc::new(vec![pod]));
         let (_trigger, ending) = drain();
-        tokio::spawn(run(fixture.node.clone(), pods.subscribe(), true, ending));
+        start(
+            Node {
+                pods: pods.subscribe(),
+                ..fixture.node.clone()
+            },
+            ending,
+        );
         let maps = &fixture.maps;
         let held = async |count| {
             let held = async {
                 while maps.backends.len().unwrap() != count {
-                    tokio::time::sleep(SETTLES).await;
+                    tokio::time::sleep(REST).await;
                 }
             };
             let held = tokio::time::timeout(Duration::from_secs(60), held);

@@ -14,6 +14,7 @@ use clustermesh_process::Drain;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use super::metrics::LbMetrics;
 use crate::base::ticks;
 use crate::contract::node::Node;
 use crate::kernel::mesh_echo::leads_into_the_mesh;
@@ -35,17 +36,19 @@ type Outcome = (SocketAddr, Option<bool>);
 
 struct Task {
     node: Node,
+    metrics: LbMetrics,
     core: Refusals,
     started: Instant,
     looked: mpsc::Sender<Outcome>,
 }
 
 /// Follows failed connections until the drain.
-pub async fn run(node: Node, drain: Drain) {
+pub async fn run(node: Node, metrics: LbMetrics, drain: Drain) {
     // Each suspect has at most one test connection at a time.
     let (looked, mut outcomes) = mpsc::channel(SUSPECTS_MAX);
     let mut task = Task {
         node,
+        metrics,
         core: Refusals::default(),
         started: Instant::now(),
         looked,
@@ -153,7 +156,7 @@ impl Task {
     fn publish(&self) {
         let refusing: BTreeSet<SocketAddr> = self.core.refusing();
         let count = i64::try_from(refusing.len()).unwrap_or(i64::MAX);
-        self.node.metrics.refusing_backends.set(count);
+        self.metrics.refusing_backends.set(count);
         let is_news = match self.node.reconciler.model().as_mut() {
             Some(model) => model.set_refusing(&refusing),
             None => false,
@@ -199,6 +202,7 @@ mod tests {
         let (looked, _outcomes) = mpsc::channel(1);
         let mut task = Task {
             node: fixture.node.clone(),
+            metrics: fixture.lb.metrics.clone(),
             core: Refusals::default(),
             started: Instant::now(),
             looked,
@@ -217,7 +221,7 @@ mod tests {
         for _ in 0..2 {
             task.note(backend, Some(true));
         }
-        let metric = &fixture.metrics.refusing_backends;
+        let metric = &fixture.lb.metrics.refusing_backends;
         assert_eq!(metric.get(), 1);
         task.keep();
         assert!(task.core.suspects().is_empty());

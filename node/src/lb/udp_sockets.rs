@@ -14,8 +14,11 @@ use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_process::Drain;
 use tracing::{debug, info, warn};
 
+use super::metrics::LbMetrics;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
+use crate::health::Liveness;
 use crate::kernel::sockets::Visitor;
 use crate::kernel::sockets::table::ConnectedSocket;
 
@@ -32,13 +35,26 @@ const REMEMBERED_MAX: usize = TCP_CHOICES_MAX as usize / 2;
 /// The parts of the agent that a look at the sockets needs.
 struct Task {
     node: Node,
+    liveness: Liveness,
+    metrics: LbMetrics,
     /// The pods whose sockets are looked at.
     endpoints: Arc<Endpoints>,
 }
 
 /// Follows the backends of UDP services until the drain. `endpoints` are the pods whose sockets it looks at.
-pub async fn run(node: Node, endpoints: Arc<Endpoints>, drain: Drain) {
-    let task = Task { node, endpoints };
+pub async fn run(
+    node: Node,
+    endpoints: Arc<Endpoints>,
+    liveness: Liveness,
+    metrics: LbMetrics,
+    drain: Drain,
+) {
+    let task = Task {
+        node,
+        liveness,
+        metrics,
+        endpoints,
+    };
     let visitor = match Visitor::start() {
         Ok(visitor) => visitor,
         Err(error) => {
@@ -46,8 +62,8 @@ pub async fn run(node: Node, endpoints: Arc<Endpoints>, drain: Drain) {
             return;
         }
     };
-    let mut lists = task.node.reconciler.udp_changes.subscribe();
-    let mut nodes = task.node.signals.gone_nodes.subscribe();
+    let mut lists = task.node.inputs.subscribe(&[Topic::UdpBackends]);
+    let mut nodes = task.liveness.gone_nodes.subscribe();
     // Backends may have gone while no agent ran.
     lists.mark_changed();
     let mut is_told = false;
@@ -106,8 +122,7 @@ impl Task {
             });
             match ended.await {
                 Ok(()) => {
-                    self.node
-                        .metrics
+                    self.metrics
                         .ended_sockets
                         .inc_by(u64::try_from(count).unwrap_or(u64::MAX));
                     info!(
@@ -161,7 +176,7 @@ impl Task {
     }
 
     fn lost(&self, sockets: Vec<ConnectedSocket>) -> Vec<ConnectedSocket> {
-        let gone = self.node.signals.gone_nodes.borrow().clone();
+        let gone = self.liveness.gone_nodes.borrow().clone();
         let model = self.node.reconciler.model();
         let Some(model) = model.as_ref().filter(|model| model.is_settled()) else {
             return Vec::new();
@@ -197,6 +212,8 @@ mod tests {
         let fixture = Fixture::new("");
         let task = Task {
             node: fixture.node.clone(),
+            liveness: fixture.health.liveness.clone(),
+            metrics: fixture.lb.metrics.clone(),
             endpoints: fixture.endpoints(&StoredEndpoints::default()),
         };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -15,9 +15,8 @@ use clustermesh_ebpf::abi::{
 use clustermesh_process::Drain;
 use tracing::{debug, warn};
 
-use super::PolicyKeeper;
+use super::PolicyFeature;
 use crate::base::ticks;
-use crate::contract::node::Node;
 
 /// Interval of looks at all connections.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -27,14 +26,14 @@ const GONE_SECONDS: u32 = 120;
 const ENTRIES_CALM_MAX: usize = KEPT_MAX as usize / 2;
 
 /// Removes ended connections until the drain.
-pub async fn tend_connections(node: Node, drain: Drain) {
+pub async fn tend_connections(policy: Arc<PolicyFeature>, drain: Drain) {
     let mut looks = ticks::every(LOOK_EVERY);
     loop {
         tokio::select! {
             () = looks.tick() => {}
             () = drain.draining() => return,
         }
-        let keeper = Arc::clone(&node.reconciler.policies);
+        let keeper = Arc::clone(&policy);
         // There may be many.
         let removed = tokio::task::spawn_blocking(move || keeper.remove_ended()).await;
         match removed {
@@ -48,10 +47,10 @@ pub async fn tend_connections(node: Node, drain: Drain) {
     }
 }
 
-impl PolicyKeeper {
+impl PolicyFeature {
     /// Returns how many it has removed.
     fn remove_ended(&self) -> Result<usize, Error> {
-        let maps = &self.handles.maps;
+        let maps = &self.node.maps;
         let mut open = maps.kept_connections.entries()?;
         if open.is_empty() {
             return Ok(0);
@@ -217,7 +216,7 @@ mod tests {
         let kept = &fixture.maps.kept_connections;
         let all = [connection(GONE, 1, 1_000), connection(GONE, 2, 1)];
         kept.upsert(&all).unwrap();
-        let policies = &fixture.reconciler.policies;
+        let policies = &fixture.policy;
         assert_eq!(policies.remove_ended().unwrap(), 1);
         assert_eq!(kept.entries().unwrap(), all[..1]);
     }

@@ -7,22 +7,23 @@ use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{PolicyRecords, PolicyStep, Subject};
 use tracing::info;
 
-use super::{Handles, PolicyKeeper};
+use super::PolicyFeature;
 use crate::base::config::PolicyMode;
+use crate::contract::node::Node;
 use crate::kernel::host::HOST_DEVICE;
 
-impl PolicyKeeper {
+impl PolicyFeature {
     /// Lets pods of an earlier run ask for the same names as before. The kernel's maps still have their other rules.
     /// After a removal, these maps are new: then the pods that policies select get and send nothing yet.
     pub(super) fn hold_to_earlier(&self) -> anyhow::Result<()> {
-        let Handles {
-            mode,
+        let Node {
+            config,
             maps,
             files,
-            endpoints,
+            pods: endpoints,
             ..
-        } = &self.handles;
-        if *mode == PolicyMode::Audit {
+        } = &self.node;
+        if config.policy_mode == PolicyMode::Audit {
             return Ok(());
         }
         let workloads = files.workloads()?;
@@ -91,9 +92,9 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::base::state::{StoredCiliumPolicy, StoredEndpoint, StoredWorkload};
+    use crate::base::state::{StoredEndpoint, StoredWorkload};
     use crate::fixture::{Fixture, stored_pod};
-    use crate::kernel::settings::SettingsMap;
+    use crate::policy::state::{CILIUM_POLICIES_FILE, StoredCiliumPolicy};
 
     const RULE: &str = r#"{"endpointSelector":{"matchLabels":{"app":"db"}},"egress":[{"toPorts":[
         {"ports":[{"port":"53"}],"rules":{"dns":[{"matchName":"api.example.org"}]}}]}]}"#;
@@ -107,17 +108,11 @@ mod tests {
         }
     }
 
-    fn start(fixture: &Fixture, mode: PolicyMode, ip: IpAddr) -> PolicyKeeper {
-        let handles = Handles {
-            mode,
-            is_node_judged: false,
-            maps: fixture.maps.clone(),
-            settings: SettingsMap::new(fixture.maps.clone()),
-            files: Arc::clone(&fixture.files),
-            endpoints: watch::Sender::new(Arc::new(vec![pod(ip)])).subscribe(),
-            metrics: fixture.metrics.clone(),
-        };
-        PolicyKeeper::open(handles).unwrap()
+    fn start(fixture: &Fixture, mode: PolicyMode, ip: IpAddr) -> PolicyFeature {
+        let mut node = fixture.node.clone();
+        Arc::make_mut(&mut node.config).policy_mode = mode;
+        node.pods = watch::Sender::new(Arc::new(vec![pod(ip)])).subscribe();
+        PolicyFeature::take_over(node, fixture.policy.metrics.clone()).unwrap()
     }
 
     fn query(name: &str) -> Vec<u8> {
@@ -154,7 +149,7 @@ mod tests {
         let ip = IpAddr::from([10, 1, 1, 4]);
         for (mode, expected) in [(PolicyMode::Audit, true), (PolicyMode::Enforce, false)] {
             let keeper = start(&fixture, mode, ip);
-            assert!(keeper.follow(model));
+            assert!(keeper.follow(model, &mut Vec::new()));
             assert_eq!(keeper.may_ask(ip, &query("www.example.org")), expected);
         }
     }
@@ -167,7 +162,10 @@ mod tests {
             name: "db".to_owned(),
             rules: vec![serde_json::from_str(RULE).unwrap()],
         };
-        fixture.files.store_cilium_policies(&[policy]).unwrap();
+        fixture
+            .files
+            .write(CILIUM_POLICIES_FILE, &[policy])
+            .unwrap();
         let workload = StoredWorkload {
             namespace: "shop".to_owned(),
             name: "db-0".to_owned(),

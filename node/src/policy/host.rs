@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use clustermesh_nftables::{Batch, Table, TableId};
 use clustermesh_node_core::policy::{Host, PolicyRef};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, LastFault};
+use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
 use tracing::{info, warn};
 
 use crate::base::config::{Config, PolicyMode};
 use crate::base::ticks;
+use crate::contract::feature::Ports;
+use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
 use crate::contract::signals::Signals;
@@ -60,32 +63,35 @@ impl From<Wanted> for Found {
     }
 }
 
-/// Follows the policies until the drain.
-pub async fn run(node: Node, drain: Drain) {
+/// Follows the policies until the drain. `input` is `None` unless this node enforces them.
+pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drain) {
     let Node {
         config,
         signals,
         reconciler,
+        inputs,
         ..
     } = node;
-    let mut compiled = reconciler.policies.watch();
+    let mut compiled = inputs.subscribe(&[Topic::Policies]);
     let mut looks = ticks::every(LOOK_EVERY);
     let mut latest = Found::from(Wanted::Unknown);
     let mut has_left_out = false;
     let mut written = Wanted::Unknown;
-    let mut last_fault = String::new();
+    let mut last_fault = LastFault::default();
     let mut ignored = None;
     compiled.mark_changed();
     loop {
-        let is_woken = tokio::select! {
-            () = looks.tick() => false,
-            Ok(()) = compiled.changed(), if config.host_firewall && last_fault.is_empty() => true,
+        tokio::select! {
+            () = looks.tick() => {}
+            Some(()) = OptionFuture::from(input.as_mut().map(Input::changed)), if last_fault.current().is_none() => {}
             () = drain.draining() => return,
-        };
-        let has_changed = is_woken || compiled.has_changed().unwrap_or(false);
+        }
+        let pass = input.as_mut().map(Input::begin);
+        let has_changed = compiled.has_changed().unwrap_or(false);
         compiled.mark_unchanged();
-        if has_changed || latest.names_pods || latest.wanted == Wanted::Unknown {
-            latest = wanted(&config, &signals, &reconciler);
+        let is_compiled = has_changed || latest.names_pods || latest.wanted == Wanted::Unknown;
+        if is_compiled {
+            latest = wanted(&config, &signals, &reconciler, &ports);
         }
         if has_left_out != (latest.left_out > 0) {
             has_left_out = !has_left_out;
@@ -100,30 +106,31 @@ pub async fn run(node: Node, drain: Drain) {
         if !config.host_firewall && (has_changed || ignored.is_none()) {
             name_ignored(&config, &reconciler, &mut ignored);
         }
-        let kept = keep(&latest.wanted, &mut written).await;
-        let fault = kept.err().map(|error| format!("{error:#}"));
-        let fault = fault.unwrap_or_default();
-        if !fault.is_empty() {
+        if let Err(error) = keep(&latest.wanted, &mut written).await {
             looks.next_as_every(RETRY_AFTER);
-        }
-        if fault != last_fault {
-            if fault.is_empty() {
-                info!("network policies for this node are in force again");
-            } else {
+            if last_fault.raise(&error) {
                 warn!(
-                    fault,
+                    fault = last_fault.current(),
                     "cannot write the rules of network policies for this node; those of before stay; retrying"
                 );
             }
-            last_fault = fault;
+            continue;
         }
-        if is_woken {
-            tokio::time::sleep(REST_AFTER_CHANGE).await;
+        if last_fault.clear() {
+            info!("network policies for this node are in force again");
+        }
+        if let Some((input, pass)) = input.as_ref().zip(pass)
+            && latest.wanted != Wanted::Unknown
+        {
+            input.finish(pass);
+            if is_compiled {
+                tokio::time::sleep(REST_AFTER_CHANGE).await;
+            }
         }
     }
 }
 
-fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler) -> Found {
+fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler, ports: &Ports) -> Found {
     if !config.host_firewall || config.policy_mode == PolicyMode::Audit {
         return Wanted::Nothing.into();
     }
@@ -153,22 +160,11 @@ fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler) -> Found 
         .into_iter()
         .flatten()
         .collect();
-    let encryption = &config.encryption;
-    let mut tcp_ports = encryption.control_ports.clone();
-    if config.egress.copies_port != 0 {
-        tcp_ports.push(config.egress.copies_port);
-    }
-    let mut server_ports = encryption.control_ports.clone();
+    let mut server_ports = config.encryption.control_ports.clone();
     let endpoints = config.server.endpoints.iter();
     server_ports.extend(endpoints.filter_map(|url| port_of(url)));
     server_ports.sort_unstable();
     server_ports.dedup();
-    // During a change of keys, the next port is used as well.
-    let udp_ports = [
-        config.tunnel_port,
-        encryption.port,
-        encryption.port.saturating_add(1),
-    ];
     let rules = policies.host_rules(&Host {
         table: TABLE,
         cluster: &config.cluster,
@@ -177,11 +173,11 @@ fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler) -> Found 
         pods: &pods,
         mesh: &model.mesh_prefixes(),
         named_pods: &named_pods,
-        udp_ports: &udp_ports,
-        tcp_ports: &tcp_ports,
+        udp_ports: &ports.udp,
+        tcp_ports: &ports.tcp,
         relay_port: config.relay.listen().map(|address| address.port()),
         server_ports: &server_ports,
-        dns_port: config.dns.port,
+        dns_port: ports.dns,
     });
     Found {
         wanted: rules.map_or(Wanted::Nothing, Wanted::Table),

@@ -1,6 +1,6 @@
 //! Names in policies: the addresses that the node's resolver learns for them, and the names that a pod may ask for.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -8,15 +8,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clustermesh_api::manifest::CiliumName;
 use clustermesh_ebpf::abi::ConnectionKey;
 use clustermesh_ebpf::{Error, Maps};
+use clustermesh_node_core::dns::asked_name;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
     API_SERVER_NAME, Answered, KnownAddress, KnownNames, PolicyRecords, answered,
 };
+use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::PolicyKeeper;
+use super::PolicyFeature;
+use super::state::POLICY_NAMES_FILE;
 use crate::base::state::{StateError, StateFiles};
-use crate::dns::standby::{Askers, is_among, may_ask};
 use crate::kernel::host::HOST_DEVICE;
 
 /// Interval at which expired addresses are removed.
@@ -46,6 +48,27 @@ struct State {
     looked: Option<Instant>,
 }
 
+/// This node's pods, and what policies say of names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Askers {
+    /// Addresses of pods that may ask for all names.
+    pub unlimited: BTreeSet<IpAddr>,
+    /// The others, with the names that each one may ask for.
+    pub limited: BTreeMap<IpAddr, Vec<CiliumName>>,
+    /// Names whose addresses some policy allows.
+    pub allowed: Vec<CiliumName>,
+}
+
+/// Whether one of the patterns fits a name.
+pub(crate) fn is_among(patterns: &[CiliumName], name: &str) -> bool {
+    patterns.iter().any(|pattern| pattern.matches(name))
+}
+
+/// Whether a pod with these limits may send a query. The resolver answers unreadable ones with an error.
+pub(crate) fn may_ask(limits: &[CiliumName], query: &[u8]) -> bool {
+    asked_name(query).is_none_or(|name| is_among(limits, &name))
+}
+
 /// Seconds since 1970.
 pub(crate) fn now_unix_seconds() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -55,7 +78,7 @@ pub(crate) fn now_unix_seconds() -> u64 {
 impl Names {
     /// Reads the names of an earlier run, and the address of the API server, which the kubelet passes to every pod.
     pub(super) fn open(files: &StateFiles) -> Result<Self, StateError> {
-        let mut known = files.policy_names()?;
+        let mut known: Vec<KnownAddress> = files.read_or_default(POLICY_NAMES_FILE)?;
         known.retain(|known| *known.name != *API_SERVER_NAME);
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let service = variable("KUBERNETES_PORT");
@@ -117,7 +140,7 @@ impl Names {
     }
 }
 
-impl PolicyKeeper {
+impl PolicyFeature {
     /// Learns addresses from an answer before the resolver passes it on. If it returns true, a round must first bring
     /// them into the kernel, because the pod connects at once.
     pub fn hear(&self, answer: &[u8]) -> bool {
@@ -152,7 +175,7 @@ impl PolicyKeeper {
         if state.asked.is_empty() {
             return true;
         }
-        let endpoints = self.handles.endpoints.borrow();
+        let endpoints = self.node.pods.borrow();
         let pod = endpoints.iter().find(|pod| pod.addresses.contains(&client));
         let limits = pod.and_then(|pod| state.asked.get(&pod.identity));
         limits.is_none_or(|limits| may_ask(limits, query))
@@ -166,7 +189,7 @@ impl PolicyKeeper {
             allowed: state.allowed.clone(),
             ..Askers::default()
         };
-        let endpoints = self.handles.endpoints.borrow();
+        let endpoints = self.node.pods.borrow();
         for pod in endpoints
             .iter()
             .filter(|pod| pod.host_interface != HOST_DEVICE)
@@ -209,7 +232,7 @@ impl PolicyKeeper {
             state.has_new_times = false;
             state.known.addresses().collect()
         };
-        if let Err(error) = self.handles.files.store_policy_names(&known) {
+        if let Err(error) = self.node.files.write(POLICY_NAMES_FILE, &known) {
             warn!(
                 %error,
                 "cannot store the addresses of DNS names in policies; after a restart, new ones are blocked until \
@@ -226,7 +249,7 @@ impl PolicyKeeper {
             return false;
         }
         // There may be many connections: no query waits for them.
-        let used = match used(&self.handles.maps) {
+        let used = match used(&self.node.maps) {
             Ok(used) => used,
             Err(error) => {
                 warn!(%error, "cannot list open connections; outdated addresses of DNS names stay allowed");

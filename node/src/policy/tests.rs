@@ -1,14 +1,23 @@
 use clustermesh_ebpf::abi::POLICED_INGRESS;
+use std::sync::Arc;
+
 use clustermesh_node_core::change::Change;
+use clustermesh_node_core::policy::PolicyName;
 use clustermesh_node_core::policy::Rules;
 
 use super::*;
+use crate::contract::feature::Feature as _;
 use crate::fixture::Fixture;
 
 const POLICY: &str = r#"{"podSelector":{"matchLabels":{"app":"db"}},
     "ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}],"ports":[{"port":5432}]}]}"#;
 const DB: u32 = 65_537;
 const WEB: u32 = 65_538;
+
+/// Opens the policies as another run would find them in the same kernel and state directory.
+fn again(fixture: &Fixture) -> PolicyFeature {
+    PolicyFeature::take_over(fixture.node.clone(), fixture.policy.metrics.clone()).unwrap()
+}
 
 fn subject(app: &str) -> Subject {
     Subject::new("shop", [("app".to_owned(), app.to_owned())])
@@ -47,10 +56,9 @@ async fn a_pod_begins_when_the_kernel_has_its_policies_and_they_go_with_it() {
     tell_all(&fixture);
     assert!(fixture.reconciler.round());
     assert_eq!(held(&fixture), (0, 0), "no pod of this node is selected");
-    let keeper = &fixture.reconciler.policies;
+    let keeper = &fixture.policy;
     let hold = keeper.hold(DB);
-    let round = || fixture.reconciler.round();
-    keeper.admit(DB, &subject("db"), round).await.unwrap();
+    keeper.wait_enforced(DB, &subject("db")).await.unwrap();
     assert_eq!(held(&fixture), (1, 1));
     drop(hold);
     assert!(fixture.reconciler.round());
@@ -60,7 +68,7 @@ async fn a_pod_begins_when_the_kernel_has_its_policies_and_they_go_with_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn it_is_known_whether_policies_select_a_pod_of_this_node() {
     let fixture = Fixture::new("");
-    let keeper = &fixture.reconciler.policies;
+    let keeper = &fixture.policy;
     let _held = keeper.hold(DB);
     assert!(fixture.reconciler.round());
     assert_eq!(keeper.selects_any(), None, "nobody knows the pod's labels");
@@ -76,7 +84,7 @@ async fn it_is_known_whether_policies_select_a_pod_of_this_node() {
 async fn ranges_of_addresses_are_in_the_kernel_as_long_as_a_policy_names_them() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    let _held = fixture.reconciler.policies.hold(DB);
+    let _held = fixture.policy.hold(DB);
     let outside = r#"{"podSelector":{},"ingress":[{"from":[{"ipBlock":
         {"cidr":"10.0.0.0/8","except":["10.1.0.0/16"]}}]}]}"#;
     for (json, blocks, entries) in [(outside, 2, 1), (POLICY, 0, 1), (outside, 2, 1)] {
@@ -86,7 +94,7 @@ async fn ranges_of_addresses_are_in_the_kernel_as_long_as_a_policy_names_them() 
         assert_eq!(held(&fixture), (1, entries));
     }
     // Another run takes over the policies that it finds.
-    assert!(fixture.policies().lock().tables == fixture.reconciler.policies.lock().tables);
+    assert!(again(&fixture).lock().tables == fixture.policy.lock().tables);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,7 +108,7 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
         let identity = WEB + 1 + identity;
         tell(&fixture, Change::Identity { identity, subject });
     }
-    let keeper = &fixture.reconciler.policies;
+    let keeper = &fixture.policy;
     let _held = (keeper.hold(DB), keeper.hold(WEB));
     let ports: Vec<String> = (0..250)
         .map(|port| format!(r#"{{"port":{}}}"#, 1_000 + 2 * port))
@@ -128,7 +136,7 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
         faults.len() == 1 && faults[0].starts_with("shop/db: "),
         "{faults:?}"
     );
-    assert_eq!(fixture.metrics.policies_too_large.get(), 1);
+    assert_eq!(fixture.policy.metrics.policies_too_large.get(), 1);
     // With fewer ports there is room.
     tell(&fixture, rule("db", many, &ports[0]));
     assert!(fixture.reconciler.round());
@@ -145,28 +153,28 @@ async fn a_policy_for_outgoing_packets_waits_until_the_records_have_all_pods() {
         model.as_mut().unwrap().set_lacks_remote_pods(lacks);
     };
     set_lacking(true);
-    let keeper = &fixture.reconciler.policies;
+    let keeper = &fixture.policy;
     let _held = (keeper.hold(DB), keeper.hold(WEB));
     assert!(fixture.reconciler.round());
     assert_eq!(held(&fixture), (1, 1), "others do not wait");
-    assert!(!keeper.need_remote_pods());
+    assert!(!keeper.needs_remote_pods());
     let outgoing = r#"{"podSelector":{"matchLabels":{"app":"web"}},"egress":[{}]}"#;
     tell(&fixture, policy(Some(outgoing)));
     assert!(!fixture.reconciler.round());
     assert_eq!(held(&fixture), (0, 0));
-    assert!(keeper.need_remote_pods());
+    assert!(keeper.needs_remote_pods());
     set_lacking(false);
     assert!(fixture.reconciler.round());
     let policed = fixture.maps.policed.get(&WEB).unwrap().unwrap();
     assert_eq!(policed.flags & POLICED_EGRESS, POLICED_EGRESS);
-    assert!(keeper.need_remote_pods());
+    assert!(keeper.needs_remote_pods());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policies_on_trial_are_not_in_the_kernel() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    let keeper = &fixture.reconciler.policies;
+    let keeper = &fixture.policy;
     let _held = keeper.hold(DB);
     assert!(fixture.reconciler.round());
     assert_eq!(held(&fixture), (1, 1));
@@ -196,12 +204,11 @@ async fn without_records_a_pod_that_policies_select_begins_closed() {
     assert!(fixture.reconciler.round());
     // This is another run, without a server.
     *fixture.reconciler.model() = None;
-    let again = fixture.policies();
-    let round = || fixture.reconciler.round();
+    let again = again(&fixture);
     let _held = (again.hold(DB), again.hold(WEB));
-    again.admit(WEB, &subject("web"), round).await.unwrap();
+    again.wait_enforced(WEB, &subject("web")).await.unwrap();
     assert_eq!(held(&fixture), (0, 0));
-    again.admit(DB, &subject("db"), round).await.unwrap();
+    again.wait_enforced(DB, &subject("db")).await.unwrap();
     let policed = fixture.maps.policed.get(&DB).unwrap().unwrap();
     assert_eq!(policed.flags, POLICED_INGRESS);
     assert_eq!(held(&fixture), (1, 0));
@@ -211,7 +218,7 @@ async fn without_records_a_pod_that_policies_select_begins_closed() {
 async fn a_store_that_lacks_a_policy_does_not_open_its_pods() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    let keeper = &fixture.reconciler.policies;
+    let keeper = &fixture.policy;
     let _held = keeper.hold(DB);
     assert!(fixture.reconciler.round());
     assert_eq!(held(&fixture), (1, 1));
@@ -227,7 +234,7 @@ async fn a_store_that_lacks_a_policy_does_not_open_its_pods() {
     // If its owner deletes a policy, its entries do go away.
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    let _held = fixture.reconciler.policies.hold(DB);
+    let _held = fixture.policy.hold(DB);
     assert!(fixture.reconciler.round());
     tell(&fixture, policy(None));
     assert!(fixture.reconciler.round());

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::resolver;
+use clustermesh_node::dns::config::Dns;
 
 /// Folder of systemd-resolved. `resolv.conf` is a link into it.
 const FOLDER: &str = "/run/systemd/resolve";
@@ -70,7 +71,7 @@ pub async fn keep_told(config: &Config) {
     // `knows_agent` is true after the first command of `tell`, even if the others have failed.
     let mut is_told = false;
     loop {
-        if config.dns.enabled
+        if config.section::<Dns>().enabled
             && is_in_charge()
             && !(is_told && knows_agent())
             // A machine that is no member yet has no address.

@@ -23,12 +23,6 @@ impl Model {
         std::mem::take(&mut self.mesh_changed)
     }
 
-    /// As [`Model::take_mesh_changed`], for whoever only tells somebody else.
-    #[must_use]
-    pub fn has_mesh_changed(&self) -> bool {
-        self.mesh_changed
-    }
-
     /// Pod CIDRs and addresses of all other nodes of accepted clusters, those too that cannot be reached from here.
     #[must_use]
     pub fn mesh_prefixes(&self) -> BTreeSet<MeshPrefix> {

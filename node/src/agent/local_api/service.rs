@@ -22,18 +22,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::contract::node::Node;
+use crate::egress::EgressFeature;
 use crate::egress::log::open_connections;
-use crate::encryption::{Encryption, verify};
-use crate::endpoints::Endpoints;
+use crate::encryption::{Encryption, EncryptionFeature, verify};
 use crate::endpoints::readiness::{Prober, port_readiness};
-use crate::flows::{Flows, flow};
-use crate::health::path_mtu::Paths;
-use crate::kernel::reduced::{self, MISSING};
+use crate::flows::{FlowsFeature, flow};
+use crate::health::HealthFeature;
+use crate::kernel::reduced::MISSING;
+use crate::policy::PolicyFeature;
 
 /// Limit of records that wait in one stream.
 const FLOWS_IN_STREAM_MAX: usize = 256;
-/// Number of refusing backends that the status names.
-const REFUSING_NAMED_MAX: usize = 10;
 
 /// Answers people and tools: the agent's status, flows, and the state of encryption.
 pub struct AgentService {
@@ -41,35 +40,25 @@ pub struct AgentService {
     pub node: Node,
     /// How programs are attached.
     pub attach_mode: &'static str,
-    /// Local endpoints.
-    pub endpoints: Arc<Endpoints>,
     /// Readiness of their ports.
     pub prober: Arc<Prober>,
-    /// Findings about the paths to other nodes.
-    pub paths: Arc<Paths>,
-    /// Keys and devices; `None` if nothing is encrypted.
-    pub encryption: Option<Arc<Encryption>>,
+    /// Keys and devices.
+    pub encryption: Arc<EncryptionFeature>,
+    /// Paths to other nodes.
+    pub health: Arc<HealthFeature>,
+    /// Audit mode of flows.
+    pub policy: Arc<PolicyFeature>,
     /// Flow records.
-    pub flows: Flows,
+    pub flows: Arc<FlowsFeature>,
+    /// This node as a gateway.
+    pub egress: Arc<EgressFeature>,
     /// Ends streams.
     pub drain: Drain,
 }
 
 impl AgentService {
-    fn refusing_backends(&self) -> Vec<String> {
-        let model = self.node.reconciler.model();
-        let refusing = model.iter().flat_map(|model| model.refusing());
-        let said = refusing.take(REFUSING_NAMED_MAX).map(|backend| {
-            format!(
-                "{backend} refuses connections although it is reported as ready; new ones go to other backends. \
-                 Check its program, and the agent and server that report it"
-            )
-        });
-        said.collect()
-    }
-
     fn encryption(&self) -> Result<&Arc<Encryption>, Status> {
-        self.encryption.as_ref().ok_or_else(|| {
+        self.encryption.devices.as_ref().ok_or_else(|| {
             Status::failed_precondition(
                 "this node encrypts nothing: set encryption.mode in its configuration",
             )
@@ -111,15 +100,12 @@ impl Agent for AgentService {
             let entries = entries.map_err(|error| internal(&error))?;
             map_entries.insert(name.to_owned(), entries as u64);
         }
-        let applied = self.node.reconciler.applied.borrow().clone();
+        let applied = self.node.inputs.applied().borrow().clone();
         let registered = signals.registered.borrow().clone();
-        let endpoints = self.endpoints.watch().borrow().clone();
+        let endpoints = self.node.pods.borrow().clone();
         let reduced = signals.reduced.borrow().clone();
         let missing = reduced.iter().flat_map(|_| MISSING);
-        // Not below, where signals stay locked: whoever has the model may wait for one.
-        let refusing = self.refusing_backends();
-        let unenforced = reduced::fault(signals, &self.node.reconciler.policies);
-        let response = AgentStatusResponse {
+        let mut response = AgentStatusResponse {
             node: config.node.clone(),
             cluster: config.cluster.clone(),
             server_connected: *signals.connected.borrow(),
@@ -169,19 +155,18 @@ impl Agent for AgentService {
                 .flatten()
                 .map(|cidr| cidr.to_string())
                 .collect(),
-            paths: self.paths.statuses(),
             underlay_addresses: signals.underlay.borrow().address_texts(),
-            refused_records: applied.refused_records(),
-            warnings: [signals.warnings.borrow().clone(), refusing].concat(),
-            policy_faults: [
-                self.node.reconciler.policies.faults(),
-                Vec::from_iter(unenforced),
-            ]
-            .concat(),
+            refused_records: applied.refused,
+            warnings: signals.warnings.borrow().clone(),
             missing: missing.map(str::to_owned).collect(),
             reduced: reduced.unwrap_or_default(),
-            lagging_features: Vec::new(),
+            lagging_features: applied.lagging,
+            ..AgentStatusResponse::default()
         };
+        // No signal is borrowed any more: whoever has the model may wait for one.
+        for feature in self.node.features.all() {
+            feature.status(&mut response);
+        }
         Ok(Response::new(response))
     }
 
@@ -191,11 +176,11 @@ impl Agent for AgentService {
     ) -> Result<Response<EncryptionStatusResponse>, Status> {
         let config = &self.node.config;
         let settings = &config.encryption;
-        let report = self.encryption.as_ref().map(|e| e.report());
+        let report = self.encryption.devices.as_ref().map(|e| e.report());
         let mut response = report.unwrap_or_default().to_message(settings);
         response.node.clone_from(&config.node);
         response.cluster.clone_from(&config.cluster);
-        let paths = self.paths.statuses().into_iter();
+        let paths = self.health.paths.statuses().into_iter();
         response.black_holes = paths.filter(|path| path.black_hole).collect();
         for (way, value) in self.node.maps.wire_traffic().map_err(|e| internal(&e))? {
             match way {
@@ -238,7 +223,7 @@ impl Agent for AgentService {
         &self,
         request: Request<EgressDrainRequest>,
     ) -> Result<Response<EgressDrainResponse>, Status> {
-        let egress = &self.node.reconciler.egress;
+        let egress = &self.egress;
         match request.get_ref().order() {
             Order::None => {}
             Order::Drain => egress.set_draining(true),
@@ -257,10 +242,10 @@ impl Agent for AgentService {
 
     async fn flows(&self, _: Request<FlowsRequest>) -> Result<Response<Self::FlowsStream>, Status> {
         let failed = |error: anyhow::Error| Status::internal(format!("{error:#}"));
-        let every_packet = self.flows.every_packet().map_err(failed)?;
-        let mut records = self.flows.listen().map_err(failed)?;
+        let every_packet = self.flows.flows.every_packet().map_err(failed)?;
+        let mut records = self.flows.flows.listen().map_err(failed)?;
         let (sender, receiver) = mpsc::channel(FLOWS_IN_STREAM_MAX);
-        let drain = self.drain.clone();
+        let (drain, policy) = (self.drain.clone(), Arc::clone(&self.policy));
         let reconciler = Arc::clone(&self.node.reconciler);
         tokio::spawn(async move {
             let _every_packet = every_packet;
@@ -276,7 +261,7 @@ impl Agent for AgentService {
                     Ok(mut record) => {
                         connections.note_probe(&mut record);
                         let is_reply = connections.is_reply(&record);
-                        reconciler.policies.audit(&mut record, is_reply);
+                        policy.audit(&mut record, is_reply);
                         let mut flow = flow(&record, lost);
                         if let Some(attempt) = policy_attempt(&record)
                             && let Some(model) = reconciler.model().as_mut()

@@ -14,7 +14,7 @@ impl MainLoop {
     }
 
     fn is_gateway(&self) -> bool {
-        *self.node.signals.is_fast_gateway.borrow()
+        *self.handles.egress.is_fast_gateway.borrow()
     }
 
     /// Looks for devices that lead off the machine, and gives them their programs.
@@ -36,13 +36,17 @@ impl MainLoop {
             }
             // The next check tries again.
             let reasons = vec![format!("{error:#}")];
-            self.node.signals.unguarded.send_replace(reasons);
+            self.handles
+                .encryption
+                .signals
+                .unguarded
+                .send_replace(reasons);
         }
         Ok(())
     }
 
     pub(super) fn attach_to_devices(&mut self) -> anyhow::Result<()> {
-        let devices = self.handles.encryption.as_ref();
+        let devices = self.handles.encryption.devices.as_ref();
         let wireguard = devices.map_or_else(|| self.left_over.clone(), |e| e.ifindexes());
         let (is_guarded, is_gateway) = (self.is_guarded(), self.is_gateway());
         let underlay = &self.underlay.devices;
@@ -78,12 +82,16 @@ impl MainLoop {
         if is_gateway && refused.is_empty() {
             served.extend(underlay.iter().chain(&ways_in));
         }
-        self.node.signals.gateway_devices.send_replace(served);
+        self.handles.egress.gateway_devices.send_replace(served);
         if is_guarded {
             let mut reasons: Vec<String> = refused.iter().map(ToString::to_string).collect();
             let overtaken = self.lock_datapath().overtaken()?;
             reasons.extend(host::programs_before_ours(&overtaken));
-            self.node.signals.unguarded.send_replace(reasons);
+            self.handles
+                .encryption
+                .signals
+                .unguarded
+                .send_replace(reasons);
         }
         Ok(())
     }

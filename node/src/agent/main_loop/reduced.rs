@@ -15,7 +15,12 @@ impl MainLoop {
     /// Leads tunnel packets for encrypted nodes into the WireGuard devices. Until the records are `complete`, earlier ways
     /// stay.
     pub(super) async fn seal(&self, tunnels: &Tunnels, complete: bool) -> anyhow::Result<()> {
-        let devices = self.handles.encryption.as_ref().map(|e| e.ifindexes());
+        let devices = self
+            .handles
+            .encryption
+            .devices
+            .as_ref()
+            .map(|e| e.ifindexes());
         let (netlink, port) = (&self.handles.netlink, self.node.config.tunnel_port);
         host::seal(netlink, port, devices.as_deref(), tunnels, complete).await?;
         Ok(())
@@ -25,7 +30,7 @@ impl MainLoop {
     pub(super) async fn guard_tunnel(&mut self) -> anyhow::Result<()> {
         let port = self.node.config.tunnel_port;
         let is_complete = self.node.reconciler.remote_cidrs.borrow().complete;
-        let selects = self.node.reconciler.policies.selects_any();
+        let selects = self.handles.policy.selects_any();
         let wanted = match selects.filter(|_| is_complete) {
             Some(is_closed) => {
                 let nodes = self.node.maps.node_addresses.entries()?;

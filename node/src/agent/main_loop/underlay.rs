@@ -6,8 +6,8 @@ use clustermesh_ebpf::abi::{NODE_ENCRYPTED, NODE_PRESENT, is_v4_mapped};
 use tracing::{error, info};
 
 use super::MainLoop;
-use crate::contract::reconciler::read_tables;
 use crate::kernel::host::Topic;
+use crate::kernel::maps::read_tables;
 
 /// The agent follows a change of addresses once it has lasted this long, because all other nodes must learn of it.
 /// It follows other changes at once.
@@ -111,7 +111,7 @@ impl MainLoop {
             // Connections from an address that is gone get no more answers.
             self.handles.client.hang_up();
         }
-        if let (Some(guard), Some(facts)) = (&self.handles.guard, &self.facts) {
+        if let (Some(guard), Some(facts)) = (&self.handles.encryption.guard, &self.facts) {
             guard.fill(facts)?;
         }
         Ok(())

@@ -1,7 +1,9 @@
 //! The configuration file as `clustermesh-node --help` shows it.
 
-/// Help text of the configuration: first the required settings, then those with a default.
-pub const HELP: &str = r#"A small configuration:
+use super::section::SectionReader;
+
+/// First the required settings, then those with a default.
+const OWN: &str = r#"A small configuration:
   node = "w1"                  # CN of the certificate
   cluster = "c1"               # OU of the certificate
 
@@ -54,37 +56,18 @@ Settings that may stand above [server], with their defaults:
   control_ports = [2379, 2380] # of servers: nodes reach them without encryption
   strict_cidrs = []            # ranges with nothing but pods and nodes of the mesh, including unknown ones
 
-  [dns]                        # names of services in every cluster, for pods and this machine; see docs/guides/dns.md
-  enabled = true
-  port = 53                    # UDP and TCP, on the node's router addresses
-  standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is away
-  upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf
-
-  [hubble]                     # flows for `hubble observe`; see docs/guides/observability.md
-  enabled = false              # while it is on, the agent records all flows of the node
-  socket = ""                  # "" = hubble.sock in run_dir
-  port = 4244                  # TCP, for hubble-relay and others with a certificate; the same on all nodes; 0 = none
-  flows_kept = 16384           # the latest ones, in memory and in state_dir; some 30 bytes each
-  repeat_seconds = 5           # time after which an open connection is recorded again; 0 = every packet is
-  metric_pairs = 1000          # pairs of namespaces with metrics of their own; all others are counted together
-  metric_ports = 256           # the same for ports
-  export_file = ""             # flows as lines of JSON; "" = none
-  export_mb = 10               # a file of this size is renamed to export_file.1
-  export_files = 5             # files put aside that are kept
-  otlp = ""                    # OpenTelemetry collector that gets flows as logs, "http://127.0.0.1:4317"; "" = none
-
-  [egress]                     # where policies name this node as a gateway; see docs/guides/egress.md
-  log_mb = 10                  # log of connections in state_dir/egress-log, rotated at this size; 0 = no log
-  log_files = 10               # files put aside that are kept
-  hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
-  copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
-  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/guides/egress.md#ebpf-and-netfilter-snat
-
   [relay]                      # for nodes without a direct way to each other; see docs/guides/vms.md#relays
   listen = ""                  # "0.0.0.0:443": this node relays for others, TCP; "" = it does not
 
   [relay.servers]              # relays that this node uses, n1 = "relay.example.net:443" by name of the node; none
 
-  [encryption.clusters]        # exceptions from `mode` for single clusters, "on" or "off"; none
+  [encryption.clusters]        # exceptions from `mode` for single clusters, "on" or "off"; none"#;
 
-Exit codes: 0 ended in order, 1 failed, 64 bad configuration."#;
+/// Returns the help text, with the sections of features.
+#[must_use]
+pub fn help(sections: &[SectionReader]) -> String {
+    let mut parts = vec![OWN];
+    parts.extend(sections.iter().map(|section| section.help));
+    parts.push("Exit codes: 0 ended in order, 1 failed, 64 bad configuration.");
+    parts.join("\n\n")
+}

@@ -16,10 +16,10 @@ use tracing::{info, warn};
 
 use super::{ANSWER_WAIT, News, TOLD_EVERY, receive};
 use crate::base::config::Config;
-use crate::base::metrics::Metrics;
 use crate::base::ticks;
 use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
+use crate::egress::EgressFeature;
 
 /// Limit of gateways that are followed.
 const GATEWAYS_MAX: usize = 16;
@@ -32,14 +32,11 @@ struct Gateway {
 }
 
 /// Follows these gateways until the drain.
-pub async fn run(node: Node, drain: Drain) {
+pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
     let Node {
-        config,
-        reconciler,
-        metrics,
-        ..
-    } = node;
-    let has_port = config.egress.copies_port != 0;
+        config, reconciler, ..
+    } = &egress.node;
+    let has_port = egress.config.copies_port != 0;
     let Some(paths) = config.client().tls.filter(|_| has_port) else {
         return;
     };
@@ -57,7 +54,7 @@ pub async fn run(node: Node, drain: Drain) {
             () = looks.tick() => {}
             () = drain.draining() => break,
         }
-        let wanted = gateways(&config, &reconciler);
+        let wanted = gateways(config, reconciler);
         tasks.retain(|node, (gateway, task)| {
             let stays = wanted.get(node) == Some(&*gateway);
             if !stays {
@@ -73,15 +70,13 @@ pub async fn run(node: Node, drain: Drain) {
                 node: node.clone(),
                 gateway: gateway.clone(),
                 tls: tls.clone(),
-                config: Arc::clone(&config),
-                reconciler: Arc::clone(&reconciler),
-                metrics: metrics.clone(),
+                egress: Arc::clone(&egress),
             };
             tasks.insert(node, (gateway, tokio::spawn(follower.run())));
         }
-        let count = reconciler.egress.copies.forget_old();
+        let count = egress.copies.forget_old();
         let count = i64::try_from(count).unwrap_or(i64::MAX);
-        metrics.egress.copies.set(count);
+        egress.metrics.copies.set(count);
     }
     for (_, task) in tasks.values() {
         task.abort();
@@ -112,9 +107,7 @@ struct Follower {
     node: String,
     gateway: Gateway,
     tls: ClientTls,
-    config: Arc<Config>,
-    reconciler: Arc<Reconciler>,
-    metrics: Metrics,
+    egress: Arc<EgressFeature>,
 }
 
 impl Follower {
@@ -139,9 +132,9 @@ impl Follower {
 
     /// Takes the gateway's news until the connection fails.
     async fn follow(&self) -> anyhow::Result<()> {
-        let name = hubble_server_name(&self.config.cluster, &self.node);
+        let name = hubble_server_name(&self.egress.node.config.cluster, &self.node);
         let name = ServerName::try_from(name)?;
-        let to = SocketAddr::new(self.gateway.underlay, self.config.egress.copies_port);
+        let to = SocketAddr::new(self.gateway.underlay, self.egress.config.copies_port);
         let stream = timeout(ANSWER_WAIT, TcpStream::connect(to))
             .await
             .with_context(|| format!("{to} does not answer"))?
@@ -154,9 +147,9 @@ impl Follower {
             let news: News = timeout(ANSWER_WAIT, receive(&mut stream))
                 .await
                 .context("it is silent")??;
-            let copies = &self.reconciler.egress.copies;
+            let copies = &self.egress.copies;
             let left_out = copies.note(&self.node, &self.gateway.addresses, &news, is_first);
-            self.metrics.egress.left_out.inc_by(left_out);
+            self.egress.metrics.copies_left_out.inc_by(left_out);
             is_first = false;
         }
     }

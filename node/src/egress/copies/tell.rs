@@ -16,11 +16,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::{ANSWER_WAIT, CONNECTIONS_MAX, Connection, TOLD_EVERY, changes, send};
-use crate::base::config::Config;
-use crate::base::metrics::Metrics;
 use crate::base::tls_port::machine_key;
-use crate::contract::node::Node;
-use crate::contract::reconciler::Reconciler;
+use crate::egress::EgressFeature;
 use crate::egress::outwards::entries::all_translations;
 
 /// Name of the port in the log.
@@ -42,9 +39,7 @@ const LIST_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The connections of this gateway.
 struct Source {
-    config: Arc<Config>,
-    reconciler: Arc<Reconciler>,
-    metrics: Metrics,
+    egress: Arc<EgressFeature>,
     last: tokio::sync::Mutex<Last>,
 }
 
@@ -57,16 +52,10 @@ struct Last {
 }
 
 /// Answers the next gateways until the drain.
-pub async fn run(node: Node, drain: Drain) {
-    let Node {
-        config,
-        reconciler,
-        metrics,
-        ..
-    } = node;
-    let port = config.egress.copies_port;
+pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
+    let port = egress.config.copies_port;
     // Without certificates nobody knows who asks.
-    let Some(paths) = config.client().tls.filter(|_| port != 0) else {
+    let Some(paths) = egress.node.config.client().tls.filter(|_| port != 0) else {
         return;
     };
     let tls = match ServerTls::load(paths) {
@@ -77,9 +66,7 @@ pub async fn run(node: Node, drain: Drain) {
         }
     };
     let source = Arc::new(Source {
-        config,
-        reconciler,
-        metrics,
+        egress,
         last: tokio::sync::Mutex::default(),
     });
     let mut told = false;
@@ -153,7 +140,7 @@ async fn listen(port: u16, tls: &ServerTls, source: &Arc<Source>, drain: &Drain)
 impl Source {
     /// Returns whose permits a connection from this address takes.
     fn holder(&self, ip: IpAddr) -> String {
-        let model = self.reconciler.model();
+        let model = self.egress.node.reconciler.model();
         let is_node = model.as_ref().is_some_and(|model| model.is_underlay(ip));
         if is_node {
             ip.to_string()
@@ -164,7 +151,7 @@ impl Source {
 
     /// Waits until this gateway has shared addresses, or has none any more.
     async fn until_shared(&self, wanted: bool) {
-        while self.reconciler.egress.shared().is_empty() == wanted {
+        while self.egress.shared().is_empty() == wanted {
             sleep(TOLD_EVERY).await;
         }
     }
@@ -183,7 +170,8 @@ impl Source {
         let mut stream = handshake.inspect_err(|error| tls.refused(PLACE, &remote, error))?;
         let subject = stream.peer_subject().map_err(anyhow::Error::msg)?;
         ensure!(
-            subject.organisation == Organisation::Node && subject.cluster == self.config.cluster,
+            subject.organisation == Organisation::Node
+                && subject.cluster == self.egress.node.config.cluster,
             "the certificate is not one of a node of this cluster"
         );
         let (node, key) = (subject.common_name, machine_key(&stream));
@@ -194,7 +182,7 @@ impl Source {
             // A gateway that gives an address up forgets its connections. The next one must not.
             if addresses.is_empty()
                 || addresses != self.addresses_for(&node, key.as_deref())
-                || !addresses.is_subset(&self.reconciler.egress.shared())
+                || !addresses.is_subset(&self.egress.shared())
             {
                 return Ok(());
             }
@@ -210,15 +198,20 @@ impl Source {
 
     /// Returns the addresses of this gateway that a node may have next.
     fn addresses_for(&self, node: &str, machine_key: Option<&str>) -> BTreeSet<IpAddr> {
-        let model = self.reconciler.model();
+        let model = self.egress.node.reconciler.model();
         let Some(model) = model
             .as_ref()
             .filter(|model| model.is_member(node, machine_key))
         else {
             return BTreeSet::new();
         };
-        let mut next = may_have_next(model.egress_policies(), &self.config.cluster, node);
-        next.remove(self.config.node.as_str()).unwrap_or_default()
+        let mut next = may_have_next(
+            model.egress_policies(),
+            &self.egress.node.config.cluster,
+            node,
+        );
+        next.remove(self.egress.node.config.node.as_str())
+            .unwrap_or_default()
     }
 
     /// Returns all connections under shared addresses.
@@ -226,8 +219,8 @@ impl Source {
         let mut last = self.last.lock().await;
         let begun = Instant::now();
         if last.due.is_none_or(|due| begun >= due) {
-            let shared = self.reconciler.egress.shared();
-            let maps = &self.reconciler.egress.handles.maps;
+            let shared = self.egress.shared();
+            let maps = &self.egress.node.maps;
             let found = tokio::task::block_in_place(|| all_translations(maps))?;
             let (mut connections, mut uncopied) = (BTreeSet::new(), 0);
             let ours = found
@@ -240,7 +233,7 @@ impl Source {
                     uncopied += 1;
                 }
             }
-            self.metrics.egress.uncopied.set(uncopied);
+            self.egress.metrics.uncopied.set(uncopied);
             last.connections = Arc::new(connections);
             let age = (begun.elapsed() * READ_SHARE).clamp(LIST_AGE, LIST_AGE_MAX);
             last.due = Some(begun + age);

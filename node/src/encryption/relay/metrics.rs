@@ -1,21 +1,19 @@
 //! Metrics of relays.
 
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 
-use crate::base::metrics::{Labels, label};
+use crate::base::metrics::{Counters, label, metrics};
 
-/// Metrics of relays and of the nodes that use them. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub struct RelayMetrics {
-    /// Other nodes that this one reaches through a relay.
-    pub peers: Gauge,
-    /// Nodes that are connected to this one as their relay.
-    pub clients: Gauge,
-    /// Datagrams, by what became of them.
-    datagrams: Family<Labels, Counter>,
+metrics! {
+    /// Metrics of relays and of the nodes that use them.
+    pub struct RelayMetrics in "clustermesh_node_relay" {
+        /// Other nodes that this one reaches through a relay, because it has no direct way to them
+        peers: Gauge,
+        /// Nodes that are connected to this one as their relay
+        clients: Gauge,
+        /// Datagrams to and from relays, by what became of them
+        datagrams: Counters,
+    }
 }
 
 /// The result for one datagram.
@@ -56,25 +54,5 @@ impl RelayMetrics {
     pub fn count(&self, outcome: Outcome) {
         let labels = label("outcome", outcome.name());
         self.datagrams.get_or_create(&labels).inc();
-    }
-
-    /// Registers them below the agent's metrics.
-    pub fn register(&self, registry: &mut Registry) {
-        let registry = registry.sub_registry_with_prefix("relay");
-        registry.register(
-            "peers",
-            "Other nodes that this one reaches through a relay, because it has no direct way to them",
-            self.peers.clone(),
-        );
-        registry.register(
-            "clients",
-            "Nodes that are connected to this one as their relay",
-            self.clients.clone(),
-        );
-        registry.register(
-            "datagrams",
-            "Datagrams to and from relays, by what became of them",
-            self.datagrams.clone(),
-        );
     }
 }

@@ -38,7 +38,13 @@ const MEMBER_CHECKED_EVERY: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Relays until the drain.
-pub async fn serve(address: SocketAddr, tls: ServerTls, node: Node, drain: Drain) {
+pub async fn serve(
+    address: SocketAddr,
+    tls: ServerTls,
+    node: Node,
+    metrics: RelayMetrics,
+    drain: Drain,
+) {
     let config = &node.config;
     if let Err(error) = tls.check_name(&hubble_server_name(&config.cluster, &config.node)) {
         warn!(%error, "other nodes will refuse this one as their relay");
@@ -52,7 +58,7 @@ pub async fn serve(address: SocketAddr, tls: ServerTls, node: Node, drain: Drain
         listener,
         permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX),
     };
-    let clients = Clients::new(node.metrics.relay.clone());
+    let clients = Clients::new(metrics);
     loop {
         let (stream, remote, permit) = tokio::select! {
             accepted = port.accept() => accepted,
@@ -297,7 +303,7 @@ mod tests {
 
     #[tokio::test]
     async fn datagrams_reach_the_named_node_with_the_senders_name() {
-        let clients = Clients::new(RelayMetrics::default());
+        let clients = Clients::new(RelayMetrics::register(&mut Default::default()));
         let mut one = connect(&clients, "one");
         let mut other = connect(&clients, "other");
         while clients.lock().len() < 2 {

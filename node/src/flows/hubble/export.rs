@@ -16,7 +16,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::observer::Observer;
-use crate::base::config::hubble::Hubble;
+use crate::flows::config::Hubble;
 
 /// Limit of lines that wait for the disk. Further flows wait in the history.
 const LINES_WAITING_MAX: usize = 1_024;

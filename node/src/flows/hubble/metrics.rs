@@ -13,8 +13,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-use crate::base::config::hubble::Hubble;
 use crate::base::metrics::{Labels, label};
+use crate::flows::config::Hubble;
 
 /// Answers with more addresses are counted as if they had this many.
 const ADDRESSES_MAX: usize = 16;

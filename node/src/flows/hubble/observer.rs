@@ -18,8 +18,11 @@ use tonic::Status;
 
 use super::now_unix_ns;
 use crate::base::config::Config;
+use crate::contract::inputs::{Inputs, Topic};
 use crate::contract::reconciler::Reconciler;
 use crate::contract::signals::Signals;
+use crate::flows::config::Hubble;
+use crate::policy::PolicyFeature;
 
 /// Limit of flows that are named or filtered before other tasks get the model's lock.
 pub(super) const FLOWS_AT_ONCE_MAX: usize = 256;
@@ -36,6 +39,8 @@ pub(super) struct Observer {
     pub(super) has_port: bool,
     pub(super) reconciler: Arc<Reconciler>,
     pub(super) signals: Arc<Signals>,
+    pub(super) inputs: Inputs,
+    pub(super) policy: Arc<PolicyFeature>,
     pub(super) history: Mutex<History>,
     /// Notifies clients when the history has grown.
     pub(super) news: watch::Sender<()>,
@@ -213,8 +218,8 @@ impl Observer {
             client.closed().await;
             return Err(Gone);
         }
-        let mut changes = self.reconciler.node_changes.subscribe();
-        let mut members = Members::new(&self.config.cluster, self.config.hubble.port);
+        let mut changes = self.inputs.subscribe(&[Topic::Nodes]);
+        let mut members = Members::new(&self.config.cluster, self.config.section::<Hubble>().port);
         let mut known = BTreeMap::new();
         loop {
             // Until the records have been listed again, no node counts as gone.

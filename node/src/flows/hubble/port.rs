@@ -17,6 +17,7 @@ use tracing::{debug, info, warn};
 
 use crate::base::config::Config;
 use crate::base::tls_port::{TlsPort, handshake};
+use crate::flows::config::Hubble;
 
 /// Name of the port in the log.
 const PLACE: &str = "Hubble's port";
@@ -37,7 +38,7 @@ pub(super) async fn serve(config: &Config, tls: ServerTls, routes: Routes, drain
         warn!(%error, "hubble-relay will refuse this node");
     }
     let listener = tokio::select! {
-        listener = listen(config.hubble.port) => listener,
+        listener = listen(config.section::<Hubble>().port) => listener,
         () = drain.draining() => return,
     };
     let port = TlsPort {

@@ -10,15 +10,15 @@ use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
 use clustermesh_observer::{Connections, End, FlowNames, Seen, ServicePorts};
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{broadcast, watch};
 
-use super::metrics::HubbleMetrics;
 use super::observer::{FLOWS_AT_ONCE_MAX, Observer};
 use super::remote_pods::RemotePods;
 use super::{Outside, Summary, now_unix_ns};
-use crate::base::metrics::Metrics;
 use crate::base::state::StoredEndpoint;
+use crate::flows::config::Hubble;
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Limit of flows that are taken while the server is asked for names. Further records wait in the queue.
@@ -42,8 +42,7 @@ pub(super) struct Recorder {
     names: Names,
     summary: Summary,
     connections: Connections,
-    metrics: Metrics,
-    flow_metrics: HubbleMetrics,
+    lost_flows: Counter,
     /// Records lost since the last one that was kept.
     lost: u64,
 }
@@ -55,11 +54,14 @@ impl Recorder {
         mut endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
         names: Names,
         summary: Summary,
-        metrics: Metrics,
+        lost_flows: Counter,
     ) -> Self {
         endpoints.mark_changed();
         let config = &observer.config;
-        metrics.hubble.configure(&config.cluster, &config.hubble);
+        names
+            .outside
+            .metrics
+            .configure(&config.cluster, &config.section::<Hubble>());
         Self {
             observer,
             records,
@@ -69,8 +71,7 @@ impl Recorder {
             names,
             summary,
             connections: Connections::default(),
-            flow_metrics: metrics.hubble.clone(),
-            metrics,
+            lost_flows,
             lost: 0,
         }
     }
@@ -140,7 +141,7 @@ impl Recorder {
 
     fn lose(&mut self, count: u64) {
         self.lost += count;
-        self.metrics.lost_flows.inc_by(count);
+        self.lost_flows.inc_by(count);
     }
 
     /// Adds the record to `kept`, unless it says nothing new about its connection.
@@ -148,14 +149,15 @@ impl Recorder {
         if record.lost_before > 0 {
             self.lose(record.lost_before.into());
         }
-        let quiet_ns = u64::from(self.observer.config.hubble.repeat_seconds) * SECOND_NS;
+        let quiet_ns =
+            u64::from(self.observer.config.section::<Hubble>().repeat_seconds) * SECOND_NS;
         // Probes would push everything else out of the history.
         if self.connections.note_probe(&mut record) && quiet_ns != 0 {
             return;
         }
         let is_reply = self.connections.is_reply(&record);
         if self.connections.is_news(&record, quiet_ns) {
-            let policies = &self.observer.reconciler.policies;
+            let policies = &self.observer.policy;
             policies.audit(&mut record, is_reply);
             kept.push(Seen {
                 time_unix_ns: 0,
@@ -216,7 +218,7 @@ impl Recorder {
             self.summary.add(&kept, &names);
         }
         for seen in &kept {
-            self.flow_metrics.count(seen);
+            self.names.outside.metrics.count(seen);
         }
         let mut history = self.observer.history();
         for seen in kept {

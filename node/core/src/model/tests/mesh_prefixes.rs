@@ -102,7 +102,7 @@ fn changes_are_told_once() {
     assert!(model.take_mesh_changed());
     assert!(!model.take_mesh_changed());
     model.apply(pod("east", "10.1.1.5", 1 << 16 | 301, "192.0.2.2"));
-    assert!(!model.has_mesh_changed());
+    assert!(!model.take_mesh_changed());
     model.apply(full_node("east", "e2", &["192.0.2.2"], &["10.1.1.0/24"]));
-    assert!(model.has_mesh_changed());
+    assert!(model.take_mesh_changed());
 }

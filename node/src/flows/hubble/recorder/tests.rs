@@ -9,6 +9,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::*;
 use crate::fixture::Fixture;
+use crate::flows::hubble::HubbleMetrics;
 
 /// Room of the queue in this test.
 const QUEUE_MAX: usize = 64;
@@ -43,6 +44,8 @@ fn recorder(fixture: &Fixture, records: broadcast::Receiver<FlowRecord>, drain: 
         has_port: false,
         reconciler: Arc::clone(&fixture.reconciler),
         signals: Arc::clone(&fixture.signals),
+        inputs: fixture.inputs.clone(),
+        policy: Arc::clone(&fixture.policy),
         history: Mutex::new(History::new(FLOWS.into())),
         news: watch::Sender::new(()),
         clients: Arc::new(Semaphore::new(1)),
@@ -57,12 +60,12 @@ fn recorder(fixture: &Fixture, records: broadcast::Receiver<FlowRecord>, drain: 
         server_name: None,
     };
     let names = Names {
-        outside: Outside::new(fixture.metrics.hubble.clone()),
+        outside: Outside::new(HubbleMetrics::register(&mut Default::default())),
         remote_pods: RemotePods::new(Client::new(&nowhere).unwrap()),
     };
     let (_, endpoints) = watch::channel(Arc::default());
     let summary = Summary::new("a");
-    let metrics = fixture.metrics.clone();
+    let metrics = Counter::default();
     Recorder::new(
         Arc::new(observer),
         records,

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use serde::Deserialize;
 
+use crate::base::config::section::Section;
+
 /// Upper limit of `log_mb`.
 const LOG_MB_MAX: u32 = 1 << 20;
 /// Upper limit of `log_files`.
@@ -40,9 +42,16 @@ impl Default for Egress {
     }
 }
 
-impl Egress {
-    /// Refuses values that cannot work.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+impl Section for Egress {
+    const NAME: &str = "egress";
+    const HELP: &str = r#"  [egress]                     # where policies name this node as a gateway; see docs/guides/egress.md
+  log_mb = 10                  # log of connections in state_dir/egress-log, rotated at this size; 0 = no log
+  log_files = 10               # files put aside that are kept
+  hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
+  copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
+  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/guides/egress.md#ebpf-and-netfilter-snat"#;
+
+    fn check(&self) -> anyhow::Result<()> {
         ensure!(
             self.log_mb <= LOG_MB_MAX,
             "egress.log_mb is above {LOG_MB_MAX}"

@@ -1,10 +1,12 @@
 //! Settings of Hubble's API and of the exports of flows.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use clustermesh_observer::FLOWS_KEPT_MAX;
 use serde::Deserialize;
+
+use crate::base::config::section::Section;
 
 /// Name of the socket in the run folder.
 pub const SOCKET_NAME: &str = "hubble.sock";
@@ -70,8 +72,33 @@ impl Default for Hubble {
 }
 
 impl Hubble {
-    /// Refuses values that cannot work.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    /// Returns the path of the socket for Hubble's clients.
+    #[must_use]
+    pub fn socket(&self, run_dir: &Path) -> PathBuf {
+        if self.socket.as_os_str().is_empty() {
+            run_dir.join(SOCKET_NAME)
+        } else {
+            self.socket.clone()
+        }
+    }
+}
+
+impl Section for Hubble {
+    const NAME: &str = "hubble";
+    const HELP: &str = r#"  [hubble]                     # flows for `hubble observe`; see docs/guides/observability.md
+  enabled = false              # while it is on, the agent records all flows of the node
+  socket = ""                  # "" = hubble.sock in run_dir
+  port = 4244                  # TCP, for hubble-relay and others with a certificate; the same on all nodes; 0 = none
+  flows_kept = 16384           # the latest ones, in memory and in state_dir; some 15 bytes each
+  repeat_seconds = 5           # time after which an open connection is recorded again; 0 = every packet is
+  metric_pairs = 1000          # pairs of namespaces with metrics of their own; all others are counted together
+  metric_ports = 256           # the same for ports
+  export_file = ""             # flows as lines of JSON; "" = none
+  export_mb = 10               # a file of this size is renamed to export_file.1
+  export_files = 5             # files put aside that are kept
+  otlp = ""                    # OpenTelemetry collector that gets flows as logs, "http://127.0.0.1:4317"; "" = none"#;
+
+    fn check(&self) -> anyhow::Result<()> {
         ensure!(
             (1..=FLOWS_KEPT_MAX).contains(&self.flows_kept),
             "hubble.flows_kept is not between 1 and {FLOWS_KEPT_MAX}"

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::bail;
 use serde::Deserialize;
 
+use crate::base::config::section::Section;
+
 /// Port of DNS.
 pub const PORT_DEFAULT: u16 = 53;
 /// Port of the stand-by resolver. Whoever answers there gets the pods' queries, so it is one that only root may take.
@@ -58,8 +60,15 @@ impl Upstream {
     }
 }
 
-impl Dns {
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+impl Section for Dns {
+    const NAME: &str = "dns";
+    const HELP: &str = r#"  [dns]                        # names of services in every cluster, for pods and this machine; see docs/guides/dns.md
+  enabled = true
+  port = 53                    # UDP and TCP, on the node's router addresses
+  standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is away
+  upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf"#;
+
+    fn check(&self) -> anyhow::Result<()> {
         if self.port == 0 {
             bail!("dns.port is 0: pods must know the port, and resolvers in programs know only 53");
         }

@@ -1,4 +1,5 @@
 use super::*;
+use crate::base::config::Routing;
 
 const LEAST: &str = r#"
         node = "w1"
@@ -9,7 +10,7 @@ const LEAST: &str = r#"
 
 #[test]
 fn the_least_configuration_has_the_documented_defaults() {
-    let config = Config::parse(LEAST).unwrap();
+    let config = parse_config(LEAST).unwrap();
     assert_eq!(config.admin.to_string(), "127.0.0.1:9964");
     assert_eq!(config.session_ttl_seconds, 15);
     assert_eq!(config.socket(), Path::new("/run/clustermesh/agent.sock"));
@@ -18,13 +19,14 @@ fn the_least_configuration_has_the_documented_defaults() {
 
 #[test]
 fn the_help_shows_a_configuration_that_works_and_the_real_defaults() {
-    let (least, rest) = HELP.split_once("\n\nSettings").unwrap();
+    let help = config_help();
+    let (least, rest) = help.split_once("\n\nSettings").unwrap();
     let least = least.split_once('\n').unwrap().1;
     let defaults = rest.split_once('\n').unwrap().1;
     let defaults = defaults.split_once("\n\nExit").unwrap().0;
     let (settings, labels) = defaults.split_once("\n\n").unwrap();
-    let written = Config::parse(&format!("{settings}\n{least}\n{labels}")).unwrap();
-    let mut implied = Config::parse(least).unwrap();
+    let written = parse_config(&format!("{settings}\n{least}\n{labels}")).unwrap();
+    let mut implied = parse_config(least).unwrap();
     // This value depends on the machine.
     implied.cgroup.clone_from(&written.cgroup);
     assert_eq!(format!("{written:?}"), format!("{implied:?}"));
@@ -38,7 +40,7 @@ fn certificates_lie_beside_the_configuration_or_in_the_working_directory() {
     let text = "node = \"w1\"\ncluster = \"c1\"\n[server]\nendpoints = [\"https://s1:2379\"]\n[server.tls]\n\
                     ca = \"ca.crt\"\ncert = \"Cargo.toml\"\nkey = \"/run/w1.key\"\n";
     std::fs::write(&path, text).unwrap();
-    let tls = Config::load(&path).unwrap().server.tls.unwrap();
+    let tls = load_config(&path).unwrap().server.tls.unwrap();
     assert_eq!(tls.ca, folder.path().join("ca.crt"));
     assert_eq!(tls.cert, Path::new("Cargo.toml"));
     assert_eq!(tls.key, Path::new("/run/w1.key"));
@@ -75,6 +77,8 @@ fn mistakes_are_named() {
             "encryption.clusters",
         ),
         ("node = \"w1\"\ntunnel_port = 0", "tunnel_port"),
+        ("node = \"w1\"\ndns = { prot = 53 }", "line 3"),
+        ("node = \"w1\"\ndsn = { port = 53 }", "line 3"),
         (
             "hubble = { export_mb = 0 }\nnode = \"w1\"",
             "hubble.export_mb",
@@ -93,7 +97,7 @@ fn mistakes_are_named() {
         ),
     ] {
         let text = LEAST.replace("node = \"w1\"", wrong);
-        let error = format!("{:#}", Config::parse(&text).unwrap_err());
+        let error = format!("{:#}", parse_config(&text).unwrap_err());
         assert!(error.contains(word), "{error}");
     }
 }

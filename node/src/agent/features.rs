@@ -1,0 +1,48 @@
+//! The agent's features, and the configuration file that they share.
+
+use std::path::Path;
+
+use crate::base::config::section::SectionReader;
+use crate::base::config::{self, Config};
+use crate::contract::lifecycle::Entry;
+
+/// All features. Each may use those before it.
+pub const FEATURES: &[Entry] = &[
+    Entry::of::<crate::encryption::EncryptionFeature>(),
+    Entry::of::<crate::health::HealthFeature>(),
+    Entry::of::<crate::lb::LbFeature>(),
+    Entry::of::<crate::policy::PolicyFeature>(),
+    Entry::of::<crate::flows::FlowsFeature>(),
+    Entry::of::<crate::dns::DnsFeature>(),
+    Entry::of::<crate::egress::EgressFeature>(),
+    Entry::of::<crate::masquerade::MasqueradeFeature>(),
+];
+
+fn sections() -> Vec<SectionReader> {
+    FEATURES.iter().filter_map(|entry| entry.section).collect()
+}
+
+/// Reads the agent's configuration file.
+///
+/// # Errors
+/// As [`Config::load`].
+pub fn load_config(path: &Path) -> anyhow::Result<Config> {
+    Config::load(path, &sections())
+}
+
+/// Checks the text of such a file.
+///
+/// # Errors
+/// As [`Config::parse`].
+pub fn parse_config(text: &str) -> anyhow::Result<Config> {
+    Config::parse(text, &sections())
+}
+
+/// Returns the file as `--help` shows it.
+#[must_use]
+pub fn config_help() -> String {
+    config::help(&sections())
+}
+
+#[cfg(test)]
+mod tests;

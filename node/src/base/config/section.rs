@@ -1,0 +1,88 @@
+//! Tables of the configuration file that belong to a feature.
+
+use std::any::Any;
+use std::borrow::Cow;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use toml::de::{DeTable, ValueDeserializer};
+
+/// The settings of a feature. A file without the table has the defaults.
+pub trait Section: Clone + Debug + Default + DeserializeOwned + Send + Sync + 'static {
+    /// Name of the table.
+    const NAME: &'static str;
+    /// The table with its defaults, as `--help` shows it.
+    const HELP: &'static str;
+
+    /// Refuses values that cannot work.
+    ///
+    /// # Errors
+    /// The error names the key.
+    fn check(&self) -> anyhow::Result<()>;
+}
+
+trait Value: Any + Debug + Send + Sync {}
+
+impl<S: Section> Value for S {}
+
+/// A [`Section`] without its type.
+#[derive(Clone, Copy, Debug)]
+pub struct SectionReader {
+    /// See [`Section::HELP`].
+    pub help: &'static str,
+    take: fn(&mut DeTable<'_>, &str) -> anyhow::Result<Arc<dyn Value>>,
+}
+
+impl SectionReader {
+    /// Returns the reader of a section.
+    #[must_use]
+    pub const fn of<S: Section>() -> Self {
+        Self {
+            help: S::HELP,
+            take: |file, text| {
+                let section = match file.remove(S::NAME) {
+                    Some(table) => S::deserialize(ValueDeserializer::from(table))
+                        .map_err(|error| with_line(error, text))?,
+                    None => S::default(),
+                };
+                section.check()?;
+                Ok(Arc::new(section))
+            },
+        }
+    }
+}
+
+/// The sections of one file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sections {
+    pub readers: Vec<SectionReader>,
+    values: Vec<Arc<dyn Value>>,
+}
+
+impl Sections {
+    /// Takes the sections out of `file`, which was parsed from `text`.
+    pub fn take(
+        readers: &[SectionReader],
+        file: &mut DeTable<'_>,
+        text: &str,
+    ) -> anyhow::Result<Self> {
+        let values = readers.iter().map(|reader| (reader.take)(file, text));
+        Ok(Self {
+            readers: readers.to_vec(),
+            values: values.collect::<anyhow::Result<_>>()?,
+        })
+    }
+
+    pub fn get<S: Section>(&self) -> Cow<'_, S> {
+        let mut values = self.values.iter();
+        let found = values.find_map(|value| (&**value as &dyn Any).downcast_ref());
+        found.map_or_else(|| Cow::Owned(S::default()), Cow::Borrowed)
+    }
+}
+
+/// Makes an error quote its line of the file.
+pub(super) fn with_line(mut error: toml::de::Error, text: &str) -> toml::de::Error {
+    error.set_input(Some(text));
+    error
+}

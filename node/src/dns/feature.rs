@@ -1,0 +1,113 @@
+//! DNS as a feature of the agent.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::v1::CniDns;
+use clustermesh_node_core::dns::MESH_DOMAIN;
+use clustermesh_node_core::endpoints::cni::CniError;
+use clustermesh_process::Drain;
+use tracing::debug;
+
+use super::config::Dns;
+use super::metrics::DnsMetrics;
+use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
+use super::{NAMES_FILE, OfAgent, away};
+use crate::base::config::Config;
+use crate::base::config::section::SectionReader;
+use crate::contract::feature::{Admission, Feature, Ports};
+use crate::contract::inputs::Topic;
+use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+
+/// Time that CNI ADD waits for the resolver to listen.
+const RESOLVERS_WAIT: Duration = Duration::from_secs(2);
+
+/// The node's resolver.
+pub struct DnsFeature {
+    port: u16,
+    /// `None` while it is off.
+    resolver: Option<Arc<OfAgent>>,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for DnsFeature {
+    const SECTION: Option<SectionReader> = Some(SectionReader::of::<Dns>());
+
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        let settings = setup.node.config.section::<Dns>();
+        let metrics = DnsMetrics::register(setup.registry);
+        let resolver = settings
+            .enabled
+            .then(|| OfAgent::new(setup.node.clone(), metrics));
+        Ok(Self {
+            port: settings.port,
+            resolver: resolver.transpose()?.map(Arc::new),
+        })
+    }
+
+    async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
+        away::remove().await
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        [NAMES_FILE, STANDBY_FILE, STANDBY_HEARD_FILE]
+            .map(|name| config.state_dir.join(name))
+            .into()
+    }
+}
+
+#[tonic::async_trait]
+impl Feature for DnsFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let Some(resolver) = self.resolver.clone() else {
+            // An earlier run may have answered.
+            drain.spawn_finite("dns", async {
+                if let Err(error) = away::remove().await {
+                    debug!(%error, "the table that sends DNS queries to other nodes stays");
+                }
+            });
+            return Ok(());
+        };
+        let (node, policy) = (resolver.node.clone(), Arc::clone(&resolver.policy));
+        let input = node
+            .inputs
+            .track("dns", &[Topic::Services, Topic::Workloads]);
+        drain.spawn("dns-fallback", away::run(node, policy, drain.clone()));
+        drain.spawn("dns", super::run(resolver, input, drain.clone()));
+        Ok(())
+    }
+
+    async fn admit<'a>(&'a self, pod: &mut Admission<'a>) -> Result<(), CniError> {
+        if let Some(resolver) = &self.resolver {
+            // The task that listens may only just have started.
+            let mut resolvers = resolver.resolvers.subscribe();
+            let known = tokio::time::timeout(RESOLVERS_WAIT, resolvers.wait_for(Option::is_some));
+            if let Ok(Ok(known)) = known.await {
+                pod.dns = pod_dns(
+                    &pod.workload.namespace,
+                    known.as_deref().unwrap_or_default(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn ports(&self, ports: &mut Ports) {
+        ports.dns = self.port;
+    }
+}
+
+/// Returns the entries for a pod's `resolv.conf`. A restarting agent gives no answer for about a second. With these
+/// options, resolvers in programs ask again each second, five times.
+fn pod_dns(namespace: &str, resolvers: &[IpAddr]) -> Option<CniDns> {
+    (!resolvers.is_empty()).then(|| CniDns {
+        nameservers: resolvers.iter().map(IpAddr::to_string).collect(),
+        search: vec![
+            format!("{namespace}.svc.{MESH_DOMAIN}"),
+            format!("svc.{MESH_DOMAIN}"),
+        ],
+        options: vec!["timeout:1".to_owned(), "attempts:5".to_owned()],
+    })
+}

@@ -1,0 +1,135 @@
+//! Egress gateways as a feature of the agent.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::v1::{EgressReport, Hello};
+use clustermesh_node_core::Model;
+use clustermesh_node_core::egress::KnownEgress;
+use clustermesh_node_core::endpoints::cni::{CniError, code};
+use clustermesh_process::Drain;
+
+use super::config::Egress;
+use super::metrics::EgressMetrics;
+use super::{EGRESS_FILE, EgressFeature, LOG_DIR, copies, lease, log, machine, own, probes};
+use crate::base::config::Config;
+use crate::base::config::section::SectionReader;
+use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
+use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+use crate::netlink;
+
+/// Time for which the start of a machine waits for its egress policies.
+const OWN_EGRESS_WAIT: Duration = Duration::from_secs(10);
+/// Reason why other nodes must not choose a machine in reduced mode as a gateway.
+const NO_GATEWAY: &str = "its kernel takes no programs from the agent";
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for EgressFeature {
+    const SECTION: Option<SectionReader> = Some(SectionReader::of::<Egress>());
+
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        Self::take_over(setup.node.clone(), EgressMetrics::register(setup.registry))
+    }
+
+    async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
+        clustermesh_egress_gw::remove().await?;
+        own::remove(host.netlink).await?;
+        // Another gateway may take these addresses next.
+        for ip in host
+            .files
+            .read_or_default::<KnownEgress>(EGRESS_FILE)?
+            .taken
+        {
+            netlink::drop_floating(host.netlink, ip).await?;
+        }
+        Ok(())
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        [EGRESS_FILE, LOG_DIR]
+            .map(|name| config.state_dir.join(name))
+            .into()
+    }
+}
+
+#[tonic::async_trait]
+impl Feature for EgressFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let this = || Arc::clone(&self);
+        drain.spawn("egress-log", log::run(this(), drain.clone()));
+        drain.spawn("egress-probes", probes::run(this(), drain.clone()));
+        drain.spawn("egress-lease", lease::run(this(), drain.clone()));
+        drain.spawn_finite(
+            "egress-sync-server",
+            copies::run_sources(this(), drain.clone()),
+        );
+        drain.spawn_finite("egress-sync", copies::run_copies(this(), drain.clone()));
+        if self.node.config.machine.is_some() {
+            drain.spawn(
+                "egress-own",
+                own::run(this(), netlink::connect()?, drain.clone()),
+            );
+        }
+        drain.spawn(
+            "egress-gateway",
+            machine::run(this(), netlink::connect()?, drain.clone()),
+        );
+        Ok(())
+    }
+
+    /// Services of a machine must not leave under its own address. The task logs what fails.
+    async fn wait_started(&self) {
+        if self.node.config.machine.is_some() {
+            let mut is_kept = self.has_own_egress.subscribe();
+            let _ = tokio::time::timeout(OWN_EGRESS_WAIT, is_kept.wait_for(|is| *is)).await;
+        }
+    }
+
+    /// The entries refer to nodes.
+    fn reconcile(&self, round: &mut Round<'_>) -> bool {
+        round.stage != Stage::AfterAddresses || self.follow(round.model)
+    }
+
+    fn needs_remote_pods(&self) -> bool {
+        self.node
+            .reconciler
+            .model()
+            .as_ref()
+            .is_some_and(Model::is_gateway)
+    }
+
+    /// While the kernel may lack entries, a new pod could leave under a wrong address.
+    async fn admit<'a>(&'a self, _: &mut Admission<'a>) -> Result<(), CniError> {
+        if self.lock().has_missed {
+            return Err(CniError::new(
+                code::TRY_AGAIN_LATER,
+                "the pod's egress policies cannot be put in force",
+                "the kernel does not take their entries; see the agent's log",
+            ));
+        }
+        Ok(())
+    }
+
+    fn ports(&self, ports: &mut Ports) {
+        ports
+            .tcp
+            .extend(Some(self.config.copies_port).filter(|port| *port != 0));
+    }
+
+    fn hello(&self, hello: &mut Hello) {
+        hello.egress = match *self.node.signals.reduced.borrow() {
+            Some(_) => Some(EgressReport {
+                fault: NO_GATEWAY.to_owned(),
+                ..EgressReport::default()
+            }),
+            None => self.report.borrow().clone(),
+        };
+    }
+
+    /// A gateway keeps shared addresses only while a server confirms that it hears it.
+    fn needs_lease(&self) -> bool {
+        let inner = self.lock();
+        inner.is_fenced || !inner.shared.is_empty()
+    }
+}

@@ -1,0 +1,49 @@
+//! Metrics of encryption.
+
+use prometheus_client::metrics::gauge::Gauge;
+
+use crate::base::metrics::{Gauges, metrics};
+
+metrics! {
+    /// Faults and warnings of encryption.
+    pub struct FaultMetrics in "clustermesh_node" {
+        /// 1 while the WireGuard devices are not as the records want them; see the log
+        encryption_fault: Gauge,
+        /// Things to look at in `clustermesh encryption status` though there is no fault
+        encryption_warnings: Gauge,
+    }
+}
+
+metrics! {
+    /// Metrics of the WireGuard devices.
+    pub struct DeviceMetrics in "clustermesh_node_wireguard" {
+        /// Bytes from a peer, since its device knows it
+        peer_received_bytes: Gauges,
+        /// Bytes to a peer, since its device knows it
+        peer_sent_bytes: Gauges,
+        /// Time since the last handshake with a peer; -1 if there was none
+        peer_last_handshake_seconds: Gauges,
+        /// Finished handshakes with a peer, since its device knows it
+        peer_handshakes: Gauges,
+        /// Packets to and datagrams from a peer that did not pass, since its device knows it
+        peer_errors: Gauges,
+        /// Bytes sent to a node, encrypted and in clear, since it is known
+        node_sent_bytes: Gauges,
+        /// Other nodes, by how packets to them travel: encrypted, clear or withheld
+        nodes: Gauges,
+        /// Packets and handshakes that did not pass, by device and reason
+        device_events: Gauges,
+    }
+}
+
+impl DeviceMetrics {
+    /// Forgets all peers, so that those that are gone are no longer shown.
+    pub fn clear_peers(&self) {
+        self.peer_received_bytes.clear();
+        self.peer_sent_bytes.clear();
+        self.peer_last_handshake_seconds.clear();
+        self.peer_handshakes.clear();
+        self.peer_errors.clear();
+        self.node_sent_bytes.clear();
+    }
+}

@@ -1,0 +1,81 @@
+//! Probes as a feature of the agent.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_process::Drain;
+
+use super::metrics::HealthMetrics;
+use super::path_mtu::{self, Paths};
+use super::reachability::{self, KNOWN_NODES_FILE, Liveness};
+use super::{ended_pods, readiness};
+use crate::base::config::Config;
+use crate::contract::feature::Feature;
+use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::contract::node::Node;
+use crate::endpoints::readiness::Prober;
+
+/// Probes of pods and of other nodes.
+pub struct HealthFeature {
+    node: Node,
+    prober: Arc<Prober>,
+    /// The nodes that are dead.
+    pub liveness: Liveness,
+    /// The MTU of the path to each node.
+    pub paths: Arc<Paths>,
+    pub(super) metrics: HealthMetrics,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for HealthFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        Ok(Self {
+            node: setup.node.clone(),
+            prober: Arc::clone(setup.prober),
+            liveness: Liveness::default(),
+            paths: Arc::default(),
+            metrics: HealthMetrics::register(setup.registry),
+        })
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        vec![config.state_dir.join(KNOWN_NODES_FILE)]
+    }
+}
+
+impl Feature for HealthFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let (node, metrics) = (&self.node, &self.metrics);
+        drain.spawn(
+            "readiness-targets",
+            readiness::run(node.clone(), Arc::clone(&self.prober), drain.clone()),
+        );
+        drain.spawn("ended-pods", ended_pods::run(node.clone(), drain.clone()));
+        if node.config.path_probe_seconds != 0 {
+            let paths = Arc::clone(&self.paths);
+            drain.spawn(
+                "path-mtu",
+                path_mtu::run(node.clone(), paths, metrics.clone(), drain.clone()),
+            );
+        }
+        if node.config.node_probe_interval_ms != 0 {
+            let liveness = self.liveness.clone();
+            drain.spawn(
+                "reachability",
+                reachability::run(node.clone(), liveness, metrics.clone(), drain.clone()),
+            );
+        }
+        Ok(())
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        let interval_ms = self.node.config.node_probe_interval_ms;
+        report.reachability =
+            reachability::report(interval_ms, &self.liveness, &self.node.reconciler);
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        status.paths = self.paths.statuses();
+    }
+}

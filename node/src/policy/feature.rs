@@ -1,0 +1,103 @@
+//! Network policies as a feature of the agent.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clustermesh_api::manifest::POLICY_LEVEL;
+use clustermesh_api::v1::{AgentStatusResponse, PolicyReport, ReportApplied};
+use clustermesh_node_core::endpoints::cni::{CniError, code};
+use clustermesh_node_core::policy::Subject;
+use clustermesh_process::Drain;
+
+use super::{PolicyFeature, PolicyMetrics, connections, host, judge_outgoing, state};
+use crate::base::config::{Config, PolicyMode};
+use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
+use crate::contract::inputs::Topic;
+use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+
+/// Fault of a machine in reduced mode that network policies select.
+const SELECTED: &str = "network policies select this machine, and its kernel takes no programs to enforce them: it \
+     exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall judge connections and \
+     set policy_mode = \"audit\" in the agent's configuration";
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for PolicyFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        Self::take_over(setup.node.clone(), PolicyMetrics::register(setup.registry))
+    }
+
+    async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
+        host::remove().await
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        state::FILES.map(|name| config.state_dir.join(name)).into()
+    }
+}
+
+#[tonic::async_trait]
+impl Feature for PolicyFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let node = self.node.clone();
+        let mut ports = Ports {
+            udp: vec![node.config.tunnel_port],
+            ..Ports::default()
+        };
+        for feature in node.features.all() {
+            feature.ports(&mut ports);
+        }
+        let topics = &[Topic::Policies, Topic::Maps];
+        let input = node
+            .config
+            .host_firewall
+            .then(|| node.inputs.track("host-policy", topics));
+        drain.spawn("host-policy", host::run(node, input, ports, drain.clone()));
+        drain.spawn(
+            "conntrack-gc",
+            connections::tend_connections(self, drain.clone()),
+        );
+        Ok(())
+    }
+
+    /// An address may reach other nodes only after its policies are in force.
+    fn reconcile(&self, round: &mut Round<'_>) -> bool {
+        round.stage != Stage::BeforeAddresses || self.follow(round.model, round.changed)
+    }
+
+    /// Egress rules need them: those in the kernel, those in audit mode, and new ones that wait for the pods.
+    fn needs_remote_pods(&self) -> bool {
+        let inner = self.lock();
+        inner.lacks_pods || judge_outgoing(&inner.tables) || judge_outgoing(&self.audited())
+    }
+
+    /// The pod's policies apply from its first packet on.
+    async fn admit<'a>(&'a self, pod: &mut Admission<'a>) -> Result<(), CniError> {
+        pod.held.push(Box::new(self.hold(pod.identity)));
+        let subject = Subject::new(&pod.workload.namespace, pod.labels.clone());
+        let enforced = self.wait_enforced(pod.identity, &subject).await;
+        enforced.map_err(|error| {
+            CniError::new(
+                code::TRY_AGAIN_LATER,
+                "the pod's network policies cannot be put in force",
+                error.to_string(),
+            )
+        })
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        let config = &self.node.config;
+        report.policies = Some(PolicyReport {
+            for_node: config.policies_for_node,
+            on_trial: config.policy_mode == PolicyMode::Audit,
+            level: POLICY_LEVEL,
+            host_firewall: config.host_firewall,
+        });
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        status.policy_faults.extend(self.faults());
+        if !status.reduced.is_empty() && self.selects_any() == Some(true) {
+            status.policy_faults.push(SELECTED.to_owned());
+        }
+    }
+}
