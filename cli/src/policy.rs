@@ -5,7 +5,7 @@ mod nodes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
@@ -26,6 +26,7 @@ use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::policy::{
     Outcome, PolicyName, PolicyRecords, Preview, Rules, Speaker, Talk,
 };
+use clustermesh_process::clock::unix_seconds;
 use serde::Serialize;
 
 use crate::args::{GlobalArgs, Output, parse_duration};
@@ -211,9 +212,7 @@ fn request(since: Option<Duration>) -> GetFlowsRequest {
             ..FlowFilter::default()
         }],
         since: since.map(|since| Timestamp {
-            seconds: since.duration_since(UNIX_EPOCH).map_or(0, |since| {
-                i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-            }),
+            seconds: unix_seconds(since),
             nanos: 0,
         }),
         ..GetFlowsRequest::default()

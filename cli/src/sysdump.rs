@@ -19,13 +19,14 @@ use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble_json;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
+use clustermesh_process::clock::unix_seconds;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::args::{GlobalArgs, Output, parse_duration};
 use crate::connect::{config, connect};
 use crate::get::GetKind;
-use crate::troubleshoot::probe::{Target, page, unix_s};
+use crate::troubleshoot::probe::{Target, page};
 use crate::troubleshoot::{TroubleshootArgs, agent_status, checks, targets};
 use crate::{flows, get, output, status};
 
@@ -81,7 +82,7 @@ pub struct SysdumpArgs {
 pub async fn run(global: &GlobalArgs, args: &SysdumpArgs) -> Result<()> {
     // Wrong flags are told before anything is asked.
     config(global)?;
-    let now = unix_s(SystemTime::now());
+    let now = unix_seconds(SystemTime::now());
     let time = Timestamp {
         seconds: now,
         nanos: 0,

@@ -18,6 +18,7 @@ use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::v1::agent_client::AgentClient;
 use clustermesh_api::v1::{AgentStatusRequest, AgentStatusResponse};
 use clustermesh_client::{Client, ClientConfig, ClientError, local};
+use clustermesh_process::clock::unix_seconds;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -26,7 +27,7 @@ use crate::connect::{config, explain};
 use crate::output;
 use certificate::{Certificate, authorities};
 use judge::{Check, OF_FLAGS, OF_PEERS, Words};
-use probe::{Target, unix_s};
+use probe::Target;
 use server_config::{Peer, ServerConfig};
 
 /// Name of this machine in the report.
@@ -159,7 +160,7 @@ async fn ways(
         known = authorities(&files.ca);
         let shown = files.cert.display().to_string();
         checks.push(match Certificate::from_file(&files.cert) {
-            Ok(own) => judge::own_certificate(&shown, &own, unix_s(SystemTime::now())),
+            Ok(own) => judge::own_certificate(&shown, &own, unix_seconds(SystemTime::now())),
             Err(reason) => {
                 let remedy = format!("correct {}", words.cert);
                 Check::wrong(&shown, "own certificate", reason, remedy)

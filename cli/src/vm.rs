@@ -14,6 +14,7 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Machine, Token, machine};
 use clustermesh_client::ClientError;
+use clustermesh_process::clock::since_epoch;
 use serde_json::{Value, json};
 
 use crate::args::{GlobalArgs, Output, parse_duration};
@@ -349,11 +350,7 @@ fn token_json(token: &Token) -> Value {
 
 /// How long until then, in the largest unit that says enough.
 fn left(until_unix_ms: i64, now: SystemTime) -> String {
-    let now = now
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| {
-            i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-        });
+    let now = i64::try_from(since_epoch(now).as_millis()).unwrap_or(i64::MAX);
     match (until_unix_ms - now) / 1000 {
         seconds if seconds <= 0 => "expired".to_owned(),
         seconds if seconds < 120 => format!("{seconds} s"),

@@ -254,16 +254,16 @@ async fn run(config: &Config, force_new_cluster: bool) -> anyhow::Result<()> {
     let failed = tokio::select! {
         signal = &mut signal => {
             signal??;
-            false
+            None
         }
-        () = server.failed() => true,
+        failure = server.failed() => Some(failure),
     };
     if let Err(error) = notify_stopping() {
         warn!(%error, "cannot notify the service manager (systemd) that the server is stopping");
     }
     server.drain().await;
-    if failed {
-        error!("the replica stopped by itself; its log says why");
+    if let Some(failure) = failed {
+        error!("{failure}");
         // Not by returning: a log whose disk has failed cannot be closed, and sled panics when it tries.
         std::process::exit(EXIT_FAILED);
     }

@@ -6,18 +6,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::tls::CertificateEnds;
 use clustermesh_process::{
-    AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, drain,
-    install_crypto_provider, memory,
+    AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
+    Tasks, drain, install_crypto_provider, memory,
 };
 use clustermesh_raft::{
     Data, NoTransport, Node, Replica, ReplicaConfig, ReplicaHandler, Transport,
 };
 use futures_util::future::BoxFuture;
-use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
@@ -45,12 +44,13 @@ pub struct Server {
     clear_address: Option<SocketAddr>,
     admin_address: SocketAddr,
     enrolment_address: Option<SocketAddr>,
-    /// Ends the port of the other replicas.
-    replica_port: Option<tokio::task::AbortHandle>,
+    /// The port of the other replicas outlasts the drain.
+    replica_tasks: TaskGroup,
     /// Until the drain.
     trigger: Option<DrainTrigger>,
     drain_deadline: Duration,
-    tasks: JoinSet<()>,
+    tasks: TaskGroup,
+    supervisor: Tasks,
 }
 
 impl Server {
@@ -93,11 +93,12 @@ impl Server {
         let store_token = startup.token("store");
         let records_token = startup.token("records");
         let (trigger, drain) = drain();
-        let mut tasks = JoinSet::new();
+        let supervisor = Tasks::clone(&drain);
+        let (mut tasks, mut replica_tasks) = (drain.group(), drain.group());
 
         let gossip = Gossip::default();
-        let (replica, replica_port) =
-            start_replica(config, &gossip, metrics.replica_port.clone()).await?;
+        let port_metrics = metrics.replica_port.clone();
+        let replica = start_replica(config, &gossip, port_metrics, &mut replica_tasks).await?;
         let store = Store::new(replica, config.auth_token_ttl_seconds);
         drop(store_token);
         metrics.register_store(&mut registry, store.clone());
@@ -112,7 +113,7 @@ impl Server {
             .map_err(|error| not_bound("listen_admin", config.listen_admin, &error))?;
         let admin_address = admin.local_addr()?;
         // Metrics and health outlast the drain.
-        tokio::spawn(admin.serve(DrainEnd::of(&drain)));
+        drain.spawn("admin", admin.serve(DrainEnd::of(&drain)));
 
         let mut routes = Routes::builder();
         let budget = ResponseBudget::new(metrics.answers.clone());
@@ -163,12 +164,11 @@ impl Server {
             warn!(%address, "listen_client_clear: every process of this machine may read and write everything");
         }
         tokio::task::spawn_blocking(memory::give_back);
-        tasks.spawn(disk::watch(
-            store.clone(),
-            config.data_dir.clone(),
-            drain.clone(),
-        ));
-        tasks.spawn(port.serve(drain));
+        tasks.spawn(
+            "disk",
+            disk::watch(store.clone(), config.data_dir.clone(), drain.clone()),
+        );
+        tasks.spawn("client-port", port.serve(drain));
         // Otherwise this is said when it is true.
         if store.check_leader().is_ok() {
             info!(client = %client_address, admin = %admin_address, cluster_id = %format_args!("{:016x}", store.cluster_id()), "server is ready");
@@ -179,10 +179,11 @@ impl Server {
             clear_address,
             admin_address,
             enrolment_address,
-            replica_port,
+            replica_tasks,
             trigger: Some(trigger),
             drain_deadline: Duration::from_secs(config.drain_seconds),
             tasks,
+            supervisor,
         })
     }
 
@@ -216,9 +217,14 @@ impl Server {
         &self.store
     }
 
-    /// Resolves when the replica has stopped by itself.
-    pub async fn failed(&self) {
-        self.store.replica().stopped().await;
+    /// Resolves when the replica has stopped by itself, or a task has failed.
+    pub async fn failed(&self) -> anyhow::Error {
+        let replica = self.store.replica();
+        tokio::select! {
+            () = replica.stopped() => anyhow!("the replica stopped by itself; its log says why"),
+            task = replica.panicked() => anyhow!("task `{task}` panicked; this is a bug, please report it"),
+            failure = self.supervisor.failed() => failure.into(),
+        }
     }
 
     /// Ends calls and streams, then the tasks. The replica goes on.
@@ -235,9 +241,7 @@ impl Server {
     pub async fn shutdown(mut self) {
         self.drain().await;
         self.store.replica().shutdown().await;
-        if let Some(port) = self.replica_port {
-            port.abort();
-        }
+        self.replica_tasks.shutdown().await;
     }
 }
 
@@ -293,7 +297,8 @@ async fn start_replica(
     config: &Config,
     gossip: &Gossip,
     metrics: ReplicaPortMetrics,
-) -> anyhow::Result<(TokioReplica, Option<tokio::task::AbortHandle>)> {
+    tasks: &mut TaskGroup,
+) -> anyhow::Result<TokioReplica> {
     let cluster = config.cluster.as_ref().map(|cluster| cluster.name.clone());
     let name = cluster.as_deref().unwrap_or("");
     let mut replica = ReplicaConfig::new(Data::Folder(config.data_dir.clone()), name);
@@ -301,13 +306,12 @@ async fn start_replica(
     replica.auto_compaction = config
         .compaction
         .policy()
-        .map_err(|(key, reason)| anyhow::anyhow!("{key}: {reason}"))?;
+        .map_err(|(key, reason)| anyhow!("{key}: {reason}"))?;
     replica.quota_bytes = config.quota_bytes;
     replica.snapshot_log_bytes = config.snapshot_log_bytes;
     let context = || format!("data_dir {}", config.data_dir.display());
     let Some(section) = &config.replica else {
-        let started = Replica::start(replica).await.with_context(context)?;
-        return Ok((started, None));
+        return Replica::start(replica).await.with_context(context);
     };
     replica.start = section.start();
     replica.heartbeat = section.heartbeat();
@@ -328,13 +332,9 @@ async fn start_replica(
     .await
     .map_err(|error| not_bound("replica.listen_peer", section.listen_peer, &error))?;
     info!(peers = %port.local_addr()?, name = section.name, "waiting for the group");
-    let serving = tokio::spawn(port.serve()).abort_handle();
+    tasks.spawn("replica-port", port.serve());
     let transport = Arc::new(GrpcTransport::new(ClientTls::load_with(paths, fits)?));
-    match Replica::start_with(replica, transport, &handler).await {
-        Ok(started) => Ok((started, Some(serving))),
-        Err(error) => {
-            serving.abort();
-            Err(error).with_context(context)
-        }
-    }
+    Replica::start_with(replica, transport, &handler)
+        .await
+        .with_context(context)
 }

@@ -1,10 +1,12 @@
 //! Entry point of the WireGuard device of user space.
 
 use std::fs::File;
+use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -93,6 +95,20 @@ fn start_in_background() -> Result<()> {
     bail!("the device was not ready after {READY_SECONDS_MAX} s")
 }
 
+/// Ends the process when any thread panics. Without a worker, for example, the kernel would go on giving that worker's
+/// sockets a share of the datagrams.
+fn report_panics(end: SyncSender<io::Result<()>>) {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        let thread = std::thread::current();
+        let name = thread.name().unwrap_or("unnamed");
+        let text = format!("thread `{name}` panicked; this is a bug, please report it");
+        // If the queue is full, the process ends already.
+        let _ = end.try_send(Err(io::Error::other(text)));
+    }));
+}
+
 fn run(arguments: &Arguments) -> Result<()> {
     let socket_dir = std::path::absolute(&arguments.socket_dir).context("folder of the socket")?;
     if arguments.detached {
@@ -107,6 +123,8 @@ fn run(arguments: &Arguments) -> Result<()> {
     signals.add(Signal::SIGTERM);
     signals.add(Signal::SIGINT);
     signals.thread_block()?;
+    let (sender, ended) = std::sync::mpsc::sync_channel(2);
+    report_panics(sender.clone());
     let options = Options {
         workers: arguments.workers.map(usize::from),
         mtu: arguments.mtu,
@@ -130,7 +148,6 @@ fn run(arguments: &Arguments) -> Result<()> {
         nix::unistd::dup2_stderr(&null)?;
     }
     clustermesh_process::notify_ready()?;
-    let (sender, ended) = std::sync::mpsc::sync_channel(2);
     let signalled = sender.clone();
     std::thread::spawn(move || {
         let _ = signals.wait();

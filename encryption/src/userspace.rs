@@ -54,6 +54,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use clustermesh_encryption_core::engine::Engine;
+use clustermesh_process::tasks::panic_if_asked;
 
 use crate::link;
 use control::Control;
@@ -113,19 +114,6 @@ pub fn default_workers() -> usize {
         .min(WORKERS_MAX)
 }
 
-/// Ends the device when a worker panics. Otherwise the kernel would go on giving that worker's sockets a share of the
-/// datagrams.
-struct EndWithWorker(Events);
-
-impl Drop for EndWithWorker {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let error = io::Error::other("a worker thread panicked");
-            self.0.send(Event::Broken(error));
-        }
-    }
-}
-
 impl UserspaceDevice {
     /// Creates or adopts the network device `name`, in the calling thread's network namespace, and starts.
     ///
@@ -161,13 +149,16 @@ impl UserspaceDevice {
             handover: None,
         };
         let thread = std::thread::Builder::new().name(format!("{name}-control"));
-        let control = thread.spawn(move || control.run(&queue));
+        let control = thread.spawn(move || {
+            panic_if_asked("control");
+            control.run(&queue)
+        });
         device.control = Some(control.map_err(OpenError::Threads)?);
         let joins = tun.joins();
         for (index, queue) in tun.into_queues().into_iter().enumerate() {
             let (shared, events) = (Arc::clone(&device.shared), device.events.clone());
             let work = move || {
-                let _end = EndWithWorker(events.clone());
+                panic_if_asked("worker");
                 if let Err(error) = worker::run(index, &shared, &events, &queue, joins) {
                     events.send(Event::Broken(error));
                 }
@@ -180,6 +171,7 @@ impl UserspaceDevice {
         if device.shared.handover.is_some() {
             let (shared, events) = (Arc::clone(&device.shared), device.events.clone());
             let hand_over = move || {
+                panic_if_asked("handover");
                 if let Some(handover) = &shared.handover {
                     release::run(handover, &shared, &events);
                 }

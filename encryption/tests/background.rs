@@ -52,3 +52,39 @@ fn a_device_in_the_background_holds_nothing_of_its_callers() {
     assert_eq!(works_in.to_str(), Some("/"));
     assert!(!files.contains(&locked), "{files:?}");
 }
+
+#[cfg(debug_assertions)]
+#[test]
+fn a_panic_in_any_thread_ends_the_process_and_names_the_thread() {
+    for (thread, suffix) in [
+        ("worker", "0"),
+        ("control", "control"),
+        ("socket", "socket"),
+        ("handover", "handover"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let output = Command::new("timeout")
+            .arg(WAIT.as_secs().to_string())
+            .args([
+                "unshare",
+                "--net",
+                env!("CARGO_BIN_EXE_clustermesh-wireguard"),
+                "wp",
+            ])
+            .args([
+                "--foreground",
+                "--workers=1",
+                "--follows=older",
+                "--socket-dir=.",
+            ])
+            .current_dir(folder.path())
+            .env(clustermesh_process::tasks::PANIC_VARIABLE, thread)
+            .output()
+            .unwrap();
+        let log = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{log}");
+        let reason = format!("clustermesh-wireguard: device wp: thread `wp-{suffix}` panicked");
+        assert!(log.contains(&reason), "{log}");
+        assert!(!folder.path().join("wp.sock").exists());
+    }
+}

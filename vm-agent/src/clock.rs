@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use clustermesh_api::records::Timestamp;
+use clustermesh_process::clock::unix_seconds;
 
 /// Advice that helps in every case.
 pub const REMEDY: &str = "set the clock (`timedatectl set-ntp true`, or `date -s`)";
@@ -10,10 +11,7 @@ const DAY_S: i64 = 24 * 3_600;
 
 /// Seconds since 1970 by this machine.
 pub fn now_unix_s() -> i64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| {
-        i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-    })
+    unix_seconds(SystemTime::now())
 }
 
 /// The time for a person.

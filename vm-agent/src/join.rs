@@ -19,6 +19,7 @@ use clustermesh_node::kernel::host::remove_tunnel_address;
 use clustermesh_node::kernel::reduced;
 use clustermesh_node::netlink;
 use clustermesh_process::KnownAuthority;
+use clustermesh_process::files::install;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::{self, Place};
@@ -35,8 +36,6 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const SIGNED_TOKEN_BYTES_MAX: u64 = 16 << 10;
 /// Letters of the key's hash that the operator needs.
 const KEY_LETTERS: usize = 16;
-/// Ending of a configuration that is being written.
-pub const UNFINISHED: &str = "new";
 /// Shortest and longest pause between two looks whether the machine is a member. A look takes processor time, which the
 /// agent needs at its start.
 const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -246,19 +245,8 @@ fn own_name(given: Option<&str>, host_name: &str) -> anyhow::Result<String> {
 
 /// Writes the whole file or nothing, even if the disk is full or `join` is killed, because `leave` reads it.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    let temporary = path.with_extension(UNFINISHED);
-    let written = || {
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder)?;
-        }
-        fs::write(&temporary, text)?;
-        fs::rename(&temporary, path)
-    };
-    written().with_context(|| {
-        // The first error is reported, so this one does not matter.
-        let _ = fs::remove_file(&temporary);
-        format!("cannot write {}", path.display())
-    })
+    install(path, text.as_bytes(), 0o666)
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Whether the server has registered this machine, and the kernel holds the mesh's records.

@@ -10,9 +10,10 @@ use clustermesh_node::agent::FEATURES;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::uninstall;
 use clustermesh_node::kernel::host::last_session;
+use clustermesh_process::files::temporary_of;
 use tokio::time::{Instant, sleep};
 
-use crate::{join, resolver, service, settings};
+use crate::{resolver, service, settings};
 
 /// Path at which the command line from `clustermesh vm token create` installs this program.
 const FETCHED_PROGRAM: &str = "/usr/local/bin/clustermesh-vm";
@@ -110,9 +111,10 @@ fn remove_files(config_path: &Path) -> anyhow::Result<()> {
     remove(std::fs::remove_dir_all(state), state)?;
     let log = Path::new(service::LOG_FILE);
     remove(std::fs::remove_file(log), log)?;
-    // A killed `join` may have left an unfinished configuration.
+    // A killed `join` may have left an unfinished configuration; released versions used the second name.
     for file in [
-        config_path.with_extension(join::UNFINISHED),
+        temporary_of(config_path),
+        config_path.with_extension("new"),
         config_path.to_owned(),
     ] {
         remove(std::fs::remove_file(&file), &file)?;

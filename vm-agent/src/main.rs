@@ -21,7 +21,7 @@ use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
-use clustermesh_process::{dial, install_crypto_provider, logging};
+use clustermesh_process::{dial, drain, install_crypto_provider, logging};
 
 use settings::CONFIG_FILE;
 
@@ -138,17 +138,24 @@ fn failed(error: &anyhow::Error) -> ExitCode {
 /// The agent, and beside it the renewal of its certificate, which has a connection of its own.
 async fn serve(config: Config) -> anyhow::Result<()> {
     logging::init(config.log_format.parse()?)?;
+    let (trigger, tasks) = drain();
     let client = config.client();
     if let Some(files) = client.tls.clone() {
         let client = Client::new(&client)?;
-        let (config, way_back) = (config.clone(), settings::way_back(&config.node));
-        tokio::spawn(async move {
-            tokio::join!(
-                enrolment::keep_renewed(&client, &files, &way_back),
-                servers::follow(&config, &client),
-                resolver::resolved::keep_told(&config)
-            )
+        let (renewing, way_back) = (client.clone(), settings::way_back(&config.node));
+        let (of_servers, of_resolver) = (config.clone(), config.clone());
+        tasks.spawn("certificate", async move {
+            enrolment::keep_renewed(&renewing, &files, &way_back).await
+        });
+        tasks.spawn("renewal-servers", async move {
+            servers::follow(&of_servers, &client).await
+        });
+        tasks.spawn("resolved", async move {
+            resolver::resolved::keep_told(&of_resolver).await
         });
     }
-    agent::run(config).await
+    tokio::select! {
+        ended = agent::run(config) => ended,
+        failure = trigger.failed() => Err(failure.into()),
+    }
 }

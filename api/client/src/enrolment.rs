@@ -7,7 +7,6 @@ use std::error::Error as _;
 use std::fs::{self, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,6 +14,8 @@ use std::time::{Duration, SystemTime};
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::enrolment_client::EnrolmentClient;
 use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
+use clustermesh_process::clock::unix_seconds;
+use clustermesh_process::files::install;
 use clustermesh_process::tls::strangers::stranger_config;
 use clustermesh_process::{KnownAuthority, TlsPaths};
 use http::Uri;
@@ -366,13 +367,6 @@ pub fn validity(path: &Path) -> Result<(i64, i64), EnrolError> {
     ))
 }
 
-fn unix_seconds(time: SystemTime) -> i64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| {
-        i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-    })
-}
-
 /// Returns the time until two thirds of the certificate's life are over, and the length of the last third. The first one
 /// is longer by `spread_percent` of the second one. It is zero for a clock that is behind, because that says nothing.
 fn time_to_renewal(
@@ -436,26 +430,7 @@ fn write(path: &Path, text: &[u8], mode: u32) -> Result<(), EnrolError> {
     if fs::read(path).is_ok_and(|held| held == text) {
         return Ok(());
     }
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let written = || -> io::Result<()> {
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder)?;
-        }
-        // A file that is left from a crash would keep its mode.
-        let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(text)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    let ended = written().or_else(|error| {
-        // A partial file would keep its space.
-        let _ = fs::remove_file(&temporary);
+    let ended = install(path, text, mode).or_else(|error| {
         let is_full = error.kind() == io::ErrorKind::StorageFull;
         if is_full && overwrite(path, text).is_ok() {
             Ok(())

@@ -13,10 +13,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tracing::{debug, warn};
+use tracing::debug;
 
 use crate::drain::Drain;
+use crate::listener::Listener;
 use crate::startup::Startup;
 
 /// Connections served at one time; more wait in the kernel's backlog.
@@ -187,24 +187,10 @@ impl AdminServer {
 
     /// Serves until the drain is over: health and metrics are wanted most while a process ends.
     pub async fn serve(self, drain: DrainEnd) {
-        let slots = Arc::new(Semaphore::new(MAX_ADMIN_CONNECTIONS));
-        loop {
-            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
-                return;
-            };
-            let stream = tokio::select! {
-                accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        warn!(%error, "cannot accept connections for metrics and health; retrying");
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                        continue;
-                    }
-                },
-                () = drain.ended() => return,
-            };
+        let listener = Listener::queueing("the admin port", self.listener, MAX_ADMIN_CONNECTIONS);
+        let serve = listener.serve_until_dropped(|stream, _| {
             let pages = self.pages.clone();
-            tokio::spawn(async move {
+            async move {
                 let service = service_fn(move |request: Request<hyper::body::Incoming>| {
                     let answer = pages
                         .respond(request.method(), request.uri().path())
@@ -218,8 +204,11 @@ impl AdminServer {
                 if let Err(error) = connection.await {
                     debug!(%error, "a connection for metrics and health failed");
                 }
-                drop(slot);
-            });
+            }
+        });
+        tokio::select! {
+            () = serve => {}
+            () = drain.0.forced() => {}
         }
     }
 }
@@ -233,10 +222,6 @@ impl DrainEnd {
     #[must_use]
     pub fn of(drain: &Drain) -> Self {
         Self(crate::Tasks::clone(drain))
-    }
-
-    async fn ended(&self) {
-        self.0.forced().await;
     }
 }
 

@@ -22,6 +22,8 @@ use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tracing::{error, info, warn};
 
+use crate::LastFault;
+
 pub use connection::TlsConnection;
 pub use names::public_name;
 use refusals::Refusals;
@@ -240,7 +242,7 @@ struct Loaded<T> {
     stamp: Stamp,
     checked: Instant,
     /// Reason why the present files are not used. It is logged once.
-    refused: Option<String>,
+    refused: LastFault,
     /// Time of the last check whether the certificate ends soon.
     end_checked: Option<Instant>,
 }
@@ -266,7 +268,7 @@ impl<T> Reloading<T> {
                 revoked,
                 stamp,
                 checked: Instant::now(),
-                refused: None,
+                refused: LastFault::default(),
                 end_checked: None,
             }),
             refusals: Refusals::default(),
@@ -295,13 +297,11 @@ impl<T> Reloading<T> {
                         state.chain = chain;
                         state.revoked = Arc::new(revoked);
                         state.stamp = now;
-                        state.refused = None;
+                        state.refused.clear();
                     }
                     Err(error) => {
-                        let reason = error.to_string();
-                        if state.refused.as_ref() != Some(&reason) {
+                        if state.refused.raise(&error) {
                             warn!(%error, "changed TLS material cannot be used, keeping the old");
-                            state.refused = Some(reason);
                         }
                         // A fault of our own certificate must not keep a revoked one in use.
                         if let Ok(revoked) = Revoked::read(&self.paths.ca)

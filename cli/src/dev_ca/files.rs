@@ -2,14 +2,13 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, OpenOptions},
-    io::Write as _,
+    fs,
     net::IpAddr,
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, bail};
+use clustermesh_process::files::install;
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
@@ -67,25 +66,7 @@ pub fn write_certificate(dir: &Path, name: &str, certificate_pem: &str) -> Resul
 
 /// A reader sees the old file or the new one, and a key is at no moment readable for others.
 fn write_file(path: &Path, text: &str, mode: u32) -> Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}.tmp", std::process::id()));
-    let temporary = PathBuf::from(temporary);
-    let write = || -> std::io::Result<()> {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    let written = write();
-    if written.is_err() {
-        // Nothing to do about a leftover that cannot be removed either.
-        let _ = fs::remove_file(&temporary);
-    }
-    written.with_context(|| format!("cannot write {}", path.display()))
+    install(path, text.as_bytes(), mode).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The wanted contents of a certificate.

@@ -5,8 +5,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
+use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::{ClientTls, TlsPaths};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -371,7 +372,7 @@ where
         padding_bytes: 0,
         body_bytes_max: ANSWER_BYTES_MAX,
     };
-    let before = unix_s(SystemTime::now());
+    let before = unix_seconds(SystemTime::now());
     let page = within(get(&mut stream, &wanted)).await.map_err(|error| {
         // With TLS 1.3 a server judges our certificate after the handshake has ended here.
         match Refusal::of(&error) {
@@ -379,7 +380,7 @@ where
             _ => Failure::Request(error.to_string()),
         }
     })?;
-    found.asked_unix_s = (before, unix_s(SystemTime::now()));
+    found.asked_unix_s = (before, unix_seconds(SystemTime::now()));
     let is_whole = page.is_whole;
     found.version = Some(page);
     if is_whole {
@@ -389,9 +390,4 @@ where
         found.large = Some(page.map_err(|error| Failure::Large(error.to_string()))?);
     }
     Ok(())
-}
-
-pub fn unix_s(time: SystemTime) -> i64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }

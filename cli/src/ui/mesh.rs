@@ -4,10 +4,11 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
 use clustermesh_client::Client;
+use clustermesh_process::clock::unix_seconds;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -208,9 +209,9 @@ impl Mesh {
             .map(|(node, (_, reason))| json!({ "node": node, "reason": reason }))
             .collect();
         drop(agents);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
+        let now = unix_seconds(SystemTime::now());
         let names = Rc::clone(&self.names.borrow());
-        let mut answer = traffic::to_json(&latest.flows, &names, i64::try_from(now.as_secs())?);
+        let mut answer = traffic::to_json(&latest.flows, &names, now);
         answer["nodes"] = json!({ "total": total, "asked": asked, "silent": silent });
         Ok(answer)
     }

@@ -2,9 +2,9 @@
 
 use std::convert::Infallible;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_process::Listener;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -14,12 +14,10 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::question::Question;
-use crate::output;
 
 /// Connections served at one time; more wait in the kernel's backlog. A browser has up to six.
 const CONNECTIONS_MAX: usize = 32;
@@ -27,8 +25,6 @@ const CONNECTIONS_MAX: usize = 32;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longer than what `status` waits for without a quorum.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
-/// Pause after a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The page loads nothing from elsewhere, and text never becomes markup or code.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
@@ -53,21 +49,9 @@ pub trait Source {
 
 /// Serves the page for ever.
 pub async fn serve<S: Source + 'static>(listener: TcpListener, source: Rc<S>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let listener = Listener::queueing("the page's port", listener, CONNECTIONS_MAX);
     loop {
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
-            return;
-        };
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                output::note(&format!(
-                    "clustermesh: cannot accept a connection: {error}; retrying"
-                ));
-                sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
+        let (stream, _, slot) = listener.accept().await;
         let source = Rc::clone(&source);
         spawn_local(async move {
             let service = service_fn(move |request: Request<Incoming>| {

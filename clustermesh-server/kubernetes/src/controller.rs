@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use clustermesh_client::TlsPaths;
 use clustermesh_process::{
-    AdminPages, AdminServer, Drain, DrainEnd, Organisation, Startup, shutdown_signal,
+    AdminPages, AdminServer, Drain, DrainEnd, LastFault, Organisation, Startup, TaskGroup, Tasks,
+    shutdown_signal,
 };
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -16,7 +17,6 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, Client};
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -32,7 +32,7 @@ use crate::policy_kinds::{
 };
 use crate::setup::replace;
 use crate::translate::Served;
-use crate::watch::{Backoff, Followed, follow_kind};
+use crate::watch::{Followed, follow_kind};
 use crate::writer::{Change, Metrics, Store, Writer};
 
 /// Changes that wait; past it the watches wait.
@@ -76,7 +76,7 @@ pub struct ControllerArgs {
 /// Runs until SIGTERM; the pages of `drain` end with it.
 ///
 /// # Errors
-/// The CA or the controller's own certificate cannot be used.
+/// The CA or the controller's own certificate cannot be used, or a task has failed.
 pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<()> {
     let metrics = Metrics::default();
     let mut registry = Registry::default();
@@ -84,13 +84,13 @@ pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<
     let startup = Startup::new();
     let mut found = Some(startup.token("the Lease of the controllers"));
     let pages = AdminPages::new(Arc::new(registry), startup.clone(), Arc::new(|| Ok(())));
-    tokio::spawn(serve_pages(args.admin, pages, DrainEnd::of(drain)));
+    drain.spawn("admin", serve_pages(args.admin, pages, DrainEnd::of(drain)));
 
     let mut leadership = Leadership::new(&client, &args.namespace, args.name.clone());
     let work = async {
         loop {
             leadership.acquire(|| drop(found.take())).await;
-            let lead = lead(&client, &args, metrics.clone(), &startup);
+            let lead = lead(&client, &args, metrics.clone(), &startup, drain);
             tokio::select! {
                 ended = lead => return ended,
                 // Everything is read again when this controller leads again.
@@ -98,23 +98,23 @@ pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<
             }
         }
     };
-    tokio::select! {
-        ended = work => ended,
-        signal = shutdown_signal() => {
-            leadership.release().await;
-            Ok(signal?)
-        }
-    }
+    let ended = tokio::select! {
+        ended = work => return ended,
+        failure = drain.failed() => Err(failure.into()),
+        signal = shutdown_signal() => signal.map_err(anyhow::Error::from),
+    };
+    leadership.release().await;
+    ended
 }
 
 /// Serves the pages as soon as the port is free. On a machine with two controllers one answers for both.
 async fn serve_pages(address: SocketAddr, pages: AdminPages, end: DrainEnd) {
-    let mut is_told = false;
+    let mut last = LastFault::default();
     loop {
         match AdminServer::bind(address, pages.clone()).await {
             Ok(server) => return server.serve(end).await,
             Err(error) => {
-                if !std::mem::replace(&mut is_told, true) {
+                if last.raise(&error) {
                     warn!(%address, %error, "no metrics and health until this address is free");
                 }
                 sleep(LOOK_INTERVAL).await;
@@ -129,9 +129,10 @@ async fn lead(
     args: &ControllerArgs,
     metrics: Metrics,
     startup: &Startup,
+    process: &Tasks,
 ) -> Result<()> {
     let ready = startup.token("the first complete comparison");
-    let mut tasks = JoinSet::new();
+    let mut tasks = process.group();
     let pair = authority(client, &args.namespace).await;
     let tls = TlsPaths {
         ca: args.out.join("ca.crt"),
@@ -140,12 +141,21 @@ async fn lead(
     };
     replace(&tls.ca, pair.certificate.as_bytes(), 0o600)?;
     issue_own(&pair, args, &tls)?;
-    tasks.spawn(keep_own_renewed(pair.clone(), args.clone(), tls.clone()));
+    tasks.spawn(
+        "certificate",
+        keep_own_renewed(pair.clone(), args.clone(), tls.clone()),
+    );
     let store = Store::find(client.clone(), args.cluster.clone(), args.port, tls).await?;
     let (changes, queue) = mpsc::channel(QUEUE);
     let (cluster, objects) = (args.cluster.clone(), changes.clone());
-    let exports = crate::multicluster::run(client.clone(), store.clone(), cluster, objects);
-    tasks.spawn(exports);
+    let exports = crate::multicluster::run(
+        client.clone(),
+        store.clone(),
+        cluster,
+        objects,
+        process.clone(),
+    );
+    tasks.spawn("exports", exports);
     let connections = connections::Keeper {
         client: client.clone(),
         store: store.clone(),
@@ -153,7 +163,7 @@ async fn lead(
         ca: pair,
         folder: args.out.clone(),
     };
-    tasks.spawn(connections.run());
+    tasks.spawn("connections", connections.run());
     watch::<Node>(&mut tasks, client, &changes);
     watch::<Pod>(&mut tasks, client, &changes);
     watch::<Namespace>(&mut tasks, client, &changes);
@@ -172,14 +182,14 @@ async fn lead(
         args.services
     };
     let mut writer = Writer::new(store, args.cluster.clone(), served, metrics);
-    tasks.spawn(events::tell(client.clone(), writer.notes()));
+    tasks.spawn("events", events::tell(client.clone(), writer.notes()));
     writer.run(queue, ready).await;
     Ok(())
 }
 
 /// The cluster's CA, which the server's pod makes.
 async fn authority(client: &Client, namespace: &str) -> Pair {
-    let mut backoff = Backoff::default();
+    let mut backoff = crate::BACKOFF;
     loop {
         match cluster::authority(client, namespace).await {
             Ok(Some(pair)) => return pair,
@@ -216,15 +226,15 @@ async fn keep_own_renewed(authority: Pair, args: ControllerArgs, tls: TlsPaths) 
 }
 
 fn watch<K: Watched + Followed>(
-    tasks: &mut JoinSet<()>,
+    tasks: &mut TaskGroup,
     client: &Client,
     changes: &mpsc::Sender<Change>,
 ) {
     let (seen, mut seen_queue) = mpsc::channel(QUEUE);
     let api = Api::<K>::all(client.clone());
-    tasks.spawn(follow_kind(api, None, K::MAY_LACK, seen));
+    tasks.spawn("watch", follow_kind(api, None, K::MAY_LACK, seen));
     let changes = changes.clone();
-    tasks.spawn(async move {
+    tasks.spawn("watch-queue", async move {
         while let Some(seen) = seen_queue.recv().await {
             let change: Change = Box::new(move |objects| objects.see(seen));
             if changes.send(change).await.is_err() {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -51,7 +52,7 @@ pub struct Note {
 /// Tells of all that `notes` has, again and again, until nobody writes there any more.
 pub async fn tell(client: Client, mut notes: watch::Receiver<BTreeSet<Note>>) {
     let mut told: BTreeMap<Note, Instant> = BTreeMap::new();
-    let mut failure = String::new();
+    let mut last = LastFault::default();
     loop {
         let wanted = notes.borrow_and_update().clone();
         told.retain(|note, at| wanted.contains(note) && at.elapsed() < REPEAT_EVERY);
@@ -63,9 +64,8 @@ pub async fn tell(client: Client, mut notes: watch::Receiver<BTreeSet<Note>>) {
                 let is_refused =
                     matches!(&error, Error::Api(status) if status.code < TOO_MANY_REQUESTS);
                 let error = reason(&error);
-                if failure != error {
+                if last.raise(&error) {
                     warn!(error, "cannot write events; trying again");
-                    failure = error;
                 }
                 if !is_refused {
                     break;

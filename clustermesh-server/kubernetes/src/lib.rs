@@ -24,3 +24,9 @@ pub mod setup;
 pub mod translate;
 pub mod watch;
 pub mod writer;
+
+/// The first pause after a failed call to the API server or the store.
+const FIRST_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
+/// The usual backoff for such calls.
+const BACKOFF: clustermesh_process::Backoff =
+    clustermesh_process::Backoff::new(FIRST_PAUSE, std::time::Duration::from_secs(15));

@@ -14,12 +14,11 @@ mod server;
 mod snapshots;
 mod ui;
 
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_process::files::install;
 use tokio::time::sleep;
 use toml::{Table, Value};
 use tracing::info;
@@ -73,23 +72,7 @@ fn set_tls(table: &mut Table, folder: &Path, name: &str) -> Result<()> {
 
 /// Puts a file in its place as a whole: whoever reads meanwhile sees the old one or the new one.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    let write = || -> std::io::Result<()> {
-        let folder = path.parent().unwrap_or(Path::new("/"));
-        std::fs::create_dir_all(folder)?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // Runtimes ignore names without their suffix.
-        let new: PathBuf = folder.join(format!(".{name}.new"));
-        let _ = std::fs::remove_file(&new);
-        let mut file = std::fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&new, path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    install(path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Looks until it is there.

@@ -16,7 +16,7 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::records::Node;
 use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
-use clustermesh_process::ReadyToken;
+use clustermesh_process::{Backoff, LastFault, ReadyToken};
 use kube::Client;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -29,7 +29,6 @@ use crate::cluster::{self, NODE_MARK};
 use crate::events::Note;
 use crate::objects::{Difference, Key, Objects};
 use crate::translate::{OWNER, Served};
-use crate::watch::Backoff;
 
 /// Manifests of one call: few enough that one refused object costs little.
 const BATCH_MANIFESTS: usize = 200;
@@ -101,7 +100,7 @@ impl Store {
         port: u16,
         tls: TlsPaths,
     ) -> Result<Self, ClientError> {
-        let mut backoff = Backoff::default();
+        let mut backoff = crate::BACKOFF;
         let endpoints = loop {
             match cluster::server_endpoints(&kubernetes, &cluster, port).await {
                 Ok(endpoints) if !endpoints.is_empty() => break endpoints,
@@ -215,16 +214,15 @@ impl Writer {
                 _ = compare.tick() => self.objects.forget_stored(),
             }
             self.take_waiting(&mut queue);
-            let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
-            let mut told = String::new();
+            let mut backoff = Backoff::new(crate::FIRST_PAUSE, RETRY_PAUSE_MAX);
+            let mut last = LastFault::default();
             // Pods that start wait for their Workload, so a failure is not left for the next change.
             while let Err(error) = self.write().await {
                 self.metrics.failures.inc();
                 self.objects.forget_stored();
                 let error = error.to_string();
-                if told != error {
+                if last.raise(&error) {
                     warn!(error, "cannot write to the server; trying again");
-                    told = error;
                 }
                 sleep(backoff.pause()).await;
                 self.store.look_again().await;

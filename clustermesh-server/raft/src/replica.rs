@@ -37,7 +37,7 @@ use crate::{
     reads::Readers,
     shared::Shared,
     state_machine::StateMachine,
-    task::Stopper,
+    task::{Stopper, Supervisor},
     transport::{AsideError, CallError, target},
     watch::{Hub, WatchSpec, Watcher},
     wire::{
@@ -126,6 +126,7 @@ pub(crate) struct Inner<R: AsyncRuntime> {
     proposer: Proposer<R>,
     readers: Readers<R>,
     stopper: Stopper<R>,
+    tasks: Supervisor<R>,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) promised_room: PromisedRoom,
     /// `None` after the replica was shut down.
@@ -473,6 +474,11 @@ impl<R: AsyncRuntime> Replica<R> {
         // This is the smallest of Raft's reports. It ends when Raft ends.
         let mut metrics = self.inner.raft.server_metrics();
         while !self.inner.router.has_ended() && metrics.changed().await.is_ok() {}
+    }
+
+    /// Returns the name of a task of the replica when it has panicked. The process must then end.
+    pub async fn panicked(&self) -> &'static str {
+        self.inner.tasks.panicked().await
     }
 
     /// Takes a snapshot now, whatever the log's size.

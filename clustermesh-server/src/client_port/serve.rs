@@ -9,11 +9,10 @@ mod write_timeout;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_process::identity::{is_machine, public_key_sha256};
-use clustermesh_process::{CertificateSubject, Drain, ServerTls, TlsConnection};
+use clustermesh_process::{CertificateSubject, Drain, Listener, ServerTls, TlsConnection};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -22,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
 use tracing::{debug, warn};
 
@@ -47,8 +46,6 @@ use crate::metrics::ServeMetrics;
 const HTTP2_STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Receive window of one connection.
 const HTTP2_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// After a failed accept (no file descriptors, say) the loop rests so long.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The port and what it serves.
 #[derive(Debug)]
@@ -153,17 +150,14 @@ impl ClientPort {
 
     /// Accepts until the drain begins; connections then finish their calls.
     pub async fn serve(self, drain: Drain) {
-        let acceptor = Acceptor {
-            slots: Arc::new(Semaphore::new(self.shared.limits.max_connections)),
-            shared: self.shared,
-            drain,
-        };
+        let slots = Arc::new(Semaphore::new(self.shared.limits.max_connections));
+        let serve = |socket, security| accept(socket, security, &self.shared, &slots, &drain);
         let clear = async {
-            if let Some(listener) = &self.clear {
-                acceptor.run(listener, Security::Clear).await;
+            if let Some(socket) = self.clear {
+                serve(socket, Security::Clear).await;
             }
         };
-        tokio::join!(acceptor.run(&self.listener, Security::Tls), clear);
+        tokio::join!(serve(self.listener, Security::Tls), clear);
     }
 }
 
@@ -173,52 +167,52 @@ enum Security {
     Clear,
 }
 
-struct Acceptor {
+/// Counts a connection until it ends, also by a panic.
+struct Open {
     shared: Arc<Shared>,
-    slots: Arc<Semaphore>,
-    drain: Drain,
+    _slot: OwnedSemaphorePermit,
 }
 
-impl Acceptor {
-    async fn run(&self, listener: &TcpListener, security: Security) {
-        loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                () = self.drain.draining() => return,
-            };
-            let (stream, remote) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    warn!(%error, "cannot accept connections on the client port; retrying");
-                    tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
-                    continue;
-                }
-            };
-            let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned() else {
-                self.shared.metrics.connections_refused.inc();
-                debug!(%remote, "connection limit reached");
-                continue;
-            };
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.shared.metrics.connections.dec();
+    }
+}
+
+async fn accept(
+    socket: TcpListener,
+    security: Security,
+    shared: &Arc<Shared>,
+    slots: &Arc<Semaphore>,
+    drain: &Drain,
+) {
+    let (counted, slots) = (Arc::clone(shared), Arc::clone(slots));
+    let listener = Listener::refusing("the client port", socket, move |_| {
+        let Ok(_slot) = Arc::clone(&slots).try_acquire_owned() else {
+            counted.metrics.connections_refused.inc();
+            return None;
+        };
+        counted.metrics.connections.inc();
+        let shared = Arc::clone(&counted);
+        Some(Open { shared, _slot })
+    });
+    let connection = |stream: TcpStream, remote: SocketAddr| {
+        let (shared, drain) = (Arc::clone(shared), drain.clone());
+        async move {
             if let Err(error) = tcp::prepare(&stream) {
                 debug!(%remote, %error, "TCP options");
             }
-            let shared = Arc::clone(&self.shared);
-            let drain = self.drain.clone();
-            tokio::spawn(async move {
-                shared.metrics.connections.inc();
-                let begun = shared.pending.begin(remote.ip());
-                match security {
-                    Security::Tls => serve_tls(&shared, stream, remote, begun, &drain).await,
-                    Security::Clear => {
-                        let caller = Arc::new(Caller::local());
-                        serve_http(&shared, stream, remote, caller, security, begun, &drain).await;
-                    }
+            let begun = shared.pending.begin(remote.ip());
+            match security {
+                Security::Tls => serve_tls(&shared, stream, remote, begun, &drain).await,
+                Security::Clear => {
+                    let caller = Arc::new(Caller::local());
+                    serve_http(&shared, stream, remote, caller, security, begun, &drain).await;
                 }
-                shared.metrics.connections.dec();
-                drop(slot);
-            });
+            }
         }
-    }
+    };
+    listener.serve(drain, connection).await;
 }
 
 async fn serve_tls(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{Drain, ServerTls};
+use clustermesh_process::{Drain, Listener, ServerTls};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::{CameFrom, Shared};
 use crate::connections::tcp;
@@ -47,8 +47,6 @@ const LONG_DOWNLOADS_OF_ONE_ADDRESS_MAX: usize = 64;
 const STREAMS_MAX: u32 = 4;
 /// Headers of one request.
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
-/// After a failed accept (no file descriptors, say) the loop rests so long.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a connection may last.
 #[derive(Debug)]
@@ -83,6 +81,11 @@ impl Lives {
 #[derive(Debug)]
 pub struct EnrolmentPort {
     listener: TcpListener,
+    handler: Arc<Handler>,
+}
+
+#[derive(Debug)]
+struct Handler {
     tls: ServerTls,
     routes: Routes,
     shared: Arc<Shared>,
@@ -96,13 +99,13 @@ impl EnrolmentPort {
         routes: Routes,
         shared: Arc<Shared>,
     ) -> Self {
-        Self {
-            listener,
+        let handler = Arc::new(Handler {
             tls,
             routes: routes.prepare(),
             shared,
             lives: Lives::new(),
-        }
+        });
+        Self { listener, handler }
     }
 
     /// The bound address.
@@ -115,42 +118,33 @@ impl EnrolmentPort {
 
     /// Accepts until the drain begins.
     pub async fn serve(self, drain: Drain) {
-        let of_one_max = if self.shared.admits_machines {
+        let shared = Arc::clone(&self.handler.shared);
+        let of_one_max = if shared.admits_machines {
             CONNECTIONS_OF_ONE_ADDRESS_MAX
         } else {
             CONNECTIONS_OF_ONE_NODE_MAX
         };
         let permits = Permits::new(CONNECTIONS_MAX, of_one_max);
-        let this = Arc::new(self);
-        loop {
-            let accepted = tokio::select! {
-                accepted = this.listener.accept() => accepted,
-                () = drain.draining() => return,
-            };
-            let (stream, remote) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    warn!(%error, "cannot accept connections on the enrolment port; retrying");
-                    sleep(ACCEPT_ERROR_PAUSE).await;
-                    continue;
+        let listener = Listener::refusing(
+            "the enrolment port",
+            self.listener,
+            move |remote: &SocketAddr| {
+                let permit = permits.take(Some(holder(*remote))).ok();
+                if permit.is_none() {
+                    shared.metrics.connections_refused.inc();
                 }
-            };
-            let Ok(permit) = permits.take(Some(holder(remote))) else {
-                this.shared.metrics.connections_refused.inc();
-                debug!(%remote, "connection limit of the enrolment port reached");
-                continue;
-            };
-            let (this, drain) = (Arc::clone(&this), drain.clone());
-            tokio::spawn(async move {
-                tokio::select! {
-                    () = this.connection(stream, remote) => {}
-                    () = drain.forced() => {}
-                }
-                drop(permit);
-            });
-        }
+                permit
+            },
+        );
+        let connection = |stream, remote| {
+            let handler = Arc::clone(&self.handler);
+            async move { handler.connection(stream, remote).await }
+        };
+        listener.serve(&drain, connection).await;
     }
+}
 
+impl Handler {
     async fn connection(self: &Arc<Self>, stream: TcpStream, remote: SocketAddr) {
         if let Err(error) = tcp::prepare(&stream) {
             debug!(%remote, %error, "TCP options");

@@ -14,6 +14,7 @@ use clustermesh_mesh::enrolment::{
     Asking, EnrolmentError, Redemption, SignedProof, is_waiting, network_of, plan_ask,
     plan_join_signed, plan_redeem, plan_renew, plan_return,
 };
+use clustermesh_process::clock::since_epoch;
 use clustermesh_process::permits::Permits;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
@@ -318,8 +319,7 @@ impl EnrolmentService {
 }
 
 fn unix_ms(time: SystemTime) -> i64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH);
-    i64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
+    i64::try_from(since_epoch(time).as_millis()).unwrap_or(i64::MAX)
 }
 
 type EnrolmentRefusal = CommitError<EnrolmentError>;

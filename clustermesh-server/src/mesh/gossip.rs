@@ -10,7 +10,6 @@ use bytes::Bytes;
 use clustermesh_process::Drain;
 use clustermesh_raft::{AsideError, ReplicaId};
 use prost::Message;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -58,14 +57,13 @@ impl Gossip {
     /// Tells every other replica, until the drain has begun.
     pub async fn tell_others(self, store: Store, drain: Drain) {
         let mut told: BTreeMap<ReplicaId, tokio::task::AbortHandle> = BTreeMap::new();
-        let mut tasks = JoinSet::new();
+        let mut tasks = drain.group();
         loop {
             told.retain(|_, task| !task.is_finished());
-            while tasks.try_join_next().is_some() {}
             for member in store.replica().status().members {
                 if member.id != store.member_id() && !told.contains_key(&member.id) {
                     let task = self.clone().tell(store.clone(), member.id);
-                    told.insert(member.id, tasks.spawn(task));
+                    told.insert(member.id, tasks.spawn_finite("gossip-link", task));
                 }
             }
             tokio::select! {

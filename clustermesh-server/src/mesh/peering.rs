@@ -22,7 +22,6 @@ use clustermesh_mesh::peering::{CidrOwners, CopyQuota, PeerCopyState, accept_con
 use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::Drain;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::config::{Config, PeerConfig};
@@ -112,11 +111,12 @@ impl Peering {
         // Ours come first; what changes while the stored copies are taken up is seen by the follower.
         drop(own_nodes::take_up(&self.shared));
         self.take_up_stored();
-        let mut tasks = JoinSet::new();
-        tasks.spawn(own_nodes::follow(Arc::clone(&self.shared)));
-        tasks.spawn(forget_others(Arc::clone(&self.shared), self.configured));
+        let mut tasks = drain.group();
+        tasks.spawn("own-nodes", own_nodes::follow(Arc::clone(&self.shared)));
+        let forget = forget_others(Arc::clone(&self.shared), self.configured);
+        tasks.spawn_finite("former-peers", forget);
         for link in self.links {
-            tasks.spawn(link.run());
+            tasks.spawn("peer-link", link.run());
         }
         drain.draining().await;
         tasks.shutdown().await;

@@ -5,6 +5,7 @@ use std::future::Future;
 
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::{ClusterIndex, Draft, Reader, Step, Txn};
+use clustermesh_process::Tasks;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
 
@@ -163,10 +164,10 @@ where
 impl Planner {
     /// Starts the task that proposes to `store`, which is cluster `cluster`'s; it ends with the last clone.
     #[must_use]
-    pub fn start(store: Store, cluster: &str) -> Self {
+    pub fn start(store: Store, cluster: &str, tasks: &Tasks) -> Self {
         let (jobs, queue) = mpsc::channel(MAX_WAITING_PLANS);
         let cluster = cluster.to_owned();
-        tokio::spawn(run(store, cluster, queue));
+        tasks.spawn_finite("planner", run(store, cluster, queue));
         Self { jobs }
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsConnection};
+use clustermesh_process::{CertificateSubject, Listener, Organisation, ServerTls, TlsConnection};
 use clustermesh_raft::ReplicaHandler;
 use clustermesh_raft::wire::{
     AppendRequest, AppendResponse, CallRequest, CallResponse, SnapshotPart,
@@ -36,8 +36,6 @@ const MAX_CONNECTIONS: usize = 256;
 const MAX_UNFINISHED_CONNECTIONS: usize = 1_024;
 /// A replica must have finished its TLS handshake by then.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a failed accept (no file descriptors, say) the loop rests so long.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The port that other replicas reach.
 #[derive(Debug)]
@@ -90,22 +88,14 @@ impl ReplicaPort {
             MAX_UNFINISHED_CONNECTIONS,
             self.metrics.unfinished_evicted.clone(),
         );
-        let mut connections = tokio::task::JoinSet::new();
-        loop {
-            while connections.try_join_next().is_some() {}
-            let (stream, remote) = match self.listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    warn!(%error, "cannot accept connections on the replicas' port; retrying");
-                    tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
-                    continue;
-                }
-            };
+        // Before the handshake `pending` is the limit, after it `places`.
+        let listener = Listener::refusing("the replicas' port", self.listener, |_| Some(()));
+        let serve = listener.serve_until_dropped(|stream, remote: SocketAddr| {
             let (connection, mut evicted) = pending.begin(remote.ip());
             let (tls, cluster, routes) =
                 (self.tls.clone(), self.cluster.clone(), self.routes.clone());
             let (metrics, places) = (self.metrics.clone(), Arc::clone(&places));
-            connections.spawn(async move {
+            async move {
                 let opened = tokio::select! {
                     opened = open(stream, remote, &tls, cluster.as_deref()) => opened,
                     () = evicted.told() => return,
@@ -128,8 +118,9 @@ impl ReplicaPort {
                 if let Err(reason) = serve_one(stream, routes).await {
                     debug!(%remote, reason, "connection of a replica ended");
                 }
-            });
-        }
+            }
+        });
+        serve.await;
     }
 }
 

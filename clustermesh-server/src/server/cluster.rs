@@ -9,8 +9,7 @@ use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
 use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
 use clustermesh_mesh::ClusterSettings;
-use clustermesh_process::{Drain, ReadyToken};
-use tokio::task::JoinSet;
+use clustermesh_process::{Drain, ReadyToken, TaskGroup};
 use tonic::service::RoutesBuilder;
 use tracing::{info, warn};
 
@@ -55,7 +54,7 @@ pub(super) async fn start(
     gossip: Gossip,
     token: ReadyToken,
     routes: &mut RoutesBuilder,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut TaskGroup,
 ) -> anyhow::Result<Option<SocketAddr>> {
     let Base {
         config,
@@ -64,7 +63,7 @@ pub(super) async fn start(
         drain,
     } = base;
     let parts = ClusterParts {
-        planner: Planner::start(store.clone(), &settings.name),
+        planner: Planner::start(store.clone(), &settings.name, drain),
         gossip,
         peers: config.peers.iter().map(|peer| peer.name.clone()).collect(),
         peers_see_all_flows: config.peers_see_all_flows,
@@ -77,7 +76,10 @@ pub(super) async fn start(
     match written {
         Ok(()) => drop(token),
         Err(status) if may_pass(store, &status) => {
-            tasks.spawn(write_own_later(store.clone(), parts.clone(), token, status));
+            tasks.spawn_finite(
+                "own-records",
+                write_own_later(store.clone(), parts.clone(), token, status),
+            );
         }
         Err(status) => anyhow::bail!("own records: {}", status.message()),
     }
@@ -90,21 +92,24 @@ pub(super) async fn start(
         let address = port.local_addr()?;
         info!(%address, "listening for machines and nodes that request certificates");
         enrolment_address = Some(address);
-        tasks.spawn(port.serve(drain.clone()));
+        tasks.spawn("enrolment-port", port.serve(drain.clone()));
     }
     start_controllers(tasks, &parts, store, metrics, drain);
     let settle = config
         .cluster
         .as_ref()
         .map_or(0, |cluster| cluster.settle_seconds);
-    tasks.spawn(own_records::announce(
-        store.clone(),
-        parts.planner.clone(),
-        Arc::clone(&parts.settings),
-        Duration::from_secs(settle.into()),
-        metrics.controllers.clone(),
-        drain.clone(),
-    ));
+    tasks.spawn_finite(
+        "announce",
+        own_records::announce(
+            store.clone(),
+            parts.planner.clone(),
+            Arc::clone(&parts.settings),
+            Duration::from_secs(settle.into()),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
     let peering = Peering::new(
         config,
         &parts.settings,
@@ -112,7 +117,7 @@ pub(super) async fn start(
         &parts.gossip.peers,
         &metrics.peering,
     )?;
-    tasks.spawn(peering.run(drain.clone()));
+    tasks.spawn("peering", peering.run(drain.clone()));
     Ok(enrolment_address)
 }
 
@@ -235,53 +240,71 @@ fn add_services(
 }
 
 fn start_controllers(
-    tasks: &mut JoinSet<()>,
+    tasks: &mut TaskGroup,
     parts: &ClusterParts,
     store: &Store,
     metrics: &Metrics,
     drain: &Drain,
 ) {
-    tasks.spawn(own_records::beat(
-        store.clone(),
-        parts.planner.clone(),
-        metrics.controllers.clone(),
-        drain.clone(),
-    ));
-    tasks.spawn(identities::release(
-        store.clone(),
-        parts.planner.clone(),
-        Arc::clone(&parts.settings),
-        metrics.controllers.clone(),
-        drain.clone(),
-    ));
-    tasks.spawn(egress::follow_nodes(
-        store.clone(),
-        parts.planner.clone(),
-        Arc::clone(&parts.settings),
-        parts.gossip.sessions.clone(),
-        metrics.controllers.clone(),
-        drain.clone(),
-    ));
-    tasks.spawn(services::run(
-        store.clone(),
-        Arc::clone(&parts.settings),
-        metrics.controllers.clone(),
-        drain.clone(),
-    ));
-    tasks.spawn(machines::forget(
-        store.clone(),
-        parts.planner.clone(),
-        Arc::clone(&parts.settings),
-        metrics.controllers.clone(),
-        drain.clone(),
-    ));
+    tasks.spawn(
+        "heartbeat",
+        own_records::beat(
+            store.clone(),
+            parts.planner.clone(),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
+    tasks.spawn(
+        "identities",
+        identities::release(
+            store.clone(),
+            parts.planner.clone(),
+            Arc::clone(&parts.settings),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
+    tasks.spawn(
+        "egress",
+        egress::follow_nodes(
+            store.clone(),
+            parts.planner.clone(),
+            Arc::clone(&parts.settings),
+            parts.gossip.sessions.clone(),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
+    tasks.spawn(
+        "services",
+        services::run(
+            store.clone(),
+            Arc::clone(&parts.settings),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
+    tasks.spawn(
+        "machines",
+        machines::forget(
+            store.clone(),
+            parts.planner.clone(),
+            Arc::clone(&parts.settings),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
     let gossip = parts.gossip.clone();
-    tasks.spawn(gossip.tell_others(store.clone(), drain.clone()));
-    tasks.spawn(sessions::keep_true(
-        store.clone(),
-        parts.planner.clone(),
-        parts.gossip.sessions.clone(),
-        metrics.sessions.clone(),
-        drain.clone(),
-    ));
+    tasks.spawn("gossip", gossip.tell_others(store.clone(), drain.clone()));
+    tasks.spawn(
+        "sessions",
+        sessions::keep_true(
+            store.clone(),
+            parts.planner.clone(),
+            parts.gossip.sessions.clone(),
+            metrics.sessions.clone(),
+            drain.clone(),
+        ),
+    );
 }

@@ -113,6 +113,28 @@ async fn sigterm_drains_open_streams_and_exits_0() {
     assert!(soon("the exit", status).await.unwrap().success());
 }
 
+#[cfg(debug_assertions)]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_in_a_task_ends_the_server_and_names_the_task() {
+    let pki = Pki::new();
+    let mut cluster = Cluster::start(&pki, 1, &[]).await;
+    cluster.stop().await;
+    let config = cluster.configure(&pki);
+    for task in ["heartbeat", "planner", "own-nodes", "client-port", "admin"] {
+        let run = tokio::process::Command::new(binary())
+            .args(["--config".as_ref(), config.as_os_str()])
+            .env(clustermesh_process::tasks::PANIC_VARIABLE, task)
+            .kill_on_drop(true)
+            .output();
+        let output = soon("the exit", run).await.unwrap();
+        let log = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{log}");
+        assert!(log.contains(&format!("ERROR task{{id={task}}}: ")), "{log}");
+        let reason = format!("clustermesh_server: task `{task}` panicked");
+        assert!(log.contains(&reason), "{log}");
+    }
+}
+
 #[test]
 fn a_bad_configuration_is_named_and_exits_64() {
     let dir = tempfile::tempdir().unwrap();

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_encryption_core::control::{EINVAL, EIO, REQUEST_BYTES_MAX, Request, parse_with};
 use clustermesh_encryption_core::secret_text::SecretText;
+use clustermesh_process::tasks::panic_if_asked;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::{Uid, geteuid};
@@ -64,6 +65,7 @@ impl ControlSocket {
         std::thread::Builder::new()
             .name(format!("{name}-socket"))
             .spawn(move || {
+                panic_if_asked("socket");
                 for stream in listener.incoming() {
                     match stream {
                         Ok(stream) => serve_client(stream, &events, &shared, &clients),

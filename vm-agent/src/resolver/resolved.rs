@@ -11,6 +11,7 @@ use anyhow::{Context as _, ensure};
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command;
 use clustermesh_node::kernel::host::HOST_DEVICE;
+use clustermesh_process::LastFault;
 use nix::net::if_::if_nametoindex;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -67,7 +68,7 @@ pub fn tell(agent: IpAddr) -> anyhow::Result<()> {
 
 /// Tells systemd-resolved at the start, and again when it has forgotten the agent. Does not end.
 pub async fn keep_told(config: &Config) {
-    let mut last = String::new();
+    let mut last = LastFault::default();
     // `knows_agent` is true after the first command of `tell`, even if the others have failed.
     let mut is_told = false;
     loop {
@@ -82,16 +83,11 @@ pub async fn keep_told(config: &Config) {
             match told {
                 Ok(()) if knows_agent() => info!("systemd-resolved asks this agent for services"),
                 Ok(()) => {}
-                Err(error) => {
-                    let text = format!("{error:#}");
-                    if text != last {
-                        warn!(
-                            error = text,
-                            "cannot register with systemd-resolved; services cannot be reached by name here; retrying"
-                        );
-                    }
-                    last = text;
-                }
+                Err(error) if last.raise(&error) => warn!(
+                    error = last.current(),
+                    "cannot register with systemd-resolved; services cannot be reached by name here; retrying"
+                ),
+                Err(_) => {}
             }
         }
         sleep(LOOK_INTERVAL).await;

@@ -189,11 +189,12 @@ async fn an_expired_certificate_does_not_replace_one_that_works() {
     std::fs::write(&paths.cert, cert.pem()).unwrap();
     std::fs::write(&paths.key, key.serialize_pem()).unwrap();
     assert!(Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
-    let told = tls.state.lock().unwrap().refused.clone().unwrap();
+    let refused = tls.state.lock().unwrap().refused.clone();
+    let told = refused.current().unwrap();
     assert!(told.contains("cert.pem") && told.contains("2020"), "{told}");
     write(dir.path(), &authority);
     assert!(!Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
-    assert_eq!(tls.state.lock().unwrap().refused, None);
+    assert_eq!(tls.state.lock().unwrap().refused.current(), None);
 }
 
 #[test]
@@ -210,7 +211,8 @@ fn a_certificate_that_does_not_fit_does_not_replace_one_that_does() {
     std::fs::write(paths.cert.with_extension("no"), "").unwrap();
     write(dir.path(), &authority);
     assert!(Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
-    let told = tls.state.lock().unwrap().refused.clone();
+    let refused = tls.state.lock().unwrap().refused.clone();
+    let told = refused.current();
     assert_eq!(told.unwrap(), "cert.pem is a node's");
     std::fs::remove_file(paths.cert.with_extension("no")).unwrap();
     assert!(!Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
@@ -226,7 +228,8 @@ fn a_certificate_of_a_foreign_authority_replaces_only_another_such() {
     write(dir.path(), &foreign);
     std::fs::write(&paths.ca, &ours.pem).unwrap();
     assert!(Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
-    let told = tls.state.lock().unwrap().refused.clone().unwrap();
+    let refused = tls.state.lock().unwrap().refused.clone();
+    let told = refused.current().unwrap();
     assert!(
         told.contains("cert.pem") && told.contains("ca.pem"),
         "{told}"

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, anyhow};
 use clustermesh_api::v1::PeerStatus;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{ClientConfig, TlsPaths};
-use clustermesh_process::{ClientTls, TlsError};
+use clustermesh_process::{ClientTls, LastFault, TlsError};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -55,20 +55,19 @@ pub struct Keeper {
 impl Keeper {
     /// Does not end.
     pub async fn run(mut self) {
-        let mut told = String::new();
+        let mut last = LastFault::default();
         let mut own = None;
         loop {
             let looked = timeout(LOOK_TIMEOUT, self.look(&mut own)).await;
             let looked = looked.context("the API server does not answer").flatten();
-            let error = looked.map_or_else(|error| format!("{error:#}"), |()| String::new());
-            // The same failure every time says nothing new.
-            if !error.is_empty() && error != told {
-                warn!(
-                    error,
+            match looked {
+                Ok(()) => _ = last.clear(),
+                Err(error) if last.raise(&error) => warn!(
+                    error = last.current(),
                     "cannot serve ClusterConnections; clusters stay connected as they are; trying again"
-                );
+                ),
+                Err(_) => {}
             }
-            told = error;
             sleep(LOOK_INTERVAL).await;
         }
     }

@@ -6,13 +6,13 @@ use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::rpc::WatchCreateRequest;
 use clustermesh_api::keys::{CACHE_PREFIX, Kind, SYNCED_PREFIX, prefix_end};
 use clustermesh_client::{Client, ClientError};
+use clustermesh_process::LastFault;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::plan::Records;
 use super::run::Change;
-use crate::watch::Backoff;
 use crate::writer::Store;
 
 /// A watch that lasted so long was a good one.
@@ -26,24 +26,22 @@ pub async fn follow(mut store: Store, cluster: String, changes: mpsc::Sender<Cha
         format!("{CACHE_PREFIX}{}/v1/", Kind::Services),
         SYNCED_PREFIX.to_owned(),
     ];
-    let mut backoff = Backoff::default();
-    let mut told = String::new();
+    let mut backoff = crate::BACKOFF;
+    let mut last = LastFault::default();
     while !changes.is_closed() {
         let begun = Instant::now();
         let ended = list_and_watch(store.client(), &prefixes, &changes).await;
         if begun.elapsed() > GOOD_WATCH {
-            backoff = Backoff::default();
-            told.clear();
+            backoff.reset();
+            last.clear();
         }
-        if let Err(error) = ended {
-            let error = error.to_string();
-            if told != error {
-                warn!(
-                    error,
-                    "cannot follow exported services; what is known stays; trying again"
-                );
-                told = error;
-            }
+        if let Err(error) = ended
+            && last.raise(&error)
+        {
+            warn!(
+                error = error.to_string(),
+                "cannot follow exported services; what is known stays; trying again"
+            );
         }
         sleep(backoff.pause()).await;
         store.look_again().await;

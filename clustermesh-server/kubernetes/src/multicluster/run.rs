@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use clustermesh_process::{LastFault, TaskGroup, Tasks};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -11,7 +12,6 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Error};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
@@ -52,26 +52,26 @@ pub async fn run(
     store: Store,
     cluster: String,
     objects: mpsc::Sender<writer::Change>,
+    process: Tasks,
 ) {
     while !objects.is_closed() {
         wait_for_api(&client, &objects).await;
         info!("ServiceExports make Services global");
-        serve(&client, &store, &cluster, &objects).await;
+        serve(&client, &store, &cluster, &objects, process.group()).await;
     }
 }
 
 /// Returns once the API is installed. Logs once that it is missing. Its objects count as gone only after [`KIND_LOOKS`]
 /// looks without it.
 async fn wait_for_api(client: &Client, objects: &mpsc::Sender<writer::Change>) {
-    let mut told = String::new();
+    let mut last = LastFault::default();
     let mut looks_without = 0;
     loop {
         match is_installed(client).await {
             Ok(true) => return,
             Ok(false) => {
-                if told != MISSING {
+                if last.raise(MISSING) {
                     info!("{MISSING}");
-                    told = MISSING.to_owned();
                 }
                 looks_without += 1;
                 if looks_without == KIND_LOOKS {
@@ -82,12 +82,11 @@ async fn wait_for_api(client: &Client, objects: &mpsc::Sender<writer::Change>) {
             Err(error) => {
                 looks_without = 0;
                 let error = reason(&error);
-                if told != error {
+                if last.raise(&error) {
                     warn!(
                         error,
                         "cannot read ServiceExports; what they made global stays so; trying again"
                     );
-                    told = error;
                 }
             }
         }
@@ -101,15 +100,15 @@ async fn tell_of_none<K: Watched + Send + 'static>(objects: &mpsc::Sender<writer
     let _ = objects.send(none).await;
 }
 
-/// Until the API is no longer installed.
+/// Until the API is no longer installed. Its tasks may end, because they do so when the writer is gone.
 async fn serve(
     client: &Client,
     store: &Store,
     cluster: &str,
     objects: &mpsc::Sender<writer::Change>,
+    mut tasks: TaskGroup,
 ) {
     let (changes, mut queue) = mpsc::channel(QUEUE);
-    let mut tasks = JoinSet::new();
     watch::<Namespace>(&mut tasks, client, &changes, |state| &mut state.namespaces);
     watch::<Service>(&mut tasks, client, &changes, |state| &mut state.services);
     watch_for_both::<ServiceExport>(&mut tasks, client, (&changes, objects), |state| {
@@ -119,7 +118,7 @@ async fn serve(
         &mut state.imports
     });
     let following = records::follow(store.clone(), cluster.to_owned(), changes);
-    tasks.spawn(following);
+    tasks.spawn_finite("exports-records", following);
     let mut state = State::new(cluster.to_owned());
     let mut look = interval(LOOK_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -267,15 +266,18 @@ fn changed<K: Followed>(object: K, place: Place<K>) -> Change {
 }
 
 fn watch<K: Followed>(
-    tasks: &mut JoinSet<()>,
+    tasks: &mut TaskGroup,
     client: &Client,
     changes: &mpsc::Sender<Change>,
     place: Place<K>,
 ) {
     let (seen, mut seen_queue) = mpsc::channel(QUEUE);
-    tasks.spawn(follow(Api::<K>::all(client.clone()), None, seen));
+    tasks.spawn_finite(
+        "exports-watch",
+        follow(Api::<K>::all(client.clone()), None, seen),
+    );
     let changes = changes.clone();
-    tasks.spawn(async move {
+    tasks.spawn_finite("exports-queue", async move {
         while let Some(seen) = seen_queue.recv().await {
             let change: Change = Box::new(move |state| learn(place(state), seen));
             if changes.send(change).await.is_err() {
@@ -287,15 +289,18 @@ fn watch<K: Followed>(
 
 /// Passes on what a watch has seen: to the plan, and to the services of the mesh.
 fn watch_for_both<K: Followed + Watched>(
-    tasks: &mut JoinSet<()>,
+    tasks: &mut TaskGroup,
     client: &Client,
     (changes, objects): (&mpsc::Sender<Change>, &mpsc::Sender<writer::Change>),
     place: Place<K>,
 ) {
     let (seen, mut seen_queue) = mpsc::channel::<Seen<K>>(QUEUE);
-    tasks.spawn(follow(Api::<K>::all(client.clone()), None, seen));
+    tasks.spawn_finite(
+        "exports-watch",
+        follow(Api::<K>::all(client.clone()), None, seen),
+    );
     let (changes, objects) = (changes.clone(), objects.clone());
-    tasks.spawn(async move {
+    tasks.spawn_finite("exports-queue", async move {
         while let Some(seen) = seen_queue.recv().await {
             let copy = seen.clone();
             let of_mesh: writer::Change = Box::new(move |objects| objects.see(copy));

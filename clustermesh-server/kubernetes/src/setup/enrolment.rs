@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
-use clustermesh_process::{KnownAuthority, TlsPaths};
+use clustermesh_process::{Backoff, KnownAuthority, LastFault, TlsPaths};
 use futures_util::future::select_ok;
 use kube::Client;
 use tokio::time::{sleep, timeout};
@@ -18,7 +18,6 @@ use super::renewal::age;
 use super::{ServerArgs, path_value, replace, section};
 use crate::certificates::Pair;
 use crate::cluster::{self, NODE, PAGE};
-use crate::watch::Backoff;
 
 /// A pod gets a new certificate each day, and can do without for two more.
 pub(super) const RENEWED_AFTER: Duration = Duration::from_secs(86_400);
@@ -146,17 +145,15 @@ pub(super) struct Pod<'a> {
 impl Pod<'_> {
     /// Asks until there is a certificate, or the server says that there will be none.
     pub async fn wait_for_certificate(&self) -> Result<()> {
-        let mut backoff = Backoff::up_to(PAUSE_MAX);
-        let mut last = String::new();
+        let mut backoff = Backoff::new(crate::FIRST_PAUSE, PAUSE_MAX);
+        let mut last = LastFault::default();
         while let Err(error) = self.ask().await {
             if matches!(error.downcast_ref(), Some(EnrolError::Call(call)) if call.is_denied()) {
                 return Err(error);
             }
-            let reason = format!("{error:#}");
-            if reason != last {
-                info!(reason, "waiting for a certificate");
+            if last.raise(&error) {
+                info!(reason = last.current(), "waiting for a certificate");
             }
-            last = reason;
             sleep(backoff.pause()).await;
         }
         Ok(())

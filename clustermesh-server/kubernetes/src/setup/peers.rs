@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::EvictParams;
 use kube::{Api, Client, Error};
@@ -38,7 +39,7 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
     let Some(pod) = &args.pod else {
         return;
     };
-    let mut told = String::new();
+    let mut last = LastFault::default();
     let mut looks = 0;
     loop {
         sleep(LOOK_INTERVAL).await;
@@ -59,15 +60,14 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
             }
             Err(error) => Err(error),
         };
-        let error = acted.map_or_else(|error| format!("{error:#}"), |()| String::new());
-        // The same failure every time says nothing new.
-        if !error.is_empty() && error != told {
-            warn!(
-                error,
+        match acted {
+            Ok(()) => _ = last.clear(),
+            Err(error) if last.raise(&error) => warn!(
+                error = last.current(),
                 "cannot follow the clusters that this one is connected with; trying again"
-            );
+            ),
+            Err(_) => {}
         }
-        told = error;
     }
 }
 

@@ -5,17 +5,16 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use clustermesh_api::names::PODS_SOCKET;
+use clustermesh_process::{LastFault, Listener};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::{Api, Client};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
@@ -35,20 +34,29 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Answers the agent. Does not end.
 pub(super) async fn tell(client: &Client, args: &NodeArgs) {
     let path = args.state_dir.join(PODS_SOCKET);
-    let slots = Arc::new(Semaphore::new(ANSWERS_MAX));
-    let mut told = String::new();
-    loop {
-        let failed = match listen(&path) {
-            Ok(listener) => serve(&listener, client, &args.node, &slots).await,
-            Err(error) => error,
-        };
-        let error = failed.to_string();
-        if told != error {
-            warn!(path = %path.display(), error, "cannot tell the agent of pods; new ones wait while the server is away");
-            told = error;
+    let mut last = LastFault::default();
+    let socket = loop {
+        match listen(&path) {
+            Ok(socket) => break socket,
+            Err(error) if last.raise(&error) => {
+                warn!(path = %path.display(), error = last.current(), "cannot tell the agent of pods; new ones wait while the server is away");
+            }
+            Err(_) => {}
         }
         sleep(RETRY_PAUSE).await;
-    }
+    };
+    let connection = |socket, _| {
+        let (client, node) = (client.clone(), args.node.clone());
+        async move {
+            let answered = timeout(ANSWER_TIMEOUT, answer(&client, &node, socket)).await;
+            if let Err(error) = answered.context("no answer").flatten() {
+                let error = format!("{error:#}");
+                warn!(error, "cannot tell the agent of a pod");
+            }
+        }
+    };
+    let listener = Listener::queueing("the socket for pods", socket, ANSWERS_MAX);
+    listener.serve_until_dropped(connection).await;
 }
 
 /// An earlier run has left its socket.
@@ -58,30 +66,6 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
         _ => {}
     }
     UnixListener::bind(path)
-}
-
-async fn serve(
-    listener: &UnixListener,
-    client: &Client,
-    node: &str,
-    slots: &Arc<Semaphore>,
-) -> io::Error {
-    loop {
-        let socket = match listener.accept().await {
-            Ok((socket, _)) => socket,
-            Err(error) => return error,
-        };
-        let slot = Arc::clone(slots).acquire_owned().await;
-        let (client, node) = (client.clone(), node.to_owned());
-        tokio::spawn(async move {
-            let answered = timeout(ANSWER_TIMEOUT, answer(&client, &node, socket)).await;
-            if let Err(error) = answered.context("no answer").flatten() {
-                let error = format!("{error:#}");
-                warn!(error, "cannot tell the agent of a pod");
-            }
-            drop(slot);
-        });
-    }
 }
 
 async fn answer(client: &Client, node: &str, socket: UnixStream) -> Result<()> {

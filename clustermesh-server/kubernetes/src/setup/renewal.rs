@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
-use clustermesh_process::Organisation;
+use clustermesh_process::{Backoff, LastFault, Organisation};
 use kube::Client;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -13,7 +13,6 @@ use tracing::{info, warn};
 use super::enrolment::RENEWED_AFTER;
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, ui};
 use crate::certificates::renewed_after;
-use crate::watch::Backoff;
 
 /// Interval at which the certificate is checked, and the longest pause between two attempts to renew it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -35,16 +34,17 @@ pub async fn renew_node(client: &Client, args: &NodeArgs) {
 }
 
 async fn keep_servers_named(client: &Client, args: &NodeArgs) {
-    let mut last = String::new();
+    let mut last = LastFault::default();
     loop {
         sleep(SERVERS_INTERVAL).await;
-        let named = node::name_servers(client, args).await;
-        let error = named.map_or_else(|error| format!("{error:#}"), |()| String::new());
-        // The same failure every minute says nothing new.
-        if !error.is_empty() && error != last {
-            warn!(error, "cannot look where the servers are; trying again");
+        match node::name_servers(client, args).await {
+            Ok(()) => _ = last.clear(),
+            Err(error) if last.raise(&error) => warn!(
+                error = last.current(),
+                "cannot look where the servers are; trying again"
+            ),
+            Err(_) => {}
         }
-        last = error;
     }
 }
 
@@ -67,7 +67,7 @@ async fn keep_renewed<F>(path: &Path, after: Duration, renew: impl Fn() -> F)
 where
     F: Future<Output = Result<()>>,
 {
-    let mut backoff = Backoff::up_to(LOOK_INTERVAL);
+    let mut backoff = Backoff::new(crate::FIRST_PAUSE, LOOK_INTERVAL);
     loop {
         let mut pause = LOOK_INTERVAL;
         if age(path).is_none_or(|age| age >= after) {
@@ -75,7 +75,7 @@ where
             match renewed.context("no answer").flatten() {
                 Ok(()) => {
                     info!(path = %path.display(), "certificate renewed");
-                    backoff = Backoff::up_to(LOOK_INTERVAL);
+                    backoff.reset();
                 }
                 Err(error) => {
                     let error = format!("{error:#}");

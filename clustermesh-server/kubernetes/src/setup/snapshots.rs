@@ -3,9 +3,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_process::LastFault;
+use clustermesh_process::clock::since_epoch;
 use clustermesh_process::identity::public_key_sha256;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -186,8 +188,7 @@ fn ca_mark(pem: &[u8]) -> Result<String> {
 /// Time of the last change of a file, or of anything in a folder, in seconds since 1970.
 fn written_unix_s(path: &Path) -> std::io::Result<u64> {
     let found = std::fs::symlink_metadata(path)?;
-    let since = found.modified()?.duration_since(UNIX_EPOCH);
-    let mut newest_unix_s = since.unwrap_or_default().as_secs();
+    let mut newest_unix_s = since_epoch(found.modified()?).as_secs();
     if found.is_dir() {
         for entry in std::fs::read_dir(path)? {
             newest_unix_s = newest_unix_s.max(written_unix_s(&entry?.path())?);
@@ -211,29 +212,23 @@ pub(super) async fn keep(args: &ServerArgs) {
     if args.snapshots.is_none() {
         return;
     }
-    let mut told = String::new();
+    let mut last = LastFault::default();
     loop {
         // The server starts beside this program.
         sleep(LOOK_INTERVAL).await;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now_unix_s = now.unwrap_or_default().as_secs();
-        let error = match take(args, now_unix_s).await {
+        match take(args, since_epoch(SystemTime::now()).as_secs()).await {
             Ok(taken) => {
                 if let Some(path) = taken {
                     info!(path = %path.display(), "took a snapshot of the server's data");
                 }
-                String::new()
+                last.clear();
             }
-            Err(error) => format!("{error:#}"),
-        };
-        // The same failure every time says nothing new.
-        if !error.is_empty() && error != told {
-            warn!(
-                error,
+            Err(error) if last.raise(&error) => warn!(
+                error = last.current(),
                 "cannot keep snapshots of the server's data; trying again"
-            );
+            ),
+            Err(_) => {}
         }
-        told = error;
     }
 }
 
@@ -444,7 +439,7 @@ mod tests {
         std::fs::create_dir(&log).unwrap();
         for (path, day) in [(log.join("1"), 5), (log, 3)] {
             let file = std::fs::File::open(&path).or_else(|_| std::fs::File::create(&path));
-            let then = UNIX_EPOCH + Duration::from_secs(day * DAY_S);
+            let then = SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY_S);
             file.unwrap().set_modified(then).unwrap();
         }
         // Neither what was put aside nor a refused restore says anything.

@@ -38,7 +38,7 @@ use crate::{
     reads::ReadIndexer,
     shared::{Observers, Reports},
     state_machine::StateMachine,
-    task::{Stopper, spawn},
+    task::{Stopper, Supervisor},
     transport::{Incoming, Links, NoTransport, Transport},
     watch::{Hub, distribute},
 };
@@ -231,13 +231,17 @@ impl<R: AsyncRuntime> Replica<R> {
         }
         let shared = machine.shared();
         let (stopper, stop) = Stopper::new();
+        let tasks = Supervisor::new();
         let hub = Arc::new(Hub::new(
             metrics.clone(),
             shared.applied.read().state.revision(),
             MAX_WATCHER_QUEUE_ITEMS,
         ));
         // Recovery already applies entries, so the hub must run before.
-        spawn::<R>(distribute(hub.clone(), publications, stop.clone()));
+        tasks.spawn(
+            "raft-watches",
+            distribute(hub.clone(), publications, stop.clone()),
+        );
 
         let identity = Arc::new(IdentityKeeper::new(opened.kept, opened.identity.cluster_id));
         let links = Arc::new(Links::new(transport, replica_id, identity.shared_id()));
@@ -304,46 +308,63 @@ impl<R: AsyncRuntime> Replica<R> {
             ending: AtomicBool::new(false),
         });
         handler.bind(&bound);
-        spawn::<R>(batcher.run(router.clone(), stop.clone()));
-        spawn::<R>(indexer.run(router.clone(), timeout, stop.clone()));
-        spawn::<R>(maintenance::follow_leadership(
-            raft.clone(),
-            shared.clone(),
-            links.clone(),
-            stop.clone(),
-        ));
-        spawn::<R>(maintenance::take_snapshots(
-            raft.clone(),
-            milestones.clone(),
-            opened.snapshots.clone(),
-            stop.clone(),
-        ));
-        spawn::<R>(maintenance::leave(
-            raft.clone(),
-            shared.clone(),
-            links,
-            milestones.clone(),
-            stop.clone(),
-        ));
-        spawn::<R>(expiry::expire(
-            shared.clone(),
-            proposer.clone(),
-            stop.clone(),
-        ));
-        spawn::<R>(compaction::run(
-            config.auto_compaction,
-            shared.clone(),
-            proposer.clone(),
-            stop.clone(),
-        ));
-        spawn::<R>(members.clone().run(stop.clone()));
-        spawn::<R>(stand_aside(
-            shared.clone(),
-            milestones,
-            hub.clone(),
-            members.clone(),
-            stop.clone(),
-        ));
+        tasks.spawn("raft-proposals", batcher.run(router.clone(), stop.clone()));
+        tasks.spawn(
+            "raft-reads",
+            indexer.run(router.clone(), timeout, stop.clone()),
+        );
+        tasks.spawn(
+            "raft-leadership",
+            maintenance::follow_leadership(
+                raft.clone(),
+                shared.clone(),
+                links.clone(),
+                stop.clone(),
+            ),
+        );
+        tasks.spawn(
+            "raft-snapshots",
+            maintenance::take_snapshots(
+                raft.clone(),
+                milestones.clone(),
+                opened.snapshots.clone(),
+                stop.clone(),
+            ),
+        );
+        tasks.spawn(
+            "raft-leave",
+            maintenance::leave(
+                raft.clone(),
+                shared.clone(),
+                links,
+                milestones.clone(),
+                stop.clone(),
+            ),
+        );
+        tasks.spawn(
+            "raft-leases",
+            expiry::expire(shared.clone(), proposer.clone(), stop.clone()),
+        );
+        tasks.spawn(
+            "raft-compaction",
+            compaction::run(
+                config.auto_compaction,
+                shared.clone(),
+                proposer.clone(),
+                stop.clone(),
+            ),
+        );
+        tasks.spawn("raft-members", members.clone().run(stop.clone()));
+        tasks.spawn(
+            "raft-divergence",
+            stand_aside(
+                shared.clone(),
+                milestones,
+                hub.clone(),
+                members.clone(),
+                stop.clone(),
+            ),
+        );
         let comparer = Comparer {
             router: router.clone(),
             shared: shared.clone(),
@@ -351,10 +372,10 @@ impl<R: AsyncRuntime> Replica<R> {
             proposer: proposer.clone(),
             every: config.compare_every,
         };
-        spawn::<R>(comparer.run(stop.clone()));
+        tasks.spawn("raft-compare", comparer.run(stop.clone()));
         // Other replicas use the addresses that this one publishes, and its settings may have changed.
         if !matches!(config.start, Start::Existing | Start::NewGroup) {
-            spawn::<R>(members.publish(config.node.clone(), stop));
+            tasks.spawn("raft-publish", members.publish(config.node.clone(), stop));
         }
 
         let inner = Inner {
@@ -369,6 +390,7 @@ impl<R: AsyncRuntime> Replica<R> {
             proposer,
             readers,
             stopper,
+            tasks,
             snapshots: opened.snapshots,
             promised_room: PromisedRoom::default(),
             log: Mutex::new(Some(opened.log)),

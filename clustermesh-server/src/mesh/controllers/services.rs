@@ -9,7 +9,7 @@ use clustermesh_api::keys::{OWN_PREFIX, STATE_PREFIX};
 use clustermesh_core::{EventKind, KeyRange};
 use clustermesh_mesh::services::{Change, ServiceJoin};
 use clustermesh_mesh::{ClusterSettings, prefix_end};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_raft::{WatchItem, WatchSpec};
 use futures_util::FutureExt;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ struct Round<'a> {
     metrics: &'a ControllerMetrics,
     join: ServiceJoin,
     watcher: TokioWatcher,
-    epoch: Instant,
+    clock: Stopwatch,
     /// This replica has led without a break since it last read what is published.
     is_leading: bool,
     /// Failed writes wait until then.
@@ -85,7 +85,7 @@ impl<'a> Round<'a> {
             store,
             metrics,
             join,
-            epoch: Instant::now(),
+            clock: Stopwatch::start(),
             is_leading: false,
             not_before: None,
         }
@@ -121,10 +121,6 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn now_ms(&self) -> i64 {
-        i64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(i64::MAX)
-    }
-
     /// Time until something waits to be written.
     fn next_due(&self) -> Duration {
         const IDLE: Duration = Duration::from_secs(3_600);
@@ -135,9 +131,9 @@ impl<'a> Round<'a> {
             return not_before.saturating_duration_since(Instant::now());
         }
         match self.join.services_due_ms() {
-            Some(due) => {
-                Duration::from_millis(u64::try_from(due.saturating_sub(self.now_ms())).unwrap_or(0))
-            }
+            Some(due) => Duration::from_millis(
+                u64::try_from(due.saturating_sub(self.clock.now_ms().cast_signed())).unwrap_or(0),
+            ),
             None => IDLE,
         }
     }
@@ -198,7 +194,7 @@ impl<'a> Round<'a> {
             self.is_leading = true;
         }
         let mut changes = self.join.take_slices();
-        changes.extend(self.join.take_services(self.now_ms()));
+        changes.extend(self.join.take_services(self.clock.now_ms().cast_signed()));
         let mut rest = changes.as_slice();
         while !rest.is_empty() {
             let (part, after) = rest.split_at(first_part(rest));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, ClientConfig, ClientError};
 use clustermesh_mesh::peering::PeerCopyState;
-use rand::RngExt;
+use clustermesh_process::Backoff;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -82,7 +82,7 @@ impl Link {
 
     /// Until it is dropped.
     pub(super) async fn run(mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut warnings = Warnings::default();
         loop {
             let Some(term) = self.shared.store.leading_term() else {
@@ -102,7 +102,7 @@ impl Link {
                 Err(error) => error,
             };
             if synced && begun.elapsed() >= STEADY_AFTER {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
             }
             if synced && begun.elapsed() >= SAME_WARNING_INTERVAL {
                 warnings = Warnings::default();
@@ -145,10 +145,7 @@ impl Link {
             };
             self.shared.metrics.reconnects.get_or_create(&labels).inc();
             self.shared.metrics.synced.get_or_create(&labels).set(0);
-            // Jitter: peers of a cluster that comes back do not all knock at once.
-            let pause = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-            tokio::time::sleep(pause).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep(backoff.jittered_pause()).await;
         }
     }
 
