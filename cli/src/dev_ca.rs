@@ -5,27 +5,19 @@ mod revoke;
 
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use clustermesh_api::names::{check_cluster_name, check_dns_subdomain, hubble_names};
-use clustermesh_process::Organisation;
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
-};
+use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
+use clustermesh_ca::{Authority, DAY, Pair, Profile, Subject};
 use serde_json::json;
 
 use crate::{args::Output, output};
-use files::{Existing, Wanted};
+use files::Existing;
 
 const CA_NAME: &str = "ca";
-const CA_DAYS: u16 = 3650;
-const DAY: Duration = Duration::from_secs(86_400);
-/// Machines whose clocks are a little behind take a new certificate too.
-const BACKDATE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Args)]
 pub struct DevCaArgs {
@@ -138,17 +130,8 @@ pub fn init(dir: &Path, force: bool) -> Result<bool> {
         load_ca(dir)?;
         return Ok(false);
     }
-    let mut params = params(CA_DAYS)?;
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "clustermesh development CA");
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate().context("cannot make a key")?;
-    let certificate = params
-        .self_signed(&key)
-        .context("cannot sign the CA's certificate")?;
-    files::write(dir, CA_NAME, &certificate.pem(), &key.serialize_pem())?;
+    let ca = Authority::create("clustermesh development CA", SystemTime::now())?;
+    files::write(dir, CA_NAME, &ca.certificate, &ca.key)?;
     Ok(true)
 }
 
@@ -164,22 +147,21 @@ pub fn issue(args: &IssueArgs) -> Result<bool> {
         args.role != Role::Server || !args.sans.is_empty(),
         "a server needs --san with the host names and addresses that clients use"
     );
-    let (issuer, ca_pem) = load_ca(&args.dir)?;
+    let (authority, ca_pem) = load_ca(&args.dir)?;
     let out = args.out.as_deref().unwrap_or(&args.dir);
-    let (organisation, common_name) = subject(args);
-    let own_names = match args.role {
-        Role::Node => hubble_names(&args.cluster, &args.name).to_vec(),
-        Role::Server | Role::Peer | Role::Operator | Role::Observer => Vec::new(),
+    let profile = match args.role {
+        Role::Server => Profile::Server,
+        Role::Node => Profile::Node,
+        Role::Peer => Profile::Peer,
+        Role::Operator => Profile::Operator,
+        Role::Observer => Profile::Observer,
     };
-    let wanted = Wanted {
-        organisation: organisation.as_str(),
-        cluster: &args.cluster,
-        common_name: &common_name,
-        sans: &args.sans,
-        own_names: &own_names,
+    let subject = Subject {
+        hosts: &args.sans,
+        ..Subject::new(profile, &args.cluster, &args.name)
     };
     if !args.force && files::exist(out, &args.name)? {
-        return match files::compare(out, &args.name, &wanted, &ca_pem)? {
+        return match files::compare(out, &args.name, &subject, &ca_pem)? {
             Existing::Same => Ok(false),
             Existing::Different(difference) => Err(anyhow::anyhow!(
                 "{}: {difference}; --force replaces it",
@@ -187,62 +169,12 @@ pub fn issue(args: &IssueArgs) -> Result<bool> {
             )),
         };
     }
-    let mut params = params(args.days)?;
-    params.subject_alt_names = CertificateParams::new([&args.sans[..], &own_names[..]].concat())
-        .with_context(|| format!("--san {}", args.sans.join(" ")))?
-        .subject_alt_names;
-    let name = &mut params.distinguished_name;
-    name.push(DnType::OrganizationName, organisation.as_str());
-    name.push(DnType::OrganizationalUnitName, args.cluster.as_str());
-    name.push(DnType::CommonName, common_name);
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Servers are clients of each other. Agents and hubble-relay serve Hubble's clients.
-    params.extended_key_usages = match args.role {
-        Role::Server | Role::Node | Role::Observer => vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ],
-        Role::Peer | Role::Operator => vec![ExtendedKeyUsagePurpose::ClientAuth],
-    };
-    params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate().context("cannot make a key")?;
-    let certificate = params
-        .signed_by(&key, &issuer)
-        .context("cannot sign the certificate")?;
-    files::write(out, &args.name, &certificate.pem(), &key.serialize_pem())?;
+    let issued = authority.issue(None, subject, SystemTime::now(), DAY * args.days.into())?;
+    files::write(out, &args.name, &issued.certificate, &issued.key)?;
     Ok(true)
 }
 
-/// O and CN by role, as the server reads them.
-fn subject(args: &IssueArgs) -> (Organisation, String) {
-    match args.role {
-        Role::Server => (Organisation::Server, args.name.clone()),
-        Role::Node => (Organisation::Node, args.name.clone()),
-        Role::Operator => (Organisation::Operator, format!("admin-{}", args.cluster)),
-        Role::Observer => (Organisation::Observer, args.name.clone()),
-        Role::Peer if args.name == "remote" || args.name.starts_with("remote-") => {
-            (Organisation::Peer, args.name.clone())
-        }
-        Role::Peer => (Organisation::Peer, format!("remote-{}", args.name)),
-    }
-}
-
-fn params(days: u16) -> Result<CertificateParams> {
-    let now = SystemTime::now();
-    let until = now
-        .checked_add(DAY * u32::from(days))
-        .context("this machine's clock shows an impossible date; set it")?;
-    let from = now
-        .checked_sub(BACKDATE)
-        .context("this machine's clock shows an impossible date; set it")?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.not_before = from.into();
-    params.not_after = until.into();
-    Ok(params)
-}
-
-fn load_ca(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String)> {
+fn load_ca(dir: &Path) -> Result<(Authority, String)> {
     let hint = || {
         format!(
             "no usable authority in {}; `clustermesh dev-ca init --dir {}` makes one",
@@ -251,9 +183,8 @@ fn load_ca(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String)> {
         )
     };
     let (certificate, key) = files::read(dir, CA_NAME).with_context(hint)?;
-    let key = KeyPair::from_pem(&key).with_context(hint)?;
-    let issuer = Issuer::from_ca_cert_pem(&certificate, key).with_context(hint)?;
-    Ok((issuer, certificate))
+    let ca = Pair { certificate, key };
+    Ok((Authority::load(&ca).with_context(hint)?, ca.certificate))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use crate::config::Config;
-use crate::enrolment::Authority;
+use crate::enrolment::load_authority;
 
 /// The files of all parties that this server is.
 #[must_use]
@@ -53,7 +53,7 @@ pub fn check(config: &Config) -> Result<(), String> {
         load("replica.tls", paths)?;
     }
     if let Some(section) = &config.enrolment {
-        Authority::load(&section.ca_cert, &section.ca_key, &config.tls.ca)
+        load_authority(&section.ca_cert, &section.ca_key, &config.tls.ca)
             .map_err(|reason| format!("enrolment: {reason}"))?;
         issuing_authority(&config.server_tls_paths())
             .map_err(|error| format!("listen_enrolment: {error}"))?;

@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clustermesh_api::v1::enrolment_server::EnrolmentServer;
 use clustermesh_api::v1::machines_server::MachinesServer;
+use clustermesh_ca::Authority;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{ServerTls, TlsPaths};
 use tokio::net::TcpListener;
@@ -37,7 +38,7 @@ use crate::mesh::planner::Planner;
 use crate::metrics::EnrolmentMetrics;
 use crate::store::Store;
 
-pub use authority::{Authority, hex};
+pub use authority::{hex, load_authority};
 pub use port::EnrolmentPort;
 
 use issuers::Issuers;
@@ -100,7 +101,7 @@ pub async fn start(
         store: store.clone(),
         settings: Arc::clone(settings),
         planner: planner.clone(),
-        authority: Authority::load(&section.ca_cert, &section.ca_key, &tls.ca)
+        authority: load_authority(&section.ca_cert, &section.ca_key, &tls.ca)
             .map_err(|reason| anyhow::anyhow!("enrolment: {reason}"))?,
         certificate_life: Duration::from_secs(section.certificate_life_seconds.into()),
         return_ms: i64::from(section.return_seconds) * 1_000,

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use clustermesh_ca::Subject;
 use clustermesh_process::files::install;
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
@@ -69,17 +70,6 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<()> {
     install(path, text.as_bytes(), mode).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// The wanted contents of a certificate.
-#[derive(Debug)]
-pub struct Wanted<'a> {
-    pub organisation: &'a str,
-    pub cluster: &'a str,
-    pub common_name: &'a str,
-    pub sans: &'a [String],
-    /// Names that are added without a flag. Certificates of earlier releases lack them.
-    pub own_names: &'a [String],
-}
-
 /// The existing certificate, compared with the wanted one.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Existing {
@@ -88,7 +78,7 @@ pub enum Existing {
 }
 
 /// Compares a certificate with what is wanted.
-pub fn compare(dir: &Path, name: &str, wanted: &Wanted<'_>, ca_pem: &str) -> Result<Existing> {
+pub fn compare(dir: &Path, name: &str, wanted: &Subject<'_>, ca_pem: &str) -> Result<Existing> {
     let (path, _) = paths(dir, name);
     let (certificate_pem, _) = read(dir, name)?;
     let unreadable = || format!("{} is no certificate; --force replaces it", path.display());
@@ -106,7 +96,7 @@ pub fn compare(dir: &Path, name: &str, wanted: &Wanted<'_>, ca_pem: &str) -> Res
         (
             "role",
             only(subject.iter_organization().next()),
-            wanted.organisation,
+            wanted.profile.organisation().as_str(),
         ),
         (
             "cluster",
@@ -116,7 +106,7 @@ pub fn compare(dir: &Path, name: &str, wanted: &Wanted<'_>, ca_pem: &str) -> Res
         (
             "name",
             only(subject.iter_common_name().next()),
-            wanted.common_name,
+            &*wanted.common_name(),
         ),
     ] {
         if found != expected {
@@ -126,8 +116,10 @@ pub fn compare(dir: &Path, name: &str, wanted: &Wanted<'_>, ca_pem: &str) -> Res
         }
     }
     let mut found = sans(&certificate);
-    found.retain(|name| wanted.sans.contains(name) || !wanted.own_names.contains(name));
-    if found != wanted.sans.iter().cloned().collect() {
+    // Certificates of earlier releases lack these.
+    let own_names = wanted.profile_hosts();
+    found.retain(|name| wanted.hosts.contains(name) || !own_names.contains(name));
+    if found != wanted.hosts.iter().cloned().collect() {
         let list: Vec<&str> = found.iter().map(String::as_str).collect();
         return Ok(Existing::Different(format!(
             "its names are [{}], not those given",

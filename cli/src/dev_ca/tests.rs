@@ -1,6 +1,6 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
 
-use clustermesh_process::{CertificateSubject, ClientTls, ServerTls, TlsPaths};
+use clustermesh_process::{CertificateSubject, ClientTls, Organisation, ServerTls, TlsPaths};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 
 use super::*;

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_api::stand_in::StandIns;
-use clustermesh_process::Organisation;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
@@ -16,7 +15,7 @@ use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::certificates::{Authority, Pair, Subject, connection_key, request};
+use crate::certificates::{Pair, connection_key, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, write_peer};
 use crate::connections::declaration;
 use crate::peers::{Clash, Facts, Peer, clashes, clashes_of_peers, earlier_names};
@@ -206,19 +205,13 @@ impl Side {
     /// Returns how to read the other cluster, with a certificate by that cluster's CA for `key`, or for a new one. No CA
     /// has to trust another one.
     fn view_of(&self, other: &Self, allow_overlap: bool, key: Option<&str>) -> Result<Peer> {
-        let subject = Subject {
-            organisation: Organisation::Peer,
-            cluster: &self.facts.name,
-            common_name: &format!("remote-{}", self.facts.name),
-        };
-        let (key, request) = request(key)?;
-        let authority = Authority::load(&other.ca)?;
+        let Pair { certificate, key } = issue_for_peer(&other.ca, key, &self.facts.name)?;
         Ok(Peer {
             id: other.facts.id,
             pod_cidrs: other.facts.pod_cidrs.clone(),
             endpoints: other.facts.endpoints.clone(),
             ca: other.ca.certificate.clone(),
-            certificate: authority.sign(&request, subject, SystemTime::now())?,
+            certificate,
             key,
             declared: false,
             allow_overlap,

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Result;
+use clustermesh_ca::{Profile, Subject};
 use clustermesh_client::TlsPaths;
 use clustermesh_process::{
-    AdminPages, AdminServer, Drain, DrainEnd, LastFault, Organisation, Startup, TaskGroup, Tasks,
-    shutdown_signal,
+    AdminPages, AdminServer, Drain, DrainEnd, LastFault, Startup, TaskGroup, Tasks, shutdown_signal,
 };
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::certificates::{Authority, Pair, Subject, renewed_after};
+use crate::certificates::{POD_RENEWED_AFTER, Pair, issue_for_pod};
 use crate::cluster;
 use crate::connections;
 use crate::events;
@@ -204,19 +204,17 @@ async fn authority(client: &Client, namespace: &str) -> Pair {
 }
 
 fn issue_own(authority: &Pair, args: &ControllerArgs, tls: &TlsPaths) -> Result<()> {
-    let subject = Subject {
-        organisation: Organisation::Operator,
-        cluster: &args.cluster,
-        common_name: &format!("admin-{}", args.cluster),
-    };
-    let own = Authority::load(authority)?.issue(subject, &[], SystemTime::now())?;
+    let own = issue_for_pod(
+        authority,
+        Subject::new(Profile::Operator, &args.cluster, &args.name),
+    )?;
     replace(&tls.cert, own.certificate.as_bytes(), 0o600)?;
     replace(&tls.key, own.key.as_bytes(), 0o600)
 }
 
 async fn keep_own_renewed(authority: Pair, args: ControllerArgs, tls: TlsPaths) {
     loop {
-        sleep(renewed_after(Organisation::Operator)).await;
+        sleep(POD_RENEWED_AFTER).await;
         // The client reads changed files by itself.
         if let Err(error) = issue_own(&authority, &args, &tls) {
             let error = format!("{error:#}");

@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use clustermesh_kubernetes::certificates::Authority;
+use clustermesh_kubernetes::certificates::create_ca;
 use clustermesh_process::tasks::PANIC_VARIABLE;
 use k8s_openapi::ByteString;
 use serde_json::json;
@@ -43,7 +43,7 @@ fn answer(mut stream: &TcpStream, secret: &str) -> io::Result<()> {
 
 #[tokio::test]
 async fn a_panic_in_a_task_ends_the_controller_and_names_the_task() {
-    let ca = Authority::create("east", std::time::SystemTime::now()).unwrap();
+    let ca = create_ca("east").unwrap();
     let [certificate, key] = [ca.certificate, ca.key].map(|pem| ByteString(pem.into_bytes()));
     let secret =
         json!({"metadata": {}, "data": {"ca.crt": certificate, "ca.key": key}}).to_string();

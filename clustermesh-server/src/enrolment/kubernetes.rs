@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clustermesh_ca::Profile;
 use http::Uri;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::authority::Holder;
 use super::https::{self, Posted};
 use crate::config::KubernetesSection;
 
@@ -83,7 +83,7 @@ impl Kubernetes {
     }
 
     /// Says which certificate the pod with this token gets. An agent's pod must ask for its own `node`.
-    pub async fn check(&self, token: &str, node: &str) -> Result<Holder, Refusal> {
+    pub async fn check(&self, token: &str, node: &str) -> Result<Profile, Refusal> {
         let reviewed = self
             .review(token)
             .await
@@ -113,14 +113,14 @@ impl Kubernetes {
     }
 }
 
-fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result<Holder, Refusal> {
+fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result<Profile, Refusal> {
     // An authenticator that knows no audiences takes tokens that are meant for the API server itself.
     if !reviewed.authenticated || !reviewed.audiences.contains(&settings.audience) {
         return Err(Refusal::UnknownToken(settings.audience.clone()));
     }
     let User { username, extra } = reviewed.user;
     if settings.operator_account.as_ref() == Some(&username) {
-        return Ok(Holder::Operator);
+        return Ok(Profile::Operator);
     }
     if username != settings.node_account {
         return Err(Refusal::Stranger {
@@ -129,7 +129,7 @@ fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result
         });
     }
     match extra.get(NODE_NAME).map(Vec::as_slice) {
-        Some([found]) if found == node => Ok(Holder::Node),
+        Some([found]) if found == node => Ok(Profile::Node),
         Some([found]) => Err(Refusal::OtherNode {
             found: found.clone(),
             wanted: node.to_owned(),

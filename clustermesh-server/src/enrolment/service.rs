@@ -8,6 +8,7 @@ use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::enrolment_server::Enrolment;
 use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
+use clustermesh_ca::{Profile, Request as SigningRequest, Subject};
 use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::enrolment::{
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::authority::{self, Holder, hex};
+use super::authority::{hex, key_sha256};
 use super::failures::Failures;
 use super::kubernetes::Refusal;
 use super::{CameFrom, Shared, server_urls};
@@ -76,7 +77,7 @@ struct Admitted {
 /// The kind of a certificate, and how long it is valid.
 #[derive(Clone, Copy)]
 struct Terms {
-    holder: Holder,
+    holder: Profile,
     life: Duration,
 }
 
@@ -96,7 +97,7 @@ impl EnrolmentService {
 
     fn of_machines(&self) -> Terms {
         Terms {
-            holder: Holder::Machine,
+            holder: Profile::Machine,
             life: self.shared.certificate_life,
         }
     }
@@ -108,7 +109,7 @@ impl EnrolmentService {
         &self,
         token: &str,
         node: String,
-        request: &authority::Request,
+        request: &SigningRequest,
     ) -> Result<Response<EnrolResponse>, Status> {
         let Some(kubernetes) = &self.shared.kubernetes else {
             return Err(Status::failed_precondition(
@@ -142,14 +143,14 @@ impl EnrolmentService {
         &self,
         token: &str,
         node: String,
-        request: &authority::Request,
+        request: &SigningRequest,
     ) -> Result<Admitted, EnrolmentRefusal> {
         let token: JoinToken = token.parse().map_err(|_| EnrolmentError::UnknownToken)?;
         let asked = Redemption {
             secret_sha256: hex(&Sha256::digest(token.secret.as_bytes())),
             cluster: token.cluster,
             token: token.id,
-            key_sha256: request.key_sha256(),
+            key_sha256: key_sha256(request),
             certificate_expires_unix_ms: self.expiry(SystemTime::now()),
             node: node.clone(),
         };
@@ -166,9 +167,9 @@ impl EnrolmentService {
     async fn let_back(
         &self,
         node: String,
-        request: &authority::Request,
+        request: &SigningRequest,
     ) -> Result<Admitted, EnrolmentRefusal> {
-        let (name, key) = (node.clone(), request.key_sha256());
+        let (name, key) = (node.clone(), key_sha256(request));
         let (expires, return_ms) = (self.expiry(SystemTime::now()), self.shared.return_ms);
         let plan = move |reader: &dyn Reader, now| {
             plan_return(reader, &name, &key, expires, return_ms, now)
@@ -184,7 +185,7 @@ impl EnrolmentService {
     async fn ask(
         &self,
         node: String,
-        request: &authority::Request,
+        request: &SigningRequest,
         from: IpAddr,
     ) -> Result<Option<Admitted>, EnrolmentRefusal> {
         let shared = &self.shared;
@@ -196,7 +197,7 @@ impl EnrolmentService {
         })?;
         let asked = Asking {
             node: node.clone(),
-            key_sha256: request.key_sha256(),
+            key_sha256: key_sha256(request),
             from,
             certificate_expires_unix_ms: self.expiry(SystemTime::now()),
             requests_max: shared.requests_max,
@@ -235,7 +236,7 @@ impl EnrolmentService {
         &self,
         token: &str,
         node: String,
-        request: &authority::Request,
+        request: &SigningRequest,
     ) -> Result<Admitted, EnrolmentRefusal> {
         let now = clustermesh_raft::wall_clock();
         let accepted = self.shared.issuers.check(token, &node, now).await?;
@@ -245,7 +246,7 @@ impl EnrolmentService {
             sha256: accepted.sha256,
             ends_unix_ms: accepted.ends_unix_ms,
             node: node.clone(),
-            key_sha256: request.key_sha256(),
+            key_sha256: key_sha256(request),
             grant: accepted.issuer.grant(),
             machines_max: machines_max.unwrap_or(usize::MAX),
             certificate_expires_unix_ms: self.expiry(SystemTime::now()),
@@ -261,7 +262,7 @@ impl EnrolmentService {
 
     fn certificate(
         &self,
-        request: &authority::Request,
+        request: &SigningRequest,
         admitted: Admitted,
         Terms { holder, life }: Terms,
         how: &str,
@@ -272,8 +273,8 @@ impl EnrolmentService {
         let now = SystemTime::now();
         let certificate = shared
             .authority
-            .sign(request, holder, (cluster, &node), now, life)
-            .map_err(Status::internal)?;
+            .sign(request, Subject::new(holder, cluster, &node), now, life)
+            .map_err(|error| Status::internal(error.to_string()))?;
         let ca = std::fs::read_to_string(&shared.tls.ca)
             .map_err(|error| Status::internal(format!("tls.ca: {error}")))?;
         shared.metrics.issued.inc();
@@ -369,8 +370,9 @@ pub(super) fn status_of(error: &EnrolmentError) -> Status {
     }
 }
 
-fn read(signing_request: &[u8]) -> Result<authority::Request, Status> {
-    authority::Request::read(signing_request).map_err(Status::invalid_argument)
+fn read(signing_request: &[u8]) -> Result<SigningRequest, Status> {
+    SigningRequest::from_der(signing_request)
+        .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 #[tonic::async_trait]
@@ -470,7 +472,7 @@ impl Enrolment for EnrolmentService {
             ));
         };
         let request = read(&request.into_inner().signing_request)?;
-        let (name, key) = (node.clone(), request.key_sha256());
+        let (name, key) = (node.clone(), key_sha256(&request));
         let expires = self.expiry(SystemTime::now());
         let plan = move |reader: &dyn Reader, _| plan_renew(reader, &name, &key, expires);
         match self.shared.planner.commit(plan).await {

@@ -209,10 +209,8 @@ fn check_holder(own: &str, certificate: &str) -> Result<(), Fault> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
-    use crate::certificates::{Authority, Pair, Subject};
+    use crate::certificates::{create_ca, issue_for_peer};
     use crate::connections::{ClusterConnection, declaration};
 
     fn own() -> Facts {
@@ -227,15 +225,8 @@ mod tests {
 
     /// An object for another cluster, with a certificate for `holder`.
     fn spec(name: &str, id: u32, cidr: &str, holder: &str) -> ConnectionSpec {
-        let now = SystemTime::now();
-        let ca = Authority::create(name, now).unwrap();
-        let subject = Subject {
-            organisation: Organisation::Peer,
-            cluster: holder,
-            common_name: &format!("remote-{holder}"),
-        };
-        let authority = Authority::load(&ca).unwrap();
-        let Pair { certificate, .. } = authority.issue(subject, &[], now).unwrap();
+        let ca = create_ca(name).unwrap();
+        let certificate = issue_for_peer(&ca, None, holder).unwrap().certificate;
         ConnectionSpec {
             cluster_id: id,
             pod_cidrs: vec![cidr.to_owned()],

@@ -244,12 +244,10 @@ fn conditions(
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
-    use clustermesh_process::{Organisation, install_crypto_provider};
+    use clustermesh_process::install_crypto_provider;
 
     use super::*;
-    use crate::certificates::{Authority, Subject, request};
+    use crate::certificates::{create_ca, issue_for_peer};
 
     fn time(second: i64) -> Time {
         Time(Timestamp::from_second(second).unwrap())
@@ -304,21 +302,13 @@ mod tests {
     async fn settings_with_which_no_server_starts_are_refused() {
         install_crypto_provider();
         let dir = tempfile::tempdir().unwrap();
-        let now = SystemTime::now();
-        let [west, east, north] =
-            ["west", "east", "north"].map(|name| Authority::create(name, now).unwrap());
+        let [west, east, north] = ["west", "east", "north"].map(|name| create_ca(name).unwrap());
         let key = connection_key(&east).unwrap();
-        let subject = Subject {
-            organisation: Organisation::Peer,
-            cluster: "east",
-            common_name: "remote-east",
-        };
-        let (_, request) = request(Some(&key)).unwrap();
-        let authority = Authority::load(&west).unwrap();
+        let issued = issue_for_peer(&west, Some(&key), "east").unwrap();
         let good = Peer {
             endpoints: vec!["https://192.0.2.2:12379".to_owned()],
             ca: west.certificate.clone(),
-            certificate: authority.sign(&request, subject, now).unwrap(),
+            certificate: issued.certificate,
             key,
             ..Peer::default()
         };

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
-use clustermesh_process::{Backoff, LastFault, Organisation};
+use clustermesh_process::{Backoff, LastFault};
 use kube::Client;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::enrolment::RENEWED_AFTER;
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, ui};
-use crate::certificates::renewed_after;
+use crate::certificates::POD_RENEWED_AFTER;
 
 /// Interval at which the certificate is checked, and the longest pause between two attempts to renew it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -52,8 +52,7 @@ async fn keep_servers_named(client: &Client, args: &NodeArgs) {
 /// restarts the pod when its peers change. Does not end.
 pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let path = server::certificate_path(args);
-    let after = renewed_after(Organisation::Server);
-    let renewals = keep_renewed(&path, after, || server::renew(client, args));
+    let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));
     tokio::join!(renewals, snapshots::keep(args), peers::follow(client, args));
 }
 

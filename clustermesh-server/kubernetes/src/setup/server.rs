@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
-use clustermesh_process::Organisation;
+use clustermesh_ca::{Profile, Subject};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use toml::{Table, Value};
@@ -15,7 +14,7 @@ use tracing::info;
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::{path_value, peers, replace, replicas, section, settings};
-use crate::certificates::{Authority, Pair, Subject};
+use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
 use crate::peers::Peer;
 
@@ -93,7 +92,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let pair = match cluster::authority(client, &args.namespace).await? {
         Some(pair) => pair,
         None => {
-            let pair = Authority::create(&args.cluster, SystemTime::now())?;
+            let pair = create_ca(&args.cluster)?;
             cluster::store_authority(client, &args.namespace, &pair).await?;
             info!("made the cluster's certificate authority");
             // Another pod may have been faster.
@@ -162,7 +161,6 @@ pub(super) async fn renew(client: &Client, args: &ServerArgs) -> Result<()> {
 }
 
 fn write_certificates(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr]) -> Result<()> {
-    let authority = Authority::load(ca)?;
     let mut names = vec![
         args.node.clone(),
         "localhost".to_owned(),
@@ -170,16 +168,14 @@ fn write_certificates(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr]) -> Res
     ];
     names.extend(addresses.iter().map(IpAddr::to_string));
     names.extend(args.machines.machines_host.clone());
-    let subject = |organisation, common_name| Subject {
-        organisation,
-        cluster: &args.cluster,
-        common_name,
+    let subject = |profile| Subject::new(profile, &args.cluster, &args.node);
+    let server = Subject {
+        hosts: &names,
+        ..subject(Profile::Server)
     };
-    let now = SystemTime::now();
-    let server = authority.issue(subject(Organisation::Server, &args.node), &names, now)?;
+    let server = issue_for_pod(ca, server)?;
     // For `clustermesh` in this pod.
-    let admin = format!("admin-{}", args.cluster);
-    let operator = authority.issue(subject(Organisation::Operator, &admin), &[], now)?;
+    let operator = issue_for_pod(ca, subject(Profile::Operator))?;
     replace(&args.out.join("ca.crt"), ca.certificate.as_bytes(), 0o644)?;
     for (name, pair) in [("server", server), ("operator", operator)] {
         let file = |suffix: &str| args.out.join(format!("{name}.{suffix}"));

@@ -333,7 +333,7 @@ mod tests {
     use anyhow::anyhow;
 
     use super::*;
-    use crate::certificates::Authority;
+    use crate::certificates::create_ca;
 
     const DAY_S: u64 = 24 * HOUR_S;
 
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn clusters_with_the_same_name_have_different_marks() {
         let mark = || {
-            let ca = Authority::create("east", SystemTime::now()).unwrap();
+            let ca = create_ca("east").unwrap();
             let mark = ca_mark(ca.certificate.as_bytes()).unwrap();
             assert_eq!(ca_mark(ca.certificate.as_bytes()).unwrap(), mark);
             mark

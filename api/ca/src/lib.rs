@@ -1,0 +1,197 @@
+//! The issuer of all certificates of a mesh: for `dev-ca`, the chart's pods and enrolment. Callers choose a [`Profile`] and
+//! a lifetime, and store the results.
+
+mod profile;
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use clustermesh_process::clock::since_epoch;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams,
+    CertificateSigningRequestParams, DistinguishedName, DnType, IsCa, Issuer, KeyIdMethod, KeyPair,
+    KeyUsagePurpose, PublicKeyData, RevokedCertParams,
+};
+
+pub use profile::{Profile, Subject};
+
+/// The unit of most lifetimes.
+pub const DAY: Duration = Duration::from_hours(24);
+/// The lifetime of a CA and of its revocation lists.
+pub const CA_LIFE: Duration = DAY.saturating_mul(3650);
+/// For machines whose clocks are behind, a certificate begins this part of its life early, one hour at most.
+const BACKDATED_PART: u32 = 24;
+const BACKDATED_MAX: Duration = Duration::from_hours(1);
+
+/// Why there is no certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum CaError {
+    /// The CA's key is unusable.
+    #[error("the CA's key: {0}")]
+    Key(rcgen::Error),
+    /// The CA's certificate is unusable.
+    #[error("the CA's certificate: {0}")]
+    Certificate(rcgen::Error),
+    /// It is no signing request, or was not signed with its own key.
+    #[error("the signing request: {0}")]
+    Request(rcgen::Error),
+    /// One of these names cannot stand in a certificate.
+    #[error("host names {0}: {1}")]
+    Hosts(String, rcgen::Error),
+    /// The validity cannot be computed.
+    #[error("the clock of the signing machine shows an impossible date; set it")]
+    Clock,
+    /// Making a key or a signature failed.
+    #[error("cannot sign: {0}")]
+    Sign(rcgen::Error),
+}
+
+/// A certificate and its key, PEM.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Pair {
+    /// Certificate.
+    pub certificate: String,
+    /// Key.
+    pub key: String,
+}
+
+/// A signing request (PKCS #10) whose signature holds. Of its contents only the key counts.
+#[derive(Debug)]
+pub struct Request(rcgen::PublicKey);
+
+impl Request {
+    /// Reads DER.
+    ///
+    /// # Errors
+    /// [`CaError::Request`].
+    pub fn from_der(der: &[u8]) -> Result<Self, CaError> {
+        let request = CertificateSigningRequestParams::from_der(&der.into());
+        Ok(Self(request.map_err(CaError::Request)?.public_key))
+    }
+
+    /// The public key without its algorithm.
+    #[must_use]
+    pub fn public_key(&self) -> &[u8] {
+        self.0.der_bytes()
+    }
+}
+
+/// A CA with its key.
+pub struct Authority(Issuer<'static, KeyPair>);
+
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Authority")
+    }
+}
+
+impl Authority {
+    /// Makes a CA that can have no intermediate CAs.
+    ///
+    /// # Errors
+    /// The clock is wrong, or the system gives no randomness.
+    pub fn create(common_name: &str, now: SystemTime) -> Result<Pair, CaError> {
+        let mut params = valid_for(now, CA_LIFE)?;
+        params
+            .distinguished_name
+            .push(DnType::CommonName, common_name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let key = KeyPair::generate().map_err(CaError::Sign)?;
+        Ok(Pair {
+            certificate: params.self_signed(&key).map_err(CaError::Sign)?.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+
+    /// Reads a CA.
+    ///
+    /// # Errors
+    /// [`CaError::Key`] or [`CaError::Certificate`].
+    pub fn load(ca: &Pair) -> Result<Self, CaError> {
+        let key = KeyPair::from_pem(&ca.key).map_err(CaError::Key)?;
+        let issuer = Issuer::from_ca_cert_pem(&ca.certificate, key);
+        issuer.map(Self).map_err(CaError::Certificate)
+    }
+
+    /// Makes a certificate for `known_key`, PEM, if that is a valid key, and otherwise for a new one.
+    ///
+    /// # Errors
+    /// A host name or the clock is wrong.
+    pub fn issue(
+        &self,
+        known_key: Option<&str>,
+        subject: Subject<'_>,
+        now: SystemTime,
+        life: Duration,
+    ) -> Result<Pair, CaError> {
+        let known = known_key.and_then(|pem| KeyPair::from_pem(pem).ok());
+        let key = known
+            .map_or_else(KeyPair::generate, Ok)
+            .map_err(CaError::Sign)?;
+        Ok(Pair {
+            certificate: self.certify(&key, subject, now, life)?,
+            key: key.serialize_pem(),
+        })
+    }
+
+    /// Makes a certificate, PEM, for the key of a request.
+    ///
+    /// # Errors
+    /// A host name or the clock is wrong.
+    pub fn sign(
+        &self,
+        request: &Request,
+        subject: Subject<'_>,
+        now: SystemTime,
+        life: Duration,
+    ) -> Result<String, CaError> {
+        self.certify(&request.0, subject, now, life)
+    }
+
+    /// Makes a revocation list, PEM, with one serial number.
+    ///
+    /// # Errors
+    /// The clock is wrong, or the CA may not sign such lists.
+    pub fn revoke(&self, serial: &[u8], now: SystemTime) -> Result<String, CaError> {
+        let list = CertificateRevocationListParams {
+            this_update: now.into(),
+            next_update: now.checked_add(CA_LIFE).ok_or(CaError::Clock)?.into(),
+            crl_number: since_epoch(now).as_secs().into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: serial.to_vec().into(),
+                revocation_time: now.into(),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let signed = list.signed_by(&self.0).and_then(|list| list.pem());
+        signed.map_err(CaError::Sign)
+    }
+
+    fn certify(
+        &self,
+        key: &impl PublicKeyData,
+        subject: Subject<'_>,
+        now: SystemTime,
+        life: Duration,
+    ) -> Result<String, CaError> {
+        let mut params = valid_for(now, life)?;
+        subject.describe(&mut params)?;
+        Ok(params.signed_by(key, &self.0).map_err(CaError::Sign)?.pem())
+    }
+}
+
+fn valid_for(now: SystemTime, life: Duration) -> Result<CertificateParams, CaError> {
+    let backdated = (life / BACKDATED_PART).min(BACKDATED_MAX);
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.not_before = now.checked_sub(backdated).ok_or(CaError::Clock)?.into();
+    params.not_after = now.checked_add(life).ok_or(CaError::Clock)?.into();
+    Ok(params)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! What the certificate of each kind of holder says. The server derives a caller's permissions from it.
+
+use clustermesh_api::names::hubble_names;
+use clustermesh_process::Organisation;
+use clustermesh_process::identity::MACHINE_TITLE;
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
+
+use crate::CaError;
+
+/// The object identifier of `title` in a subject.
+const TITLE: [u64; 4] = [2, 5, 4, 12];
+
+/// A kind of holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Profile {
+    /// A server of the cluster.
+    Server,
+    /// An agent.
+    Node,
+    /// An agent that has joined by itself. The server trusts less of what it says of itself.
+    Machine,
+    /// Another cluster's server.
+    Peer,
+    /// A person or tool that may do everything.
+    Operator,
+    /// A person or tool that may see all flows.
+    Observer,
+}
+
+impl Profile {
+    /// The subject's O.
+    #[must_use]
+    pub const fn organisation(self) -> Organisation {
+        match self {
+            Self::Server => Organisation::Server,
+            Self::Node | Self::Machine => Organisation::Node,
+            Self::Peer => Organisation::Peer,
+            Self::Operator => Organisation::Operator,
+            Self::Observer => Organisation::Observer,
+        }
+    }
+
+    /// Agents and hubble-relay serve Hubble's clients.
+    const fn serves(self) -> bool {
+        match self {
+            Self::Server | Self::Node | Self::Machine | Self::Observer => true,
+            Self::Peer | Self::Operator => false,
+        }
+    }
+}
+
+/// The holder of a certificate.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'a> {
+    /// Its kind.
+    pub profile: Profile,
+    /// The cluster that it belongs to.
+    pub cluster: &'a str,
+    /// Its name, from which the CN follows.
+    pub name: &'a str,
+    /// Host names and addresses beside those of the profile.
+    pub hosts: &'a [String],
+}
+
+impl<'a> Subject<'a> {
+    /// A holder without further host names.
+    #[must_use]
+    pub const fn new(profile: Profile, cluster: &'a str, name: &'a str) -> Self {
+        Self {
+            profile,
+            cluster,
+            name,
+            hosts: &[],
+        }
+    }
+
+    /// The CN. Those of operators and peers are users of the store.
+    #[must_use]
+    pub fn common_name(&self) -> String {
+        let name = self.name;
+        match self.profile {
+            Profile::Operator => format!("admin-{}", self.cluster),
+            Profile::Peer if name != "remote" && !name.starts_with("remote-") => {
+                format!("remote-{name}")
+            }
+            _ => name.to_owned(),
+        }
+    }
+
+    /// Host names that the profile adds. Those of an agent are good only for Hubble.
+    #[must_use]
+    pub fn profile_hosts(&self) -> Vec<String> {
+        match self.profile {
+            Profile::Node | Profile::Machine => hubble_names(self.cluster, self.name).into(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn describe(&self, params: &mut CertificateParams) -> Result<(), CaError> {
+        let hosts = [self.hosts, &self.profile_hosts()].concat();
+        params.subject_alt_names = CertificateParams::new(&*hosts)
+            .map_err(|error| CaError::Hosts(hosts.join(", "), error))?
+            .subject_alt_names;
+        let name = &mut params.distinguished_name;
+        name.push(
+            DnType::OrganizationName,
+            self.profile.organisation().as_str(),
+        );
+        name.push(DnType::OrganizationalUnitName, self.cluster);
+        name.push(DnType::CommonName, self.common_name());
+        if self.profile == Profile::Machine {
+            name.push(DnType::from_oid(&TITLE), MACHINE_TITLE);
+        }
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if self.profile.serves() {
+            params
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        params.use_authority_key_identifier_extension = true;
+        Ok(())
+    }
+}
