@@ -1,15 +1,17 @@
 //! Agents' reports of convergence are checked: another program reads the maps of every node.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use clustermesh_ebpf_abi::FrontendKey;
+use clustermesh_ebpf_abi::{FrontendKey, LAYOUT_VERSION};
+use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{
     Dice, NAMESPACE, bpftool_lookup, ipcache_identity, map_address, until, workload,
 };
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
+use tokio::process::Command;
 
 /// Number of random changes. Each is looked up on every node.
 const CHANGES: usize = 100;
@@ -180,4 +182,73 @@ async fn ipcache_identity_of(lab: &Lab, node: usize, address: IpAddr) -> Option<
         .await
         .unwrap()
         .map(u64::from)
+}
+
+/// A NodePort, and a host policy that allows the port after it.
+fn node_port_and_host_policy(port: u16) -> String {
+    format!(
+        "apiVersion: clustermesh.io/v1\nkind: Service\nmetadata: {{namespace: {NAMESPACE}, name: open}}\nspec:\n  \
+         selector: {{app: none}}\n  ports: [{{port: 80, nodePort: {port}}}]\n---\n\
+         apiVersion: cilium.io/v2\nkind: CiliumClusterwideNetworkPolicy\nmetadata: {{name: host}}\nspec:\n  \
+         nodeSelector: {{}}\n  ingress:\n  - fromEntities: [world]\n    \
+         toPorts: [{{ports: [{{port: '{}', protocol: TCP}}]}}]\n",
+        port + 1
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_wait_covers_node_ports_and_host_policies_and_names_a_feature_that_lags() {
+    let mut lab = Lab::build(LabConfig::one_cluster(1).unwrap())
+        .await
+        .unwrap();
+    let settings = "kube_proxy_replacement = true\nhost_firewall = true\n";
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.edit_config(|text| format!("{settings}{text}"));
+    lab.start().await.unwrap();
+    let cluster = lab.cluster(0);
+    let node = cluster.node(0);
+    let (bpffs, address) = (node.bpffs(), node.underlay_addresses().0.parse().unwrap());
+    // Each change follows the last one at once, while the features rest.
+    for port in [30_100, 30_200, 30_300] {
+        cluster
+            .apply(&node_port_and_host_policy(port))
+            .await
+            .unwrap();
+        cluster.wait_converged().await.unwrap();
+        let held = bpftool_lookup(&bpffs, "outside", &frontend(address, port.into())).await;
+        assert!(held.unwrap().is_some(), "NodePort {port}");
+        let mut nft = node.command(Path::new("nft"));
+        let table = run(nft.args(["list", "table", "inet", "clustermesh_host"])).await;
+        let table = String::from_utf8(table.unwrap().stdout).unwrap();
+        assert!(table.contains(&(port + 1).to_string()), "{port}: {table}");
+    }
+
+    // A frozen map takes no more writes.
+    let pin = bpffs.join(format!("clustermesh/outside_v{LAYOUT_VERSION}"));
+    run(Command::new("bpftool")
+        .args(["map", "freeze", "pinned"])
+        .arg(pin))
+    .await
+    .unwrap();
+    cluster
+        .apply(&node_port_and_host_policy(30_400))
+        .await
+        .unwrap();
+    until("the name of the feature that lags", || async {
+        let wait = cluster
+            .try_cli(&["status", "--wait", "--timeout", "1s"])
+            .await?;
+        let said = String::from_utf8(wait.stderr)?;
+        assert!(!wait.status.success(), "the NodePort is not in the kernel");
+        Ok(said.contains("(waits for lb;").then_some(()))
+    })
+    .await
+    .unwrap();
+    let status = cluster.status().await.unwrap();
+    assert_eq!(
+        status["nodes"][0]["laggingFeatures"],
+        json!(["lb"]),
+        "{status}"
+    );
+    assert_eq!(lab.remove().await, Vec::<String>::new());
 }
