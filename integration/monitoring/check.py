@@ -29,7 +29,7 @@ import urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RULES = ROOT / "deploy/monitoring"
-SOURCES = ["api/process", "clustermesh-server/src", "node/src"]
+SOURCES = ["api/process", "clustermesh-server/src", "egress-gw/src", "node/src"]
 TOOLS = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "clustermesh/tools"
 WAIT_SECONDS_MAX = 60
 # Of Prometheus itself, and of any program that it watches.
@@ -46,10 +46,12 @@ def program(name):
 
 
 def words_of_sources():
-    """Every quoted word in the files that register metrics."""
+    """Every quoted word in the files that register metrics, and the fields of `metrics!`."""
     files = (file for folder in SOURCES for file in (ROOT / folder).rglob("*.rs"))
     texts = (file.read_text() for file in files)
-    return {word for text in texts if "prometheus_client" in text for word in re.findall(r'"([a-z][a-z0-9_]*)"', text)}
+    texts = (text for text in texts if "prometheus_client" in text or "metrics! {" in text)
+    word = r'(?<=")[a-z][a-z0-9_]*(?=")|\w+(?=: (?:Counter|Gauge|Histogram))'
+    return {found for text in texts for found in re.findall(word, text)}
 
 
 def is_registered(name, words):
