@@ -8,15 +8,16 @@
 //!
 //! Netfilter of a selected machine routes its programs' packets to `from_host`, under the machine's address in the mesh.
 //!
-//! The programs translate TCP and UDP ([`crate::balance::outwards`]). Netfilter of the gateway's host does the rest, by the mark.
+//! The programs translate TCP and UDP ([`crate::egress::snat`]). Netfilter of the gateway's host does the rest, by the mark.
 //!
-//! A connection keeps its gateway: see [`flow`]. These packets always take the tunnel. Routed as they are, any router on the way
+//! A connection keeps its gateway: see [`gateway`]. These packets always take the tunnel. Routed as they are, any router on the way
 //! could send them out by itself.
 //!
 //! Without the agent the entries stay. A pod that they select then leaves through the last gateway that was alive, or not
 //! at all.
 
-pub mod flow;
+pub mod gateway;
+pub mod snat;
 
 use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
@@ -25,10 +26,10 @@ use clustermesh_ebpf_abi::{
     NODE_GATEWAY, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
 };
 
-use crate::frame::Frame;
+use crate::forward::route::{endpoint, ipcache};
 use crate::maps::{EGRESS, EgressData};
-use crate::parse::{Packet, Words};
-use crate::route::{endpoint, ipcache};
+use crate::packet::frame::Frame;
+use crate::packet::parse::{Packet, Words};
 use crate::verdict::Seen;
 
 /// Set beside an index if there is an entry.
@@ -43,7 +44,7 @@ struct EgressWords {
     address: [u32; 4],
 }
 
-/// The entry of an identity and an outside address. Plain numbers: see [`crate::route::Next`].
+/// The entry of an identity and an outside address. Plain numbers: see [`crate::forward::route::Next`].
 #[derive(Clone, Copy)]
 pub struct Entry {
     /// `EGRESS_*` bits; 0 where there is no entry.
@@ -68,7 +69,7 @@ impl Entry {
     /// have sent the quoted packet. Other packets have no such entry.
     #[inline(always)]
     pub fn of_quoted(frame: Frame, packet: &Packet, identity: u32) -> Self {
-        Self::of(flow::quoted(frame.skb, packet, identity))
+        Self::of(gateway::quoted(frame.skb, packet, identity))
     }
 
     /// From the result of [`egress_entry`].
@@ -87,15 +88,15 @@ impl Entry {
         self.is_there && self.flags & EGRESS_OTHERS == 0
     }
 
-    /// By which way a packet of a pod leaves: a gateway's index, `EGRESS_FROM_OUTSIDE` or [`flow::NO_GATEWAY`].
+    /// By which way a packet of a pod leaves: a gateway's index, `EGRESS_FROM_OUTSIDE` or [`gateway::NO_GATEWAY`].
     #[inline(always)]
     pub fn way(self, frame: Frame, packet: &Packet) -> u32 {
         let chosen = if self.flags & EGRESS_OPEN == 0 {
-            flow::NO_GATEWAY
+            gateway::NO_GATEWAY
         } else {
             self.node_index
         };
-        flow::way(frame.skb, packet, chosen, self.flags & EGRESS_GROUP_MASK)
+        gateway::way(frame.skb, packet, chosen, self.flags & EGRESS_GROUP_MASK)
     }
 
     /// True if this node takes such packets from others.
@@ -127,7 +128,7 @@ pub fn takes(frame: Frame, config: &NodeConfig, seen: &Seen) -> bool {
 #[inline(always)]
 pub fn arrived(frame: Frame, config: &NodeConfig, packet: &Packet, identity: u32) {
     if Entry::find(config, identity, &packet.source).is_there() {
-        flow::arrived(frame.skb, packet);
+        gateway::arrived(frame.skb, packet);
     }
 }
 

@@ -11,7 +11,7 @@
 //! WireGuard ─▶ from_wireguard: the same questions. from_network drops what such a node sends in clear
 //! host ─▶ to_network ─▶ network: traffic for encrypted nodes goes into WireGuard; strict mode lets no clear text out
 //! underlay ─▶ from_network ─▶ to_pods, and back by from_pods: single packets for services (`balance`)
-//! from_network or from_pods ─▶ outside, and back by from_network or from_world: an egress gateway translates (`balance::outwards`)
+//! from_network or from_pods ─▶ outside, and back by from_network or from_world: an egress gateway translates (`lb::outwards`)
 //! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: virtual address to backend, and back
 //! ```
 //!
@@ -61,45 +61,16 @@
     reason = "a key or value that is passed itself is copied on the stack"
 )]
 
-mod answer;
-mod arrival;
-mod balance;
-mod checksum;
-mod clear;
-mod connection;
-mod deliver;
+mod conntrack;
 mod egress;
-mod encap;
 mod features;
-mod fib;
-mod frame;
-mod from_host;
-mod from_network;
-mod from_pod;
-mod from_pods;
-mod from_wireguard;
-mod from_world;
-mod ip;
+mod forward;
+mod hooks;
+mod lb;
 mod maps;
-mod mesh;
-mod mss;
-mod own_device;
-mod parse;
+mod nat;
+mod packet;
 mod policy;
-mod repeats;
-mod route;
-mod socket_address;
-mod socket_balance;
-mod socket_connect;
-mod socket_getpeername;
-mod socket_recvmsg;
-mod socket_release;
-mod socket_sendmsg;
-mod stand_in;
-mod table;
-mod to_network;
-mod to_pods;
-mod transport;
 mod verdict;
 
 /// Read by the kernel when a program is loaded.

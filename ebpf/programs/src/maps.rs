@@ -20,10 +20,10 @@ use clustermesh_ebpf_abi::{
     UdpSocketChoices,
 };
 
-use crate::answer::QUOTED_V6_WORDS_MAX;
-use crate::balance::BalanceRoom;
+use crate::lb::BalanceRoom;
+use crate::packet::answer::QUOTED_V6_WORDS_MAX;
 use crate::policy::Room;
-use crate::repeats::RECORDED_MAX;
+use crate::verdict::repeats::RECORDED_MAX;
 
 /// An `IpcacheKey` without the prefix length, as the trie's key type wants it:
 /// cluster id, zero, address. `Address` has no alignment, so there is no padding.
@@ -120,7 +120,7 @@ pub static CONNECTIONS: LruHashMap<ConnectionKey, ConnectionValue> =
 pub static KEPT: HashMap<ConnectionKey, ConnectionValue> =
     HashMap::with_max_entries(KEPT_MAX, BPF_F_NO_PREALLOC);
 
-/// The second until which new connections are refused, see [`crate::table::is_full`]; as [`ROOM`].
+/// The second until which new connections are refused, see [`crate::conntrack::is_full`]; as [`ROOM`].
 #[map]
 pub static FULL_UNTIL: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 

@@ -4,6 +4,9 @@
 //! too. Answers pass by the connection. The programs also note who began the TCP connections of pods without policies.
 //! Otherwise a first policy would not know it.
 
+pub mod cleartext;
+pub mod mesh;
+
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
@@ -14,12 +17,12 @@ use clustermesh_ebpf_abi::{
     RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
-use crate::connection::{self, Connection, Standing};
+use crate::conntrack::pod::{self, Connection, Standing};
 use crate::egress::Entry;
-use crate::frame::Frame;
+use crate::forward::route::{AddressKey, endpoint, ipcache, ipcache_in};
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES, ROOM};
-use crate::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
-use crate::route::{AddressKey, endpoint, ipcache, ipcache_in};
+use crate::packet::frame::Frame;
+use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
 use crate::verdict::Seen;
 
 /// Beside `POLICED_*` bits: the pod is the sender.
@@ -95,7 +98,7 @@ pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), D
 /// Judges what a pod of identity `own` sends. `flags` are its `POLICED_*` bits.
 #[inline(always)]
 fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
-    if flags == 0 && !connection::begins(frame, &seen.packet) {
+    if flags == 0 && !pod::begins(frame, &seen.packet) {
         return Ok(());
     }
     let how = flags | OUTWARDS;
@@ -125,7 +128,7 @@ pub fn may_enter(
 /// Judges what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.
 #[inline(always)]
 fn sent_to(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
-    if flags == 0 && !connection::begins(frame, &seen.packet) {
+    if flags == 0 && !pod::begins(frame, &seen.packet) {
         return Ok(());
     }
     conclude(judge(frame.skb, &seen.packet, own, seen.identity, flags))
@@ -306,7 +309,7 @@ extern "C" fn judge_held(skb: *mut __sk_buff, own: u32, other: u32, how: u32) ->
         return PASSES;
     }
     let known = connection.known(place.is_first);
-    let standing = connection::standing(known.flags, place, outwards);
+    let standing = pod::standing(known.flags, place, outwards);
     if is_judged
         && standing == Standing::Request
         && !keys.allow(packet, own, other, how, place.port)

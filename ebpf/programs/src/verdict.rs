@@ -1,5 +1,7 @@
 //! From what a program decided to what the kernel does with the packet, and to the counters and flow records.
 
+pub mod repeats;
+
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
@@ -7,11 +9,11 @@ use clustermesh_ebpf_abi::{
     NodeConfig, SentValue, TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
 };
 
-use crate::frame::Frame;
 use crate::maps::{CONFIG, DROPS, FLOWS, NODE_SENT, TRAFFIC};
-use crate::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet};
+use crate::packet::frame::Frame;
+use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet};
 use crate::policy::Room;
-use crate::repeats::Fingerprint;
+use crate::verdict::repeats::Fingerprint;
 
 /// A program's decision, as a plain number. An enum with contents has undefined bytes where a variant has none, and the
 /// verifier does not let them be moved.

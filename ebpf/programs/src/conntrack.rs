@@ -1,0 +1,62 @@
+//! The connection table, as policies, services and egress gateways use it alike: finding an entry, and room for open connections.
+
+pub mod entry;
+pub mod pod;
+
+use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
+use clustermesh_ebpf_abi::{ConnectionKey, ConnectionValue};
+
+use crate::maps::{CONNECTIONS, FULL_UNTIL, KEPT};
+
+const NANOSECONDS: u64 = 1_000_000_000;
+/// New connections are refused for so long after an open one has found no room.
+const REFUSED_SECONDS: u32 = 2;
+/// The kernel's answer if a map is full (`-E2BIG`). Other errors, such as a lack of memory, pass in a moment.
+const MAP_IS_FULL: i32 = -7;
+
+/// The entry of a connection. An open TCP connection may have left an older one among those that give way.
+#[inline(always)]
+pub fn entry(key: &ConnectionKey, is_tcp: bool) -> Option<*mut ConnectionValue> {
+    let mut found = None;
+    if is_tcp {
+        found = KEPT.get_ptr_mut(key);
+    }
+    if found.is_none() {
+        found = CONNECTIONS.get_ptr_mut(key);
+    }
+    found
+}
+
+/// Makes an entry among open TCP connections. If that fails, the connection lives on among those that may have to give way, and
+/// tries again with a later packet.
+#[inline(always)]
+pub fn keep(key: &ConnectionKey, value: &ConnectionValue) -> bool {
+    let kept = KEPT.insert(key, value, 0);
+    if kept == Err(MAP_IS_FULL)
+        && let Some(until) = FULL_UNTIL.get_ptr_mut(0)
+    {
+        // SAFETY: one number of this CPU.
+        unsafe { *until = value.seen_seconds + REFUSED_SECONDS };
+    }
+    kept.is_ok()
+}
+
+/// Whether open connections take all room, as far as this CPU has seen.
+#[inline(always)]
+pub fn is_full(now_seconds: u32) -> bool {
+    FULL_UNTIL.get(0).is_some_and(|until| now_seconds < *until)
+}
+
+/// Seconds between the last packet of an entry and now. Another CPU may have read the clock after this one, in the next second.
+#[inline(always)]
+pub fn quiet_seconds(seen_seconds: u32, now_seconds: u32) -> u32 {
+    let quiet = now_seconds.wrapping_sub(seen_seconds).cast_signed();
+    quiet.max(0).cast_unsigned()
+}
+
+/// Since the machine started.
+#[inline(always)]
+pub fn seconds() -> u32 {
+    // SAFETY: takes nothing.
+    (unsafe { bpf_ktime_get_ns() } / NANOSECONDS) as u32
+}

@@ -1,0 +1,130 @@
+//! Entries of the connection table for connections whose packets are translated.
+
+use core::sync::atomic::{Ordering, compiler_fence};
+
+use clustermesh_ebpf_abi::{CONNECTION_KEPT, ConnectionKey, ConnectionValue, connection_tag};
+
+use crate::conntrack;
+use crate::maps::{CONNECTIONS, KEPT};
+use crate::packet::parse::{PROTOCOL_TCP, Words};
+
+/// A `ConnectionKey`, written by words.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Key {
+    pub source: Words,
+    pub destination: Words,
+    /// The sender's, then the receiver's, as they stand in memory.
+    pub ports: u32,
+    /// IP protocol number, and above it the kind.
+    pub protocol: u32,
+}
+
+/// A `ConnectionValue`, written by words.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Value {
+    pub tag: u32,
+    /// As in [`Key`].
+    pub ports: u32,
+    pub source: [u32; 4],
+    pub destination: [u32; 4],
+    pub ifindex: u32,
+    pub seen_seconds: u32,
+    /// `ConnectionValue::way`: the list of backends, or on a gateway a count of bytes.
+    pub list_id: u32,
+    pub flags: u32,
+}
+
+impl Key {
+    /// Short form of the key, which also stands in its value.
+    #[inline(always)]
+    pub fn tag(&self) -> u32 {
+        let ([a, b, c, d], [e, f, g, h]) = (self.source.0, self.destination.0);
+        connection_tag([a, b, c, d, e, f, g, h, self.ports, self.protocol])
+    }
+
+    #[inline(always)]
+    fn as_key(&self) -> &ConnectionKey {
+        // SAFETY: same size and layout, weaker alignment, any bytes are valid.
+        unsafe { &*core::ptr::from_ref(self).cast() }
+    }
+}
+
+impl Value {
+    #[inline(always)]
+    fn as_value(&self) -> &ConnectionValue {
+        // SAFETY: same size and layout, any bytes are valid.
+        unsafe { &*core::ptr::from_ref(self).cast() }
+    }
+}
+
+/// Copies what is remembered of a connection; false if there is nothing. The kernel may use the entry for another connection
+/// meanwhile, which the tag shows: it is written first and read last.
+#[inline(always)]
+pub fn recall(key: &Key, into: &mut Value) -> bool {
+    recall_at(key, into).is_some()
+}
+
+/// As [`recall`], and gives the entry itself.
+#[inline(always)]
+pub fn recall_at(key: &Key, into: &mut Value) -> Option<*mut Value> {
+    let value = conntrack::entry(key.as_key(), key.protocol as u8 == PROTOCOL_TCP)?.cast::<Value>();
+    // SAFETY: the entry is there; same size and layout.
+    unsafe {
+        *into = *value;
+        compiler_fence(Ordering::Acquire);
+        ((&raw const (*value).tag).read_volatile() == key.tag()).then_some(value)
+    }
+}
+
+/// Writes the entry of a connection that is not open; false without memory, or if `flags` forbid it.
+#[inline(always)]
+pub fn write(key: &Key, value: &Value, flags: u64) -> bool {
+    CONNECTIONS
+        .insert(key.as_key(), value.as_value(), flags)
+        .is_ok()
+}
+
+/// Deletes the entry that [`recall`] has copied into `held`.
+#[inline(always)]
+pub fn forget(key: &Key, held: &Value) {
+    let _ = CONNECTIONS.remove(key.as_key());
+    if held.flags & CONNECTION_KEPT != 0 {
+        let _ = KEPT.remove(key.as_key());
+    }
+}
+
+/// Notes that a packet passed, in the entry that [`recall`] has copied into `held`. It moves to the map that `flags` name.
+#[inline(always)]
+pub fn note(key: &Key, held: &mut Value, now: u32, mut flags: u32) {
+    let was_kept = held.flags & CONNECTION_KEPT != 0;
+    held.seen_seconds = now;
+    held.flags = flags;
+    let entry = match (was_kept, flags & CONNECTION_KEPT != 0) {
+        (true, true) => KEPT.get_ptr_mut(key.as_key()),
+        (false, false) => CONNECTIONS.get_ptr_mut(key.as_key()),
+        (false, true) => {
+            if conntrack::keep(key.as_key(), held.as_value()) {
+                return;
+            }
+            // Without room it is open all the same.
+            flags &= !CONNECTION_KEPT;
+            held.flags = flags;
+            CONNECTIONS.get_ptr_mut(key.as_key())
+        }
+        (true, false) => {
+            // In this order, packets on other CPUs always find one of both.
+            write(key, held, 0);
+            let _ = KEPT.remove(key.as_key());
+            return;
+        }
+    };
+    if let Some(value) = entry {
+        // SAFETY: whole words; of two CPUs that write at once either may win.
+        unsafe {
+            (*value).seen_seconds = now;
+            (*value).flags = flags;
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! Connections of pods, each seen from the pod: answers to a connection may pass the pod's policies, and it keeps its way out.
+//!
+//! Keys and values lie in a map of this CPU: on the stack there is no room for them beside the programs' own.
+
+mod related;
+
+use core::ptr::null_mut;
+
+use clustermesh_ebpf_abi::{
+    CONNECTION_ASKED, CONNECTION_DATAGRAM, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_KEPT,
+    ConnectionKey, ConnectionValue, DropReason, EGRESS_FROM_OUTSIDE,
+    EGRESS_FROM_OUTSIDE_IDLE_SECONDS, connection_idle_seconds, way_gateway,
+};
+
+use crate::conntrack::{self, seconds};
+use crate::maps::{BEGUN, CONNECTIONS, KEPT};
+use crate::packet::frame::Frame;
+use crate::packet::parse::{
+    PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words,
+};
+use crate::packet::transport::{TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
+
+const ICMP_ECHO_REPLY: u8 = 0;
+const ICMP_ECHO: u8 = 8;
+const ICMPV6_ECHO: u8 = 128;
+const ICMPV6_ECHO_REPLY: u8 = 129;
+/// In [`Key::protocol`], where a connection has zeros: see `CONNECTION_DATAGRAM`.
+const IS_DATAGRAM: u32 = (CONNECTION_DATAGRAM as u32) << 8;
+/// In place of the flags of an entry: there is none.
+const UNKNOWN: u32 = 1 << 31;
+
+/// A `ConnectionKey`, written by words.
+#[repr(C)]
+struct Key {
+    pod: Words,
+    other: Words,
+    /// The pod's, then the other side's, as they stand in memory.
+    ports: u32,
+    protocol: u32,
+}
+
+/// The connection that one packet is looked up for.
+#[repr(C)]
+pub struct Connection {
+    key: Key,
+    /// The connection's entry, as it is to be. [`Connection::known`] sets its way.
+    value: ConnectionValue,
+    /// The beginning of a transport header, or of a packet that an ICMP error quotes.
+    read: [u32; 11],
+    tcp_flags: u8,
+    reserved: [u8; 3],
+    /// When the packet came. The clock is slow to read.
+    now_seconds: u32,
+}
+
+/// Result of looking a connection up, so that noting a packet needs no second look.
+#[derive(Clone, Copy)]
+pub struct Known {
+    /// Flags of the entry; [`UNKNOWN`] if there is none, or one that is too old.
+    pub flags: u32,
+    /// The entry among open TCP connections, or null.
+    kept: *mut ConnectionValue,
+    /// Otherwise the entry among other connections, or null.
+    loose: *mut ConnectionValue,
+}
+
+/// The role of a packet in its connection.
+#[derive(Clone, Copy)]
+pub struct Place {
+    /// It begins a connection, whatever is known of an earlier one with the same ports.
+    pub is_first: bool,
+    /// An ICMP error. It passes by the connection that it is [related] to, and changes no entry.
+    pub is_error: bool,
+    /// Port to which the packet goes, as it stands in memory. Policies take the type of an ICMP message for one.
+    pub port: u16,
+}
+
+/// Relation of a packet to the known connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// It answers a connection, or is an error about one.
+    Answer,
+    /// It is from the side that began the connection, or belongs to no known connection.
+    Request,
+}
+
+/// Whether a packet begins a TCP connection.
+#[inline(always)]
+pub fn begins(frame: Frame, packet: &Packet) -> bool {
+    let mut flags = 0_u8;
+    packet.protocol == PROTOCOL_TCP
+        && !packet.later_fragment
+        && frame
+            .load(packet.transport_offset + TCP_FLAGS_OFFSET, &mut flags)
+            .is_ok()
+        && flags & (TCP_SYN | TCP_ACK) == TCP_SYN
+}
+
+impl Connection {
+    /// Takes the addresses and the protocol of a packet that the pod sends (`outwards`) or gets.
+    #[inline(always)]
+    fn begin(&mut self, packet: &Packet, outwards: bool) {
+        if outwards {
+            self.key.pod = packet.source;
+            self.key.other = packet.destination;
+        } else {
+            self.key.pod = packet.destination;
+            self.key.other = packet.source;
+        }
+        self.key.protocol = u32::from(packet.protocol);
+        self.key.ports = 0;
+        self.now_seconds = seconds();
+    }
+
+    /// Finds the place of a packet that is no later fragment.
+    ///
+    /// # Errors
+    /// `Malformed` if the transport header is cut off.
+    #[inline(always)]
+    pub fn find(
+        &mut self,
+        frame: Frame,
+        packet: &Packet,
+        outwards: bool,
+    ) -> Result<Place, DropReason> {
+        self.begin(packet, outwards);
+        let mut place = Place {
+            is_first: false,
+            is_error: false,
+            port: 0,
+        };
+        let protocol = packet.protocol;
+        let has_ports = matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_SCTP);
+        if !has_ports && !matches!(protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6) {
+            return Ok(place);
+        }
+        // All of these headers have 8 bytes at least.
+        self.load::<2>(frame, packet.transport_offset)?;
+        let ports = self.ports(protocol);
+        self.key.ports = if outwards {
+            ports
+        } else {
+            ports.rotate_right(16)
+        };
+        if has_ports {
+            place.port = (self.read[0] >> 16) as u16;
+            if protocol == PROTOCOL_TCP {
+                frame.load(
+                    packet.transport_offset + TCP_FLAGS_OFFSET,
+                    &mut self.tcp_flags,
+                )?;
+                place.is_first = self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN;
+            }
+            return Ok(place);
+        }
+        let kind = self.read[0] as u8;
+        place.port = u16::from(kind).to_be();
+        place.is_first = matches!(
+            (protocol, kind),
+            (PROTOCOL_ICMP, ICMP_ECHO) | (PROTOCOL_ICMPV6, ICMPV6_ECHO)
+        );
+        if self.is_error(packet) {
+            place.is_error = true;
+            self.relate(frame, packet, outwards);
+        }
+        Ok(place)
+    }
+
+    #[inline(always)]
+    fn load<const WORDS: usize>(&mut self, frame: Frame, offset: u32) -> Result<(), DropReason> {
+        // SAFETY: `WORDS` is at most the length of the field.
+        let into = unsafe { &mut *self.read.as_mut_ptr().cast::<[u32; WORDS]>() };
+        frame.load(offset, into)
+    }
+
+    /// Source and destination port of the transport header that has just been read. An echo's identifier counts as both.
+    #[inline(always)]
+    fn ports(&self, protocol: u8) -> u32 {
+        match (protocol, self.read[0] as u8) {
+            (PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_SCTP, _) => self.read[0],
+            (PROTOCOL_ICMP, ICMP_ECHO | ICMP_ECHO_REPLY)
+            | (PROTOCOL_ICMPV6, ICMPV6_ECHO | ICMPV6_ECHO_REPLY) => {
+                (self.read[1] & 0xffff) | (self.read[1] << 16)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Whether the packet begins a TCP connection while open ones take all room.
+    #[inline(always)]
+    pub fn is_refused(&self, place: Place) -> bool {
+        place.is_first && self.is_tcp() && conntrack::is_full(self.now_seconds)
+    }
+
+    /// Notes that a packet passed, so that what answers it passes, too.
+    #[inline(always)]
+    pub fn note(&mut self, place: Place, outwards: bool, standing: Standing, known: Known) {
+        if place.is_error {
+            return;
+        }
+        let asks = standing == Standing::Request;
+        let before = if place.is_first || known.flags & UNKNOWN != 0 {
+            CONNECTION_ASKED
+        } else {
+            known.flags
+        };
+        let mut flags = before & CONNECTION_ENDED;
+        if outwards == asks {
+            flags |= CONNECTION_FROM_POD;
+        }
+        if asks {
+            flags |= before & CONNECTION_ASKED;
+        }
+        if self.is_tcp() && self.tcp_flags & (TCP_FIN | TCP_RST) != 0 {
+            flags |= CONNECTION_ENDED;
+        }
+        let is_open = self.is_tcp() && flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0;
+        if !known.kept.is_null() {
+            if is_open {
+                return self.refresh(known.kept, flags | CONNECTION_KEPT, self.value.way);
+            }
+            let _ = KEPT.remove(self.as_key());
+            return self.store(flags);
+        }
+        // An answer alone proves little: anybody may ask under a false address.
+        if is_open && asks && self.keep(flags) {
+            return;
+        }
+        if known.loose.is_null() {
+            self.insert(flags);
+        } else {
+            self.refresh(known.loose, flags, self.value.way);
+        }
+    }
+
+    /// See [`conntrack::keep`].
+    #[inline(always)]
+    fn keep(&mut self, flags: u32) -> bool {
+        self.value.flags = flags | CONNECTION_KEPT;
+        self.value.seen_seconds = self.now_seconds;
+        conntrack::keep(self.as_key(), &self.value)
+    }
+
+    /// Notes who began a connection of a pod without policies.
+    #[inline(always)]
+    pub fn note_begin(&mut self, outwards: bool) {
+        self.value.flags = if outwards { CONNECTION_FROM_POD } else { 0 };
+        self.value.seen_seconds = self.now_seconds;
+        self.value.way = 0;
+        // Without memory a first policy has to guess who began the connection.
+        let _ = BEGUN.insert(self.as_key(), &self.value, 0);
+    }
+
+    /// Notes that the first fragment of a datagram passed, so that the others do, too.
+    #[inline(always)]
+    pub fn note_datagram(&mut self, packet: &Packet, outwards: bool) {
+        // After an ICMP error the key is that of the quoted packet.
+        self.find_datagram(packet, outwards);
+        self.store(0);
+    }
+
+    /// Whether the first fragment has passed of the datagram to which this later one belongs.
+    #[inline(always)]
+    pub fn has_passed(&mut self, packet: &Packet, outwards: bool) -> bool {
+        self.begin(packet, outwards);
+        self.set_datagram(packet);
+        self.known(false).flags & UNKNOWN == 0
+    }
+
+    /// Makes the key that of the whole datagram. The packet is a later fragment of it.
+    #[inline(always)]
+    pub fn find_datagram(&mut self, packet: &Packet, outwards: bool) {
+        self.begin(packet, outwards);
+        self.set_datagram(packet);
+    }
+
+    /// True for a TCP connection, and not for a datagram in fragments.
+    #[inline(always)]
+    pub const fn is_tcp(&self) -> bool {
+        self.key.protocol == PROTOCOL_TCP as u32
+    }
+
+    /// Makes the key that of a datagram in fragments: an entry beside the connections.
+    #[inline(always)]
+    pub fn set_datagram(&mut self, packet: &Packet) {
+        self.key.ports = packet.datagram;
+        self.key.protocol |= IS_DATAGRAM;
+    }
+
+    /// Looks the connection up. `is_first`: see [`Place`].
+    #[inline(always)]
+    pub fn known(&mut self, is_first: bool) -> Known {
+        let mut known = Known {
+            flags: UNKNOWN,
+            kept: null_mut(),
+            loose: null_mut(),
+        };
+        let mut found = None;
+        if self.is_tcp() {
+            found = KEPT.get_ptr_mut(self.as_key());
+            known.kept = found.unwrap_or(null_mut());
+        }
+        if found.is_none() {
+            found = CONNECTIONS.get_ptr_mut(self.as_key());
+            known.loose = found.unwrap_or(null_mut());
+        }
+        if found.is_none() && self.is_tcp() && !is_first {
+            found = BEGUN.get_ptr_mut(self.as_key());
+        }
+        (known.flags, self.value.way) = self.state(found);
+        known
+    }
+
+    /// The connection's entry among those of pods under policies.
+    #[inline(always)]
+    pub fn entry(&self) -> Option<*mut ConnectionValue> {
+        conntrack::entry(self.as_key(), self.is_tcp())
+    }
+
+    /// Flags and way of an entry; [`UNKNOWN`] and 0 if there is none, or one that is too old.
+    #[inline(always)]
+    pub fn state(&self, entry: Option<*mut ConnectionValue>) -> (u32, u32) {
+        let Some(value) = entry else {
+            return (UNKNOWN, 0);
+        };
+        // SAFETY: the entry may be given to another connection while it is read: the same may happen just after.
+        let (flags, seen, way) = unsafe { ((*value).flags, (*value).seen_seconds, (*value).way) };
+        let (protocol, kind) = (self.key.protocol as u8, (self.key.protocol >> 8) as u8);
+        let quiet_seconds = conntrack::quiet_seconds(seen, self.now_seconds);
+        if quiet_seconds > connection_idle_seconds(protocol, kind, flags) {
+            return (UNKNOWN, 0);
+        }
+        // Rather too early than too late: both times are whole seconds.
+        let is_forgotten_by_host = way_gateway(way) == EGRESS_FROM_OUTSIDE
+            && !self.is_tcp()
+            && quiet_seconds >= EGRESS_FROM_OUTSIDE_IDLE_SECONDS;
+        let way = if is_forgotten_by_host { 0 } else { way };
+        (flags & !UNKNOWN, way)
+    }
+
+    /// Notes by which way the connection leaves. `known` are the flags of its entry. The entry is
+    /// there if network policies select the pod.
+    #[inline(always)]
+    pub fn note_way(
+        &mut self,
+        entry: Option<*mut ConnectionValue>,
+        known: u32,
+        way: u32,
+        outwards: bool,
+    ) {
+        let flags = if known & UNKNOWN == 0 {
+            known
+        } else {
+            self.beginner(outwards)
+        };
+        if let Some(value) = entry {
+            return self.refresh(value, flags, way);
+        }
+        self.value.way = way;
+        self.insert(flags);
+    }
+
+    /// Returns as flags who began a connection that has no entry: for a first network policy.
+    #[inline(always)]
+    fn beginner(&self, outwards: bool) -> u32 {
+        let mut begun = None;
+        if self.is_tcp() {
+            begun = BEGUN.get_ptr_mut(self.as_key());
+        }
+        let (flags, _) = self.state(begun);
+        if flags & UNKNOWN == 0 {
+            flags
+        } else if outwards {
+            CONNECTION_FROM_POD
+        } else {
+            0
+        }
+    }
+
+    #[inline(always)]
+    fn store(&mut self, flags: u32) {
+        match CONNECTIONS.get_ptr_mut(self.as_key()) {
+            Some(value) => self.refresh(value, flags, self.value.way),
+            None => self.insert(flags),
+        }
+    }
+
+    #[inline(always)]
+    fn insert(&mut self, flags: u32) {
+        self.value.flags = flags;
+        self.value.seen_seconds = self.now_seconds;
+        // Without memory an answer is judged as if it were a request, and the next packet chooses a gateway again.
+        let _ = CONNECTIONS.insert(self.as_key(), &self.value, 0);
+    }
+
+    /// Writes what is new of an entry.
+    #[inline(always)]
+    fn refresh(&self, value: *mut ConnectionValue, flags: u32, way: u32) {
+        // SAFETY: the entry is there; whole words. Of two CPUs that write at once either may win. Unchanged words are not written, so
+        // that CPUs do not take the line from each other with every packet.
+        unsafe {
+            if (*value).seen_seconds != self.now_seconds {
+                (*value).seen_seconds = self.now_seconds;
+            }
+            if (*value).flags != flags {
+                (*value).flags = flags;
+            }
+            if (*value).way != way {
+                (*value).way = way;
+            }
+        }
+    }
+
+    /// The connection as maps know it.
+    #[inline(always)]
+    pub fn as_key(&self) -> &ConnectionKey {
+        // SAFETY: same size and layout, weaker alignment, any bytes are valid.
+        unsafe { &*core::ptr::from_ref(&self.key).cast() }
+    }
+}
+
+/// The relation of a packet to its connection, by the flags of the entry.
+#[inline(always)]
+pub fn standing(known: u32, place: Place, outwards: bool) -> Standing {
+    let is_pods = known & CONNECTION_FROM_POD != 0;
+    if known & UNKNOWN == 0 && (place.is_error || (!place.is_first && is_pods != outwards)) {
+        Standing::Answer
+    } else {
+        Standing::Request
+    }
+}

@@ -1,0 +1,127 @@
+//! A connection keeps the gateway that translates it, also when another one is preferred again. A connection that somebody
+//! outside has begun is answered the way it came.
+//!
+//! The work is done by functions with symbols of their own: see [`Room`].
+
+use aya_ebpf::bindings::__sk_buff;
+use clustermesh_ebpf_abi::{EGRESS_FROM_OUTSIDE, connection_way, way_gateway, way_group};
+
+use super::egress_entry;
+use crate::packet::frame::Frame;
+use crate::packet::parse::{PROTOCOL_TCP, Packet, Words};
+use crate::policy::Room;
+
+/// In place of a gateway's index: none lives.
+pub const NO_GATEWAY: u32 = EGRESS_FROM_OUTSIDE + 1;
+
+/// The way of a packet that a pod sends: a gateway's index, [`EGRESS_FROM_OUTSIDE`] or [`NO_GATEWAY`]. `chosen` is the gateway of
+/// new connections, `group` the `EGRESS_GROUP_MASK` bits of the same entry.
+#[inline(never)]
+pub fn way(skb: *mut __sk_buff, packet: &Packet, chosen: u32, group: u32) -> u32 {
+    if let Some(room) = Room::here() {
+        room.packet = *packet;
+    }
+    egress_way(skb, chosen, group)
+}
+
+/// Remembers that a packet of somebody outside enters a pod.
+#[inline(never)]
+pub fn arrived(skb: *mut __sk_buff, packet: &Packet) {
+    if let Some(room) = Room::here() {
+        room.packet = *packet;
+    }
+    egress_arrived(skb);
+}
+
+/// For an ICMP error to the quoted packet's sender, whose identity is `identity`: the entry for that packet, as
+/// [`egress_entry`] gives it. 0 for any other packet.
+#[inline(never)]
+pub(super) fn quoted(skb: *mut __sk_buff, packet: &Packet, identity: u32) -> u64 {
+    if let Some(room) = Room::here() {
+        room.packet = *packet;
+    }
+    egress_quoted(skb, identity)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn egress_quoted(skb: *mut __sk_buff, identity: u32) -> u64 {
+    let Some(room) = Room::here() else { return 0 };
+    let (packet, connection) = room.connection();
+    match connection.quoted_receiver(Frame { skb }, packet) {
+        Some(&Words([a, b, c, d])) => egress_entry(identity, a, b, c, d),
+        None => 0,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32) -> u32 {
+    let Some(room) = Room::here() else {
+        return chosen;
+    };
+    let (packet, connection) = room.connection();
+    let mut begins = false;
+    let mut is_noted = !packet.later_fragment;
+    if packet.later_fragment {
+        connection.find_datagram(packet, true);
+    } else {
+        let Ok(place) = connection.find(Frame { skb }, packet, true) else {
+            return chosen;
+        };
+        begins = place.is_first;
+        is_noted = !place.is_error;
+    }
+    let entry = connection.entry();
+    let (known, held) = connection.state(entry);
+    let is_from_outside = way_gateway(held) == EGRESS_FROM_OUTSIDE;
+    if is_from_outside && !begins {
+        return EGRESS_FROM_OUTSIDE;
+    }
+    if chosen == NO_GATEWAY {
+        return chosen;
+    }
+    // Each echo request begins something, but `ping` is to stay with its gateway.
+    let stays = held != 0
+        && !is_from_outside
+        && way_group(held) == group
+        && !(begins && packet.protocol == PROTOCOL_TCP);
+    let way = if stays {
+        held
+    } else {
+        connection_way(chosen, group)
+    };
+    if is_noted {
+        connection.note_way(entry, known, way, true);
+        if packet.datagram != 0 {
+            connection.set_datagram(packet);
+            connection.note_way(connection.entry(), 0, way, true);
+        }
+    }
+    way_gateway(way)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn egress_arrived(skb: *mut __sk_buff) -> u32 {
+    let Some(room) = Room::here() else { return 0 };
+    let (packet, connection) = room.connection();
+    if packet.later_fragment {
+        return 0;
+    }
+    let Ok(place) = connection.find(Frame { skb }, packet, false) else {
+        return 0;
+    };
+    if place.is_error {
+        return 0;
+    }
+    let entry = connection.entry();
+    let (known, held) = connection.state(entry);
+    // If the pod has begun the connection, this answers it. Nobody outside can take it over.
+    if held != 0 && way_gateway(held) != EGRESS_FROM_OUTSIDE {
+        return 0;
+    }
+    let way = connection_way(EGRESS_FROM_OUTSIDE, 0);
+    connection.note_way(entry, known, way, false);
+    1
+}

@@ -1,0 +1,286 @@
+//! TCP and UDP that leave by this node as their pods' egress gateway, translated by the connection table.
+//!
+//! ```text
+//! pod ─ tunnel ─▶ from_network: unpacked and translated ─▶ outside, past the host's stack
+//! pod of this node, or WireGuard ─▶ cm_host, inwards: from_pods translates ─▶ outside
+//! outside ─▶ from_network or from_world: translated back ─▶ cm_host, outwards ─▶ from_host ─▶ pod
+//! ```
+//!
+//! The ports are some that neither netfilter nor sockets choose. The following packets keep their mark and reach the host,
+//! where netfilter translates them under the same address:
+//!
+//! * other protocols, IP options, and source ports below 1,024, because these must stay privileged;
+//! * connections for whose device the agent has named no address, or whose device is narrower than pods' packets;
+//! * connections that find no port, no room in the table, or none in the ring of notices.
+//!
+//! A connection stays with the one of both that it began with. An entry with `CONNECTION_STACKS` says that it is netfilter's.
+
+mod begin;
+mod events;
+mod fragments;
+pub mod icmp;
+pub mod reply;
+
+use aya_ebpf::bindings::{
+    __sk_buff, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_REDIRECT, TC_ACT_UNSPEC,
+    bpf_redir_neigh,
+};
+use aya_ebpf::helpers::generated::{bpf_fib_lookup, bpf_redirect, bpf_redirect_neigh};
+use clustermesh_ebpf_abi::{
+    CONFIG_EGRESS_FAST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_OUTWARDS, CONNECTION_RESET,
+    CONNECTION_STACKS, DropReason, EGRESS_MARK_BIT, NOTICE_ENDED, connection_idle_seconds,
+};
+
+use crate::conntrack::entry::{Value, forget, note};
+use crate::conntrack::{quiet_seconds, seconds};
+use crate::forward::fib::{AF_INET, AF_INET6};
+use crate::lb::BalanceRoom;
+use crate::maps::CONFIG;
+use crate::packet::frame::Frame;
+use crate::packet::transport::TCP_RST;
+use crate::verdict::count_drop;
+
+/// Kinds of packets, beside 0 for one that the programs do not translate.
+pub const WHOLE: u8 = 1;
+const FIRST_PIECE: u8 = 2;
+pub const LATER_PIECE: u8 = 3;
+/// An ICMP error.
+const ERROR: u8 = 4;
+
+/// Results of [`outwards_find`], beside 0 for a packet of netfilter's.
+const KNOWN: u32 = 1;
+const NEW: u32 = 2;
+
+/// For so long a SYN counts as a repetition of one that netfilter has got, and gets no second port here.
+const SYN_REPEATED_SECONDS: u32 = 8;
+
+/// Sends a packet out that a policy lets out by this node, in place of giving it to the host: `TC_ACT_*`.
+///
+/// Each step is a function of its own, and none calls another one: `from_network` leaves them 192 bytes of stack.
+#[inline(always)]
+pub fn leave(frame: Frame) -> i32 {
+    let skb = frame.skb;
+    if frame.mark() & EGRESS_MARK_BIT == 0 || !is_on() {
+        return TC_ACT_UNSPEC;
+    }
+    let kind = read(skb, CONNECTION_OUTWARDS);
+    let found = match kind {
+        0 => 0,
+        ERROR => icmp::translate(skb, CONNECTION_OUTWARDS, true),
+        LATER_PIECE => fragments::outwards_later(),
+        _ => outwards_find(skb),
+    };
+    let is_ours = match found {
+        0 => false,
+        NEW => begin::begin(skb),
+        _ => true,
+    };
+    if kind == FIRST_PIECE {
+        fragments::outwards_first(is_ours.into());
+    }
+    if !is_ours {
+        return TC_ACT_UNSPEC;
+    }
+    if found == NEW || outwards_route(skb, 0) != 0 {
+        outwards_send(skb);
+    }
+    TC_ACT_REDIRECT
+}
+
+#[inline(always)]
+fn is_on() -> bool {
+    CONFIG
+        .get(0)
+        .is_some_and(|config| config.flags & CONFIG_EGRESS_FAST != 0)
+}
+
+/// Reads a packet into the room, for an entry of that kind. Gives [`WHOLE`] or one of the numbers after it.
+#[inline(always)]
+fn read(skb: *mut __sk_buff, kind: u8) -> u8 {
+    match outwards_read(skb, kind.into()) {
+        0 => fragments::outwards_read_rare(skb, kind.into()) as u8,
+        _ => WHOLE,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn outwards_read(skb: *mut __sk_buff, kind: u32) -> u32 {
+    BalanceRoom::here().map_or(0, |room| room.read(Frame { skb }, kind as u8).into())
+}
+
+/// Looks for the packet's connection, and notes the packet there.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn outwards_find(skb: *mut __sk_buff) -> u32 {
+    let Some(room) = BalanceRoom::here() else {
+        return 0;
+    };
+    let now = seconds();
+    if room.recall_and_count(Frame { skb }, now) {
+        if room.to.flags & CONNECTION_STACKS == 0 {
+            if !room.begins() && room.keep_outwards(now) {
+                return KNOWN;
+            }
+        } else if room.is_tcp() {
+            if quiet_seconds(room.to.seen_seconds, now) <= SYN_REPEATED_SECONDS {
+                return 0;
+            }
+        } else if !room.has_expired(&room.to, now) {
+            if room.to.seen_seconds != now {
+                note(&room.packet, &mut room.to, now, CONNECTION_STACKS);
+            }
+            return 0;
+        }
+        return room.forget_outwards(now);
+    }
+    if room.is_tcp() && !room.begins() {
+        0
+    } else {
+        NEW
+    }
+}
+
+/// Asks the host's routes for the packet, as if it had come by `cm_host`; 0 = they have no way for it. With `packet_bytes` the way must
+/// take so much. Without, a packet that has no way is dropped: netfilter would give it another port.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn outwards_route(skb: *mut __sk_buff, packet_bytes: u32) -> u32 {
+    let (Some(room), Some(config)) = (BalanceRoom::here(), CONFIG.get(0)) else {
+        return 0;
+    };
+    let ends = (&raw const room.packet.source).cast();
+    // Routing rules may name these. The pod's own port stays out, because later fragments do not know it.
+    let ports = match room.piece {
+        LATER_PIECE => room.to.ports,
+        _ => room.packet.ports,
+    };
+    room.route.l4_protocol = room.packet.protocol as u8;
+    room.route.dport = (ports >> 16) as u16;
+    let status = room.find_route(Frame { skb }, ends, config.host_ifindex, packet_bytes);
+    // The redirect asks for a neighbour that is not known yet.
+    let has_way = status == BPF_FIB_LKUP_RET_SUCCESS || status == BPF_FIB_LKUP_RET_NO_NEIGH;
+    if packet_bytes != 0 {
+        return has_way.into();
+    }
+    if has_way {
+        // Entries of earlier builds may name no device.
+        if room.to.ifindex == 0
+            || room.to.ifindex == room.route.ifindex
+            || begin::may_move(skb, room)
+        {
+            return 1;
+        }
+        // Its address is of no use on that device. The next packet begins anew.
+        if room.piece != LATER_PIECE {
+            room.forget_earlier(seconds());
+        }
+    }
+    discard(DropReason::NoRoute);
+    0
+}
+
+/// Translates the packet by `to`, and sends it by `route`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn outwards_send(skb: *mut __sk_buff) -> u32 {
+    let Some(room) = BalanceRoom::here() else {
+        return 0;
+    };
+    if room.piece != ERROR && !room.rewrite(Frame { skb }) {
+        discard(DropReason::Malformed);
+        return 0;
+    }
+    room.next_hop.nh_family = room.route.family.into();
+    // SAFETY: the kernel has put the next hop in place of the destination. The parameters are as large as is said.
+    unsafe {
+        room.next_hop.__bindgen_anon_1.ipv6_nh = room.route.__bindgen_anon_4.ipv6_dst;
+        let size = size_of::<bpf_redir_neigh>() as i32;
+        bpf_redirect_neigh(room.route.ifindex, &raw mut room.next_hop, size, 0);
+    }
+    1
+}
+
+/// Makes the verdict `TC_ACT_REDIRECT` drop the packet: no device has the index 0.
+#[inline(always)]
+fn discard(reason: DropReason) {
+    count_drop(reason as u32);
+    // SAFETY: takes two numbers.
+    unsafe { bpf_redirect(0, 0) };
+}
+
+impl BalanceRoom {
+    /// Fills `route` for a packet that comes in by `ifindex`. `ends` are its source and destination, somewhere in this room. Gives the
+    /// kernel's status.
+    #[inline(always)]
+    fn find_route(
+        &mut self,
+        frame: Frame,
+        ends: *const [[u32; 4]; 2],
+        ifindex: u32,
+        packet_bytes: u32,
+    ) -> u32 {
+        let route = &mut self.route;
+        route.ifindex = ifindex;
+        route.__bindgen_anon_1.tot_len = packet_bytes as u16;
+        // The last look-up has left its metric there.
+        route.__bindgen_anon_2.flowinfo = 0;
+        // SAFETY: the addresses lie in the room, and the query is as large as is said.
+        unsafe {
+            if self.is_v6 == 0 {
+                route.family = AF_INET as u8;
+                route.__bindgen_anon_3.ipv4_src = (*ends)[0][3];
+                route.__bindgen_anon_4.ipv4_dst = (*ends)[1][3];
+            } else {
+                route.family = AF_INET6 as u8;
+                route.__bindgen_anon_3.ipv6_src = (*ends)[0];
+                route.__bindgen_anon_4.ipv6_dst = (*ends)[1];
+            }
+            let size = size_of_val(route) as i32;
+            bpf_fib_lookup(frame.skb.cast(), route, size, 0) as u32
+        }
+    }
+
+    /// Whether an entry of the packet's connection has been idle for too long.
+    #[inline(always)]
+    fn has_expired(&self, entry: &Value, now: u32) -> bool {
+        let protocol = self.packet.protocol as u8;
+        quiet_seconds(entry.seen_seconds, now)
+            > connection_idle_seconds(protocol, CONNECTION_OUTWARDS, entry.flags)
+    }
+
+    /// Forgets the entry in `to`, which is of an earlier connection. Gives what [`outwards_find`] gives.
+    #[inline(always)]
+    fn forget_outwards(&mut self, now: u32) -> u32 {
+        if self.begins() {
+            self.forget_earlier(now);
+            return NEW;
+        }
+        forget(&self.packet, &self.to);
+        if self.is_tcp() { 0 } else { NEW }
+    }
+
+    /// Notes that the connection is in use, or has ended. False: it has lost its port.
+    #[inline(always)]
+    fn keep_outwards(&mut self, now: u32) -> bool {
+        if self.is_no_news(now) {
+            return true;
+        }
+        if !self.recall_other_side() || self.has_expired(&self.back, now) {
+            return false;
+        }
+        let mut end = self.end();
+        if end != 0 && self.back.flags & CONNECTION_ENDED == 0 {
+            self.tell(NOTICE_ENDED, self.to.list_id + self.back.list_id, now);
+        }
+        if self.tcp_flags & TCP_RST != 0 {
+            end |= CONNECTION_RESET;
+        }
+        // A single question with its answer keeps its port for a short time only.
+        if !self.is_tcp() {
+            self.back.flags &= !CONNECTION_ASKED;
+        }
+        self.note_both(now, end);
+        true
+    }
+}

@@ -1,0 +1,489 @@
+//! Packets from other machines, in clear or out of WireGuard: checked before anything in them is believed.
+
+use clustermesh_ebpf_abi::{
+    CONFIG_DIRECT, CONFIG_WORLD, DropReason, ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_HOST,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit, NODE_CLEAR_REFUSED, NODE_DIRECT,
+    NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX, TRANSLATED_MARK_BIT,
+    TrafficPath, WireTraffic,
+};
+
+use crate::egress;
+use crate::forward::classify::{Kind, Outer, is_translated, kind};
+use crate::forward::deliver::{check_key, route_outer, send, to_endpoint, to_host};
+use crate::forward::fib;
+use crate::forward::route::{endpoint, in_pod_cidr, ipcache};
+use crate::maps::{NODE_ADDRESSES, NODES};
+use crate::nat::mapped;
+use crate::packet::answer::{self, Why};
+use crate::packet::encap::{
+    ECN_MASK, TUNNEL_BYTES, VXLAN_FLAGS, decapsulate, source_port, write_outer,
+};
+use crate::packet::frame::{
+    ETHERNET_BYTES, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
+};
+use crate::packet::ip::{IP_OFFSET, V4_SOURCE, V6_SOURCE};
+use crate::packet::parse::{self, Family, Packet, Words};
+use crate::policy::cleartext;
+use crate::policy::mesh;
+use crate::policy::{may_enter, may_enter_machine};
+use crate::verdict::{Action, Seen, count_wire, is_guarded};
+
+/// Longest IP header of the outside without options, UDP and all inside up to the inner IP header.
+const TUNNEL_FRAME_BYTES: usize = ETHERNET_BYTES + IPV6_BYTES + TUNNEL_BYTES + IPV6_BYTES;
+
+/// Offset of the type in an Ethernet header.
+const ETHERTYPE_OFFSET: u32 = 12;
+
+/// How packets came to this machine. A constant at every entry point, so that each program holds its own half only.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wire {
+    /// As anybody on the way could read and write them.
+    Clear,
+    /// Out of WireGuard, which has checked that the peer may use the (outer) source.
+    Encrypted,
+}
+
+impl Wire {
+    /// Counts a packet from another node that was taken.
+    #[inline(always)]
+    fn count(self, bytes: u32) {
+        match self {
+            Self::Clear => count_wire(WireTraffic::ClearIn, bytes),
+            Self::Encrypted => count_wire(WireTraffic::EncryptedIn, bytes),
+        }
+    }
+
+    /// Refuses what came in clear from a node that is to encrypt.
+    ///
+    /// # Errors
+    /// `ClearReceived`.
+    #[inline(always)]
+    fn check(self, node: &NodeValue) -> Result<(), DropReason> {
+        if self == Self::Clear && node.flags & NODE_CLEAR_REFUSED != 0 {
+            return Err(DropReason::ClearReceived);
+        }
+        Ok(())
+    }
+}
+
+/// Handles a frame with an Ethernet header from the underlay or from a WireGuard device.
+///
+/// # Errors
+/// Why it is dropped.
+#[inline(always)]
+pub fn handle(
+    frame: Frame,
+    config: &NodeConfig,
+    wire: Wire,
+    seen: &mut Seen,
+) -> Result<Action, DropReason> {
+    let mut outer = Outer {
+        family: Family::V4,
+        source: Words::ZERO,
+        congested: false,
+        payload_bytes: 0,
+    };
+    seen.hold(config);
+    let decided = match kind(frame, config, &mut outer, &mut seen.packet)? {
+        Kind::Tunnel => tunnel(frame, config, wire, &outer, seen)?,
+        Kind::Host => Action::PASS,
+        Kind::Direct => return direct(frame, config, wire, seen),
+        Kind::Other => match wire {
+            Wire::Clear => return Ok(Action::PASS),
+            Wire::Encrypted => return to_other_address(frame, config, seen),
+        },
+    };
+    if decided != Action::PASS {
+        return Ok(decided);
+    }
+    // In one place only, because the verifier walks each copy.
+    to_stack(frame, config, wire, &outer, seen)
+}
+
+/// Handles a packet out of WireGuard for an address that is neither a pod's nor the tunnel's end. The host's routes
+/// tell whether it is another address of the host. Packets that the host would hand on are refused, or a peer could use
+/// it as a router.
+#[inline(always)]
+fn to_other_address(
+    frame: Frame,
+    config: &NodeConfig,
+    seen: &mut Seen,
+) -> Result<Action, DropReason> {
+    let mut ethertype = 0_u16;
+    frame.load(ETHERTYPE_OFFSET, &mut ethertype)?;
+    let packet = &mut seen.packet;
+    if ethertype == ETHERTYPE_IPV4 {
+        let mut ends = [0_u32; 2];
+        frame.load(IP_OFFSET + V4_SOURCE, &mut ends)?;
+        packet.source = Words::mapped(ends[0]);
+        packet.destination = Words::mapped(ends[1]);
+    } else {
+        let mut ends = [0_u32; 8];
+        frame.load(IP_OFFSET + V6_SOURCE, &mut ends)?;
+        packet.family = Family::V6;
+        packet.source = Words([ends[0], ends[1], ends[2], ends[3]]);
+        packet.destination = Words([ends[4], ends[5], ends[6], ends[7]]);
+    }
+    seen.hold(config);
+    if fib::would_forward(frame, &seen.packet) {
+        return Err(DropReason::NotForHere);
+    }
+    cleartext::count_opened(frame);
+    Ok(Action::PASS)
+}
+
+/// A packet for the host itself. Only where something is encrypted, or pods are routed, its sender is looked at.
+#[inline(always)]
+fn to_stack(
+    frame: Frame,
+    config: &NodeConfig,
+    wire: Wire,
+    outer: &Outer,
+    seen: &mut Seen,
+) -> Result<Action, DropReason> {
+    if wire == Wire::Encrypted {
+        cleartext::count_opened(frame);
+        return Ok(Action::PASS);
+    }
+    if is_guarded(config) {
+        seen.packet.family = outer.family;
+        seen.packet.source = outer.source;
+        seen.hold(config);
+        cleartext::received(frame, config, outer.family, seen)?;
+    }
+    if is_translated(frame) {
+        // A redirect would separate the packet from its conntrack entry, and netfilter would take it for a new one.
+        frame.set_mark(frame.mark() & !TRANSLATED_MARK_BIT);
+        return Ok(Action::PASS);
+    }
+    let is_routed = config.flags & CONFIG_DIRECT != 0;
+    if is_routed
+        && let Some(source) = ipcache(&outer.source)
+        // Our own addresses do not come from the network. The stack judges packets that claim them.
+        && source.node_index != NODE_INDEX_LOCAL
+        && !cleartext::is_node(&outer.source)
+    {
+        return to_host(frame, config, outer.family);
+    }
+    Ok(Action::PASS)
+}
+
+/// Handles a packet for the tunnel's port. [`Action::PASS`] means that it is not of the mesh.
+#[inline(always)]
+fn tunnel(
+    frame: Frame,
+    config: &NodeConfig,
+    wire: Wire,
+    outer: &Outer,
+    seen: &mut Seen,
+) -> Result<Action, DropReason> {
+    frame.make_linear(TUNNEL_FRAME_BYTES);
+    match outer.family {
+        Family::V4 => inside(
+            frame,
+            config,
+            wire,
+            outer,
+            seen,
+            ETHERNET_BYTES + IPV4_BYTES,
+        ),
+        Family::V6 => inside(
+            frame,
+            config,
+            wire,
+            outer,
+            seen,
+            ETHERNET_BYTES + IPV6_BYTES,
+        ),
+    }
+}
+
+/// Checks, then delivers what is inside. `udp_offset` is a constant at every call.
+#[inline(always)]
+fn inside(
+    frame: Frame,
+    config: &NodeConfig,
+    wire: Wire,
+    outer: &Outer,
+    seen: &mut Seen,
+    udp_offset: usize,
+) -> Result<Action, DropReason> {
+    let Some(node_index) = NODE_ADDRESSES
+        .get_ptr(outer.source.as_key())
+        // SAFETY: one number, read at once.
+        .map(|value| unsafe { (*value).node_index })
+    else {
+        // Other overlays have the same port (flannel's and that of k3s). Their devices take it from the host's stack. Ours
+        // there accepts no identifier, so nothing gets into the mesh by this way.
+        return match wire {
+            Wire::Clear => Ok(Action::PASS),
+            Wire::Encrypted => Err(DropReason::TunnelFromUnknownNode),
+        };
+    };
+    let node = NODES
+        .get(node_index)
+        .ok_or(DropReason::TunnelFromUnknownNode)?;
+    let header = frame
+        .at::<[u32; 4]>(udp_offset)
+        .ok_or(DropReason::TunnelMalformed)?;
+    // SAFETY: `at` has checked the bounds.
+    let [_, length, flags, vni] = unsafe { *header };
+    let vni = vni.swap_bytes();
+    if !is_identity(config, vni >> 8) {
+        return Ok(Action::PASS);
+    }
+    wire.check(node)?;
+    let length = length.swap_bytes() >> 16;
+    if flags != VXLAN_FLAGS
+        || vni & 0xff != 0
+        || !is_whole(frame, udp_offset, length, outer.payload_bytes)
+    {
+        return Err(DropReason::TunnelMalformed);
+    }
+    seen.identity = vni >> 8;
+    if !inner_packet(frame, udp_offset + TUNNEL_BYTES, &mut seen.packet)? {
+        return Ok(Action::IGNORE);
+    }
+    // A VXLAN device of the kernel floods the link-scoped packets of its own link.
+    if parse::is_link_scoped(&seen.packet) {
+        return Ok(Action::IGNORE);
+    }
+    mapped::find_real(config, node, &mut seen.packet.destination);
+    seen.read_ports(config, frame);
+    seen.hold(config);
+    let packet = &seen.packet;
+    // Our ends mark only what can be marked inside too.
+    if outer.congested && packet.tos & ECN_MASK == 0 {
+        return Err(DropReason::TunnelMalformed);
+    }
+    if !identity_allowed(config, node, vni >> 8) {
+        return Err(DropReason::TunnelForgedIdentity);
+    }
+    match ipcache(&packet.source) {
+        Some(value) if value.node_index == node_index && node_index != NODE_INDEX_LOCAL => {}
+        None if egress::is_answer(frame, config, node, seen) => {}
+        Some(_) | None => return Err(DropReason::TunnelForgedSource),
+    }
+    wire.count(packet.length_bytes);
+    deliver(frame, config, outer, seen, node, udp_offset + TUNNEL_BYTES)
+}
+
+/// True if a tunnel packet with that number in the place of its sender's identity can be of the mesh. Nobody sends as
+/// [`IDENTITY_HOST`], which is flannel's only network.
+#[inline(always)]
+fn is_identity(config: &NodeConfig, number: u32) -> bool {
+    if number <= RESERVED_IDENTITY_MAX {
+        return number > IDENTITY_HOST;
+    }
+    IdentitySplit::from_local_bits(config.identity_local_bits)
+        .is_none_or(|split| split.cluster_of(number) != 0)
+}
+
+/// True if the UDP packet at `offset` is as long as its headers say, and long enough for the tunnel.
+#[inline(always)]
+fn is_whole(frame: Frame, offset: usize, length: u32, payload_bytes: u32) -> bool {
+    // The headers of an offloaded packet over 64 KiB do not state its length.
+    frame.segment_bytes() != 0
+        || (length <= payload_bytes
+            && length >= (TUNNEL_BYTES + IPV4_BYTES) as u32
+            && payload_bytes <= frame.len().wrapping_sub(offset as u32))
+}
+
+/// Parses the inner IP packet at `offset`; false if it is ARP, which flooding devices send and nobody here asks for.
+#[inline(always)]
+fn inner_packet(frame: Frame, offset: usize, packet: &mut Packet) -> Result<bool, DropReason> {
+    let ethertype = frame
+        .at::<u16>(offset - 2)
+        .ok_or(DropReason::TunnelMalformed)?;
+    // SAFETY: `at` has checked the bounds.
+    match unsafe { *ethertype } {
+        ETHERTYPE_IPV4 => parse::ipv4(frame, offset, packet).map(|()| true),
+        ETHERTYPE_IPV6 => parse::ipv6(frame, offset, packet).map(|()| true),
+        ETHERTYPE_ARP => Ok(false),
+        _ => Err(DropReason::UnknownEthertype),
+    }
+}
+
+/// True if a node may send with that identity, which [is one](is_identity): one of its cluster, or a reserved one.
+#[inline(always)]
+fn identity_allowed(config: &NodeConfig, node: &NodeValue, identity: u32) -> bool {
+    if identity <= RESERVED_IDENTITY_MAX {
+        return true;
+    }
+    let Some(split) = IdentitySplit::from_local_bits(config.identity_local_bits) else {
+        return false;
+    };
+    node.cluster_id != 0 && split.cluster_of(identity) == u32::from(node.cluster_id)
+}
+
+#[inline(always)]
+fn deliver(
+    frame: Frame,
+    config: &NodeConfig,
+    outer: &Outer,
+    seen: &mut Seen,
+    node: &NodeValue,
+    inner_offset: usize,
+) -> Result<Action, DropReason> {
+    let packet = &seen.packet;
+    let family = packet.family;
+    let found = endpoint(&packet.destination);
+    let has_pod_address = in_pod_cidr(config, family, &packet.destination);
+    let is_for_host = match found {
+        Some(endpoint) => endpoint.flags & ENDPOINT_HOST != 0,
+        None => {
+            !has_pod_address && (is_underlay(config, packet) || egress::takes(frame, config, seen))
+        }
+    };
+    // One place for both kinds: the verifier walks what follows once for each.
+    if is_for_host {
+        may_enter_machine(frame, config, seen)?;
+        decapsulate(frame, outer.family, family, outer.congested)?;
+        mapped::arrive(frame, config, node)?;
+        return to_host(frame, config, family);
+    }
+    match found {
+        Some(endpoint) => {
+            // Before the headers change places.
+            let admitted = may_enter(frame, config, endpoint, seen, false)?;
+            decapsulate(frame, outer.family, family, outer.congested)?;
+            mapped::arrive(frame, config, node)?;
+            to_endpoint(frame, endpoint, family, TrafficPath::TunnelIn, admitted)
+        }
+        None if has_pod_address => {
+            mapped::forget_real(config, node, &mut seen.packet.destination);
+            answer_through_tunnel(frame, config, outer, &seen.packet, node, inner_offset)
+        }
+        None => Err(DropReason::TunnelNotHere),
+    }
+}
+
+#[inline(always)]
+fn is_underlay(config: &NodeConfig, packet: &Packet) -> bool {
+    let own = match packet.family {
+        Family::V4 => Words::from_value(&config.underlay_v4),
+        Family::V6 => Words::from_value(&config.underlay_v6),
+    };
+    !packet.destination.is_zero() && packet.destination.equals(&own)
+}
+
+/// Handles a packet for a pod of ours that came outside the tunnel. It must be from a node with which direct routing is
+/// agreed. If outside networks have routes to pods, it may also be from an address that is nobody's in the mesh.
+#[inline(always)]
+fn direct(
+    frame: Frame,
+    config: &NodeConfig,
+    wire: Wire,
+    seen: &mut Seen,
+) -> Result<Action, DropReason> {
+    seen.read_ports(config, frame);
+    seen.hold(config);
+    let Some(source) = ipcache(&seen.packet.source) else {
+        return match wire {
+            Wire::Clear => from_world(config, seen),
+            // Peers send for the mesh only.
+            Wire::Encrypted => Err(DropReason::DirectForgedSource),
+        };
+    };
+    // A node's health address also stands for clients of its node ports. Through the tunnel they come as a node, too.
+    seen.identity = if source.identity == IDENTITY_HEALTH {
+        IDENTITY_REMOTE_NODE
+    } else {
+        source.identity
+    };
+    seen.hold(config);
+    let packet = &seen.packet;
+    if source.node_index == NODE_INDEX_LOCAL {
+        return Err(DropReason::DirectForgedSource);
+    }
+    let node = NODES
+        .get(source.node_index)
+        .ok_or(DropReason::DirectForgedSource)?;
+    wire.check(node)?;
+    if node.flags & NODE_DIRECT == 0 {
+        return Err(DropReason::DirectForgedSource);
+    }
+    wire.count(packet.length_bytes);
+    match endpoint(&packet.destination) {
+        Some(endpoint) if endpoint.flags & ENDPOINT_HOST != 0 => {
+            may_enter_machine(frame, config, seen)?;
+            to_host(frame, config, packet.family)
+        }
+        Some(endpoint) => {
+            let family = packet.family;
+            let admitted = may_enter(frame, config, endpoint, seen, false)?;
+            to_endpoint(frame, endpoint, family, TrafficPath::DirectIn, admitted)
+        }
+        None => answer_directly(frame, config, packet, node),
+    }
+}
+
+/// Packets from outside the mesh always have the identity of the world. The host's stack hands them on to the pod, as
+/// it does with the pod's packets to outside networks. So its firewall judges them, and connection tracking sees both
+/// directions.
+#[inline(always)]
+fn from_world(config: &NodeConfig, seen: &mut Seen) -> Result<Action, DropReason> {
+    let packet = &seen.packet;
+    if config.flags & CONFIG_WORLD == 0 || !parse::is_global(packet.family, &packet.source) {
+        return Err(DropReason::DirectForgedSource);
+    }
+    let own = match packet.family {
+        Family::V4 => Words::from_value(&config.underlay_v4),
+        Family::V6 => Words::from_value(&config.underlay_v6),
+    };
+    // Ours come from here, not from the network.
+    if packet.source.equals(&own) || in_pod_cidr(config, packet.family, &packet.source) {
+        return Err(DropReason::DirectForgedSource);
+    }
+    mesh::refuse_source(config, &packet.source)?;
+    seen.identity = IDENTITY_WORLD;
+    match endpoint(&packet.destination) {
+        Some(_) => Ok(Action::PASS),
+        None => Err(DropReason::UnknownPod),
+    }
+}
+
+/// Refuses a packet for a pod that is gone; the answer goes back as it came.
+#[inline(always)]
+fn answer_directly(
+    frame: Frame,
+    config: &NodeConfig,
+    packet: &Packet,
+    node: &NodeValue,
+) -> Result<Action, DropReason> {
+    let mut reply = Packet::EMPTY;
+    answer::make(frame, packet, ETHERNET_BYTES, Why::UNKNOWN_POD, &mut reply)?;
+    send(frame, config, &reply, node, IDENTITY_REMOTE_NODE, false)?;
+    Ok(Action::answer(DropReason::UnknownPod))
+}
+
+/// As [`answer_directly`], in the tunnel packet itself. An unpacked packet cannot always be packed again, because the
+/// kernel remembers that it came out of a tunnel.
+#[inline(always)]
+fn answer_through_tunnel(
+    frame: Frame,
+    config: &NodeConfig,
+    outer: &Outer,
+    packet: &Packet,
+    node: &NodeValue,
+    inner_offset: usize,
+) -> Result<Action, DropReason> {
+    check_key(node)?;
+    if node.egress_ifindex == 0 {
+        return Err(DropReason::NoRoute);
+    }
+    let port = source_port(frame);
+    let mut reply = Packet::EMPTY;
+    answer::make(frame, packet, inner_offset, Why::UNKNOWN_POD, &mut reply)?;
+    write_outer(
+        frame,
+        config,
+        &reply,
+        node,
+        &outer.source,
+        IDENTITY_REMOTE_NODE,
+        port,
+    )?;
+    route_outer(node);
+    Ok(Action::answer(DropReason::UnknownPod))
+}

@@ -1,0 +1,202 @@
+//! Decides where a packet from a pod or from the host goes.
+
+use aya_ebpf::maps::lpm_trie::Key;
+use clustermesh_ebpf_abi::{
+    CONFIG_DIRECT, DropReason, EGRESS_FROM_OUTSIDE, ENDPOINT_HOST, EndpointValue, IDENTITY_HOST,
+    IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheValue, NODE_INDEX_LOCAL, NodeConfig,
+    RESERVED_IDENTITY_MAX, TrafficPath,
+};
+
+use crate::egress::{self, Entry, gateway};
+use crate::forward::deliver::{ToNode, to_endpoint, to_node};
+use crate::maps::{ENDPOINTS, IPCACHE, IpcacheData};
+use crate::packet::frame::Frame;
+use crate::packet::parse::{Family, Words, in_network};
+use crate::policy::mesh;
+use crate::policy::{is_own_host, may_enter};
+use crate::verdict::{Action, Seen};
+
+/// The decision where a packet goes. Its details stand in [`Seen`], not here. The compiler would copy the contents of
+/// an enum also where there are none, and the verifier refuses that.
+pub enum Next {
+    /// It was sent on: [`Seen::sent`].
+    Done,
+    /// It is dropped: [`Seen::refused`].
+    Refused,
+    /// An address of the host.
+    Host,
+    /// In this node's pod CIDR, but no pod has it.
+    UnknownPod,
+    /// Not an address that the mesh knows.
+    Elsewhere,
+    /// As [`Self::Elsewhere`], and this node is the pod's egress gateway: the packet has its mark.
+    Outside,
+    /// For another node, but larger than the path takes: [`Seen::path_mtu_bytes`].
+    TooBig,
+    /// For an egress gateway, but larger than the path takes. No route of the host says so.
+    TooBigForGateway,
+}
+
+/// An `IpcacheKey` for one address, aligned so that it is written by words.
+#[repr(C, align(8))]
+pub struct AddressKey {
+    prefix_len_bits: u32,
+    cluster_id_and_zero: u32,
+    address: [u32; 4],
+}
+
+/// Identity and node of an address.
+#[inline(always)]
+pub fn ipcache(address: &Words) -> Option<&'static IpcacheValue> {
+    let key = AddressKey {
+        prefix_len_bits: IPCACHE_PREFIX_BASE_BITS + 128,
+        cluster_id_and_zero: 0,
+        address: address.0,
+    };
+    ipcache_by(&key)
+}
+
+/// As [`ipcache`], with a key that lies in `key` and not on the stack.
+#[inline(always)]
+pub fn ipcache_in(key: &mut AddressKey, address: &Words) -> Option<&'static IpcacheValue> {
+    key.prefix_len_bits = IPCACHE_PREFIX_BASE_BITS + 128;
+    key.cluster_id_and_zero = 0;
+    key.address = address.0;
+    ipcache_by(key)
+}
+
+#[inline(always)]
+fn ipcache_by(key: &AddressKey) -> Option<&'static IpcacheValue> {
+    // SAFETY: same size and layout, weaker alignment.
+    let key: &Key<IpcacheData> = unsafe { &*core::ptr::from_ref(key).cast() };
+    IPCACHE.get(key)
+}
+
+/// The endpoint of this node that has an address.
+#[inline(always)]
+pub fn endpoint(address: &Words) -> Option<&'static EndpointValue> {
+    // SAFETY: the entry may be replaced while it is read; a packet then goes by a mixture, once.
+    ENDPOINTS
+        .get_ptr(address.as_key())
+        .map(|value| unsafe { &*value })
+}
+
+/// True if the address is in this node's pod CIDR.
+#[inline(always)]
+pub fn in_pod_cidr(config: &NodeConfig, family: Family, address: &Words) -> bool {
+    match family {
+        Family::V4 => in_network(
+            address,
+            &Words::from_value(&config.pod_cidr_v4),
+            config.pod_cidr_v4_bits,
+        ),
+        Family::V6 => in_network(
+            address,
+            &Words::from_value(&config.pod_cidr_v6),
+            config.pod_cidr_v6_bits,
+        ),
+    }
+}
+
+/// The sender of a packet that is given to [`forward`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Sender {
+    /// A pod.
+    Pod,
+    /// The host itself.
+    Host,
+    /// The host, for somebody else.
+    HandedOn,
+}
+
+/// Sends the packet to the pod or node that has its destination, or to the pod's egress gateway.
+///
+/// Addresses outside the own pod CIDR are looked up in the ipcache first: that is the
+/// long way, and one look-up less counts there.
+#[inline(always)]
+pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sender) -> Next {
+    let packet = &seen.packet;
+    let own_cidr = in_pod_cidr(config, packet.family, &packet.destination);
+    let (mut node_index, mut to_gateway, mut tunnelled) = (NODE_INDEX_LOCAL, false, false);
+    if !own_cidr && let Some(value) = ipcache(&packet.destination) {
+        node_index = value.node_index;
+        tunnelled = sender != Sender::Pod
+            && config.flags & CONFIG_DIRECT != 0
+            && seen.identity == IDENTITY_WORLD
+            && Entry::find(config, value.identity, &packet.source).is_served();
+    }
+    if node_index == NODE_INDEX_LOCAL {
+        match endpoint(&packet.destination) {
+            Some(endpoint) if endpoint.flags & ENDPOINT_HOST != 0 => return Next::Host,
+            Some(endpoint) => {
+                let family = packet.family;
+                let is_outside = sender != Sender::Pod && seen.identity == IDENTITY_WORLD;
+                let is_hosts = sender == Sender::Host && is_own_host(config, &packet.source);
+                if is_hosts {
+                    // Policies and flow records tell it from other nodes.
+                    seen.identity = IDENTITY_HOST;
+                }
+                let outcome =
+                    may_enter(frame, config, endpoint, seen, is_hosts).and_then(|admitted| {
+                        if is_outside {
+                            egress::arrived(frame, config, &seen.packet, endpoint.identity);
+                        }
+                        to_endpoint(frame, endpoint, family, TrafficPath::Local, admitted)
+                    });
+                return done(seen, outcome);
+            }
+            None if own_cidr => return Next::UnknownPod,
+            // Of all hosts, only a machine that is a workload has an identity that policies can select.
+            None if sender == Sender::HandedOn || seen.identity <= RESERVED_IDENTITY_MAX => {
+                return Next::Elsewhere;
+            }
+            None => {}
+        }
+        let entry = Entry::find(config, seen.identity, &packet.destination);
+        if !entry.is_there() {
+            return Next::Elsewhere;
+        }
+        if let Err(reason) = mesh::refuse_destination(config, &packet.destination) {
+            return done(seen, Err(reason));
+        }
+        let way = entry.way(frame, packet);
+        if way == EGRESS_FROM_OUTSIDE {
+            return Next::Elsewhere;
+        }
+        // This node may have been the gateway of the connection, and not be one any more.
+        if way == gateway::NO_GATEWAY || (way == NODE_INDEX_LOCAL && !entry.is_served()) {
+            return done(seen, Err(DropReason::NoEgressGateway));
+        }
+        if way == NODE_INDEX_LOCAL {
+            entry.mark(frame);
+            return Next::Outside;
+        }
+        (node_index, to_gateway, tunnelled) = (way, true, true);
+    }
+    match to_node(frame, config, packet, node_index, seen.identity, tunnelled) {
+        Ok(ToNode::Sent(action)) => done(seen, Ok(action)),
+        Ok(ToNode::TooBig { mtu_bytes }) => {
+            seen.path_mtu_bytes = mtu_bytes;
+            if to_gateway {
+                Next::TooBigForGateway
+            } else {
+                Next::TooBig
+            }
+        }
+        Err(reason) => done(seen, Err(reason)),
+    }
+}
+
+#[inline(always)]
+fn done(seen: &mut Seen, outcome: Result<Action, DropReason>) -> Next {
+    match outcome {
+        Ok(action) => {
+            seen.sent = action;
+            Next::Done
+        }
+        Err(reason) => {
+            seen.refused = reason;
+            Next::Refused
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Hook: ingress of `cm_net`, that is, what the host routes into `cm_host` for pods.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use clustermesh_ebpf_abi::{
+    DropReason, ENDPOINT_HOST, FORWARDED_MARK_BIT, HOOK_FROM_HOST, HOOK_FROM_PROBE,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, MARK_MASK, PROBE_MARK, RESERVED_IDENTITY_MAX,
+};
+
+use crate::forward::deliver::{redirect_to_host, to_host};
+use crate::forward::route::{Next, Sender, endpoint, forward, ipcache};
+use crate::lb::host_snat::is_clients;
+use crate::packet::answer::{self, Why};
+use crate::packet::frame::{ETHERNET_BYTES, Frame};
+use crate::packet::own_device::{self, Inside};
+use crate::packet::parse::{self, Packet};
+use crate::policy::machine_may_send;
+use crate::verdict::{Action, Seen, conclude, config};
+
+/// Entry point.
+#[classifier]
+pub fn from_host(context: TcContext) -> i32 {
+    let mut seen = Seen::EMPTY;
+    let frame = Frame::of(&context);
+    let outcome = handle(frame, &mut seen);
+    let hook = if frame.mark() & MARK_MASK == PROBE_MARK {
+        HOOK_FROM_PROBE
+    } else {
+        HOOK_FROM_HOST
+    };
+    conclude(hook, &seen, outcome)
+}
+
+#[inline(always)]
+fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+    let config = config()?;
+    if own_device::read(frame, &mut seen.packet)? == Inside::Arp {
+        return Ok(Action::PASS);
+    }
+    if parse::is_link_scoped(&seen.packet) {
+        return Ok(Action::IGNORE);
+    }
+    seen.read_ports(config, frame);
+    // The host's address may stand for somebody else's, as kube-proxy has it.
+    let is_hosts = frame.mark() & FORWARDED_MARK_BIT == 0;
+    // A pod's packet comes this way when the kernel had to cut it to size: it keeps the pod's identity. The host itself has
+    // one where it is a workload.
+    seen.identity = match endpoint(&seen.packet.source) {
+        Some(endpoint)
+            if endpoint.flags & ENDPOINT_HOST == 0
+                || (is_hosts && endpoint.identity > RESERVED_IDENTITY_MAX) =>
+        {
+            endpoint.identity
+        }
+        None if ipcache(&seen.packet.source).is_none() => IDENTITY_WORLD,
+        Some(_) | None => IDENTITY_REMOTE_NODE,
+    };
+    if is_hosts {
+        machine_may_send(frame, config, seen)?;
+    }
+    let sender = if is_hosts {
+        Sender::Host
+    } else {
+        Sender::HandedOn
+    };
+    match forward(frame, config, seen, sender) {
+        Next::Refused => Err(seen.refused),
+        Next::Done => Ok(seen.sent),
+        Next::Host | Next::Outside => to_host(frame, config, seen.packet.family),
+        // For a service whose backend is this host or outside the mesh.
+        Next::Elsewhere if is_clients(config, &seen.packet) => {
+            to_host(frame, config, seen.packet.family)
+        }
+        // The host's stack would only send it here again.
+        Next::Elsewhere => Err(DropReason::NoRoute),
+        Next::TooBig | Next::TooBigForGateway => Err(DropReason::TooBig),
+        Next::UnknownPod => {
+            let mut reply = Packet::EMPTY;
+            answer::make(
+                frame,
+                &seen.packet,
+                ETHERNET_BYTES,
+                Why::UNKNOWN_POD,
+                &mut reply,
+            )?;
+            redirect_to_host(frame, config, seen.packet.family)?;
+            Ok(Action::answer(DropReason::UnknownPod))
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Hook: ingress of the host end of a pod's veth pair, that is, what the pod sends.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_POD, InterfaceValue};
+
+use crate::forward::deliver::{back_to_pod, to_host};
+use crate::forward::route::{Next, Sender, forward};
+use crate::maps::INTERFACES;
+use crate::packet::answer::{self, Why};
+use crate::packet::frame::{ETHERNET_BYTES, Frame};
+use crate::packet::own_device::{self, Inside};
+use crate::packet::parse::{self, Family, Packet, Words};
+use crate::policy::cleartext::is_node;
+use crate::policy::may_leave;
+use crate::policy::mesh;
+use crate::verdict::{Action, Seen, conclude, config};
+
+/// Entry point.
+#[classifier]
+pub fn from_pod(context: TcContext) -> i32 {
+    let mut seen = Seen::EMPTY;
+    let outcome = handle(Frame::of(&context), &mut seen);
+    conclude(HOOK_FROM_POD, &seen, outcome)
+}
+
+#[inline(always)]
+fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+    let config = config()?;
+    if own_device::read(frame, &mut seen.packet)? == Inside::Arp {
+        return Ok(Action::PASS);
+    }
+    if parse::is_link_scoped(&seen.packet) {
+        return Ok(Action::IGNORE);
+    }
+    seen.read_ports(config, frame);
+    let interface = INTERFACES
+        .get_ptr(frame.ifindex())
+        // SAFETY: the entry may be replaced while it is read, which no packet can provoke.
+        .map(|value| unsafe { &*value })
+        .ok_or(DropReason::SourceNotOwn)?;
+    seen.identity = interface.identity;
+    if !may_send(interface, &seen.packet) {
+        return Err(DropReason::SourceNotOwn);
+    }
+    may_leave(frame, config, seen)?;
+    let (why, reason) = match forward(frame, config, seen, Sender::Pod) {
+        Next::Refused => return Err(seen.refused),
+        Next::Done => return Ok(seen.sent),
+        // The kernel routes to the world.
+        Next::Elsewhere => {
+            mesh::refuse_destination(config, &seen.packet.destination)?;
+            return to_host(frame, config, seen.packet.family);
+        }
+        Next::TooBig if is_node(&seen.packet.destination) => {
+            (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig)
+        }
+        // This node's host would send it out by itself, not through the gateway.
+        Next::TooBigForGateway => (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig),
+        // The kernel tells the sender: its route for pods is as narrow as the path.
+        Next::Host | Next::Outside | Next::TooBig => {
+            return to_host(frame, config, seen.packet.family);
+        }
+        Next::UnknownPod => (Why::UNKNOWN_POD, DropReason::UnknownPod),
+    };
+    let mut reply = Packet::EMPTY;
+    answer::make(frame, &seen.packet, ETHERNET_BYTES, why, &mut reply).map_err(|_| reason)?;
+    back_to_pod(frame, seen.packet.family)?;
+    Ok(Action::answer(reason))
+}
+
+/// True if the source is the pod's own address of that family.
+#[inline(always)]
+fn may_send(interface: &InterfaceValue, packet: &Packet) -> bool {
+    let own = match packet.family {
+        Family::V4 => Words::from_value(&interface.address_v4),
+        Family::V6 => Words::from_value(&interface.address_v6),
+    };
+    own.equals(&packet.source)
+}

@@ -1,0 +1,21 @@
+//! Hook: ingress of `cm_host`, that is, what pods send to the host. Attached only where single packets are translated.
+//! The program sees pods' answers to balanced clients, and their packets to services that the socket balancer has not
+//! translated. On an egress gateway it sees what is to leave.
+
+use aya_ebpf::bindings::TC_ACT_UNSPEC;
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+
+use crate::egress::snat;
+use crate::lb;
+use crate::packet::frame::Frame;
+
+/// Entry point.
+#[classifier]
+pub fn from_pods(context: TcContext) -> i32 {
+    let frame = Frame::of(&context);
+    match lb::from_pods(frame) {
+        TC_ACT_UNSPEC => snat::leave(frame),
+        verdict => verdict,
+    }
+}

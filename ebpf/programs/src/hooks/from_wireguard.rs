@@ -1,0 +1,42 @@
+//! Hook: ingress of WireGuard devices, whose packets have no link header.
+//!
+//! WireGuard has opened the packet and checked that its peer may send from the source. For a tunnel packet that is the
+//! node's address. The program checks whose pods live there and which identities they have, as for packets in clear.
+//!
+//! A packet that is neither for a pod nor for this end of the tunnel passes only if the host's routes would keep it on this machine
+//! (`bpf_fib_lookup`). So the holder of one node's key cannot reach the networks behind another node.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_WIREGUARD};
+
+use crate::forward::ingress::{self, Wire};
+use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
+use crate::verdict::{Action, Seen, conclude_held, config};
+
+/// Entry point.
+#[classifier]
+#[inline(always)]
+pub fn from_wireguard(context: TcContext) -> i32 {
+    let mut seen = Seen::EMPTY;
+    let outcome = handle(Frame::of(&context), &mut seen);
+    conclude_held(HOOK_FROM_WIREGUARD, &seen, outcome)
+}
+
+#[inline(always)]
+fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+    let Ok(config) = config() else {
+        return Ok(Action::PASS);
+    };
+    let ethertype = frame.protocol();
+    if ethertype != ETHERTYPE_IPV4 && ethertype != ETHERTYPE_IPV6 {
+        return Err(DropReason::UnknownEthertype);
+    }
+    // With it a packet looks like one of the underlay: what follows is the same. The kernel takes it off again where
+    // the packet goes up its stack.
+    frame.add_ethernet()?;
+    let field = frame.at::<u16>(12).ok_or(DropReason::Malformed)?;
+    // SAFETY: `at` has checked the bounds.
+    unsafe { *field = ethertype };
+    ingress::handle(frame, config, Wire::Encrypted, seen)
+}

@@ -1,0 +1,14 @@
+//! Hook: ingress of an egress gateway's devices that lead off the machine, other than those of the underlay. Answers from outside may
+//! come by any of them.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+
+use crate::egress::snat::reply;
+use crate::packet::frame::Frame;
+
+/// Entry point.
+#[classifier]
+pub fn from_world(context: TcContext) -> i32 {
+    reply::come_back(Frame::of(&context))
+}

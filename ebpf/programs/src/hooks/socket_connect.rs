@@ -1,0 +1,65 @@
+//! `connect()`: a virtual address becomes a backend, chosen once for the connection.
+
+use aya_ebpf::macros::cgroup_sock_addr;
+use aya_ebpf::programs::SockAddrContext;
+
+use crate::lb::socket::{
+    ALLOW, TCP, UDP, called, choose, forget_choice, frontend_key, refuse, remember, store,
+};
+use crate::lb::socket_address::{Family, V4, V6, cookie, protocol, socket};
+use crate::maps::{SOCKET_CHOICES, TCP_CHOICES};
+
+#[cgroup_sock_addr(connect4)]
+pub fn socket_connect4(ctx: SockAddrContext) -> i32 {
+    connect::<V4>(&ctx)
+}
+
+#[cgroup_sock_addr(connect6)]
+pub fn socket_connect6(ctx: SockAddrContext) -> i32 {
+    connect::<V6>(&ctx)
+}
+
+#[inline(always)]
+fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
+    let protocol = protocol(ctx);
+    if protocol != TCP && protocol != UDP {
+        return ALLOW;
+    }
+    let named = F::read(ctx);
+    let mut key = frontend_key(&named, protocol);
+    let Some(frontend) = called(ctx, &mut key) else {
+        forget(ctx, protocol);
+        return ALLOW;
+    };
+    let Some((chosen, _)) = choose(ctx, &key, frontend) else {
+        return refuse();
+    };
+    if !F::write(ctx, &chosen) {
+        return refuse();
+    }
+    let mut choice = remember(&named, &chosen);
+    // Without memory or room the connection still works, but `getpeername()` tells the backend's address. UDP sockets
+    // are stored for the agent, which finds those whose backend is gone by their cookies.
+    let _full = TCP_CHOICES.insert(&cookie(ctx), &choice, 0);
+    if protocol == TCP {
+        return ALLOW;
+    }
+    // SAFETY: the socket of the context.
+    let stored = unsafe { SOCKET_CHOICES.get_or_insert_ptr_mut(ctx, Some(&mut choice)) };
+    if !stored.is_null() {
+        // An older choice is left as it is by the call above.
+        // SAFETY: checked; the storage lives as long as the socket.
+        unsafe { store(stored, &choice) };
+    }
+    ALLOW
+}
+
+/// Deletes an earlier choice: a socket may be connected again, to an address that is no service. Most have none.
+#[inline(always)]
+fn forget(ctx: &SockAddrContext, protocol: u32) {
+    forget_choice(cookie(ctx));
+    if protocol != TCP {
+        // SAFETY: the socket of the context.
+        let _absent = unsafe { SOCKET_CHOICES.delete(socket(ctx)) };
+    }
+}

@@ -1,0 +1,49 @@
+//! Hook: egress of every device that leads off the machine. Packets that must be encrypted do not leave in clear.
+//!
+//! Packets of pods are encrypted before they get here. The program sees the host's own traffic, which goes into
+//! WireGuard if nodes are encrypted too. It also sees packets that took a wrong way; strict mode drops them.
+//!
+//! On an egress gateway it translates the host's errors about answers that were on their way to pods.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use clustermesh_ebpf_abi::{
+    CONFIG_ENCRYPT_NODES, CONFIG_STRICT, DropReason, HOOK_TO_NETWORK, MARK_MASK, NodeConfig,
+};
+
+use crate::egress::snat::icmp;
+use crate::packet::frame::Frame;
+use crate::packet::parse;
+use crate::policy::cleartext;
+use crate::verdict::{Action, Seen, conclude, config};
+
+/// Entry point.
+#[classifier]
+pub fn to_network(context: TcContext) -> i32 {
+    let mut seen = Seen::EMPTY;
+    let frame = Frame::of(&context);
+    icmp::of_host(frame);
+    let outcome = handle(frame, &mut seen);
+    conclude(HOOK_TO_NETWORK, &seen, outcome)
+}
+
+#[inline(always)]
+fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+    let Ok(config) = config() else {
+        return Ok(Action::PASS);
+    };
+    // A tagged frame has passed here untagged, at its VLAN device.
+    if config.flags & (CONFIG_STRICT | CONFIG_ENCRYPT_NODES) == 0
+        || is_wireguards(frame, config)
+        || frame.has_vlan_tag()
+        || !parse::addresses(frame, &mut seen.packet)
+    {
+        return Ok(Action::PASS);
+    }
+    cleartext::leaving(frame, config, seen)
+}
+
+#[inline(always)]
+fn is_wireguards(frame: Frame, config: &NodeConfig) -> bool {
+    config.wireguard_mark != 0 && (frame.mark() ^ config.wireguard_mark) & MARK_MASK == 0
+}

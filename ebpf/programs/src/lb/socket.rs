@@ -1,0 +1,224 @@
+//! From a virtual address to a backend, at socket calls.
+//!
+//! A map remembers the choice of each connected socket by its cookie, until `close()` (`socket_release`). UDP sockets have it in
+//! socket storage, too. A backend carries a tag of its frontend, by which a program notices that the kernel has reused the memory
+//! of a deleted entry.
+
+use core::sync::atomic::{Ordering, compiler_fence};
+
+use aya_ebpf::helpers::generated::bpf_get_netns_cookie;
+use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_set_retval};
+use aya_ebpf::programs::SockAddrContext;
+use clustermesh_ebpf_abi::{
+    BACKENDS_PER_LIST_MAX, BackendKey, CONFIG_BALANCE, FRONTEND_HOST, FRONTEND_STICKY, FrontendKey,
+    FrontendValue, SocketChoice, mixed,
+};
+
+use crate::features::{host_network, socket_errors};
+use crate::lb::maglev::place;
+use crate::lb::socket_address::SocketAddress;
+use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE, TCP_CHOICES};
+
+/// The call goes on.
+pub const ALLOW: i32 = 1;
+const REFUSE: i32 = 0;
+
+pub const TCP: u32 = 6;
+pub const UDP: u32 = 17;
+
+const ECONNREFUSED: i32 = 111;
+
+/// Attempts to read a list that user space replaces and deletes meanwhile.
+pub const LIST_LOOKUPS_MAX: u32 = 4;
+
+/// Steps of a binary search in the longest list.
+const SEARCH_STEPS_MAX: u32 = BACKENDS_PER_LIST_MAX.ilog2() + 1;
+
+/// The key under which an address that an application named would be a frontend.
+#[inline(always)]
+pub fn frontend_key(to: &SocketAddress, protocol: u32) -> FrontendKey {
+    FrontendKey {
+        address: to.bytes(),
+        port_be: to.port_be(),
+        protocol: protocol as u8,
+        reserved: 0,
+    }
+}
+
+/// The frontend that a call is for. Most calls have none, and cost only this look-up and one of the node's settings.
+///
+/// If the node replaces kube-proxy, node ports and external addresses lead to a service. `key` then becomes the key of
+/// that service.
+#[inline(always)]
+pub fn called(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendValue> {
+    let found = frontend(key);
+    if found.is_some() || CONFIG.get(0)?.flags & CONFIG_BALANCE == 0 {
+        return found;
+    }
+    if SocketAddress::new(&key.address, key.port_be).is_loopback() {
+        // SAFETY: the context is valid for as long as the program runs.
+        if unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != host_network() {
+            return None;
+        }
+        key.reserved = FRONTEND_HOST;
+    }
+    // SAFETY: the entry may be used anew meanwhile, which the tag shows: it is written first and read last.
+    unsafe {
+        let way = OUTSIDE.get_ptr(&*key)?;
+        let service = (*way).service;
+        compiler_fence(Ordering::Acquire);
+        if (&raw const (*way).frontend_tag).read_volatile() != key.tag() {
+            return None;
+        }
+        *key = service;
+    }
+    frontend(key)
+}
+
+/// The frontend of that key.
+#[inline(always)]
+pub fn frontend(key: &FrontendKey) -> Option<FrontendValue> {
+    // SAFETY: the value is copied at once; user space replaces it as a whole.
+    unsafe { FRONTENDS.get(key) }.copied()
+}
+
+/// Chooses a backend of the frontend, and returns it with the list that it is from; `None` = there is none. A sticky
+/// frontend gives all programs of a pod the same backend.
+///
+/// The kernel may have reused the frontend's memory, and the list may be gone. Then the frontend is looked up again.
+#[inline(always)]
+pub fn choose(
+    ctx: &SockAddrContext,
+    key: &FrontendKey,
+    first: FrontendValue,
+) -> Option<(SocketAddress, u32)> {
+    let tag = key.tag();
+    let mut frontend = first;
+    for _ in 0..LIST_LOOKUPS_MAX {
+        let count = u32::from(frontend.backend_count);
+        if count != 0 {
+            let slot = if frontend.flags & FRONTEND_STICKY == 0 {
+                // SAFETY: a plain helper.
+                let number = unsafe { bpf_get_prandom_u32() };
+                number % count
+            } else {
+                // SAFETY: the context is valid for as long as the program runs.
+                let pod = unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) };
+                place(&frontend.list_id, count, mixed(pod as u32 ^ mixed(tag)))
+            };
+            if let Some(backend) = backend(frontend.list_id, slot, tag) {
+                return Some((backend, frontend.list_id));
+            }
+        }
+        let next = self::frontend(key)?;
+        if count == 0 && next.backend_count == 0 {
+            return None;
+        }
+        frontend = next;
+    }
+    None
+}
+
+/// A backend of the frontend with that tag; `None` = the list is not there any more, or was never its.
+#[inline(always)]
+fn backend(list_id: u32, slot: u32, tag: u32) -> Option<SocketAddress> {
+    let key = BackendKey { list_id, slot };
+    let value = BACKENDS.get_ptr(&key)?;
+    // SAFETY: the entry may be used anew meanwhile, which the tag shows: it is written first and read last.
+    let (found, tag_now) = unsafe {
+        let found = SocketAddress::new(&(*value).address, (*value).port_be);
+        compiler_fence(Ordering::Acquire);
+        (found, (&raw const (*value).frontend_tag).read_volatile())
+    };
+    (tag_now == tag).then_some(found)
+}
+
+/// Whether `wanted` stands in the frontend's list, which is sorted; `None` = the list is not there any more.
+#[inline(always)]
+pub fn contains(frontend: &FrontendValue, wanted: &SocketAddress, tag: u32) -> Option<bool> {
+    let mut low = 0;
+    let mut high = u32::from(frontend.backend_count);
+    for _ in 0..SEARCH_STEPS_MAX {
+        if low >= high {
+            return Some(false);
+        }
+        let middle = low + (high - low) / 2;
+        let found = backend(frontend.list_id, middle, tag)?;
+        if found == *wanted {
+            return Some(true);
+        }
+        if is_before(&found, wanted) {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    Some(false)
+}
+
+#[inline(always)]
+fn is_before(a: &SocketAddress, b: &SocketAddress) -> bool {
+    for i in 0..4 {
+        if a.address[i] != b.address[i] {
+            return u32::from_be(a.address[i]) < u32::from_be(b.address[i]);
+        }
+    }
+    u16::from_be(a.port) < u16::from_be(b.port)
+}
+
+/// The record of a socket's choice.
+#[inline(always)]
+pub fn remember(named: &SocketAddress, chosen: &SocketAddress) -> SocketChoice {
+    SocketChoice {
+        virtual_address: named.bytes(),
+        backend_address: chosen.bytes(),
+        virtual_port_be: named.port_be(),
+        backend_port_be: chosen.port_be(),
+    }
+}
+
+/// Copies a choice to the socket's storage.
+///
+/// # Safety
+///
+/// `to` must be in a storage that is there.
+#[inline(always)]
+pub unsafe fn store(to: *mut SocketChoice, choice: &SocketChoice) {
+    const WORDS: usize = size_of::<SocketChoice>() / size_of::<u32>();
+    let (to, from) = (to.cast::<u32>(), core::ptr::from_ref(choice).cast::<u32>());
+    for i in 0..WORDS {
+        // SAFETY: both are choices, aligned to words. Volatile: else the compiler calls its memmove, which goes
+        // byte by byte.
+        unsafe { to.add(i).write_volatile(from.add(i).read()) };
+    }
+}
+
+/// Removes what a socket remembers by its cookie. Most remember nothing: a look takes no lock, a removal does.
+#[inline(always)]
+pub fn forget_choice(cookie: u64) {
+    if TCP_CHOICES.get_ptr(&cookie).is_some() {
+        let _absent = TCP_CHOICES.remove(&cookie);
+    }
+}
+
+/// The address that the application named.
+#[inline(always)]
+pub fn virtual_of(choice: &SocketChoice) -> SocketAddress {
+    SocketAddress::new(&choice.virtual_address, choice.virtual_port_be)
+}
+
+/// The address that was chosen.
+#[inline(always)]
+pub fn backend_of(choice: &SocketChoice) -> SocketAddress {
+    SocketAddress::new(&choice.backend_address, choice.backend_port_be)
+}
+
+/// Ends the call with "connection refused"; older kernels make that "operation not permitted".
+#[inline(always)]
+pub fn refuse() -> i32 {
+    if socket_errors() {
+        // SAFETY: a plain helper, which the hooks that may refuse a call have.
+        unsafe { bpf_set_retval(-ECONNREFUSED) };
+    }
+    REFUSE
+}

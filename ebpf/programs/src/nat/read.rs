@@ -1,0 +1,80 @@
+//! Reads the packets that can be translated: TCP and UDP, whole, and without IP options.
+
+use crate::egress::snat::WHOLE;
+use crate::lb::BalanceRoom;
+use crate::packet::frame::{
+    ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
+};
+use crate::packet::ip::IP_OFFSET;
+use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words, ipv4_is_fragment};
+use crate::packet::transport::TCP_FLAGS_OFFSET;
+
+/// Of a header without options, as all have that are translated.
+const V4_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV4_BYTES) as u32;
+const V6_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV6_BYTES) as u32;
+/// Version 4, five words.
+pub const PLAIN_HEADER: u8 = 0x45;
+
+impl BalanceRoom {
+    /// Reads a packet; false if it is none that is translated.
+    #[inline(always)]
+    pub fn read(&mut self, frame: Frame, kind: u8) -> bool {
+        if frame.has_vlan_tag() {
+            return false;
+        }
+        let protocol = match frame.protocol() {
+            ETHERTYPE_IPV4 => self.read_v4(frame),
+            ETHERTYPE_IPV6 => self.read_v6(frame),
+            _ => return false,
+        };
+        self.tcp_flags = 0;
+        self.piece = WHOLE;
+        match protocol {
+            PROTOCOL_TCP => {
+                let offset = self.transport_offset + TCP_FLAGS_OFFSET;
+                if frame.load(offset, &mut self.tcp_flags).is_err() {
+                    return false;
+                }
+            }
+            PROTOCOL_UDP => {}
+            _ => return false,
+        }
+        self.packet.protocol = u32::from(protocol) | (u32::from(kind) << 8);
+        true
+    }
+
+    /// The protocol; 0 if the packet stays as it is.
+    #[inline(always)]
+    fn read_v4(&mut self, frame: Frame) -> u8 {
+        // SAFETY: the field is longer.
+        let header = unsafe { &mut *self.header.as_mut_ptr().cast::<[u32; 6]>() };
+        if frame.load(IP_OFFSET, header).is_err() {
+            return 0;
+        }
+        let [first, fragment, protocol, source, destination, ports] = *header;
+        if first as u8 != PLAIN_HEADER || ipv4_is_fragment(fragment) {
+            return 0;
+        }
+        self.packet.source = Words::mapped(source);
+        self.packet.destination = Words::mapped(destination);
+        self.packet.ports = ports;
+        self.transport_offset = V4_TRANSPORT_OFFSET;
+        self.is_v6 = 0;
+        (protocol >> 8) as u8
+    }
+
+    /// As [`Self::read_v4`].
+    #[inline(always)]
+    fn read_v6(&mut self, frame: Frame) -> u8 {
+        if frame.load(IP_OFFSET, &mut self.header).is_err() {
+            return 0;
+        }
+        let [_, protocol, a, b, c, d, e, f, g, h, ports] = self.header;
+        self.packet.source = Words([a, b, c, d]);
+        self.packet.destination = Words([e, f, g, h]);
+        self.packet.ports = ports;
+        self.transport_offset = V6_TRANSPORT_OFFSET;
+        self.is_v6 = 1;
+        (protocol >> 16) as u8
+    }
+}

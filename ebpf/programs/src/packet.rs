@@ -1,0 +1,11 @@
+//! Reading and writing headers.
+
+pub mod answer;
+pub mod checksum;
+pub mod encap;
+pub mod frame;
+pub mod ip;
+pub mod mss;
+pub mod own_device;
+pub mod parse;
+pub mod transport;
