@@ -30,7 +30,7 @@ use crate::forward::route::{endpoint, ipcache};
 use crate::maps::{EGRESS, EgressData};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Packet, Words};
-use crate::verdict::Seen;
+use crate::scratch::Seen;
 
 /// Set beside an index if there is an entry.
 const FOUND: u64 = 1 << 31;
@@ -68,8 +68,8 @@ impl Entry {
     /// Looks for the entry of the packet that an ICMP error quotes. `identity` is that of the error's receiver, who must
     /// have sent the quoted packet. Other packets have no such entry.
     #[inline(always)]
-    pub fn of_quoted(frame: Frame, packet: &Packet, identity: u32) -> Self {
-        Self::of(gateway::quoted(frame.skb, packet, identity))
+    pub fn of_quoted(frame: Frame, identity: u32) -> Self {
+        Self::of(gateway::egress_quoted(frame.skb, identity))
     }
 
     /// From the result of [`egress_entry`].
@@ -90,13 +90,13 @@ impl Entry {
 
     /// By which way a packet of a pod leaves: a gateway's index, `EGRESS_FROM_OUTSIDE` or [`gateway::NO_GATEWAY`].
     #[inline(always)]
-    pub fn way(self, frame: Frame, packet: &Packet) -> u32 {
+    pub fn way(self, frame: Frame) -> u32 {
         let chosen = if self.flags & EGRESS_OPEN == 0 {
             gateway::NO_GATEWAY
         } else {
             self.node_index
         };
-        gateway::way(frame.skb, packet, chosen, self.flags & EGRESS_GROUP_MASK)
+        gateway::egress_way(frame.skb, chosen, self.flags & EGRESS_GROUP_MASK)
     }
 
     /// True if this node takes such packets from others.
@@ -128,7 +128,7 @@ pub fn takes(frame: Frame, config: &NodeConfig, seen: &Seen) -> bool {
 #[inline(always)]
 pub fn arrived(frame: Frame, config: &NodeConfig, packet: &Packet, identity: u32) {
     if Entry::find(config, identity, &packet.source).is_there() {
-        gateway::arrived(frame.skb, packet);
+        gateway::egress_arrived(frame.skb);
     }
 }
 
@@ -143,7 +143,7 @@ pub fn is_answer(frame: Frame, config: &NodeConfig, sender: &NodeValue, seen: &S
         Some(pod) if pod.flags & ENDPOINT_HOST == 0 || pod.identity > RESERVED_IDENTITY_MAX => {
             Entry::find(config, pod.identity, &seen.packet.source).is_there()
                 // Routers on the way send errors under their own addresses.
-                || Entry::of_quoted(frame, &seen.packet, pod.identity).is_there()
+                || Entry::of_quoted(frame, pod.identity).is_there()
         }
         _ => false,
     }

@@ -31,8 +31,7 @@ pub mod socket_address;
 use core::sync::atomic::{Ordering, compiler_fence};
 
 use aya_ebpf::bindings::{
-    __sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC,
-    bpf_fib_lookup, bpf_redir_neigh,
+    __sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, bpf_fib_lookup, bpf_redir_neigh,
 };
 use aya_ebpf::helpers::generated::{
     bpf_csum_diff, bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_redirect,
@@ -56,6 +55,7 @@ use crate::packet::frame::Frame;
 use crate::packet::ip::{IP_OFFSET, V4_CHECKSUM, V4_SOURCE, V6_SOURCE};
 use crate::packet::parse::{PROTOCOL_TCP, Words};
 use crate::packet::transport::{TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET};
+use crate::verdict::Action;
 
 /// Both ports.
 pub const PORTS_BYTES: u64 = 4;
@@ -117,20 +117,20 @@ pub struct BalanceRoom {
     pub next_hop: bpf_redir_neigh,
 }
 
-/// Takes a packet from a device of the underlay that nothing else of ours has taken: `TC_ACT_*`. Switches flood frames of other
+/// Takes a packet from a device of the underlay that nothing else of ours has taken. Switches flood frames of other
 /// machines, which answer them.
 #[inline(always)]
-pub fn from_outside(frame: Frame) -> i32 {
+pub fn from_outside(frame: Frame) -> Action {
     let Some(config) = CONFIG.get(0) else {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     };
     if frame.packet_type() != PACKET_HOST {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     }
     if config.flags & CONFIG_BALANCE != 0 && lead_in(frame.skb, config.host_ifindex, 0) != 0 {
-        TC_ACT_REDIRECT
+        Action::REDIRECTED
     } else {
-        TC_ACT_UNSPEC
+        Action::PASS
     }
 }
 
@@ -204,20 +204,20 @@ extern "C" fn translate_in(skb: *mut __sk_buff) -> u32 {
 }
 
 /// Takes a packet that pods send to the host. An answer to a client is translated and sent to the client. A packet for
-/// a service is sent to where it gets its backend. Gives `TC_ACT_*`.
+/// a service is sent to where it gets its backend.
 #[inline(always)]
-pub fn from_pods(frame: Frame) -> i32 {
+pub fn from_pods(frame: Frame) -> Action {
     let Some(config) = CONFIG.get(0) else {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     };
     if config.flags & CONFIG_BALANCE == 0 {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     }
     match translate_back(frame.skb, config.host_ifindex) {
-        TRANSLATED => TC_ACT_REDIRECT,
-        BROKEN => TC_ACT_SHOT,
-        _ if lead_in(frame.skb, config.host_ifindex, 1) != 0 => TC_ACT_REDIRECT,
-        _ => TC_ACT_UNSPEC,
+        TRANSLATED => Action::REDIRECTED,
+        BROKEN => Action::IGNORE,
+        _ if lead_in(frame.skb, config.host_ifindex, 1) != 0 => Action::REDIRECTED,
+        _ => Action::PASS,
     }
 }
 

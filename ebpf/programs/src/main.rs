@@ -15,6 +15,11 @@
 //! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: virtual address to backend, and back
 //! ```
 //!
+//! **Stages.** A program is a short entry point in `hooks/` that calls stages ([`scratch`]) and ends in [`verdict`].
+//! `from_network` classifies a frame, then enters one of them: tunnel, direct routing or host. What these pass on may be an
+//! egress reply or be for a service. New work belongs in a new stage, where it adds to the verifier's steps instead of
+//! multiplying them.
+//!
 //! **What the host's stack sees.** The programs pass pod packets on themselves, with three exceptions: packets for outside
 //! networks or the host itself, packets that the host translates (kube-proxy), and packets that are too big for the path. The
 //! agent's netfilter table (`node/src/masquerade.rs`) translates the first two where the answer would not find back. The host
@@ -71,6 +76,7 @@ mod maps;
 mod nat;
 mod packet;
 mod policy;
+mod scratch;
 mod verdict;
 
 /// Read by the kernel when a program is loaded.

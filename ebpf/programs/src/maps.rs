@@ -22,7 +22,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::lb::BalanceRoom;
 use crate::packet::answer::QUOTED_V6_WORDS_MAX;
-use crate::policy::Room;
+use crate::scratch::Scratch;
 use crate::verdict::repeats::RECORDED_MAX;
 
 /// An `IpcacheKey` without the prefix length, as the trie's key type wants it:
@@ -120,7 +120,7 @@ pub static CONNECTIONS: LruHashMap<ConnectionKey, ConnectionValue> =
 pub static KEPT: HashMap<ConnectionKey, ConnectionValue> =
     HashMap::with_max_entries(KEPT_MAX, BPF_F_NO_PREALLOC);
 
-/// The second until which new connections are refused, see [`crate::conntrack::is_full`]; as [`ROOM`].
+/// The second until which new connections are refused, see [`crate::conntrack::is_full`]; as [`SCRATCH`].
 #[map]
 pub static FULL_UNTIL: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 
@@ -139,15 +139,15 @@ pub static OUTSIDE: HashMap<FrontendKey, OutsideValue> =
 pub static MAGLEV: HashMap<u32, MaglevValue> =
     HashMap::with_max_entries(MAGLEV_TABLES_MAX, BPF_F_NO_PREALLOC);
 
-/// Data that is looked up for a packet from outside; as [`ROOM`].
+/// Data that is looked up for a packet from outside; as [`SCRATCH`].
 #[map]
 pub static BALANCE_ROOM: PerCpuArray<BalanceRoom> = PerCpuArray::with_max_entries(1, 0);
 
-/// Keys for which the stack has no room. Each CPU, and each load of the programs, has its own.
+/// The packet that is being handled. Each CPU, and each load of the programs, has its own.
 #[map]
-pub static ROOM: PerCpuArray<Room> = PerCpuArray::with_max_entries(1, 0);
+pub static SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
 
-/// The part of a packet that an ICMP error quotes, while the error is being made; as [`ROOM`].
+/// The part of a packet that an ICMP error quotes, while the error is being made; as [`SCRATCH`].
 #[map]
 pub static QUOTED: PerCpuArray<[u32; QUOTED_V6_WORDS_MAX]> = PerCpuArray::with_max_entries(1, 0);
 
@@ -168,7 +168,7 @@ pub static NODE_SENT: PerCpuHashMap<u32, SentValue> =
 #[map]
 pub static FLOWS: RingBuf = RingBuf::with_byte_size(FLOW_RING_BYTES, 0);
 
-/// Fingerprints of the latest flow records; as [`ROOM`].
+/// Fingerprints of the latest flow records; as [`SCRATCH`].
 #[map]
 pub static RECORDED: PerCpuArray<u64> = PerCpuArray::with_max_entries(RECORDED_MAX, 0);
 

@@ -17,13 +17,13 @@ use clustermesh_ebpf_abi::{
     RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
-use crate::conntrack::pod::{self, Connection, Standing};
+use crate::conntrack::pod::{self, Standing};
 use crate::egress::Entry;
 use crate::forward::route::{AddressKey, endpoint, ipcache, ipcache_in};
-use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES, ROOM};
+use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
-use crate::verdict::Seen;
+use crate::scratch::{Scratch, Seen};
 
 /// Beside `POLICED_*` bits: the pod is the sender.
 const OUTWARDS: u32 = 1 << 31;
@@ -38,32 +38,9 @@ const FULL: u32 = 4;
 /// Proof that somebody asked whether a packet may enter a pod.
 pub struct Admitted(());
 
-/// Data that is looked up for one packet. A program and the functions that it calls share 512 bytes of stack.
-///
-/// The packet is here for functions with symbols of their own: the verifier walks each of them once, and not once for
-/// every state in which programs call it. Such a function takes numbers and the context.
-#[repr(C)]
-pub struct Room {
-    /// The packet that is judged or recorded.
-    pub packet: Packet,
-    /// See [`Seen::identity`].
-    pub identity: u32,
-    /// See [`Seen::ports`].
-    pub ports: u32,
-    /// `DIRECTION_*` of the policies that dropped a packet last.
-    pub policy_direction: u8,
-    /// Not 0: there is something to record.
-    pub is_held: u8,
-    /// See [`clustermesh_ebpf_abi::FlowRecord::lost_before`].
-    pub lost: u8,
-    reserved: [u8; 5],
-    connection: Connection,
-    keys: Keys,
-}
-
 /// Keys of look-ups.
 #[repr(C)]
-struct Keys {
+pub struct Keys {
     address: AddressKey,
     policy: PolicyWords,
     block: BlockWords,
@@ -102,7 +79,7 @@ fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropRe
         return Ok(());
     }
     let how = flags | OUTWARDS;
-    conclude(judge(frame.skb, &seen.packet, own, IDENTITY_ANY, how))
+    conclude(judge(frame.skb, own, IDENTITY_ANY, how))
 }
 
 /// Judges what comes to a pod. `is_hosts`: this node's own host sent it, see [`is_own_host`]. Such a packet always passes, unless
@@ -131,7 +108,7 @@ fn sent_to(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropRe
     if flags == 0 && !pod::begins(frame, &seen.packet) {
         return Ok(());
     }
-    conclude(judge(frame.skb, &seen.packet, own, seen.identity, flags))
+    conclude(judge(frame.skb, own, seen.identity, flags))
 }
 
 /// Judges what the mesh sends to the host, where that is a workload itself.
@@ -193,7 +170,7 @@ pub fn machine_may_send(frame: Frame, config: &NodeConfig, seen: &Seen) -> Resul
     if flags != 0 && is_icmp(packet.protocol) {
         let receiver = ipcache(&packet.destination).map_or(IDENTITY_WORLD, |found| found.identity);
         // A gateway reports errors about the connections that it forwards, which are not tracked as its own.
-        if is_node(receiver) || Entry::of_quoted(frame, packet, receiver).is_served() {
+        if is_node(receiver) || Entry::of_quoted(frame, receiver).is_served() {
             return Ok(());
         }
         // The agent probes pods too, while its server is down.
@@ -249,32 +226,22 @@ fn conclude(verdict: u32) -> Result<(), DropReason> {
     })
 }
 
-/// Judges a packet for one pod, of identity `own`.
-#[inline(never)]
-fn judge(skb: *mut __sk_buff, packet: &Packet, own: u32, other: u32, how: u32) -> u32 {
-    let Some(room) = Room::here() else {
-        return MALFORMED;
-    };
-    room.packet = *packet;
-    judge_held(skb, own, other, how)
-}
-
-/// As [`judge`], for the packet in [`Room`].
+/// Judges the packet in [`Scratch`] for one pod, of identity `own`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn judge_held(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 {
+extern "C" fn judge(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 {
     let outwards = how & OUTWARDS != 0;
-    let Some(Room {
-        packet,
+    let Some(Scratch {
+        seen,
         policy_direction,
         connection,
         keys,
         ..
-    }) = Room::here()
+    }) = Scratch::here()
     else {
         return MALFORMED;
     };
-    let packet = &*packet;
+    let packet = &seen.packet;
     *policy_direction = if outwards {
         DIRECTION_EGRESS
     } else {
@@ -326,28 +293,13 @@ extern "C" fn judge_held(skb: *mut __sk_buff, own: u32, other: u32, how: u32) ->
     PASSES
 }
 
-impl Room {
-    /// This CPU's.
-    #[inline(always)]
-    pub fn here() -> Option<&'static mut Self> {
-        // SAFETY: programs on one CPU do not interrupt each other here, and each function asks once.
-        ROOM.get_ptr_mut(0).map(|room| unsafe { &mut *room })
-    }
-
-    /// The packet, and room to look its connection up.
-    #[inline(always)]
-    pub fn connection(&mut self) -> (&Packet, &mut Connection) {
-        (&self.packet, &mut self.connection)
-    }
-
-    /// Identity of the packet's receiver.
-    #[inline(always)]
-    pub fn receiver(&mut self) -> u32 {
-        identity_at(&mut self.keys.address, &self.packet.destination)
-    }
-}
-
 impl Keys {
+    /// See [`identity_at`].
+    #[inline(always)]
+    pub fn identity_of(&mut self, address: &Words) -> u32 {
+        identity_at(&mut self.address, address)
+    }
+
     #[inline(always)]
     fn allow(&mut self, packet: &Packet, own: u32, other: u32, how: u32, port: u16) -> bool {
         let outwards = how & OUTWARDS != 0;

@@ -2,7 +2,7 @@
 
 pub mod repeats;
 
-use aya_ebpf::bindings::{__sk_buff, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
     CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FlowRecord,
@@ -10,9 +10,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::maps::{CONFIG, DROPS, FLOWS, NODE_SENT, TRAFFIC};
-use crate::packet::frame::Frame;
-use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet};
-use crate::policy::Room;
+use crate::scratch::Scratch;
 use crate::verdict::repeats::Fingerprint;
 
 /// A program's decision, as a plain number. An enum with contents has undefined bytes where a variant has none, and the
@@ -31,8 +29,12 @@ const NUMBER_MASK: u32 = 0xff;
 impl Action {
     /// Not ours: the kernel goes on as if no program were there. Not counted.
     pub const PASS: Self = Self(0);
-    /// Link-scoped packets that lead nowhere here: dropped without being counted.
+    /// Dropped without being counted, as link-scoped packets that lead nowhere here.
     pub const IGNORE: Self = Self(1);
+    /// Redirected by a NAT stage. The program that forwards it next counts it.
+    pub const REDIRECTED: Self = Self(2);
+    /// Rewritten by a NAT stage for the host's stack, past the tc filters of others. Not counted.
+    pub const TO_STACK: Self = Self(3);
 
     /// Redirected. The helpers fail for unknown flags only, so their result is not carried around.
     #[inline(always)]
@@ -46,86 +48,37 @@ impl Action {
         Self(ANSWERED | reason as u32)
     }
 
+    /// Dropped and counted.
     #[inline(always)]
-    const fn of(outcome: Result<Self, DropReason>) -> Self {
+    pub const fn refuse(reason: DropReason) -> Self {
+        Self(REFUSED | reason as u32)
+    }
+
+    /// An error is a drop.
+    #[inline(always)]
+    pub const fn of(outcome: Result<Self, DropReason>) -> Self {
         match outcome {
             Ok(action) => action,
-            Err(reason) => Self(REFUSED | reason as u32),
+            Err(reason) => Self::refuse(reason),
         }
     }
-}
 
-/// Facts about the packet that is being handled. Flow records are made of them.
-pub struct Seen {
-    /// Inner packet, as far as it was parsed.
-    pub packet: Packet,
-    /// Identity of its sender.
-    pub identity: u32,
-    /// Ports as they stand in the packet; 0 where there are none or nobody listens.
-    pub ports: u32,
-    /// How it was sent on.
-    pub sent: Action,
-    /// Why it is not sent on.
-    pub refused: DropReason,
-    /// Largest packet that the path to its receiver takes, if this one is longer.
-    pub path_mtu_bytes: u32,
-}
-
-impl Seen {
-    /// Nothing yet.
-    pub const EMPTY: Self = Self {
-        packet: Packet::EMPTY,
-        identity: 0,
-        ports: 0,
-        sent: Action::PASS,
-        refused: DropReason::Malformed,
-        path_mtu_bytes: 0,
-    };
-
-    /// Copies these facts to [`Room`], where the flow record is made, if one is wanted.
+    /// From the result of a [stage](crate::scratch::stage).
     #[inline(always)]
-    pub fn hold(&self, config: &NodeConfig) {
-        if config.flags & CONFIG_FLOWS != 0
-            && let Some(room) = Room::here()
-        {
-            room.packet = self.packet;
-            room.identity = self.identity;
-            room.ports = self.ports;
-            room.is_held = 1;
-        }
+    pub const fn of_stage(number: u32) -> Self {
+        Self(number)
     }
 
-    /// Reads the packet's ports, and its flags or type, if flow records are wanted.
+    /// As the result of a stage: the verifier lets global functions return only numbers.
     #[inline(always)]
-    pub fn read_ports(&mut self, config: &NodeConfig, frame: Frame) {
-        if config.flags & CONFIG_FLOWS != 0 && !self.packet.later_fragment {
-            let protocol = self.packet.protocol.into();
-            let found = transport(frame.skb, self.packet.transport_offset, protocol);
-            self.ports = found as u32;
-            self.packet.flags_or_type = (found >> 32) as u8;
-        }
+    pub const fn number(self) -> u32 {
+        self.0
     }
-}
 
-/// Reads the parts of a transport header that flow records show. The lower 32 bits are the ports as they stand there,
-/// above them is [`FlowRecord::flags_or_type`]. A packet that is cut off is forwarded like any other; its record shows
-/// nothing of this.
-///
-/// It has a symbol of its own, so that the verifier walks it once, and not for every state in which programs call it.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn transport(skb: *mut __sk_buff, offset: u32, protocol: u32) -> u64 {
-    let frame = Frame { skb };
-    let mut words = [0_u32; 4];
-    match protocol as u8 {
-        PROTOCOL_TCP if frame.load(offset, &mut words).is_ok() => {
-            u64::from(words[0]) | (u64::from((words[3] >> 8) as u8) << 32)
-        }
-        PROTOCOL_UDP if frame.load(offset, &mut words[0]).is_ok() => words[0].into(),
-        PROTOCOL_ICMP | PROTOCOL_ICMPV6 if frame.load(offset, &mut words[0]).is_ok() => {
-            u64::from(words[0] as u8) << 32
-        }
-        _ => 0,
+    /// True if the packet was forwarded or answered.
+    #[inline(always)]
+    pub const fn is_sent(self) -> bool {
+        self.0 & (FORWARDED | ANSWERED) != 0
     }
 }
 
@@ -150,57 +103,49 @@ pub fn is_guarded(config: &NodeConfig) -> bool {
         || config.wireguard_ifindexes[1] != 0
 }
 
-/// Counts, records and translates a program's outcome.
+/// Ends every tc program: counts and records its decision, and returns the `TC_ACT_*` value for it.
 #[inline(always)]
-pub fn conclude(hook: u8, seen: &Seen, outcome: Result<Action, DropReason>) -> i32 {
-    let bytes = seen.packet.length_bytes;
-    settle(Action::of(outcome), bytes, |verdict, number| {
-        record(hook, seen, verdict, number);
-    })
+pub fn conclude(hook: u8, action: Action) -> i32 {
+    if action.0 & (FORWARDED | ANSWERED | REFUSED) == 0 {
+        return uncounted(action);
+    }
+    account(hook.into(), action.0);
+    if action.is_sent() {
+        TC_ACT_REDIRECT
+    } else {
+        TC_ACT_SHOT
+    }
 }
 
-/// As [`conclude`], for a program that has called [`Seen::hold`] whenever it learnt something. The verifier walks the
-/// code again for every difference in `seen`, up to the last read of it. Long programs take half as many steps this
-/// way.
+/// As [`conclude`], for programs that run NAT stages only.
 #[inline(always)]
-pub fn conclude_held(hook: u8, seen: &Seen, outcome: Result<Action, DropReason>) -> i32 {
-    settle_held(hook.into(), Action::of(outcome).0, seen.packet.length_bytes)
+pub const fn uncounted(action: Action) -> i32 {
+    match action {
+        // Any other verdict would end the chain: programs and filters of others behind this one would never run.
+        Action::PASS => TC_ACT_UNSPEC,
+        Action::REDIRECTED => TC_ACT_REDIRECT,
+        Action::TO_STACK => TC_ACT_OK,
+        _ => TC_ACT_SHOT,
+    }
 }
 
-/// It has a symbol of its own, so that the verifier walks it once, and not for every outcome.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn settle_held(hook: u32, action: u32, bytes: u32) -> i32 {
-    settle(Action(action), bytes, |verdict, number| {
-        if CONFIG
-            .get(0)
-            .is_some_and(|config| config.flags & CONFIG_FLOWS != 0)
-        {
-            record_held(hook, verdict.into(), number);
-        }
-    })
-}
-
-#[inline(always)]
-fn settle(Action(decided): Action, bytes: u32, record: impl FnOnce(u8, u32)) -> i32 {
-    let number = decided & NUMBER_MASK;
-    let (verdict, action) = if decided == Action::PASS.0 {
-        // Any other verdict would end the chain: programs and filters of others behind this one would never run.
-        return TC_ACT_UNSPEC;
-    } else if decided & FORWARDED != 0 {
-        count_traffic(number, bytes);
-        (VERDICT_FORWARDED, TC_ACT_REDIRECT)
-    } else if decided & ANSWERED != 0 {
-        count_drop(number);
-        (VERDICT_DROPPED, TC_ACT_REDIRECT)
-    } else if decided & REFUSED != 0 {
-        count_drop(number);
-        (VERDICT_DROPPED, TC_ACT_SHOT)
-    } else {
-        return TC_ACT_SHOT;
+extern "C" fn account(hook: u32, action: u32) -> u32 {
+    let (Some(scratch), Some(config)) = (Scratch::here(), CONFIG.get(0)) else {
+        return 0;
     };
-    record(verdict, number);
-    action
+    let number = action & NUMBER_MASK;
+    let is_forwarded = action & FORWARDED != 0;
+    if is_forwarded {
+        count_traffic(number, scratch.seen.packet.length_bytes);
+    } else {
+        count_drop(number);
+    }
+    if config.flags & CONFIG_FLOWS == 0 {
+        return 0;
+    }
+    record(scratch, config, hook, is_forwarded, number).into()
 }
 
 /// Counts a packet between this node and another as it went over the wire.
@@ -250,67 +195,62 @@ pub fn count_drop(reason: u32) {
     }
 }
 
-/// A function of its own for the kernel, so that its stack is not the programs', too.
-#[inline(never)]
-fn record(hook: u8, seen: &Seen, verdict: u8, path_or_reason: u32) {
-    let Some(config) = CONFIG.get(0) else { return };
-    if config.flags & CONFIG_FLOWS != 0 {
-        seen.hold(config);
-        record_held(hook.into(), verdict.into(), path_or_reason);
-    }
-}
-
-/// Makes a flow record of what is in [`Room`]. The verifier walks it once, as it does not depend on who calls it.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn record_held(hook: u32, verdict: u32, path_or_reason: u32) -> u32 {
-    let Some(room) = Room::here() else { return 0 };
-    // Flow records may have been switched on while the packet was on its way.
-    if room.is_held == 0 {
-        return 0;
-    }
-    room.is_held = 0;
-    let is_forwarded = verdict == u32::from(VERDICT_FORWARDED);
-    let fingerprint = Fingerprint::of(room, hook, path_or_reason);
-    let is_brief = CONFIG
-        .get(0)
-        .is_some_and(|config| config.flags & CONFIG_FLOWS_BRIEF != 0);
+/// Writes a flow record; false if it would repeat one, or the ring is full.
+#[inline(always)]
+fn record(
+    scratch: &mut Scratch,
+    config: &NodeConfig,
+    hook: u32,
+    is_forwarded: bool,
+    path_or_reason: u32,
+) -> bool {
+    let seen = &scratch.seen;
+    let fingerprint = Fingerprint::of(seen, hook, path_or_reason);
+    let is_brief = config.flags & CONFIG_FLOWS_BRIEF != 0;
     if is_forwarded && is_brief && fingerprint.is_recorded() {
-        return 0;
+        return false;
     }
-    let receiver = room.receiver();
+    let receiver = scratch.keys.identity_of(&seen.packet.destination);
     // A full ring loses records, never packets.
     let Some(mut entry) = FLOWS.reserve::<FlowRecord>(0) else {
-        room.lost = room.lost.saturating_add(1);
-        return 0;
+        scratch.lost = scratch.lost.saturating_add(1);
+        return false;
     };
     let record = entry.as_mut_ptr();
-    let is_policys = verdict == u32::from(VERDICT_DROPPED)
+    let is_policys = !is_forwarded
         && (path_or_reason == DropReason::PolicyDenied as u32
             || path_or_reason == DropReason::PolicyFragment as u32);
-    let ports = room.ports.to_ne_bytes();
+    let ports = seen.ports.to_ne_bytes();
     // SAFETY: the entry has the record's size, and every field is written. Addresses start at a multiple of 4.
     unsafe {
         (*record).time_ns = bpf_ktime_get_ns();
-        *(&raw mut (*record).source).cast::<[u32; 4]>() = room.packet.source.0;
-        *(&raw mut (*record).destination).cast::<[u32; 4]>() = room.packet.destination.0;
-        (*record).source_identity = room.identity;
+        *(&raw mut (*record).source).cast::<[u32; 4]>() = seen.packet.source.0;
+        *(&raw mut (*record).destination).cast::<[u32; 4]>() = seen.packet.destination.0;
+        (*record).source_identity = seen.identity;
         (*record).path_or_reason = path_or_reason as u16;
-        (*record).flags_or_type = room.packet.flags_or_type;
-        (*record).lost_before = room.lost;
-        (*record).length_bytes = room.packet.length_bytes;
+        (*record).flags_or_type = seen.packet.flags_or_type;
+        (*record).lost_before = scratch.lost;
+        (*record).length_bytes = seen.packet.length_bytes;
         (*record).source_port_be = [ports[0], ports[1]];
         (*record).destination_port_be = [ports[2], ports[3]];
-        (*record).protocol = room.packet.protocol;
+        (*record).protocol = seen.packet.protocol;
         (*record).hook = hook as u8;
-        (*record).verdict = verdict as u8;
-        (*record).policy_direction = if is_policys { room.policy_direction } else { 0 };
+        (*record).verdict = if is_forwarded {
+            VERDICT_FORWARDED
+        } else {
+            VERDICT_DROPPED
+        };
+        (*record).policy_direction = if is_policys {
+            scratch.policy_direction
+        } else {
+            0
+        };
         (*record).destination_identity = receiver;
     }
     entry.submit(0);
-    room.lost = 0;
+    scratch.lost = 0;
     if is_forwarded {
         fingerprint.note();
     }
-    1
+    true
 }

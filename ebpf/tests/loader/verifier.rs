@@ -9,7 +9,7 @@ use crate::node::in_node;
 
 /// Most instructions that the verifier may walk for one program. Its own limit is a million (Linux 5.2 and later).
 /// Older kernels prune less. Each hundred thousand costs a fifth of a second at every start.
-const WALKED_MAX: u32 = 100_000;
+const WALKED_MAX: u32 = 60_000;
 
 #[test]
 fn every_program_is_verified_in_few_steps() {

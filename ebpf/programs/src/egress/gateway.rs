@@ -1,66 +1,43 @@
 //! A connection keeps the gateway that translates it, also when another one is preferred again. A connection that somebody
 //! outside has begun is answered the way it came.
 //!
-//! The work is done by functions with symbols of their own: see [`Room`].
+//! These are stages: the packet is in [`Scratch`].
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{EGRESS_FROM_OUTSIDE, connection_way, way_gateway, way_group};
 
 use super::egress_entry;
 use crate::packet::frame::Frame;
-use crate::packet::parse::{PROTOCOL_TCP, Packet, Words};
-use crate::policy::Room;
+use crate::packet::parse::{PROTOCOL_TCP, Words};
+use crate::scratch::Scratch;
 
 /// In place of a gateway's index: none lives.
 pub const NO_GATEWAY: u32 = EGRESS_FROM_OUTSIDE + 1;
 
-/// The way of a packet that a pod sends: a gateway's index, [`EGRESS_FROM_OUTSIDE`] or [`NO_GATEWAY`]. `chosen` is the gateway of
-/// new connections, `group` the `EGRESS_GROUP_MASK` bits of the same entry.
-#[inline(never)]
-pub fn way(skb: *mut __sk_buff, packet: &Packet, chosen: u32, group: u32) -> u32 {
-    if let Some(room) = Room::here() {
-        room.packet = *packet;
-    }
-    egress_way(skb, chosen, group)
-}
-
-/// Remembers that a packet of somebody outside enters a pod.
-#[inline(never)]
-pub fn arrived(skb: *mut __sk_buff, packet: &Packet) {
-    if let Some(room) = Room::here() {
-        room.packet = *packet;
-    }
-    egress_arrived(skb);
-}
-
 /// For an ICMP error to the quoted packet's sender, whose identity is `identity`: the entry for that packet, as
 /// [`egress_entry`] gives it. 0 for any other packet.
-#[inline(never)]
-pub(super) fn quoted(skb: *mut __sk_buff, packet: &Packet, identity: u32) -> u64 {
-    if let Some(room) = Room::here() {
-        room.packet = *packet;
-    }
-    egress_quoted(skb, identity)
-}
-
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn egress_quoted(skb: *mut __sk_buff, identity: u32) -> u64 {
-    let Some(room) = Room::here() else { return 0 };
-    let (packet, connection) = room.connection();
+pub(super) extern "C" fn egress_quoted(skb: *mut __sk_buff, identity: u32) -> u64 {
+    let Some(scratch) = Scratch::here() else {
+        return 0;
+    };
+    let (packet, connection) = (&scratch.seen.packet, &mut scratch.connection);
     match connection.quoted_receiver(Frame { skb }, packet) {
         Some(&Words([a, b, c, d])) => egress_entry(identity, a, b, c, d),
         None => 0,
     }
 }
 
+/// The gateway of a packet that a pod sends: a node index, [`EGRESS_FROM_OUTSIDE`] or [`NO_GATEWAY`]. `chosen` is the gateway of
+/// new connections, `group` the `EGRESS_GROUP_MASK` bits of the same entry.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32) -> u32 {
-    let Some(room) = Room::here() else {
+pub(super) extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32) -> u32 {
+    let Some(scratch) = Scratch::here() else {
         return chosen;
     };
-    let (packet, connection) = room.connection();
+    let (packet, connection) = (&scratch.seen.packet, &mut scratch.connection);
     let mut begins = false;
     let mut is_noted = !packet.later_fragment;
     if packet.later_fragment {
@@ -101,11 +78,14 @@ extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32) -> u32 {
     way_gateway(way)
 }
 
+/// Remembers that an external packet enters a pod.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn egress_arrived(skb: *mut __sk_buff) -> u32 {
-    let Some(room) = Room::here() else { return 0 };
-    let (packet, connection) = room.connection();
+pub(super) extern "C" fn egress_arrived(skb: *mut __sk_buff) -> u32 {
+    let Some(scratch) = Scratch::here() else {
+        return 0;
+    };
+    let (packet, connection) = (&scratch.seen.packet, &mut scratch.connection);
     if packet.later_fragment {
         return 0;
     }

@@ -22,8 +22,7 @@ pub mod icmp;
 pub mod reply;
 
 use aya_ebpf::bindings::{
-    __sk_buff, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_REDIRECT, TC_ACT_UNSPEC,
-    bpf_redir_neigh,
+    __sk_buff, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, bpf_redir_neigh,
 };
 use aya_ebpf::helpers::generated::{bpf_fib_lookup, bpf_redirect, bpf_redirect_neigh};
 use clustermesh_ebpf_abi::{
@@ -38,7 +37,7 @@ use crate::lb::BalanceRoom;
 use crate::maps::CONFIG;
 use crate::packet::frame::Frame;
 use crate::packet::transport::TCP_RST;
-use crate::verdict::count_drop;
+use crate::verdict::{Action, count_drop};
 
 /// Kinds of packets, beside 0 for one that the programs do not translate.
 pub const WHOLE: u8 = 1;
@@ -54,14 +53,14 @@ const NEW: u32 = 2;
 /// For so long a SYN counts as a repetition of one that netfilter has got, and gets no second port here.
 const SYN_REPEATED_SECONDS: u32 = 8;
 
-/// Sends a packet out that a policy lets out by this node, in place of giving it to the host: `TC_ACT_*`.
+/// Sends a packet out that a policy lets out by this node, in place of giving it to the host.
 ///
-/// Each step is a function of its own, and none calls another one: `from_network` leaves them 192 bytes of stack.
+/// Each step is a stage, and none calls another one, so that their stack frames do not add up.
 #[inline(always)]
-pub fn leave(frame: Frame) -> i32 {
+pub fn leave(frame: Frame) -> Action {
     let skb = frame.skb;
     if frame.mark() & EGRESS_MARK_BIT == 0 || !is_on() {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     }
     let kind = read(skb, CONNECTION_OUTWARDS);
     let found = match kind {
@@ -79,12 +78,12 @@ pub fn leave(frame: Frame) -> i32 {
         fragments::outwards_first(is_ours.into());
     }
     if !is_ours {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     }
     if found == NEW || outwards_route(skb, 0) != 0 {
         outwards_send(skb);
     }
-    TC_ACT_REDIRECT
+    Action::REDIRECTED
 }
 
 #[inline(always)]
@@ -201,7 +200,7 @@ extern "C" fn outwards_send(skb: *mut __sk_buff) -> u32 {
     1
 }
 
-/// Makes the verdict `TC_ACT_REDIRECT` drop the packet: no device has the index 0.
+/// Makes the verdict `Action::REDIRECTED` drop the packet: no device has the index 0.
 #[inline(always)]
 fn discard(reason: DropReason) {
     count_drop(reason as u32);

@@ -9,9 +9,11 @@ use crate::packet::frame::{
 };
 use crate::packet::parse::{self, Family, PROTOCOL_UDP, Packet, Words};
 use crate::policy::cleartext;
+use crate::scratch::Seen;
+use crate::verdict::Action;
 
 /// Contents of the outer headers.
-pub(super) struct Outer {
+pub struct Outer {
     pub(super) family: Family,
     pub(super) source: Words,
     pub(super) congested: bool,
@@ -19,16 +21,28 @@ pub(super) struct Outer {
     pub(super) payload_bytes: u32,
 }
 
-/// Kind of a frame from the underlay.
-pub(super) enum Kind {
+/// Kind of a frame from the underlay. No [`Action`] has these numbers, so that a stage can return either.
+#[repr(u32)]
+pub enum Kind {
     /// For our end of the tunnel.
-    Tunnel,
+    Tunnel = 1 << 16,
     /// For a pod address of ours, not in a tunnel.
     Direct,
     /// For the host's address, not in a tunnel. Netfilter may have [translated](is_translated) it to any other.
     Host,
     /// The host's own business.
     Other,
+    /// No stage examines it.
+    Skipped,
+}
+
+/// The result of a stage that classifies, for [`super::ingress::dispatch`].
+#[inline(always)]
+pub const fn class(outcome: Result<Kind, DropReason>) -> u32 {
+    match outcome {
+        Ok(kind) => kind as u32,
+        Err(reason) => Action::refuse(reason).number(),
+    }
 }
 
 /// See [`TRANSLATED_MARK_BIT`].
@@ -37,13 +51,13 @@ pub(super) fn is_translated(frame: Frame) -> bool {
     frame.mark() & TRANSLATED_MARK_BIT != 0
 }
 
+/// Classifies a frame with an Ethernet header from the underlay or from a WireGuard device.
+///
+/// # Errors
+/// `Malformed`, `ExtensionHeaders`, `TunnelMalformed`.
 #[inline(always)]
-pub(super) fn kind(
-    frame: Frame,
-    config: &NodeConfig,
-    outer: &mut Outer,
-    packet: &mut Packet,
-) -> Result<Kind, DropReason> {
+pub fn kind(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Kind, DropReason> {
+    let (outer, packet) = (&mut seen.outer, &mut seen.packet);
     frame.make_linear(ETHERNET_BYTES + IPV6_BYTES + UDP_BYTES);
     let Some(ethertype) = frame.at::<u16>(12) else {
         return Ok(Kind::Other);

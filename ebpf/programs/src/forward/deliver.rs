@@ -1,8 +1,8 @@
 //! The last step of a packet: into a pod, to the host's stack, or to another node.
 
 use aya_ebpf::bindings::{
-    BPF_F_INGRESS, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_OUTPUT,
-    bpf_redir_neigh,
+    __sk_buff, BPF_F_INGRESS, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
+    BPF_FIB_LOOKUP_OUTPUT, bpf_redir_neigh,
 };
 use aya_ebpf::helpers::generated::{
     bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type,
@@ -22,6 +22,7 @@ use crate::packet::mss;
 use crate::packet::parse::{Family, PROTOCOL_UDP, Packet, Words};
 use crate::packet::transport::TCP_LENGTH_OFFSET;
 use crate::policy::Admitted;
+use crate::scratch::{Seen, stage};
 use crate::verdict::{Action, count_sent, count_wire, is_guarded};
 
 /// `PACKET_HOST`.
@@ -139,30 +140,30 @@ pub fn redirect_to_host(
     Ok(())
 }
 
-/// Result of [`to_node`].
-pub enum ToNode {
-    /// It was sent.
-    Sent(Action),
-    /// It is larger than the path takes.
-    TooBig {
-        /// Largest packet that the path takes.
-        mtu_bytes: u32,
-    },
-}
-
 /// Towards the node at `node_index`, through the tunnel or routed directly; `tunnelled`: through the tunnel in any case.
 ///
-/// # Errors
-/// `NodeWithdrawn`, `AwaitingKey`, `NoUnderlayFamily`, `NoRoute`, `EncapsulationFailed`, `Malformed`.
+/// Refuses with `TooBig` and sets [`Seen::path_mtu_bytes`], or with `NodeWithdrawn`, `AwaitingKey`, `NoUnderlayFamily`,
+/// `NoRoute`, `EncapsulationFailed` or `Malformed`.
 #[inline(always)]
-pub fn to_node(
+pub fn to_node(frame: Frame, node_index: u32, tunnelled: bool) -> Action {
+    Action::of_stage(forward_to_node(frame.skb, node_index, tunnelled.into()))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn forward_to_node(skb: *mut __sk_buff, node_index: u32, tunnelled: u32) -> u32 {
+    stage(|config, seen| check_and_send(Frame { skb }, config, seen, node_index, tunnelled != 0))
+}
+
+#[inline(always)]
+fn check_and_send(
     frame: Frame,
     config: &NodeConfig,
-    packet: &Packet,
+    seen: &mut Seen,
     node_index: u32,
-    identity: u32,
     tunnelled: bool,
-) -> Result<ToNode, DropReason> {
+) -> Result<Action, DropReason> {
+    let packet = &seen.packet;
     let node = NODES.get(node_index).ok_or(DropReason::NodeWithdrawn)?;
     if node.flags & NODE_PRESENT == 0 {
         return Err(DropReason::NodeWithdrawn);
@@ -180,13 +181,14 @@ pub fn to_node(
         mtu_bytes = mtu_bytes.saturating_sub((outer_bytes + TUNNEL_BYTES) as u32);
     }
     if exceeds(frame, packet, mtu_bytes) && frame.mark() & MARK_MASK != PROBE_MARK {
-        return Ok(ToNode::TooBig { mtu_bytes });
+        seen.path_mtu_bytes = mtu_bytes;
+        return Err(DropReason::TooBig);
     }
     if node.flags & NODE_NARROW != 0 || tunnelled {
         mss::clamp_inside(frame, packet, mtu_bytes);
     }
     mapped::leave(frame, config, node)?;
-    let sent = send(frame, config, packet, node, identity, tunnelled)?;
+    let sent = send(frame, config, packet, node, seen.identity, tunnelled)?;
     if is_guarded(config) {
         count_sent(
             node_index,
@@ -194,7 +196,7 @@ pub fn to_node(
             packet.length_bytes,
         );
     }
-    Ok(ToNode::Sent(sent))
+    Ok(sent)
 }
 
 /// Nothing goes to a node whose key is awaited.

@@ -1,5 +1,6 @@
 //! Packets from other machines, in clear or out of WireGuard: checked before anything in them is believed.
 
+use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_DIRECT, CONFIG_WORLD, DropReason, ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit, NODE_CLEAR_REFUSED, NODE_DIRECT,
@@ -8,7 +9,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::egress;
-use crate::forward::classify::{Kind, Outer, is_translated, kind};
+use crate::forward::classify::{Kind, is_translated};
 use crate::forward::deliver::{check_key, route_outer, send, to_endpoint, to_host};
 use crate::forward::fib;
 use crate::forward::route::{endpoint, in_pod_cidr, ipcache};
@@ -26,7 +27,8 @@ use crate::packet::parse::{self, Family, Packet, Words};
 use crate::policy::cleartext;
 use crate::policy::mesh;
 use crate::policy::{may_enter, may_enter_machine};
-use crate::verdict::{Action, Seen, count_wire, is_guarded};
+use crate::scratch::{Seen, stage};
+use crate::verdict::{Action, count_wire, is_guarded};
 
 /// Longest IP header of the outside without options, UDP and all inside up to the inner IP header.
 const TUNNEL_FRAME_BYTES: usize = ETHERNET_BYTES + IPV6_BYTES + TUNNEL_BYTES + IPV6_BYTES;
@@ -34,7 +36,7 @@ const TUNNEL_FRAME_BYTES: usize = ETHERNET_BYTES + IPV6_BYTES + TUNNEL_BYTES + I
 /// Offset of the type in an Ethernet header.
 const ETHERTYPE_OFFSET: u32 = 12;
 
-/// How packets came to this machine. A constant at every entry point, so that each program holds its own half only.
+/// How packets came to this machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Wire {
     /// As anybody on the way could read and write them.
@@ -44,6 +46,16 @@ pub enum Wire {
 }
 
 impl Wire {
+    /// From the argument of a stage.
+    #[inline(always)]
+    const fn of(number: u32) -> Self {
+        if number == Self::Clear as u32 {
+            Self::Clear
+        } else {
+            Self::Encrypted
+        }
+    }
+
     /// Counts a packet from another node that was taken.
     #[inline(always)]
     fn count(self, bytes: u32) {
@@ -66,49 +78,58 @@ impl Wire {
     }
 }
 
-/// Handles a frame with an Ethernet header from the underlay or from a WireGuard device.
-///
-/// # Errors
-/// Why it is dropped.
+/// Enters the stage for a frame of that [class](super::classify::class). Entry points do nothing but call stages, so
+/// that each stage has nearly the whole stack.
 #[inline(always)]
-pub fn handle(
-    frame: Frame,
-    config: &NodeConfig,
-    wire: Wire,
-    seen: &mut Seen,
-) -> Result<Action, DropReason> {
-    let mut outer = Outer {
-        family: Family::V4,
-        source: Words::ZERO,
-        congested: false,
-        payload_bytes: 0,
-    };
-    seen.hold(config);
-    let decided = match kind(frame, config, &mut outer, &mut seen.packet)? {
-        Kind::Tunnel => tunnel(frame, config, wire, &outer, seen)?,
-        Kind::Host => Action::PASS,
-        Kind::Direct => return direct(frame, config, wire, seen),
-        Kind::Other => match wire {
-            Wire::Clear => return Ok(Action::PASS),
-            Wire::Encrypted => return to_other_address(frame, config, seen),
+pub fn dispatch(frame: Frame, wire: Wire, class: u32) -> Action {
+    const TUNNEL: u32 = Kind::Tunnel as u32;
+    const DIRECT: u32 = Kind::Direct as u32;
+    const HOST: u32 = Kind::Host as u32;
+    const OTHER: u32 = Kind::Other as u32;
+    const SKIPPED: u32 = Kind::Skipped as u32;
+    let skb = frame.skb;
+    match class {
+        TUNNEL => match Action::of_stage(ingress_tunnel(skb, wire as u32)) {
+            Action::PASS => to_stack(frame, wire),
+            action => action,
         },
-    };
-    if decided != Action::PASS {
-        return Ok(decided);
+        DIRECT => Action::of_stage(ingress_direct(skb, wire as u32)),
+        HOST => to_stack(frame, wire),
+        OTHER if wire == Wire::Encrypted => Action::of_stage(ingress_other(skb)),
+        OTHER | SKIPPED => Action::PASS,
+        refusal => Action::of_stage(refusal),
     }
-    // In one place only, because the verifier walks each copy.
-    to_stack(frame, config, wire, &outer, seen)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ingress_tunnel(skb: *mut __sk_buff, wire: u32) -> u32 {
+    stage(|config, seen| tunnel(Frame { skb }, config, Wire::of(wire), seen))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ingress_direct(skb: *mut __sk_buff, wire: u32) -> u32 {
+    stage(|config, seen| direct(Frame { skb }, config, Wire::of(wire), seen))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ingress_host(skb: *mut __sk_buff) -> u32 {
+    stage(|config, seen| to_stack_in_clear(Frame { skb }, config, seen))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ingress_other(skb: *mut __sk_buff) -> u32 {
+    stage(|_, seen| to_other_address(Frame { skb }, seen))
 }
 
 /// Handles a packet out of WireGuard for an address that is neither a pod's nor the tunnel's end. The host's routes
 /// tell whether it is another address of the host. Packets that the host would hand on are refused, or a peer could use
 /// it as a router.
 #[inline(always)]
-fn to_other_address(
-    frame: Frame,
-    config: &NodeConfig,
-    seen: &mut Seen,
-) -> Result<Action, DropReason> {
+fn to_other_address(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
     let mut ethertype = 0_u16;
     frame.load(ETHERTYPE_OFFSET, &mut ethertype)?;
     let packet = &mut seen.packet;
@@ -124,7 +145,6 @@ fn to_other_address(
         packet.source = Words([ends[0], ends[1], ends[2], ends[3]]);
         packet.destination = Words([ends[4], ends[5], ends[6], ends[7]]);
     }
-    seen.hold(config);
     if fib::would_forward(frame, &seen.packet) {
         return Err(DropReason::NotForHere);
     }
@@ -132,23 +152,32 @@ fn to_other_address(
     Ok(Action::PASS)
 }
 
-/// A packet for the host itself. Only where something is encrypted, or pods are routed, its sender is looked at.
+/// A packet for the host itself.
 #[inline(always)]
-fn to_stack(
+fn to_stack(frame: Frame, wire: Wire) -> Action {
+    if wire == Wire::Clear {
+        return Action::of_stage(ingress_host(frame.skb));
+    }
+    cleartext::count_opened(frame);
+    Action::PASS
+}
+
+/// Whether [`to_stack_in_clear`] has anything to do. The sender matters only where something is encrypted, or pods are routed.
+#[inline(always)]
+pub fn examines_host_traffic(frame: Frame, config: &NodeConfig) -> bool {
+    is_guarded(config) || is_translated(frame) || config.flags & CONFIG_DIRECT != 0
+}
+
+#[inline(always)]
+fn to_stack_in_clear(
     frame: Frame,
     config: &NodeConfig,
-    wire: Wire,
-    outer: &Outer,
     seen: &mut Seen,
 ) -> Result<Action, DropReason> {
-    if wire == Wire::Encrypted {
-        cleartext::count_opened(frame);
-        return Ok(Action::PASS);
-    }
+    let outer = &seen.outer;
     if is_guarded(config) {
         seen.packet.family = outer.family;
         seen.packet.source = outer.source;
-        seen.hold(config);
         cleartext::received(frame, config, outer.family, seen)?;
     }
     if is_translated(frame) {
@@ -168,48 +197,17 @@ fn to_stack(
     Ok(Action::PASS)
 }
 
-/// Handles a packet for the tunnel's port. [`Action::PASS`] means that it is not of the mesh.
+/// Checks a packet for the tunnel's port, and delivers what is inside. [`Action::PASS`] means that it is not of the mesh.
 #[inline(always)]
 fn tunnel(
     frame: Frame,
     config: &NodeConfig,
     wire: Wire,
-    outer: &Outer,
     seen: &mut Seen,
 ) -> Result<Action, DropReason> {
     frame.make_linear(TUNNEL_FRAME_BYTES);
-    match outer.family {
-        Family::V4 => inside(
-            frame,
-            config,
-            wire,
-            outer,
-            seen,
-            ETHERNET_BYTES + IPV4_BYTES,
-        ),
-        Family::V6 => inside(
-            frame,
-            config,
-            wire,
-            outer,
-            seen,
-            ETHERNET_BYTES + IPV6_BYTES,
-        ),
-    }
-}
-
-/// Checks, then delivers what is inside. `udp_offset` is a constant at every call.
-#[inline(always)]
-fn inside(
-    frame: Frame,
-    config: &NodeConfig,
-    wire: Wire,
-    outer: &Outer,
-    seen: &mut Seen,
-    udp_offset: usize,
-) -> Result<Action, DropReason> {
     let Some(node_index) = NODE_ADDRESSES
-        .get_ptr(outer.source.as_key())
+        .get_ptr(seen.outer.source.as_key())
         // SAFETY: one number, read at once.
         .map(|value| unsafe { (*value).node_index })
     else {
@@ -223,26 +221,14 @@ fn inside(
     let node = NODES
         .get(node_index)
         .ok_or(DropReason::TunnelFromUnknownNode)?;
-    let header = frame
-        .at::<[u32; 4]>(udp_offset)
-        .ok_or(DropReason::TunnelMalformed)?;
-    // SAFETY: `at` has checked the bounds.
-    let [_, length, flags, vni] = unsafe { *header };
-    let vni = vni.swap_bytes();
-    if !is_identity(config, vni >> 8) {
-        return Ok(Action::PASS);
-    }
-    wire.check(node)?;
-    let length = length.swap_bytes() >> 16;
-    if flags != VXLAN_FLAGS
-        || vni & 0xff != 0
-        || !is_whole(frame, udp_offset, length, outer.payload_bytes)
-    {
-        return Err(DropReason::TunnelMalformed);
-    }
-    seen.identity = vni >> 8;
-    if !inner_packet(frame, udp_offset + TUNNEL_BYTES, &mut seen.packet)? {
-        return Ok(Action::IGNORE);
+    let opened = match seen.outer.family {
+        Family::V4 => open(frame, config, wire, node, seen, ETHERNET_BYTES + IPV4_BYTES),
+        Family::V6 => open(frame, config, wire, node, seen, ETHERNET_BYTES + IPV6_BYTES),
+    };
+    match opened? {
+        Opened::Foreign => return Ok(Action::PASS),
+        Opened::Arp => return Ok(Action::IGNORE),
+        Opened::Ip => {}
     }
     // A VXLAN device of the kernel floods the link-scoped packets of its own link.
     if parse::is_link_scoped(&seen.packet) {
@@ -250,13 +236,12 @@ fn inside(
     }
     mapped::find_real(config, node, &mut seen.packet.destination);
     seen.read_ports(config, frame);
-    seen.hold(config);
     let packet = &seen.packet;
     // Our ends mark only what can be marked inside too.
-    if outer.congested && packet.tos & ECN_MASK == 0 {
+    if seen.outer.congested && packet.tos & ECN_MASK == 0 {
         return Err(DropReason::TunnelMalformed);
     }
-    if !identity_allowed(config, node, vni >> 8) {
+    if !identity_allowed(config, node, seen.identity) {
         return Err(DropReason::TunnelForgedIdentity);
     }
     match ipcache(&packet.source) {
@@ -265,7 +250,58 @@ fn inside(
         Some(_) | None => return Err(DropReason::TunnelForgedSource),
     }
     wire.count(packet.length_bytes);
-    deliver(frame, config, outer, seen, node, udp_offset + TUNNEL_BYTES)
+    deliver(frame, config, seen, node, node_index)
+}
+
+/// Contents of a packet for the tunnel's port.
+enum Opened {
+    /// It is of another overlay.
+    Foreign,
+    /// Flooding devices send it, and nobody here asks for it.
+    Arp,
+    Ip,
+}
+
+/// Checks the tunnel's headers, and parses the inner packet. `udp_offset` is a constant at every call.
+#[inline(always)]
+fn open(
+    frame: Frame,
+    config: &NodeConfig,
+    wire: Wire,
+    node: &NodeValue,
+    seen: &mut Seen,
+    udp_offset: usize,
+) -> Result<Opened, DropReason> {
+    let header = frame
+        .at::<[u32; 4]>(udp_offset)
+        .ok_or(DropReason::TunnelMalformed)?;
+    // SAFETY: `at` has checked the bounds.
+    let [_, length, flags, vni] = unsafe { *header };
+    let vni = vni.swap_bytes();
+    if !is_identity(config, vni >> 8) {
+        return Ok(Opened::Foreign);
+    }
+    wire.check(node)?;
+    let length = length.swap_bytes() >> 16;
+    if flags != VXLAN_FLAGS
+        || vni & 0xff != 0
+        || !is_whole(frame, udp_offset, length, seen.outer.payload_bytes)
+    {
+        return Err(DropReason::TunnelMalformed);
+    }
+    let offset = udp_offset + TUNNEL_BYTES;
+    let ethertype = frame
+        .at::<u16>(offset - 2)
+        .ok_or(DropReason::TunnelMalformed)?;
+    // SAFETY: `at` has checked the bounds.
+    match unsafe { *ethertype } {
+        ETHERTYPE_IPV4 => parse::ipv4(frame, offset, &mut seen.packet)?,
+        ETHERTYPE_IPV6 => parse::ipv6(frame, offset, &mut seen.packet)?,
+        ETHERTYPE_ARP => return Ok(Opened::Arp),
+        _ => return Err(DropReason::UnknownEthertype),
+    }
+    seen.identity = vni >> 8;
+    Ok(Opened::Ip)
 }
 
 /// True if a tunnel packet with that number in the place of its sender's identity can be of the mesh. Nobody sends as
@@ -289,21 +325,6 @@ fn is_whole(frame: Frame, offset: usize, length: u32, payload_bytes: u32) -> boo
             && payload_bytes <= frame.len().wrapping_sub(offset as u32))
 }
 
-/// Parses the inner IP packet at `offset`; false if it is ARP, which flooding devices send and nobody here asks for.
-#[inline(always)]
-fn inner_packet(frame: Frame, offset: usize, packet: &mut Packet) -> Result<bool, DropReason> {
-    let ethertype = frame
-        .at::<u16>(offset - 2)
-        .ok_or(DropReason::TunnelMalformed)?;
-    // SAFETY: `at` has checked the bounds.
-    match unsafe { *ethertype } {
-        ETHERTYPE_IPV4 => parse::ipv4(frame, offset, packet).map(|()| true),
-        ETHERTYPE_IPV6 => parse::ipv6(frame, offset, packet).map(|()| true),
-        ETHERTYPE_ARP => Ok(false),
-        _ => Err(DropReason::UnknownEthertype),
-    }
-}
-
 /// True if a node may send with that identity, which [is one](is_identity): one of its cluster, or a reserved one.
 #[inline(always)]
 fn identity_allowed(config: &NodeConfig, node: &NodeValue, identity: u32) -> bool {
@@ -320,12 +341,11 @@ fn identity_allowed(config: &NodeConfig, node: &NodeValue, identity: u32) -> boo
 fn deliver(
     frame: Frame,
     config: &NodeConfig,
-    outer: &Outer,
     seen: &mut Seen,
     node: &NodeValue,
-    inner_offset: usize,
+    node_index: u32,
 ) -> Result<Action, DropReason> {
-    let packet = &seen.packet;
+    let (packet, outer) = (&seen.packet, &seen.outer);
     let family = packet.family;
     let found = endpoint(&packet.destination);
     let has_pod_address = in_pod_cidr(config, family, &packet.destination);
@@ -350,10 +370,7 @@ fn deliver(
             mapped::arrive(frame, config, node)?;
             to_endpoint(frame, endpoint, family, TrafficPath::TunnelIn, admitted)
         }
-        None if has_pod_address => {
-            mapped::forget_real(config, node, &mut seen.packet.destination);
-            answer_through_tunnel(frame, config, outer, &seen.packet, node, inner_offset)
-        }
+        None if has_pod_address => answer_through_tunnel(frame, config, seen, node, node_index),
         None => Err(DropReason::TunnelNotHere),
     }
 }
@@ -377,7 +394,6 @@ fn direct(
     seen: &mut Seen,
 ) -> Result<Action, DropReason> {
     seen.read_ports(config, frame);
-    seen.hold(config);
     let Some(source) = ipcache(&seen.packet.source) else {
         return match wire {
             Wire::Clear => from_world(config, seen),
@@ -391,7 +407,6 @@ fn direct(
     } else {
         source.identity
     };
-    seen.hold(config);
     let packet = &seen.packet;
     if source.node_index == NODE_INDEX_LOCAL {
         return Err(DropReason::DirectForgedSource);
@@ -414,7 +429,7 @@ fn direct(
             let admitted = may_enter(frame, config, endpoint, seen, false)?;
             to_endpoint(frame, endpoint, family, TrafficPath::DirectIn, admitted)
         }
-        None => answer_directly(frame, config, packet, node),
+        None => Ok(answer_directly(frame, source.node_index)),
     }
 }
 
@@ -445,16 +460,28 @@ fn from_world(config: &NodeConfig, seen: &mut Seen) -> Result<Action, DropReason
 
 /// Refuses a packet for a pod that is gone; the answer goes back as it came.
 #[inline(always)]
-fn answer_directly(
-    frame: Frame,
-    config: &NodeConfig,
-    packet: &Packet,
-    node: &NodeValue,
-) -> Result<Action, DropReason> {
-    let mut reply = Packet::EMPTY;
-    answer::make(frame, packet, ETHERNET_BYTES, Why::UNKNOWN_POD, &mut reply)?;
-    send(frame, config, &reply, node, IDENTITY_REMOTE_NODE, false)?;
-    Ok(Action::answer(DropReason::UnknownPod))
+fn answer_directly(frame: Frame, node_index: u32) -> Action {
+    match answer::make(frame, ETHERNET_BYTES, Why::UNKNOWN_POD) {
+        Action::PASS => Action::of_stage(send_answer(frame.skb, node_index)),
+        refused => refused,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn send_answer(skb: *mut __sk_buff, node_index: u32) -> u32 {
+    stage(|config, seen| {
+        let node = NODES.get(node_index).ok_or(DropReason::NodeWithdrawn)?;
+        send(
+            Frame { skb },
+            config,
+            &seen.reply,
+            node,
+            IDENTITY_REMOTE_NODE,
+            false,
+        )?;
+        Ok(Action::answer(DropReason::UnknownPod))
+    })
 }
 
 /// As [`answer_directly`], in the tunnel packet itself. An unpacked packet cannot always be packed again, because the
@@ -463,27 +490,50 @@ fn answer_directly(
 fn answer_through_tunnel(
     frame: Frame,
     config: &NodeConfig,
-    outer: &Outer,
-    packet: &Packet,
+    seen: &mut Seen,
     node: &NodeValue,
-    inner_offset: usize,
+    node_index: u32,
 ) -> Result<Action, DropReason> {
     check_key(node)?;
     if node.egress_ifindex == 0 {
         return Err(DropReason::NoRoute);
     }
+    let outer_bytes = match seen.outer.family {
+        Family::V4 => IPV4_BYTES,
+        Family::V6 => IPV6_BYTES,
+    };
     let port = source_port(frame);
-    let mut reply = Packet::EMPTY;
-    answer::make(frame, packet, inner_offset, Why::UNKNOWN_POD, &mut reply)?;
-    write_outer(
+    // The answer comes from the mapped address, and the flow record names the real one.
+    let real = seen.packet.destination.0[3];
+    mapped::forget_real(config, node, &mut seen.packet.destination);
+    let made = answer::make(
         frame,
-        config,
-        &reply,
-        node,
-        &outer.source,
-        IDENTITY_REMOTE_NODE,
-        port,
-    )?;
-    route_outer(node);
-    Ok(Action::answer(DropReason::UnknownPod))
+        ETHERNET_BYTES + outer_bytes + TUNNEL_BYTES,
+        Why::UNKNOWN_POD,
+    );
+    seen.packet.destination.0[3] = real;
+    if made != Action::PASS {
+        return Ok(made);
+    }
+    Ok(Action::of_stage(tunnel_answer(frame.skb, node_index, port)))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tunnel_answer(skb: *mut __sk_buff, node_index: u32, source_port: u32) -> u32 {
+    stage(|config, seen| {
+        let node = NODES.get(node_index).ok_or(DropReason::NodeWithdrawn)?;
+        let (reply, to) = (&seen.reply, &seen.outer.source);
+        write_outer(
+            Frame { skb },
+            config,
+            reply,
+            node,
+            to,
+            IDENTITY_REMOTE_NODE,
+            source_port,
+        )?;
+        route_outer(node);
+        Ok(Action::answer(DropReason::UnknownPod))
+    })
 }

@@ -8,21 +8,20 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::egress::{self, Entry, gateway};
-use crate::forward::deliver::{ToNode, to_endpoint, to_node};
+use crate::forward::deliver::{to_endpoint, to_node};
 use crate::maps::{ENDPOINTS, IPCACHE, IpcacheData};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Family, Words, in_network};
 use crate::policy::mesh;
 use crate::policy::{is_own_host, may_enter};
-use crate::verdict::{Action, Seen};
+use crate::scratch::Seen;
+use crate::verdict::Action;
 
 /// The decision where a packet goes. Its details stand in [`Seen`], not here. The compiler would copy the contents of
 /// an enum also where there are none, and the verifier refuses that.
 pub enum Next {
-    /// It was sent on: [`Seen::sent`].
+    /// It was sent on or refused: [`Seen::action`].
     Done,
-    /// It is dropped: [`Seen::refused`].
-    Refused,
     /// An address of the host.
     Host,
     /// In this node's pod CIDR, but no pod has it.
@@ -159,7 +158,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
         if let Err(reason) = mesh::refuse_destination(config, &packet.destination) {
             return done(seen, Err(reason));
         }
-        let way = entry.way(frame, packet);
+        let way = entry.way(frame);
         if way == EGRESS_FROM_OUTSIDE {
             return Next::Elsewhere;
         }
@@ -173,30 +172,18 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
         }
         (node_index, to_gateway, tunnelled) = (way, true, true);
     }
-    match to_node(frame, config, packet, node_index, seen.identity, tunnelled) {
-        Ok(ToNode::Sent(action)) => done(seen, Ok(action)),
-        Ok(ToNode::TooBig { mtu_bytes }) => {
-            seen.path_mtu_bytes = mtu_bytes;
-            if to_gateway {
-                Next::TooBigForGateway
-            } else {
-                Next::TooBig
-            }
-        }
-        Err(reason) => done(seen, Err(reason)),
+    seen.action = to_node(frame, node_index, tunnelled);
+    if seen.action != Action::refuse(DropReason::TooBig) {
+        Next::Done
+    } else if to_gateway {
+        Next::TooBigForGateway
+    } else {
+        Next::TooBig
     }
 }
 
 #[inline(always)]
 fn done(seen: &mut Seen, outcome: Result<Action, DropReason>) -> Next {
-    match outcome {
-        Ok(action) => {
-            seen.sent = action;
-            Next::Done
-        }
-        Err(reason) => {
-            seen.refused = reason;
-            Next::Refused
-        }
-    }
+    seen.action = Action::of(outcome);
+    Next::Done
 }

@@ -13,26 +13,27 @@ use crate::lb::host_snat::is_clients;
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
-use crate::packet::parse::{self, Packet};
+use crate::packet::parse;
 use crate::policy::machine_may_send;
-use crate::verdict::{Action, Seen, conclude, config};
+use crate::scratch::Seen;
+use crate::verdict::{Action, conclude, config};
 
 /// Entry point.
 #[classifier]
 pub fn from_host(context: TcContext) -> i32 {
-    let mut seen = Seen::EMPTY;
     let frame = Frame::of(&context);
-    let outcome = handle(frame, &mut seen);
+    let outcome = handle(frame);
     let hook = if frame.mark() & MARK_MASK == PROBE_MARK {
         HOOK_FROM_PROBE
     } else {
         HOOK_FROM_HOST
     };
-    conclude(hook, &seen, outcome)
+    conclude(hook, Action::of(outcome))
 }
 
 #[inline(always)]
-fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+fn handle(frame: Frame) -> Result<Action, DropReason> {
+    let seen = Seen::begin()?;
     let config = config()?;
     if own_device::read(frame, &mut seen.packet)? == Inside::Arp {
         return Ok(Action::PASS);
@@ -64,8 +65,7 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
         Sender::HandedOn
     };
     match forward(frame, config, seen, sender) {
-        Next::Refused => Err(seen.refused),
-        Next::Done => Ok(seen.sent),
+        Next::Done => Ok(seen.action),
         Next::Host | Next::Outside => to_host(frame, config, seen.packet.family),
         // For a service whose backend is this host or outside the mesh.
         Next::Elsewhere if is_clients(config, &seen.packet) => {
@@ -75,14 +75,10 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
         Next::Elsewhere => Err(DropReason::NoRoute),
         Next::TooBig | Next::TooBigForGateway => Err(DropReason::TooBig),
         Next::UnknownPod => {
-            let mut reply = Packet::EMPTY;
-            answer::make(
-                frame,
-                &seen.packet,
-                ETHERNET_BYTES,
-                Why::UNKNOWN_POD,
-                &mut reply,
-            )?;
+            let made = answer::make(frame, ETHERNET_BYTES, Why::UNKNOWN_POD);
+            if made != Action::PASS {
+                return Ok(made);
+            }
             redirect_to_host(frame, config, seen.packet.family)?;
             Ok(Action::answer(DropReason::UnknownPod))
         }

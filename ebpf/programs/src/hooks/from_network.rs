@@ -1,52 +1,67 @@
 //! Hook: ingress of underlay devices. It reads Ethernet frames only, so the agent refuses an underlay device without a link header.
 
-use aya_ebpf::bindings::{TC_ACT_REDIRECT, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_NETWORK};
 
 use crate::egress::snat;
+use crate::forward::classify::{Kind, class, kind};
 use crate::forward::ingress::{self, Wire};
 use crate::lb;
 use crate::packet::frame::{ETHERTYPE_SERVICE_VLAN, ETHERTYPE_VLAN, Frame};
-use crate::verdict::{Action, Seen, conclude_held, config};
+use crate::scratch::Seen;
+use crate::verdict::{Action, conclude, config};
 
 /// Entry point.
 #[classifier]
 #[inline(always)]
 pub fn from_network(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    let mut seen = Seen::EMPTY;
-    let outcome = handle(frame, &mut seen);
-    match conclude_held(HOOK_FROM_NETWORK, &seen, outcome) {
-        // The host's, unless it answers a pod or is for a service.
-        TC_ACT_UNSPEC => match snat::reply::come_back(frame) {
-            TC_ACT_UNSPEC => lb::from_outside(frame),
-            verdict => verdict,
-        },
-        TC_ACT_REDIRECT => {
-            // `from_pods` would do the same, after a queue.
-            snat::leave(frame);
-            TC_ACT_REDIRECT
-        }
-        verdict => verdict,
+    let mut action = ingress::dispatch(frame, Wire::Clear, classify_network(frame.skb));
+    if action == Action::PASS {
+        action = external(frame);
+    } else if action.is_sent() {
+        // Egress SNAT replaces the redirect to `cm_host`, where `from_pods` would do the same after a queue.
+        snat::leave(frame);
+    }
+    conclude(HOOK_FROM_NETWORK, action)
+}
+
+/// A packet that is not of the mesh is the host's, unless it is an egress reply or is for a service.
+#[inline(always)]
+fn external(frame: Frame) -> Action {
+    match snat::reply::come_back(frame) {
+        Action::PASS => lb::from_outside(frame),
+        action => action,
     }
 }
 
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn classify_network(skb: *mut __sk_buff) -> u32 {
+    class(classify(Frame { skb }))
+}
+
 #[inline(always)]
-fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+fn classify(frame: Frame) -> Result<Kind, DropReason> {
+    let seen = Seen::begin()?;
     // A frame of a VLAN belongs to a VLAN device, where a program of its own looks at it. One whose tag holds but a
     // priority is the host's, as if it had none.
     if frame.has_vlan_tag() && frame.vlan_id() != 0 {
-        return Ok(Action::PASS);
+        return Ok(Kind::Skipped);
     }
     let Ok(config) = config() else {
         // The host must be reachable before its agent has started.
-        return Ok(Action::PASS);
+        return Ok(Kind::Skipped);
     };
     // The kernel takes off a second tag too, but only after this: what is behind it cannot be judged here.
     if frame.has_vlan_tag() && matches!(frame.protocol(), ETHERTYPE_VLAN | ETHERTYPE_SERVICE_VLAN) {
         return Err(DropReason::VlanTagged);
     }
-    ingress::handle(frame, config, Wire::Clear, seen)
+    Ok(match kind(frame, config, seen)? {
+        // Spares the host's own traffic a stage.
+        Kind::Host if !ingress::examines_host_traffic(frame, config) => Kind::Skipped,
+        found => found,
+    })
 }

@@ -14,18 +14,19 @@ use crate::packet::parse::{self, Family, Packet, Words};
 use crate::policy::cleartext::is_node;
 use crate::policy::may_leave;
 use crate::policy::mesh;
-use crate::verdict::{Action, Seen, conclude, config};
+use crate::scratch::Seen;
+use crate::verdict::{Action, conclude, config};
 
 /// Entry point.
 #[classifier]
 pub fn from_pod(context: TcContext) -> i32 {
-    let mut seen = Seen::EMPTY;
-    let outcome = handle(Frame::of(&context), &mut seen);
-    conclude(HOOK_FROM_POD, &seen, outcome)
+    let outcome = handle(Frame::of(&context));
+    conclude(HOOK_FROM_POD, Action::of(outcome))
 }
 
 #[inline(always)]
-fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+fn handle(frame: Frame) -> Result<Action, DropReason> {
+    let seen = Seen::begin()?;
     let config = config()?;
     if own_device::read(frame, &mut seen.packet)? == Inside::Arp {
         return Ok(Action::PASS);
@@ -45,8 +46,7 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
     }
     may_leave(frame, config, seen)?;
     let (why, reason) = match forward(frame, config, seen, Sender::Pod) {
-        Next::Refused => return Err(seen.refused),
-        Next::Done => return Ok(seen.sent),
+        Next::Done => return Ok(seen.action),
         // The kernel routes to the world.
         Next::Elsewhere => {
             mesh::refuse_destination(config, &seen.packet.destination)?;
@@ -63,8 +63,9 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
         }
         Next::UnknownPod => (Why::UNKNOWN_POD, DropReason::UnknownPod),
     };
-    let mut reply = Packet::EMPTY;
-    answer::make(frame, &seen.packet, ETHERNET_BYTES, why, &mut reply).map_err(|_| reason)?;
+    if answer::make(frame, ETHERNET_BYTES, why) != Action::PASS {
+        return Err(reason);
+    }
     back_to_pod(frame, seen.packet.family)?;
     Ok(Action::answer(reason))
 }

@@ -2,20 +2,20 @@
 //! The program sees pods' answers to balanced clients, and their packets to services that the socket balancer has not
 //! translated. On an egress gateway it sees what is to leave.
 
-use aya_ebpf::bindings::TC_ACT_UNSPEC;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 
 use crate::egress::snat;
 use crate::lb;
 use crate::packet::frame::Frame;
+use crate::verdict::{Action, uncounted};
 
 /// Entry point.
 #[classifier]
 pub fn from_pods(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    match lb::from_pods(frame) {
-        TC_ACT_UNSPEC => snat::leave(frame),
-        verdict => verdict,
-    }
+    uncounted(match lb::from_pods(frame) {
+        Action::PASS => snat::leave(frame),
+        action => action,
+    })
 }

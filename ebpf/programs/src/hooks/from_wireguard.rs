@@ -6,27 +6,37 @@
 //! A packet that is neither for a pod nor for this end of the tunnel passes only if the host's routes would keep it on this machine
 //! (`bpf_fib_lookup`). So the holder of one node's key cannot reach the networks behind another node.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_WIREGUARD};
 
+use crate::forward::classify::{Kind, class, kind};
 use crate::forward::ingress::{self, Wire};
 use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
-use crate::verdict::{Action, Seen, conclude_held, config};
+use crate::scratch::Seen;
+use crate::verdict::{conclude, config};
 
 /// Entry point.
 #[classifier]
 #[inline(always)]
 pub fn from_wireguard(context: TcContext) -> i32 {
-    let mut seen = Seen::EMPTY;
-    let outcome = handle(Frame::of(&context), &mut seen);
-    conclude_held(HOOK_FROM_WIREGUARD, &seen, outcome)
+    let frame = Frame::of(&context);
+    let action = ingress::dispatch(frame, Wire::Encrypted, classify_wireguard(frame.skb));
+    conclude(HOOK_FROM_WIREGUARD, action)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn classify_wireguard(skb: *mut __sk_buff) -> u32 {
+    class(classify(Frame { skb }))
 }
 
 #[inline(always)]
-fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+fn classify(frame: Frame) -> Result<Kind, DropReason> {
+    let seen = Seen::begin()?;
     let Ok(config) = config() else {
-        return Ok(Action::PASS);
+        return Ok(Kind::Skipped);
     };
     let ethertype = frame.protocol();
     if ethertype != ETHERTYPE_IPV4 && ethertype != ETHERTYPE_IPV6 {
@@ -38,5 +48,5 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
     let field = frame.at::<u16>(12).ok_or(DropReason::Malformed)?;
     // SAFETY: `at` has checked the bounds.
     unsafe { *field = ethertype };
-    ingress::handle(frame, config, Wire::Encrypted, seen)
+    kind(frame, config, seen)
 }

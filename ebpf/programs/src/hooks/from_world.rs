@@ -6,9 +6,10 @@ use aya_ebpf::programs::TcContext;
 
 use crate::egress::snat::reply;
 use crate::packet::frame::Frame;
+use crate::verdict::uncounted;
 
 /// Entry point.
 #[classifier]
 pub fn from_world(context: TcContext) -> i32 {
-    reply::come_back(Frame::of(&context))
+    uncounted(reply::come_back(Frame::of(&context)))
 }

@@ -15,20 +15,20 @@ use crate::egress::snat::icmp;
 use crate::packet::frame::Frame;
 use crate::packet::parse;
 use crate::policy::cleartext;
-use crate::verdict::{Action, Seen, conclude, config};
+use crate::scratch::Seen;
+use crate::verdict::{Action, conclude, config};
 
 /// Entry point.
 #[classifier]
 pub fn to_network(context: TcContext) -> i32 {
-    let mut seen = Seen::EMPTY;
     let frame = Frame::of(&context);
     icmp::of_host(frame);
-    let outcome = handle(frame, &mut seen);
-    conclude(HOOK_TO_NETWORK, &seen, outcome)
+    let outcome = handle(frame);
+    conclude(HOOK_TO_NETWORK, Action::of(outcome))
 }
 
 #[inline(always)]
-fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
+fn handle(frame: Frame) -> Result<Action, DropReason> {
     let Ok(config) = config() else {
         return Ok(Action::PASS);
     };
@@ -36,8 +36,11 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
     if config.flags & (CONFIG_STRICT | CONFIG_ENCRYPT_NODES) == 0
         || is_wireguards(frame, config)
         || frame.has_vlan_tag()
-        || !parse::addresses(frame, &mut seen.packet)
     {
+        return Ok(Action::PASS);
+    }
+    let seen = Seen::begin()?;
+    if !parse::addresses(frame, &mut seen.packet) {
         return Ok(Action::PASS);
     }
     cleartext::leaving(frame, config, seen)

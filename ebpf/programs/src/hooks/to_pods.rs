@@ -8,7 +8,6 @@
 //! Only underlay devices have a program for incoming packets. This one checks the rest: clear text for a pod by another
 //! network card, or by an address of the host that its firewall translated.
 
-use aya_ebpf::bindings::TC_ACT_REDIRECT;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
@@ -21,23 +20,22 @@ use crate::lb::host_snat::is_clients;
 use crate::packet::frame::Frame;
 use crate::packet::parse;
 use crate::policy::cleartext;
-use crate::verdict::{Action, Seen, conclude, config};
+use crate::scratch::Seen;
+use crate::verdict::{Action, conclude, config};
 
 /// Entry point.
 #[classifier]
 pub fn to_pods(context: TcContext) -> i32 {
-    let frame = Frame::of(&context);
-    if lb::from_stack(frame) {
-        return TC_ACT_REDIRECT;
-    }
-    let mut seen = Seen::EMPTY;
-    let outcome = handle(frame, &mut seen);
-    conclude(HOOK_TO_PODS, &seen, outcome)
+    let outcome = handle(Frame::of(&context));
+    conclude(HOOK_TO_PODS, Action::of(outcome))
 }
 
 #[inline(always)]
-fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
-    // This comes first, because there may be policies even if nothing is configured yet.
+fn handle(frame: Frame) -> Result<Action, DropReason> {
+    if lb::from_stack(frame) {
+        return Ok(Action::REDIRECTED);
+    }
+    // Before the settings are read, because there may be policies even if nothing is configured yet.
     if frame.came_in_on() != 0 {
         frame.set_mark(frame.mark() | FORWARDED_MARK_BIT);
     }
@@ -47,12 +45,13 @@ fn handle(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason> {
     if config.flags & CONFIG_BALANCE != 0
         && frame.came_in_on() != 0
         && let Err(reason) = lb::to_backend(frame)
-        && parse::addresses(frame, &mut seen.packet)
+        && parse::addresses(frame, &mut Seen::begin()?.packet)
     {
         return Err(reason);
     }
     if config.flags & (CONFIG_STRICT | CONFIG_ENCRYPT_NODES) != 0
         && cleartext::came_from_outside(frame, config)
+        && let Ok(seen) = Seen::begin()
         && parse::addresses(frame, &mut seen.packet)
         // An address of this node stands for somebody outside.
         && !is_clients(config, &seen.packet)

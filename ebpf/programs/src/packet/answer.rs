@@ -8,16 +8,21 @@
 //! remote node. The node that gets it must know which node owns that pod CIDR. ICMP errors cannot use the router's
 //! address, because the host refuses packets from its own address.
 
-use aya_ebpf::bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC};
+use aya_ebpf::bindings::{
+    __sk_buff, BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
+};
 use aya_ebpf::helpers::generated::{bpf_skb_adjust_room, bpf_skb_change_tail};
 use clustermesh_ebpf_abi::DropReason;
 
 use crate::maps::QUOTED;
 use crate::packet::checksum::{self, fold, pseudo, sum};
 use crate::packet::frame::{ETHERNET_BYTES, Frame, IPV4_BYTES, IPV6_BYTES};
+use crate::packet::ip::{V6_DESTINATION, V6_SOURCE};
 use crate::packet::parse::{
     Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet,
 };
+use crate::scratch::stage;
+use crate::verdict::Action;
 
 const TTL: u32 = 64;
 const TCP_BYTES: usize = 20;
@@ -76,13 +81,34 @@ impl Why {
     }
 }
 
-/// Turns the packet, whose IP header is at `offset`, into the answer to its sender, described in `answer`. The bytes in
-/// front of it are undefined until the caller writes them.
+/// Turns the packet, whose IP header is at `offset`, into the answer to its sender, which `Seen::reply` then describes. The
+/// bytes in front of it are undefined until the caller writes them.
 ///
-/// # Errors `UnknownPod` for packets that get no answer: a RST, an ICMP error, a later fragment, one with IP options,
-/// or one that is too short to be quoted.
+/// Gives [`Action::PASS`], or a drop for packets that get no answer: a RST, an ICMP error, a later fragment, one with IP
+/// options, or one that is too short to be quoted.
 #[inline(always)]
-pub fn make(
+pub fn make(frame: Frame, offset: usize, why: Why) -> Action {
+    Action::of_stage(make_answer(frame.skb, offset as u32, why.mtu_bytes))
+}
+
+/// The offset is no constant here, so headers are read and written by helpers and not through packet pointers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn make_answer(skb: *mut __sk_buff, offset: u32, mtu_bytes: u32) -> u32 {
+    stage(|_, seen| {
+        replace(
+            Frame { skb },
+            &seen.packet,
+            offset as usize,
+            Why { mtu_bytes },
+            &mut seen.reply,
+        )?;
+        Ok(Action::PASS)
+    })
+}
+
+#[inline(always)]
+fn replace(
     frame: Frame,
     packet: &Packet,
     offset: usize,
@@ -133,8 +159,15 @@ fn resize(frame: Frame, bytes: usize) -> Result<(), DropReason> {
             return Err(DropReason::EncapsulationFailed);
         }
     }
-    frame.make_linear(bytes);
+    frame.pull(bytes as u32);
     Ok(())
+}
+
+#[inline(always)]
+fn write<T: Copy>(frame: Frame, offset: usize, words: &T) -> Result<(), DropReason> {
+    frame
+        .store(offset as u32, words)
+        .map_err(|_| DropReason::UnknownPod)
 }
 
 /// The answer's IP packet: source and destination changed over.
@@ -163,7 +196,6 @@ fn reply(packet: &Packet, offset: usize, protocol: u8, payload_bytes: usize) -> 
 fn write_ip(frame: Frame, packet: &Packet, offset: usize) -> Result<(), DropReason> {
     match packet.family {
         Family::V4 => {
-            let header = frame.at::<[u32; 5]>(offset).ok_or(DropReason::UnknownPod)?;
             let mut words = [
                 (0x4500_0000 | packet.length_bytes).to_be(),
                 0x4000_u32.to_be(),
@@ -172,34 +204,16 @@ fn write_ip(frame: Frame, packet: &Packet, offset: usize) -> Result<(), DropReas
                 packet.destination.0[3],
             ];
             words[2] |= u32::from(!fold(sum(&words))) << 16;
-            // SAFETY: `at` has checked the bounds.
-            unsafe { *header = words };
+            write(frame, offset, &words)
         }
         Family::V6 => {
-            let header = frame
-                .at::<[u32; 10]>(offset)
-                .ok_or(DropReason::UnknownPod)?;
-            let (s, d) = (packet.source.0, packet.destination.0);
             let payload_bytes = packet.length_bytes - IPV6_BYTES as u32;
             let second = (payload_bytes << 16) | (u32::from(packet.protocol) << 8) | TTL;
-            // SAFETY: `at` has checked the bounds.
-            unsafe {
-                *header = [
-                    0x6000_0000_u32.to_be(),
-                    second.to_be(),
-                    s[0],
-                    s[1],
-                    s[2],
-                    s[3],
-                    d[0],
-                    d[1],
-                    d[2],
-                    d[3],
-                ];
-            }
+            write(frame, offset, &[0x6000_0000_u32.to_be(), second.to_be()])?;
+            write(frame, offset + V6_SOURCE as usize, &packet.source)?;
+            write(frame, offset + V6_DESTINATION as usize, &packet.destination)
         }
     }
-    Ok(())
 }
 
 /// Sum of both addresses; the constant word of mapped ones is left out.
@@ -219,12 +233,11 @@ fn reset<const IP_BYTES: usize>(
     offset: usize,
     answer: &mut Packet,
 ) -> Result<(), DropReason> {
-    frame.make_linear(offset + IP_BYTES + TCP_BYTES);
-    let header = frame
-        .at::<[u32; 5]>(offset + IP_BYTES)
-        .ok_or(DropReason::UnknownPod)?;
-    // SAFETY: `at` has checked the bounds.
-    let [ports, sequence, acknowledged, control, check] = unsafe { *header };
+    let mut header = [0_u32; 5];
+    frame
+        .load((offset + IP_BYTES) as u32, &mut header)
+        .map_err(|_| DropReason::UnknownPod)?;
+    let [ports, sequence, acknowledged, control, check] = header;
     let control = control.swap_bytes();
     if control & TCP_RST != 0 {
         return Err(DropReason::UnknownPod);
@@ -264,12 +277,7 @@ fn reset<const IP_BYTES: usize>(
 
     resize(frame, offset + IP_BYTES + TCP_BYTES)?;
     write_ip(frame, answer, offset)?;
-    let header = frame
-        .at::<[u32; 5]>(offset + IP_BYTES)
-        .ok_or(DropReason::UnknownPod)?;
-    // SAFETY: `at` has checked the bounds.
-    unsafe { *header = words };
-    Ok(())
+    write(frame, offset + IP_BYTES, &words)
 }
 
 /// Memory for the quotation while the frame changes. On the stack it would take the room of the functions that a
@@ -301,14 +309,14 @@ fn write_icmp<const WORDS: usize>(
     mtu_bytes: u32,
     covered: u64,
 ) -> Result<(), DropReason> {
-    let header = frame.at::<[u32; 2]>(offset).ok_or(DropReason::UnknownPod)?;
     let (first, second) = (kind.to_be(), mtu_bytes.to_be());
     let checksum = !fold(covered + u64::from(first) + u64::from(second));
-    // SAFETY: `at` has checked the bounds.
-    unsafe { *header = [first | (u32::from(checksum) << 16), second] };
-    frame
-        .store((offset + ICMP_BYTES) as u32, quoted::<WORDS>()?)
-        .map_err(|_| DropReason::UnknownPod)
+    write(
+        frame,
+        offset,
+        &[first | (u32::from(checksum) << 16), second],
+    )?;
+    write(frame, offset + ICMP_BYTES, quoted::<WORDS>()?)
 }
 
 /// Type of an ICMP message.

@@ -143,10 +143,15 @@ impl Frame {
     #[inline(always)]
     pub fn make_linear(self, bytes: usize) {
         if self.at::<u8>(bytes - 1).is_none() {
-            let wanted = (bytes as u32).min(self.len());
-            // SAFETY: as above. A failure shows as a failed bounds check.
-            unsafe { bpf_skb_pull_data(self.skb, wanted) };
+            self.pull(bytes as u32);
         }
+    }
+
+    /// As [`Self::make_linear`], for a length that is no constant.
+    #[inline(always)]
+    pub fn pull(self, bytes: u32) {
+        // SAFETY: as above. A failure shows as a failed bounds check.
+        unsafe { bpf_skb_pull_data(self.skb, bytes.min(self.len())) };
     }
 
     /// Copies `T` out of the frame, also from its non-linear part. For rare paths.

@@ -4,7 +4,8 @@
 //! The host sends by a route of the underlay, whose packets may be larger. WireGuard would carry each of them in two
 //! packets of the underlay. The other side keeps to the size in our SYN, and lowers the size in its own.
 
-use aya_ebpf::helpers::generated::{bpf_l4_csum_replace, bpf_skb_store_bytes};
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::helpers::generated::bpf_l4_csum_replace;
 use clustermesh_ebpf_abi::{NODE_DIRECT, NodeValue};
 
 use crate::packet::encap::TUNNEL_BYTES;
@@ -46,35 +47,37 @@ pub fn clamp_inside(frame: Frame, packet: &Packet, mtu_bytes: u32) {
 
 #[inline(always)]
 fn lower(frame: Frame, packet: &Packet, transport: u32, mtu_bytes: u32) {
-    if !is_syn(frame, transport) {
-        return;
-    }
     let ip_bytes = match packet.family {
         Family::V4 => IPV4_BYTES,
         Family::V6 => IPV6_BYTES,
     };
-    let most = mtu_bytes.saturating_sub(ip_bytes as u32 + TCP_BYTES) as u16;
+    clamp_mss(
+        frame.skb,
+        transport,
+        mtu_bytes.saturating_sub(ip_bytes as u32 + TCP_BYTES),
+    );
+}
+
+/// Lowers the MSS option to `most_bytes`, if the TCP header at `transport` is a SYN; 0 = the packet stays as it is.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn clamp_mss(skb: *mut __sk_buff, transport: u32, most_bytes: u32) -> u32 {
+    let (frame, most) = (Frame { skb }, most_bytes as u16);
+    if !is_syn(frame, transport) {
+        return 0;
+    }
     let Some(place) = segment_size(frame, transport) else {
-        return;
+        return 0;
     };
     let mut named = [0_u8; 2];
     if frame.load(place, &mut named).is_err() || u16::from_be_bytes(named) <= most {
-        return;
+        return 0;
     }
     let (from, to) = (u16::from_ne_bytes(named), most.to_be());
-    // SAFETY: the context is valid, and so is the pointer to two bytes. A SYN that cannot be changed goes as it is.
-    unsafe {
-        let checksum = transport + TCP_CHECKSUM_OFFSET;
-        if bpf_l4_csum_replace(frame.skb, checksum, from.into(), to.into(), FIELD_BYTES) == 0 {
-            bpf_skb_store_bytes(
-                frame.skb,
-                place,
-                core::ptr::from_ref(&to).cast(),
-                FIELD_BYTES as u32,
-                0,
-            );
-        }
-    }
+    let checksum = transport + TCP_CHECKSUM_OFFSET;
+    // SAFETY: the context is valid.
+    let status = unsafe { bpf_l4_csum_replace(skb, checksum, from.into(), to.into(), FIELD_BYTES) };
+    (status == 0 && frame.store(place, &to).is_ok()).into()
 }
 
 /// Largest packet of the WireGuard device. The node's path MTU leaves room for a tunnel, unless it has direct routing.

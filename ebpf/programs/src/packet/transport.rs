@@ -1,5 +1,10 @@
 //! Places and bits in TCP, UDP and ICMP headers.
 
+use aya_ebpf::bindings::__sk_buff;
+
+use crate::packet::frame::Frame;
+use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP};
+
 /// Offset in a TCP header of the byte whose upper half is the header's length, in words.
 pub const TCP_LENGTH_OFFSET: u32 = 12;
 /// Offset of the flags in a TCP header.
@@ -31,4 +36,24 @@ const ICMPV6_ERRORS: u32 = 0b1_1110;
 pub const fn is_icmp_error(is_v6: bool, kind: u8) -> bool {
     let errors = if is_v6 { ICMPV6_ERRORS } else { ICMP_ERRORS };
     kind < 32 && errors >> kind & 1 != 0
+}
+
+/// Reads the parts of a transport header that flow records show. The lower 32 bits are the ports as they stand there,
+/// above them is [`clustermesh_ebpf_abi::FlowRecord::flags_or_type`]. A packet that is cut off is forwarded like any other; its record shows
+/// nothing of this.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn flow_fields(skb: *mut __sk_buff, offset: u32, protocol: u32) -> u64 {
+    let frame = Frame { skb };
+    let mut words = [0_u32; 4];
+    match protocol as u8 {
+        PROTOCOL_TCP if frame.load(offset, &mut words).is_ok() => {
+            u64::from(words[0]) | (u64::from((words[3] >> 8) as u8) << 32)
+        }
+        PROTOCOL_UDP if frame.load(offset, &mut words[0]).is_ok() => words[0].into(),
+        PROTOCOL_ICMP | PROTOCOL_ICMPV6 if frame.load(offset, &mut words[0]).is_ok() => {
+            u64::from(words[0] as u8) << 32
+        }
+        _ => 0,
+    }
 }

@@ -30,7 +30,8 @@ use crate::packet::mss;
 use crate::packet::parse::{Family, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words};
 use crate::packet::transport::{TCP_ACK, TCP_FLAGS_OFFSET, TCP_SYN};
 use crate::policy::mesh;
-use crate::verdict::{Action, Seen, count_sent, count_wire};
+use crate::scratch::Seen;
+use crate::verdict::{Action, count_sent, count_wire};
 
 const FRAGMENT: u8 = 44;
 /// Router solicitation; the first message of neighbour discovery.

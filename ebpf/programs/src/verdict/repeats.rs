@@ -7,7 +7,7 @@ use aya_ebpf::helpers::generated::bpf_jiffies64;
 use crate::maps::RECORDED;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::packet::transport::{TCP_FIN, TCP_RST, TCP_SYN};
-use crate::policy::Room;
+use crate::scratch::Seen;
 
 /// Bits of a fingerprint that choose its place.
 const PLACE_BITS: u32 = 12;
@@ -23,10 +23,9 @@ const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
-    /// Takes it from the packet in `room`.
     #[inline(always)]
-    pub fn of(room: &Room, hook: u32, path: u32) -> Self {
-        let packet = &room.packet;
+    pub fn of(seen: &Seen, hook: u32, path: u32) -> Self {
+        let packet = &seen.packet;
         let kind = if packet.protocol == PROTOCOL_TCP {
             packet.flags_or_type & (TCP_SYN | TCP_FIN | TCP_RST)
         } else {
@@ -37,7 +36,7 @@ impl Fingerprint {
         // SAFETY: takes nothing.
         let time = Self(unsafe { bpf_jiffies64() } >> TICKS_BITS).with(0, 0);
         let ends = time.with(a, b).with(c, d).with(e, f).with(g, h);
-        ends.with(room.ports, what)
+        ends.with(seen.ports, what)
     }
 
     #[inline(always)]

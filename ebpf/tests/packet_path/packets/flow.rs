@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use aya::maps::RingBuf;
 use clustermesh_ebpf_abi::{
-    Address, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, DropReason, FORWARDED_MARK_BIT, FlowRecord,
-    HOOK_FROM_NETWORK, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig,
+    Address, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FORWARDED_MARK_BIT,
+    FlowRecord, HOOK_FROM_NETWORK, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig,
     TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED,
 };
 
 use crate::support::bpf::addr;
-use crate::support::packet::{UDP, datagram, ethernet, tunnelled};
+use crate::support::packet::{UDP, datagram, ethernet, framed, tunnelled};
 
 use super::fixture::*;
 use super::policy::segment;
@@ -116,5 +116,34 @@ fn packets_that_look_alike_share_a_record_unless_they_are_dropped() {
     let began = Instant::now();
     while records_of(REMOTE, &|_| from(999, RST)) == 0 {
         assert!(began.elapsed() < Duration::from_secs(60));
+    }
+}
+
+#[test]
+fn a_record_shows_nothing_of_the_packet_before() {
+    let datapath = datapath();
+    let mut ring = RingBuf::try_from(datapath.take_map("FLOWS")).expect("a ring buffer");
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_FLOWS | CONFIG_STRICT,
+        ..config()
+    });
+    let for_host = ethernet(&datagram("198.51.100.1", "192.168.1.1"));
+    let forwarded = tunnelled(
+        "192.168.2.1",
+        "192.168.1.1",
+        REMOTE,
+        &datagram("10.2.0.9", V4),
+    );
+    let no_ip = framed(0x88b5, &[0; 46]);
+    for before in [for_host, forwarded] {
+        for program in ["from_wireguard", "from_pod", "from_host"] {
+            datapath.run("from_network", &before);
+            while record(&mut ring).is_some() {}
+            assert_eq!(datapath.run(program, &no_ip).verdict, DROP);
+            let bytes = record(&mut ring).expect("a record");
+            // Addresses and identity; then length, ports and protocol.
+            assert_eq!(bytes[8..44], [0; 36], "{program}");
+            assert_eq!(bytes[48..57], [0; 9], "{program}");
+        }
     }
 }

@@ -3,9 +3,7 @@
 //! They go straight to `cm_host`. Those that are too big for the way to their pod are translated and then given to the host, which
 //! cuts or refuses them by its route. `to_network` translates its refusal: see [`super::icmp`].
 
-use aya_ebpf::bindings::{
-    __sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED, TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_UNSPEC,
-};
+use aya_ebpf::bindings::{__sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED};
 use aya_ebpf::helpers::generated::{bpf_redirect, bpf_skb_vlan_pop};
 use clustermesh_ebpf_abi::{
     BALANCED_PORT_FIRST, CONNECTION_ENDED, CONNECTION_HOMEWARDS, CONNECTION_STACKS, DropReason,
@@ -24,16 +22,17 @@ use crate::packet::frame::Frame;
 use crate::packet::ip::IP_OFFSET;
 use crate::packet::parse::Words;
 use crate::packet::transport::TCP_LENGTH_OFFSET;
+use crate::verdict::Action;
 
 /// Every way to a pod takes packets of that size.
 const SMALL_BYTES: u32 = 1_280;
 
-/// Takes an answer, or an error about what was sent: `TC_ACT_*`. Switches flood frames of other machines, which are left alone.
+/// Takes an answer, or an error about what was sent. Switches flood frames of other machines, which are left alone.
 #[inline(always)]
-pub fn come_back(frame: Frame) -> i32 {
+pub fn come_back(frame: Frame) -> Action {
     let skb = frame.skb;
     if !is_on() || frame.packet_type() != PACKET_HOST {
-        return TC_ACT_UNSPEC;
+        return Action::PASS;
     }
     if frame.has_vlan_tag() && frame.vlan_id() == 0 {
         // Some switches tag all frames with a priority. The host would take that off, too.
@@ -51,11 +50,11 @@ pub fn come_back(frame: Frame) -> i32 {
         fragments::outwards_first(found);
     }
     if found == 0 {
-        TC_ACT_UNSPEC
+        Action::PASS
     } else if homewards_send(skb, homewards_is_hosts(skb)) == 0 {
-        TC_ACT_OK
+        Action::TO_STACK
     } else {
-        TC_ACT_REDIRECT
+        Action::REDIRECTED
     }
 }
 

@@ -1,0 +1,105 @@
+//! Per-CPU memory through which the stages of a program share the packet that they handle.
+//!
+//! A *stage* is a global function (`no_mangle`, never inlined). The verifier checks it once per program, whatever state its
+//! callers are in, and its stack frame is gone when it returns. On Linux 5.10 it takes only the context and numbers, so
+//! all else is here. The verifier does not track the contents of maps either: paths that differ only in this memory are
+//! pruned as equal, which they are not while it lies on the stack.
+//!
+//! Tail calls would need a pinned program array, which an upgrade cannot switch together with the links.
+
+use core::marker::PhantomPinned;
+
+use clustermesh_ebpf_abi::{CONFIG_FLOWS, DropReason, NodeConfig};
+
+use crate::conntrack::pod::Connection;
+use crate::forward::classify::Outer;
+use crate::maps::SCRATCH;
+use crate::packet::frame::Frame;
+use crate::packet::parse::Packet;
+use crate::packet::transport::flow_fields;
+use crate::policy::Keys;
+use crate::verdict::{Action, config};
+
+/// Holds what an earlier packet left, until it is written.
+#[repr(C)]
+pub struct Scratch {
+    pub seen: Seen,
+    /// `DIRECTION_*` of the policies that dropped a packet last.
+    pub policy_direction: u8,
+    /// See [`clustermesh_ebpf_abi::FlowRecord::lost_before`].
+    pub lost: u8,
+    pub connection: Connection,
+    pub keys: Keys,
+}
+
+impl Scratch {
+    /// This CPU's.
+    #[inline(always)]
+    pub fn here() -> Option<&'static mut Self> {
+        // SAFETY: tc programs run with softirqs disabled, so none interrupts another. For stages, see `Seen::shared`.
+        SCRATCH.get_ptr_mut(0).map(|all| unsafe { &mut *all })
+    }
+}
+
+/// Facts about the packet that is being handled. Flow records are made of them.
+#[repr(C)]
+pub struct Seen {
+    /// Inner packet, as far as it was parsed.
+    pub packet: Packet,
+    /// Identity of its sender.
+    pub identity: u32,
+    /// Ports as they stand in the packet; 0 where there are none or flow records are off.
+    pub ports: u32,
+    /// See [`crate::forward::route::Next::Done`].
+    pub action: Action,
+    /// Largest packet that the path to its receiver takes, if this one is longer.
+    pub path_mtu_bytes: u32,
+    /// Of a packet that is addressed to the host.
+    pub outer: Outer,
+    /// The RST or ICMP error that has replaced the packet.
+    pub reply: Packet,
+    /// A stage uses this struct while its caller holds a `&mut` to it. The compiler assumes that such a reference is
+    /// exclusive only for `Unpin` types.
+    shared: PhantomPinned,
+}
+
+impl Seen {
+    /// Forgets the previous packet. A program calls it once, before it can drop or forward.
+    ///
+    /// # Errors
+    /// None in fact: the map's only entry always exists.
+    #[inline(always)]
+    pub fn begin() -> Result<&'static mut Self, DropReason> {
+        let seen = Self::here()?;
+        seen.packet = Packet::EMPTY;
+        seen.identity = 0;
+        seen.ports = 0;
+        Ok(seen)
+    }
+
+    #[inline(always)]
+    fn here() -> Result<&'static mut Self, DropReason> {
+        Ok(&mut Scratch::here().ok_or(DropReason::NotConfigured)?.seen)
+    }
+
+    /// Reads the packet's ports, and its flags or type, if flow records are wanted.
+    #[inline(always)]
+    pub fn read_ports(&mut self, config: &NodeConfig, frame: Frame) {
+        if config.flags & CONFIG_FLOWS != 0 && !self.packet.later_fragment {
+            let protocol = self.packet.protocol.into();
+            let found = flow_fields(frame.skb, self.packet.transport_offset, protocol);
+            self.ports = found as u32;
+            self.packet.flags_or_type = (found >> 32) as u8;
+        }
+    }
+}
+
+/// Runs the body of a stage. The caller reads the result with [`Action::of_stage`].
+#[inline(always)]
+pub fn stage(body: impl FnOnce(&NodeConfig, &mut Seen) -> Result<Action, DropReason>) -> u32 {
+    let outcome = match (config(), Seen::here()) {
+        (Ok(config), Ok(seen)) => body(config, seen),
+        _ => Err(DropReason::NotConfigured),
+    };
+    Action::of(outcome).number()
+}
