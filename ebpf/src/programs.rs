@@ -209,6 +209,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn conntrack_and_backend_selection_do_not_name_the_tc_context() {
+        let sources = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/src");
+        for file in [
+            "conntrack",
+            "conntrack/entry",
+            "conntrack/pod",
+            "conntrack/pod/related",
+            "lb/host",
+            "lb/maglev",
+            "lb/select",
+            "nat",
+            "nat/read",
+            "nat/session",
+        ] {
+            let text = std::fs::read_to_string(format!("{sources}/{file}.rs")).unwrap();
+            for word in ["sk_buff", "skb", "Frame", "TcContext"] {
+                assert!(!text.contains(word), "{file}.rs names {word}: use `Bytes`");
+            }
+        }
+    }
+
+    #[test]
     fn an_interrupted_load_is_repeated_five_times_at_most_and_a_refused_one_never() {
         let mut attempts = 0;
         let result = patiently(

@@ -20,7 +20,7 @@ use clustermesh_ebpf_abi::{
     UdpSocketChoices,
 };
 
-use crate::lb::BalanceRoom;
+use crate::nat::BalanceRoom;
 use crate::packet::answer::QUOTED_V6_WORDS_MAX;
 use crate::scratch::Scratch;
 use crate::verdict::repeats::RECORDED_MAX;

@@ -14,7 +14,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack::{self, seconds};
 use crate::maps::{BEGUN, CONNECTIONS, KEPT};
-use crate::packet::frame::Frame;
+use crate::packet::bytes::Bytes;
 use crate::packet::parse::{
     PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words,
 };
@@ -86,7 +86,7 @@ pub enum Standing {
 
 /// Whether a packet begins a TCP connection.
 #[inline(always)]
-pub fn begins(frame: Frame, packet: &Packet) -> bool {
+pub fn begins(frame: impl Bytes, packet: &Packet) -> bool {
     let mut flags = 0_u8;
     packet.protocol == PROTOCOL_TCP
         && !packet.later_fragment
@@ -119,7 +119,7 @@ impl Connection {
     #[inline(always)]
     pub fn find(
         &mut self,
-        frame: Frame,
+        frame: impl Bytes,
         packet: &Packet,
         outwards: bool,
     ) -> Result<Place, DropReason> {
@@ -167,7 +167,11 @@ impl Connection {
     }
 
     #[inline(always)]
-    fn load<const WORDS: usize>(&mut self, frame: Frame, offset: u32) -> Result<(), DropReason> {
+    fn load<const WORDS: usize>(
+        &mut self,
+        frame: impl Bytes,
+        offset: u32,
+    ) -> Result<(), DropReason> {
         // SAFETY: `WORDS` is at most the length of the field.
         let into = unsafe { &mut *self.read.as_mut_ptr().cast::<[u32; WORDS]>() };
         frame.load(offset, into)

@@ -33,18 +33,11 @@ use clustermesh_ebpf_abi::{
 use crate::conntrack::entry::{Value, forget, note};
 use crate::conntrack::{quiet_seconds, seconds};
 use crate::forward::fib::{AF_INET, AF_INET6};
-use crate::lb::BalanceRoom;
 use crate::maps::CONFIG;
+use crate::nat::{BalanceRoom, ERROR, FIRST_PIECE, LATER_PIECE, WHOLE};
 use crate::packet::frame::Frame;
 use crate::packet::transport::TCP_RST;
 use crate::verdict::{Action, count_drop};
-
-/// Kinds of packets, beside 0 for one that the programs do not translate.
-pub const WHOLE: u8 = 1;
-const FIRST_PIECE: u8 = 2;
-pub const LATER_PIECE: u8 = 3;
-/// An ICMP error.
-const ERROR: u8 = 4;
 
 /// Results of [`outwards_find`], beside 0 for a packet of netfilter's.
 const KNOWN: u32 = 1;

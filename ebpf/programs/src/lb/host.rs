@@ -3,9 +3,9 @@
 use clustermesh_ebpf_abi::CONNECTION_STACKS;
 
 use crate::conntrack::entry::{Value, recall, write};
-use crate::lb::BalanceRoom;
 use crate::lb::host_snat::first_of_pods;
 use crate::maps::CONFIG;
+use crate::nat::BalanceRoom;
 use crate::packet::transport::{TCP_RST, TCP_SYN};
 
 impl BalanceRoom {

@@ -1,9 +1,9 @@
 //! Reads the packets that can be translated: TCP and UDP, whole, and without IP options.
 
-use crate::egress::snat::WHOLE;
-use crate::lb::BalanceRoom;
+use crate::nat::{BalanceRoom, WHOLE};
+use crate::packet::bytes::Bytes;
 use crate::packet::frame::{
-    ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
+    ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_BYTES, IPV6_BYTES,
 };
 use crate::packet::ip::IP_OFFSET;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words, ipv4_is_fragment};
@@ -18,11 +18,8 @@ pub const PLAIN_HEADER: u8 = 0x45;
 impl BalanceRoom {
     /// Reads a packet; false if it is none that is translated.
     #[inline(always)]
-    pub fn read(&mut self, frame: Frame, kind: u8) -> bool {
-        if frame.has_vlan_tag() {
-            return false;
-        }
-        let protocol = match frame.protocol() {
+    pub fn read(&mut self, frame: impl Bytes, kind: u8) -> bool {
+        let protocol = match frame.ethertype() {
             ETHERTYPE_IPV4 => self.read_v4(frame),
             ETHERTYPE_IPV6 => self.read_v6(frame),
             _ => return false,
@@ -45,7 +42,7 @@ impl BalanceRoom {
 
     /// The protocol; 0 if the packet stays as it is.
     #[inline(always)]
-    fn read_v4(&mut self, frame: Frame) -> u8 {
+    fn read_v4(&mut self, frame: impl Bytes) -> u8 {
         // SAFETY: the field is longer.
         let header = unsafe { &mut *self.header.as_mut_ptr().cast::<[u32; 6]>() };
         if frame.load(IP_OFFSET, header).is_err() {
@@ -65,7 +62,7 @@ impl BalanceRoom {
 
     /// As [`Self::read_v4`].
     #[inline(always)]
-    fn read_v6(&mut self, frame: Frame) -> u8 {
+    fn read_v6(&mut self, frame: impl Bytes) -> u8 {
         if frame.load(IP_OFFSET, &mut self.header).is_err() {
             return 0;
         }

@@ -11,8 +11,8 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack;
 use crate::conntrack::entry::{Value, forget, note, recall, recall_at, write};
-use crate::lb::BalanceRoom;
 use crate::lb::maglev::part;
+use crate::nat::BalanceRoom;
 use crate::packet::parse::Words;
 use crate::packet::transport::{TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 

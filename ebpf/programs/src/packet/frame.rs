@@ -7,6 +7,8 @@ use aya_ebpf::helpers::generated::{
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::DropReason;
 
+use crate::packet::bytes::Bytes;
+
 /// Bytes of an Ethernet header.
 pub const ETHERNET_BYTES: usize = 14;
 /// Bytes of an IPv4 header without options.
@@ -197,5 +199,21 @@ impl Frame {
         } else {
             Err(DropReason::Malformed)
         }
+    }
+}
+
+impl Bytes for Frame {
+    #[inline(always)]
+    fn ethertype(self) -> u16 {
+        if self.has_vlan_tag() {
+            ETHERTYPE_VLAN
+        } else {
+            self.protocol()
+        }
+    }
+
+    #[inline(always)]
+    fn load<T: Copy>(self, offset: u32, into: &mut T) -> Result<(), DropReason> {
+        Self::load(self, offset, into)
     }
 }

@@ -6,7 +6,8 @@
 
 use super::Connection;
 use crate::nat::mapped;
-use crate::packet::frame::{Frame, IPV4_BYTES, IPV6_BYTES};
+use crate::packet::bytes::Bytes;
+use crate::packet::frame::{IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::{V6_FRAGMENT_BYTES, V6_OFFSET_MASK};
 use crate::packet::parse::{self, FRAGMENT, Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
 use crate::packet::transport::{ICMP_BYTES, is_icmp_error};
@@ -17,7 +18,7 @@ const UNRELATED: u32 = u32::MAX;
 impl Connection {
     /// Makes the key that of the connection to which an error is related. If there can be none, the key finds no entry.
     #[inline(always)]
-    pub(super) fn relate(&mut self, frame: Frame, packet: &Packet, outwards: bool) {
+    pub(super) fn relate(&mut self, frame: impl Bytes, packet: &Packet, outwards: bool) {
         if !self.read_quotation(frame, packet) {
             self.key.protocol = UNRELATED;
         } else if outwards {
@@ -31,7 +32,7 @@ impl Connection {
 
     /// The quoted packet's receiver, if the packet is an ICMP error for the quoted packet's sender.
     #[inline(always)]
-    pub fn quoted_receiver(&mut self, frame: Frame, packet: &Packet) -> Option<&Words> {
+    pub fn quoted_receiver(&mut self, frame: impl Bytes, packet: &Packet) -> Option<&Words> {
         let is_read = !packet.later_fragment
             && self.load::<2>(frame, packet.transport_offset).is_ok()
             && self.is_error(packet)
@@ -54,7 +55,7 @@ impl Connection {
     /// Puts the quoted packet's receiver, protocol and ports into the key. False if the error is for somebody else than
     /// that packet's sender, or if the quotation has no transport header.
     #[inline(always)]
-    fn read_quotation(&mut self, frame: Frame, packet: &Packet) -> bool {
+    fn read_quotation(&mut self, frame: impl Bytes, packet: &Packet) -> bool {
         let offset = packet.transport_offset + ICMP_BYTES;
         let found = match packet.family {
             Family::V4 => self.read_v4(frame, offset, &packet.destination),
@@ -74,7 +75,7 @@ impl Connection {
 
     /// Returns the protocol and offset of the quoted transport header.
     #[inline(always)]
-    fn read_v4(&mut self, frame: Frame, offset: u32, receiver: &Words) -> Option<(u8, u32)> {
+    fn read_v4(&mut self, frame: impl Bytes, offset: u32, receiver: &Words) -> Option<(u8, u32)> {
         self.load::<5>(frame, offset).ok()?;
         let [first, fragment, protocol, source, destination, ..] = self.read;
         let header_bytes = (first & 0xf) * 4;
@@ -90,7 +91,7 @@ impl Connection {
     /// As [`Self::read_v4`]. Of the extension headers only the fragment header is skipped, which path MTU discovery
     /// needs. Old kernels leave no stack for a call that walks them all.
     #[inline(always)]
-    fn read_v6(&mut self, frame: Frame, offset: u32, receiver: &Words) -> Option<(u8, u32)> {
+    fn read_v6(&mut self, frame: impl Bytes, offset: u32, receiver: &Words) -> Option<(u8, u32)> {
         self.load::<10>(frame, offset).ok()?;
         let r = &self.read;
         self.key.other = Words([r[6], r[7], r[8], r[9]]);

@@ -4,8 +4,8 @@ use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_NO_WAKEUP};
 use clustermesh_ebpf_abi::{NOTICE_BYTES, NOTICE_RING_BYTES};
 
 use crate::conntrack::entry::{Key, Value, recall_at};
-use crate::lb::BalanceRoom;
 use crate::maps::NOTICES;
+use crate::nat::BalanceRoom;
 use crate::packet::frame::Frame;
 use crate::packet::ip::IP_OFFSET;
 

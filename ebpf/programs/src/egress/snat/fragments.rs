@@ -4,11 +4,11 @@
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{CONNECTION_PIECES, connection_idle_seconds};
 
-use super::{ERROR, FIRST_PIECE, KNOWN, LATER_PIECE, WHOLE};
+use super::KNOWN;
 use crate::conntrack::entry::{forget, recall, write};
 use crate::conntrack::{quiet_seconds, seconds};
-use crate::lb::BalanceRoom;
 use crate::nat::read::PLAIN_HEADER;
+use crate::nat::{BalanceRoom, ERROR, FIRST_PIECE, LATER_PIECE, WHOLE};
 use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::{IP_OFFSET, V6_FRAGMENT_BYTES, V6_OFFSET_MASK, V6_SOURCE};
 use crate::packet::parse::{

@@ -7,10 +7,11 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_l3_csum_replace, bpf_l4_csum_replace};
 use clustermesh_ebpf_abi::{CONNECTION_OUTWARDS, CONNECTION_STACKS};
 
-use super::{ERROR, KNOWN, LATER_PIECE, fragments, is_on};
+use super::{KNOWN, fragments, is_on};
 use crate::conntrack::entry::recall;
 use crate::conntrack::seconds;
-use crate::lb::{ADDRESSES_BYTES, BalanceRoom, PORTS_BYTES};
+use crate::nat::rewrite::{ADDRESSES_BYTES, PORTS_BYTES};
+use crate::nat::{BalanceRoom, ERROR, LATER_PIECE};
 use crate::packet::frame::{ETHERTYPE_IPV4, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::{
     IP_OFFSET, V4_CHECKSUM, V4_PROTOCOL, V4_SOURCE, V6_DESTINATION, V6_PROTOCOL, V6_SOURCE,

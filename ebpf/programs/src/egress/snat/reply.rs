@@ -10,13 +10,13 @@ use clustermesh_ebpf_abi::{
     HOMEWARDS_MARK, NODE_INDEX_LOCAL, NOTICE_ENDED, OUTWARDS_PORT_END,
 };
 
-use super::{ERROR, FIRST_PIECE, KNOWN, LATER_PIECE, WHOLE, discard, fragments, icmp, is_on, read};
+use super::{KNOWN, discard, fragments, icmp, is_on, read};
 use crate::conntrack::entry::note;
 use crate::conntrack::seconds;
 use crate::forward::deliver::PACKET_HOST;
 use crate::forward::route::ipcache_in;
-use crate::lb::BalanceRoom;
 use crate::maps::NODES;
+use crate::nat::{BalanceRoom, ERROR, FIRST_PIECE, LATER_PIECE, WHOLE};
 use crate::packet::encap::UDP_BYTES;
 use crate::packet::frame::Frame;
 use crate::packet::ip::IP_OFFSET;

@@ -1,0 +1,211 @@
+//! Backend selection for single packets. It works on the tuple that [`BalanceRoom::read`] has read, and touches no packet.
+
+use core::sync::atomic::{Ordering, compiler_fence};
+
+use clustermesh_ebpf_abi::{
+    BALANCED_PORT_FIRST, FRONTEND_HERE, FRONTEND_STICKY, FrontendKey, NodeConfig, OUTSIDE_FOREIGN,
+    OUTSIDE_LOCAL, frontend_tag,
+};
+
+use crate::conntrack::entry::recall;
+use crate::conntrack::{self, seconds};
+use crate::forward::route::{endpoint, ipcache_in};
+use crate::lb::host_snat::first_of_pods;
+use crate::lb::maglev::place;
+use crate::maps::{BACKENDS, FRONTENDS, OUTSIDE};
+use crate::nat::BalanceRoom;
+use crate::packet::parse::Words;
+
+/// Attempts to read a list that user space replaces and deletes meanwhile.
+const LIST_LOOKUPS_MAX: u32 = 2;
+/// Ports from the first one on.
+const PORTS: u32 = (1 << 16) - BALANCED_PORT_FIRST as u32;
+
+/// An `OutsideValue`, read by words.
+#[repr(C)]
+struct Outside {
+    frontend_tag: u32,
+    service: [u32; 5],
+    source: [u32; 4],
+    flags: u32,
+}
+
+/// Result of [`BalanceRoom::select`].
+pub enum Selection {
+    /// The packet is for no service.
+    NoService,
+    /// Its new addresses and ports are in [`BalanceRoom::to`].
+    Backend,
+    /// The service has no backend, or no source port is free.
+    NoBackend,
+    /// It begins a connection while the conntrack table is full.
+    TableFull,
+}
+
+impl BalanceRoom {
+    /// Whether the packet is to be balanced. If a service at an address of the host has no backend, the host's stack
+    /// refuses the connection. `is_inside`: the packet comes by `cm_host`.
+    #[inline(always)]
+    pub fn is_for_service(&mut self, is_inside: bool) -> bool {
+        self.find_service(is_inside)
+            && !self.has_backend()
+            && !self.is_stacks()
+            && (self.way & OUTSIDE_FOREIGN != 0 || self.list().1 != 0)
+    }
+
+    /// Finds the backend of the packet's connection, or chooses one, and updates conntrack. Replies leave by `came_in_on`.
+    #[inline(always)]
+    pub fn select(&mut self, config: &NodeConfig, came_in_on: u32) -> Selection {
+        if !self.find_service(came_in_on == config.host_ifindex) {
+            return Selection::NoService;
+        }
+        let now = seconds();
+        if self.begins() && conntrack::is_full(now) {
+            return Selection::TableFull;
+        }
+        let is_known = recall(&self.packet, &mut self.to);
+        if !is_known || !self.is_settled(config, came_in_on, now) {
+            if is_known {
+                self.forget_earlier(now);
+            }
+            if !self.settle(config, came_in_on, now) {
+                return Selection::NoBackend;
+            }
+        }
+        Selection::Backend
+    }
+
+    /// Finds the service that the packet is for. With `is_inside` the client gets backends of all nodes.
+    #[inline(always)]
+    fn find_service(&mut self, is_inside: bool) -> bool {
+        let [a, b, c, d] = self.packet.destination.0;
+        let protocol = self.packet.protocol & 0xff;
+        self.frontend = [a, b, c, d, (self.packet.ports >> 16) | (protocol << 16)];
+        let Some(found) = OUTSIDE.get_ptr(as_frontend(&self.frontend)) else {
+            return false;
+        };
+        let found = found.cast::<Outside>();
+        // SAFETY: same size and layout. The entry may be used anew meanwhile, which the tag shows.
+        let tag = unsafe {
+            self.service = (*found).service;
+            self.own = (*found).source;
+            self.way = (*found).flags;
+            compiler_fence(Ordering::Acquire);
+            (&raw const (*found).frontend_tag).read_volatile()
+        };
+        if is_inside {
+            self.way &= !OUTSIDE_LOCAL;
+        }
+        if self.way & OUTSIDE_LOCAL != 0 {
+            // The last byte of the key.
+            self.service[4] |= u32::from(FRONTEND_HERE) << 24;
+        }
+        tag == frontend_tag(self.frontend)
+    }
+
+    /// Number and length of the service's list; zeros = it has no backend.
+    #[inline(always)]
+    fn list(&mut self) -> (u32, u32) {
+        match FRONTENDS.get_ptr(as_frontend(&self.service)) {
+            // SAFETY: plain numbers. Backends have a tag, which shows whether the list is the service's.
+            Some(value) => unsafe {
+                self.is_sticky = u32::from((*value).flags & FRONTEND_STICKY);
+                ((*value).list_id, u32::from((*value).backend_count))
+            },
+            None => (0, 0),
+        }
+    }
+
+    /// Whether a connection that is remembered goes on with its backend. A new one chooses anew. So does UDP when the backends
+    /// have changed: most clients get the same one again.
+    #[inline(always)]
+    fn is_settled(&mut self, config: &NodeConfig, came_in_on: u32, now: u32) -> bool {
+        if self.begins() {
+            return false;
+        }
+        if self.is_no_news(now) {
+            return true;
+        }
+        let goes_on = (self.is_tcp() || self.to.list_id == self.list().0)
+            && self.note_request(now, self.end());
+        if goes_on {
+            self.follow_device(config.host_ifindex, came_in_on);
+        }
+        goes_on
+    }
+
+    /// Chooses a backend for a connection, and a port under which it knows the client. False: there is none.
+    #[inline(always)]
+    fn settle(&mut self, config: &NodeConfig, ifindex: u32, now: u32) -> bool {
+        if !self.choose() {
+            return false;
+        }
+        self.choose_source(config);
+        if !self.take_port(ifindex, now, PORTS) {
+            return false;
+        }
+        self.to.ifindex = 0;
+        // Without memory the next packet finds the same backend and port.
+        self.note_first(now);
+        true
+    }
+
+    /// Decides whose address the backend sees.
+    #[inline(always)]
+    fn choose_source(&mut self, config: &NodeConfig) {
+        let backend = Words(self.to.destination);
+        let is_in_mesh =
+            endpoint(&backend).is_some() || ipcache_in(&mut self.address, &backend).is_some();
+        self.keeps_client = 0;
+        if !is_in_mesh {
+            self.to.source = first_of_pods(config, self.is_v6 == 0).0;
+        } else if self.way & OUTSIDE_LOCAL != 0
+            // Answers to clients in the mesh would go back to them directly, past this node.
+            && endpoint(&self.packet.source).is_none()
+            && ipcache_in(&mut self.address, &self.packet.source).is_none()
+        {
+            self.keeps_client = 1;
+            self.to.source = self.packet.source.0;
+        } else {
+            self.to.source = self.own;
+        }
+    }
+
+    #[inline(always)]
+    fn choose(&mut self) -> bool {
+        for _ in 0..LIST_LOOKUPS_MAX {
+            let (list_id, count) = self.list();
+            if count == 0 {
+                return false;
+            }
+            self.to.list_id = list_id;
+            self.backend.list_id = list_id;
+            self.backend.slot = place(&self.to.list_id, count, self.hash());
+            if self.read_backend() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Reads the backend's address and port; false if the list is not there any more.
+    #[inline(always)]
+    fn read_backend(&mut self) -> bool {
+        let Some(value) = BACKENDS.get_ptr(&self.backend) else {
+            return false;
+        };
+        // SAFETY: the entry may be used anew meanwhile, which the tag shows: it is written first and read last.
+        unsafe {
+            self.to.destination = Words::from_value(&(*value).address).0;
+            self.to.ports = u32::from(u16::from_ne_bytes((*value).port_be)) << 16;
+            compiler_fence(Ordering::Acquire);
+            (&raw const (*value).frontend_tag).read_volatile() == frontend_tag(self.service)
+        }
+    }
+}
+
+#[inline(always)]
+fn as_frontend(words: &[u32; 5]) -> &FrontendKey {
+    // SAFETY: same size and alignment, any bytes are valid.
+    unsafe { &*core::ptr::from_ref(words).cast() }
+}
