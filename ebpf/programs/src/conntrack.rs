@@ -1,4 +1,4 @@
-//! The connection table, as policies, services and egress gateways use it alike: finding an entry, and room for open connections.
+//! The conntrack table that policies, services and egress gateways share: lookup, and capacity for established connections.
 
 pub mod entry;
 pub mod pod;
@@ -9,12 +9,12 @@ use clustermesh_ebpf_abi::{ConnectionKey, ConnectionValue};
 use crate::maps::{CONNECTIONS, FULL_UNTIL, KEPT};
 
 const NANOSECONDS: u64 = 1_000_000_000;
-/// New connections are refused for so long after an open one has found no room.
+/// New connections are refused for so long after the map of established ones was full.
 const REFUSED_SECONDS: u32 = 2;
 /// The kernel's answer if a map is full (`-E2BIG`). Other errors, such as a lack of memory, pass in a moment.
 const MAP_IS_FULL: i32 = -7;
 
-/// The entry of a connection. An open TCP connection may have left an older one among those that give way.
+/// The entry of a connection. An established TCP connection may have left an older one in the LRU map.
 #[inline(always)]
 pub fn entry(key: &ConnectionKey, is_tcp: bool) -> Option<*mut ConnectionValue> {
     let mut found = None;
@@ -27,21 +27,21 @@ pub fn entry(key: &ConnectionKey, is_tcp: bool) -> Option<*mut ConnectionValue> 
     found
 }
 
-/// Makes an entry among open TCP connections. If that fails, the connection lives on among those that may have to give way, and
+/// Makes an entry among established TCP connections. If that fails, the connection lives on in the LRU map, and
 /// tries again with a later packet.
 #[inline(always)]
-pub fn keep(key: &ConnectionKey, value: &ConnectionValue) -> bool {
-    let kept = KEPT.insert(key, value, 0);
-    if kept == Err(MAP_IS_FULL)
+pub fn establish(key: &ConnectionKey, value: &ConnectionValue) -> bool {
+    let inserted = KEPT.insert(key, value, 0);
+    if inserted == Err(MAP_IS_FULL)
         && let Some(until) = FULL_UNTIL.get_ptr_mut(0)
     {
         // SAFETY: one number of this CPU.
         unsafe { *until = value.seen_seconds + REFUSED_SECONDS };
     }
-    kept.is_ok()
+    inserted.is_ok()
 }
 
-/// Whether open connections take all room, as far as this CPU has seen.
+/// Whether the map of established connections is full, as far as this CPU has seen.
 #[inline(always)]
 pub fn is_full(now_seconds: u32) -> bool {
     FULL_UNTIL.get(0).is_some_and(|until| now_seconds < *until)

@@ -1,14 +1,14 @@
-//! Egress gateways: what pods send to outside networks by way of another node, and what comes back.
+//! Egress gateways: what pods send to external networks through another node, and the replies.
 //!
 //! ```text
 //! pod ─▶ from_pod: an entry for its identity and the destination? ─▶ tunnel to the gateway, or dropped
-//! gateway: from_network: an entry that says so? ─▶ gets a mark, and is translated ─▶ outside
-//! outside ─▶ gateway: translated back ─▶ from_host ─▶ tunnel ─▶ from_network: from a gateway of this pod? ─▶ pod
+//! gateway: from_network: an entry that says so? ─▶ mark, SNAT ─▶ external host
+//! reply ─▶ gateway: reverse NAT ─▶ from_host ─▶ tunnel ─▶ from_network: from a gateway of this pod? ─▶ pod
 //! ```
 //!
 //! Netfilter of a selected machine routes its programs' packets to `from_host`, under the machine's address in the mesh.
 //!
-//! The programs translate TCP and UDP ([`crate::egress::snat`]). Netfilter of the gateway's host does the rest, by the mark.
+//! The programs do SNAT for TCP and UDP ([`snat`]). Netfilter of the gateway's host does the rest, by the mark.
 //!
 //! A connection keeps its gateway: see [`gateway`]. These packets always take the tunnel. Routed as they are, any router on the way
 //! could send them out by itself.
@@ -44,7 +44,7 @@ struct EgressWords {
     address: [u32; 4],
 }
 
-/// The entry of an identity and an outside address. Plain numbers: see [`crate::forward::route::Next`].
+/// The entry of an identity and an external address. Plain numbers: see [`crate::forward::route::Next`].
 #[derive(Clone, Copy)]
 pub struct Entry {
     /// `EGRESS_*` bits; 0 where there is no entry.
@@ -88,15 +88,15 @@ impl Entry {
         self.is_there && self.flags & EGRESS_OTHERS == 0
     }
 
-    /// By which way a packet of a pod leaves: a gateway's index, `EGRESS_FROM_OUTSIDE` or [`gateway::NO_GATEWAY`].
+    /// The path of a pod's packet: a gateway's index, `EGRESS_FROM_OUTSIDE` or [`gateway::NO_GATEWAY`].
     #[inline(always)]
-    pub fn way(self, frame: Frame) -> u32 {
+    pub fn gateway(self, frame: Frame) -> u32 {
         let chosen = if self.flags & EGRESS_OPEN == 0 {
             gateway::NO_GATEWAY
         } else {
             self.node_index
         };
-        gateway::egress_way(frame.skb, chosen, self.flags & EGRESS_GROUP_MASK)
+        gateway::egress_gateway(frame.skb, chosen, self.flags & EGRESS_GROUP_MASK)
     }
 
     /// True if this node takes such packets from others.
@@ -105,7 +105,7 @@ impl Entry {
         self.flags & EGRESS_SERVED != 0
     }
 
-    /// Tells the host which address the packet leaves with.
+    /// Sets the mark that names the packet's SNAT address.
     #[inline(always)]
     pub fn mark(self, frame: Frame) {
         frame.set_mark(EGRESS_MARK_BIT | self.flags & EGRESS_ADDRESS_MASK);
@@ -124,7 +124,7 @@ pub fn takes(frame: Frame, config: &NodeConfig, seen: &Seen) -> bool {
     true
 }
 
-/// Takes note of a packet from outside that enters a pod of this node: its answers go back the way it came.
+/// Tracks an external packet that enters a pod of this node, so that replies take no gateway.
 #[inline(always)]
 pub fn arrived(frame: Frame, config: &NodeConfig, packet: &Packet, identity: u32) {
     if Entry::find(config, identity, &packet.source).is_there() {
@@ -132,10 +132,10 @@ pub fn arrived(frame: Frame, config: &NodeConfig, packet: &Packet, identity: u32
     }
 }
 
-/// True if the packet is the answer of an outside address to a pod of this node, by way of one of its gateways. A machine that is
+/// True if the packet is the reply of an external address to a pod of this node, through one of its gateways. A machine that is
 /// itself a workload counts as a pod.
 #[inline(always)]
-pub fn is_answer(frame: Frame, config: &NodeConfig, sender: &NodeValue, seen: &Seen) -> bool {
+pub fn is_reply(frame: Frame, config: &NodeConfig, sender: &NodeValue, seen: &Seen) -> bool {
     if sender.flags & NODE_GATEWAY == 0 || seen.identity != IDENTITY_WORLD {
         return false;
     }

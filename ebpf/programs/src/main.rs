@@ -1,4 +1,4 @@
-//! The kernel programs: one file per hook, shared steps beside them.
+//! The eBPF programs: entry points in `hooks/`, and a directory for each subject.
 //!
 //! ```text
 //! pod ─ veth ─▶ from_pod: may it use this source? ─▶ pod on this node: redirect_peer
@@ -10,9 +10,9 @@
 //! underlay ─▶ from_network: known node? identity of its cluster? does the source live there? ─▶ decapsulate ─▶ redirect_peer
 //! WireGuard ─▶ from_wireguard: the same questions. from_network drops what such a node sends in clear
 //! host ─▶ to_network ─▶ network: traffic for encrypted nodes goes into WireGuard; strict mode lets no clear text out
-//! underlay ─▶ from_network ─▶ to_pods, and back by from_pods: single packets for services (`balance`)
-//! from_network or from_pods ─▶ outside, and back by from_network or from_world: an egress gateway translates (`lb::outwards`)
-//! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: virtual address to backend, and back
+//! underlay ─▶ from_network ─▶ to_pods, and back by from_pods: single packets for services (`lb`)
+//! from_network or from_pods ─▶ external hosts, and back by from_network or from_world: egress SNAT (`egress::snat`)
+//! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: VIP to backend, and back
 //! ```
 //!
 //! **Stages.** A program is a short entry point in `hooks/` that calls stages ([`scratch`]) and ends in [`verdict`].
@@ -20,20 +20,20 @@
 //! egress reply or be for a service. New work belongs in a new stage, where it adds to the verifier's steps instead of
 //! multiplying them.
 //!
-//! **What the host's stack sees.** The programs pass pod packets on themselves, with three exceptions: packets for outside
-//! networks or the host itself, packets that the host translates (kube-proxy), and packets that are too big for the path. The
-//! agent's netfilter table (`node/src/masquerade.rs`) translates the first two where the answer would not find back. The host
+//! **What the host's stack sees.** The programs pass pod packets on themselves, with three exceptions: packets for external
+//! networks or the host itself, packets for DNAT by the host (kube-proxy), and packets that are too big for the path. The
+//! agent's netfilter table masquerades the first two where the reply would not find back. The host
 //! fragments or refuses the third. That table keeps them out of connection tracking, which would collect fragments and wait
 //! for short ones that the programs have already sent on.
 //!
-//! **Outside networks with routes to pods** (direct routing, `masquerade = "off"`, `masquerade_except`). A source that nobody
+//! **External networks with routes to pods** (direct routing, `masquerade = "off"`, `masquerade_except`). A source that nobody
 //! in the mesh has gets identity 2 and may reach pods, but only through the host's stack. So the stack sees both directions.
 //! Elsewhere no such packet reaches a pod.
 //!
 //! **Receive offload.** `cm_gro` and `cm_gro6` are VXLAN devices that accept nothing. The kernel coalesces tunnel packets on receive only
 //! while a socket owns the port. Without it the programs would run for every segment.
 //!
-//! **Path MTU.** The agent probes each path (`node/core/src/path_mtu.rs`) and writes the result to the node map and to the
+//! **Path MTU.** The agent probes each path (`node/core/src/health/path_mtu.rs`) and writes the result to the node map and to the
 //! route of the node's pod CIDR. Larger packets go to the host, which answers them by that route. `NODE_NARROW` makes
 //! `from_pod` lower the segment size in SYNs; without that flag a packet pays nothing. The probes' mark (`PROBE_MARK`) lets them
 //! past the size check. The host's own packets to encrypted nodes have routes of their own, whose size leaves room for WireGuard.

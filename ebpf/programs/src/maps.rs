@@ -20,7 +20,7 @@ use clustermesh_ebpf_abi::{
     UdpSocketChoices,
 };
 
-use crate::nat::BalanceRoom;
+use crate::nat::NatScratch;
 use crate::packet::answer::QUOTED_V6_WORDS_MAX;
 use crate::scratch::Scratch;
 use crate::verdict::repeats::RECORDED_MAX;
@@ -82,7 +82,7 @@ pub static EGRESS: LpmTrie<EgressData, EgressValue> =
 pub static SOURCES: HashMap<SourceKey, SourceValue> =
     HashMap::with_max_entries(SOURCES_MAX, BPF_F_NO_PREALLOC);
 
-/// Notices of these connections, for the log.
+/// Conntrack events of these connections, for the log.
 #[map]
 pub static NOTICES: RingBuf = RingBuf::with_byte_size(NOTICE_RING_BYTES, 0);
 
@@ -110,12 +110,12 @@ pub static POLICIES: LpmTrie<[u32; 3], PolicyValue> =
 pub static BLOCKS: LpmTrie<[u32; 5], BlockValue> =
     LpmTrie::with_max_entries(BLOCKS_MAX, BPF_F_NO_PREALLOC);
 
-/// The connection table, as far as its entries may give way to others; the programs make them.
+/// The conntrack table, as far as its entries may be evicted; the programs make them.
 #[map]
 pub static CONNECTIONS: LruHashMap<ConnectionKey, ConnectionValue> =
     LruHashMap::with_max_entries(CONNECTIONS_MAX, 0);
 
-/// Open TCP connections of that table. They do not give way to others.
+/// Established TCP connections of that table. They are never evicted.
 #[map]
 pub static KEPT: HashMap<ConnectionKey, ConnectionValue> =
     HashMap::with_max_entries(KEPT_MAX, BPF_F_NO_PREALLOC);
@@ -129,7 +129,7 @@ pub static FULL_UNTIL: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 pub static BEGUN: LruHashMap<ConnectionKey, ConnectionValue> =
     LruHashMap::with_max_entries(BEGUN_MAX, 0);
 
-/// Node ports, external and virtual addresses of services.
+/// Node ports, external and VIPs of services.
 #[map]
 pub static OUTSIDE: HashMap<FrontendKey, OutsideValue> =
     HashMap::with_max_entries(OUTSIDE_MAX, BPF_F_NO_PREALLOC);
@@ -139,9 +139,9 @@ pub static OUTSIDE: HashMap<FrontendKey, OutsideValue> =
 pub static MAGLEV: HashMap<u32, MaglevValue> =
     HashMap::with_max_entries(MAGLEV_TABLES_MAX, BPF_F_NO_PREALLOC);
 
-/// Data that is looked up for a packet from outside; as [`SCRATCH`].
+/// The packet that NAT works on; as [`SCRATCH`].
 #[map]
-pub static BALANCE_ROOM: PerCpuArray<BalanceRoom> = PerCpuArray::with_max_entries(1, 0);
+pub static NAT_SCRATCH: PerCpuArray<NatScratch> = PerCpuArray::with_max_entries(1, 0);
 
 /// The packet that is being handled. Each CPU, and each load of the programs, has its own.
 #[map]
@@ -172,7 +172,7 @@ pub static FLOWS: RingBuf = RingBuf::with_byte_size(FLOW_RING_BYTES, 0);
 #[map]
 pub static RECORDED: PerCpuArray<u64> = PerCpuArray::with_max_entries(RECORDED_MAX, 0);
 
-/// Virtual addresses.
+/// VIPs.
 #[map]
 pub static FRONTENDS: HashMap<FrontendKey, FrontendValue> =
     HashMap::with_max_entries(FRONTENDS_MAX, BPF_F_NO_PREALLOC);

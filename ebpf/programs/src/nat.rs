@@ -10,27 +10,27 @@ use clustermesh_ebpf_abi::{BackendKey, frontend_tag, mixed};
 
 use crate::conntrack::entry::{Key, Value};
 use crate::forward::route::AddressKey;
-use crate::maps::BALANCE_ROOM;
+use crate::maps::NAT_SCRATCH;
 use crate::packet::parse::PROTOCOL_TCP;
 
-/// Kinds of packets, beside 0 for one that the programs do not translate.
+/// Kinds of packets, beside 0 for one to which NAT does not apply.
 pub const WHOLE: u8 = 1;
-pub const FIRST_PIECE: u8 = 2;
-pub const LATER_PIECE: u8 = 3;
+pub const FIRST_FRAGMENT: u8 = 2;
+pub const LATER_FRAGMENT: u8 = 3;
 /// An ICMP error.
 pub const ERROR: u8 = 4;
 
-/// Data that is looked up for one packet.
+/// Per-CPU memory of the NAT stages, as [`crate::scratch`] is of the others.
 #[repr(C)]
-pub struct BalanceRoom {
+pub struct NatScratch {
     /// The packet itself.
     pub packet: Key,
-    /// Key of its answers.
-    pub answer: Key,
+    /// Key of its replies.
+    pub reply_key: Key,
     pub address: AddressKey,
     /// New addresses and ports of the packet.
     pub to: Value,
-    /// New addresses and ports of its answers.
+    /// New addresses and ports of its replies.
     pub back: Value,
     /// Its IP header and its ports, as they came.
     pub header: [u32; 11],
@@ -38,10 +38,10 @@ pub struct BalanceRoom {
     pub frontend: [u32; 5],
     /// A `FrontendKey`: the service behind it.
     pub service: [u32; 5],
-    /// Address of this node that stands for clients.
+    /// SNAT address for clients.
     pub own: [u32; 4],
     /// `OUTSIDE_*` bits.
-    pub way: u32,
+    pub frontend_flags: u32,
     pub backend: BackendKey,
     pub transport_offset: u32,
     /// Not 0: the client gets the same backend each time.
@@ -52,23 +52,23 @@ pub struct BalanceRoom {
     pub tcp_flags: u8,
     pub is_v6: u8,
     /// Whether it is whole, a fragment or an error: [`WHOLE`] or one of the numbers after it.
-    pub piece: u8,
+    pub fragment: u8,
     pub reserved: u8,
     /// The number that the fragments of its datagram share.
     pub datagram: u32,
-    /// Its way by the host's routes.
+    /// Its route on the host.
     pub route: bpf_fib_lookup,
     pub next_hop: bpf_redir_neigh,
 }
 
-impl BalanceRoom {
+impl NatScratch {
     /// This CPU's.
     #[inline(always)]
     pub fn here() -> Option<&'static mut Self> {
         // SAFETY: programs on one CPU do not interrupt each other here, and each function asks once.
-        BALANCE_ROOM
+        NAT_SCRATCH
             .get_ptr_mut(0)
-            .map(|room| unsafe { &mut *room })
+            .map(|scratch| unsafe { &mut *scratch })
     }
 
     #[inline(always)]

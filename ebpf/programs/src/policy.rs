@@ -1,7 +1,7 @@
 //! Network policies: what may leave a pod, and what may enter one. A machine that is itself a workload counts as a pod.
 //!
-//! Every packet of the side that began a connection is judged, so that a changed policy counts for open connections,
-//! too. Answers pass by the connection. The programs also note who began the TCP connections of pods without policies.
+//! Every packet of the side that began a connection is evaluated, so that a changed policy counts for established connections,
+//! too. Replies pass by the connection. The programs also note who began the TCP connections of pods without policies.
 //! Otherwise a first policy would not know it.
 
 pub mod cleartext;
@@ -26,9 +26,9 @@ use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words
 use crate::scratch::{Scratch, Seen};
 
 /// Beside `POLICED_*` bits: the pod is the sender.
-const OUTWARDS: u32 = 1 << 31;
+const IS_EGRESS: u32 = 1 << 31;
 
-/// Results of [`judge`]: a function of the kernel returns a number.
+/// Results of [`enforce_policy`]: a function of the kernel returns a number.
 const PASSES: u32 = 0;
 const DENIED: u32 = 1;
 const FRAGMENT: u32 = 2;
@@ -38,7 +38,7 @@ const FULL: u32 = 4;
 /// Proof that somebody asked whether a packet may enter a pod.
 pub struct Admitted(());
 
-/// Keys of look-ups.
+/// Keys of lookups.
 #[repr(C)]
 pub struct Keys {
     address: AddressKey,
@@ -63,7 +63,7 @@ struct BlockWords {
     address: [u32; 4],
 }
 
-/// Judges what a pod sends.
+/// Evaluates what a pod sends.
 ///
 /// # Errors
 /// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `Malformed`.
@@ -72,17 +72,17 @@ pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), D
     sent_by(frame, seen, seen.identity, policed(config, seen.identity))
 }
 
-/// Judges what a pod of identity `own` sends. `flags` are its `POLICED_*` bits.
+/// Evaluates what a pod of identity `own` sends. `flags` are its `POLICED_*` bits.
 #[inline(always)]
 fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
     if flags == 0 && !pod::begins(frame, &seen.packet) {
         return Ok(());
     }
-    let how = flags | OUTWARDS;
-    conclude(judge(frame.skb, own, IDENTITY_ANY, how))
+    let how = flags | IS_EGRESS;
+    conclude(enforce_policy(frame.skb, own, IDENTITY_ANY, how))
 }
 
-/// Judges what comes to a pod. `is_hosts`: this node's own host sent it, see [`is_own_host`]. Such a packet always passes, unless
+/// Evaluates what comes to a pod. `is_hosts`: this node's own host sent it, see [`is_own_host`]. Such a packet always passes, unless
 /// the pod's policies are for the node, too.
 ///
 /// # Errors
@@ -102,16 +102,16 @@ pub fn may_enter(
     sent_to(frame, seen, endpoint.identity, flags).map(Admitted)
 }
 
-/// Judges what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.
+/// Evaluates what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.
 #[inline(always)]
 fn sent_to(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
     if flags == 0 && !pod::begins(frame, &seen.packet) {
         return Ok(());
     }
-    conclude(judge(frame.skb, own, seen.identity, flags))
+    conclude(enforce_policy(frame.skb, own, seen.identity, flags))
 }
 
-/// Judges what the mesh sends to the host, where that is a workload itself.
+/// Evaluates what the mesh sends to the host, where that is a workload itself.
 ///
 /// ICMP with nodes is exempt, because they probe each other's health and path MTU with it. Other probes are allowed
 /// but tracked, so that only their own replies and errors pass.
@@ -135,7 +135,7 @@ pub fn may_enter_machine(frame: Frame, config: &NodeConfig, seen: &Seen) -> Resu
 /// How a packet to that address of the host is evaluated: the host's identity in the lower half, its `POLICED_*` bits in
 /// the upper one; 0 = not at all. `sender` is the protocol, and above it the sender's identity.
 ///
-/// It has a symbol of its own, so that the verifier walks it once.
+/// It is a global function, so that the verifier walks it once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn machine_ingress(a: u32, b: u32, c: u32, d: u32, sender: u32) -> u64 {
@@ -155,7 +155,7 @@ extern "C" fn machine_ingress(a: u32, b: u32, c: u32, d: u32, sender: u32) -> u6
     u64::from(flags) << 32 | u64::from(own)
 }
 
-/// Judges what the host itself sends into the mesh, where it is a workload. For ICMP, see [`may_enter_machine`].
+/// Evaluates what the host itself sends into the mesh, where it is a workload. For ICMP, see [`may_enter_machine`].
 ///
 /// # Errors
 /// `PolicyDenied`, `PolicyFragment`, `Malformed`.
@@ -226,11 +226,11 @@ fn conclude(verdict: u32) -> Result<(), DropReason> {
     })
 }
 
-/// Judges the packet in [`Scratch`] for one pod, of identity `own`.
+/// Evaluates the packet in [`Scratch`] for one pod, of identity `own`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn judge(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 {
-    let outwards = how & OUTWARDS != 0;
+extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 {
+    let is_egress = how & IS_EGRESS != 0;
     let Some(Scratch {
         seen,
         policy_direction,
@@ -242,13 +242,13 @@ extern "C" fn judge(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 
         return MALFORMED;
     };
     let packet = &seen.packet;
-    *policy_direction = if outwards {
+    *policy_direction = if is_egress {
         DIRECTION_EGRESS
     } else {
         DIRECTION_INGRESS
     };
-    let is_judged =
-        how & (if outwards {
+    let is_enforced =
+        how & (if is_egress {
             POLICED_EGRESS
         } else {
             POLICED_INGRESS
@@ -259,8 +259,8 @@ extern "C" fn judge(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 
     }
     if packet.later_fragment {
         // Without ports, the packet needs an entry for all ports, or a first fragment that has passed.
-        return if !is_judged
-            || connection.has_passed(packet, outwards)
+        return if !is_enforced
+            || connection.has_passed(packet, is_egress)
             || keys.allow(packet, own, other, how, 0)
         {
             PASSES
@@ -268,16 +268,16 @@ extern "C" fn judge(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 
             FRAGMENT
         };
     }
-    let Ok(place) = connection.find(Frame { skb }, packet, outwards) else {
+    let Ok(place) = connection.find(Frame { skb }, packet, is_egress) else {
         return MALFORMED;
     };
     if how & (POLICED_INGRESS | POLICED_EGRESS) == 0 {
-        connection.note_begin(outwards);
+        connection.note_begin(is_egress);
         return PASSES;
     }
     let known = connection.known(place.is_first);
-    let standing = pod::standing(known.flags, place, outwards);
-    if is_judged
+    let standing = pod::standing(known.flags, place, is_egress);
+    if is_enforced
         && standing == Standing::Request
         && !keys.allow(packet, own, other, how, place.port)
     {
@@ -286,9 +286,9 @@ extern "C" fn judge(skb: *mut __sk_buff, own: u32, other: u32, how: u32) -> u32 
     if connection.is_refused(place) {
         return FULL;
     }
-    connection.note(place, outwards, standing, known);
+    connection.note(place, is_egress, standing, known);
     if packet.datagram != 0 {
-        connection.note_datagram(packet, outwards);
+        connection.note_datagram(packet, is_egress);
     }
     PASSES
 }
@@ -302,14 +302,14 @@ impl Keys {
 
     #[inline(always)]
     fn allow(&mut self, packet: &Packet, own: u32, other: u32, how: u32, port: u16) -> bool {
-        let outwards = how & OUTWARDS != 0;
-        let (direction, other) = if outwards {
+        let is_egress = how & IS_EGRESS != 0;
+        let (direction, other) = if is_egress {
             let receiver = identity_at(&mut self.address, &packet.destination);
             (DIRECTION_EGRESS, receiver)
         } else {
             (DIRECTION_INGRESS, other)
         };
-        if other == IDENTITY_HOST && (outwards || how & POLICED_HOST == 0) {
+        if other == IDENTITY_HOST && (is_egress || how & POLICED_HOST == 0) {
             return true;
         }
         self.policy.prefix_len_bits = POLICY_PORT_BITS;
@@ -348,7 +348,7 @@ impl Keys {
         if how & POLICED_BLOCKS == 0 {
             return false;
         }
-        let address = if how & OUTWARDS != 0 {
+        let address = if how & IS_EGRESS != 0 {
             &packet.destination
         } else {
             &packet.source

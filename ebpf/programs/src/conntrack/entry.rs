@@ -1,4 +1,4 @@
-//! Entries of the connection table for connections whose packets are translated.
+//! Conntrack entries of NAT sessions.
 
 use core::sync::atomic::{Ordering, compiler_fence};
 
@@ -62,13 +62,13 @@ impl Value {
 /// Copies what is remembered of a connection; false if there is nothing. The kernel may use the entry for another connection
 /// meanwhile, which the tag shows: it is written first and read last.
 #[inline(always)]
-pub fn recall(key: &Key, into: &mut Value) -> bool {
-    recall_at(key, into).is_some()
+pub fn lookup(key: &Key, into: &mut Value) -> bool {
+    lookup_entry(key, into).is_some()
 }
 
-/// As [`recall`], and gives the entry itself.
+/// As [`lookup`], and gives the entry itself.
 #[inline(always)]
-pub fn recall_at(key: &Key, into: &mut Value) -> Option<*mut Value> {
+pub fn lookup_entry(key: &Key, into: &mut Value) -> Option<*mut Value> {
     let value = conntrack::entry(key.as_key(), key.protocol as u8 == PROTOCOL_TCP)?.cast::<Value>();
     // SAFETY: the entry is there; same size and layout.
     unsafe {
@@ -78,7 +78,7 @@ pub fn recall_at(key: &Key, into: &mut Value) -> Option<*mut Value> {
     }
 }
 
-/// Writes the entry of a connection that is not open; false without memory, or if `flags` forbid it.
+/// Writes the entry of a connection that is not established; false without memory, or if `flags` forbid it.
 #[inline(always)]
 pub fn write(key: &Key, value: &Value, flags: u64) -> bool {
     CONNECTIONS
@@ -86,7 +86,7 @@ pub fn write(key: &Key, value: &Value, flags: u64) -> bool {
         .is_ok()
 }
 
-/// Deletes the entry that [`recall`] has copied into `held`.
+/// Deletes the entry that [`lookup`] has copied into `held`.
 #[inline(always)]
 pub fn forget(key: &Key, held: &Value) {
     let _ = CONNECTIONS.remove(key.as_key());
@@ -95,20 +95,20 @@ pub fn forget(key: &Key, held: &Value) {
     }
 }
 
-/// Notes that a packet passed, in the entry that [`recall`] has copied into `held`. It moves to the map that `flags` name.
+/// Notes that a packet passed, in the entry that [`lookup`] has copied into `held`. It moves to the map that `flags` name.
 #[inline(always)]
 pub fn note(key: &Key, held: &mut Value, now: u32, mut flags: u32) {
-    let was_kept = held.flags & CONNECTION_KEPT != 0;
+    let was_established = held.flags & CONNECTION_KEPT != 0;
     held.seen_seconds = now;
     held.flags = flags;
-    let entry = match (was_kept, flags & CONNECTION_KEPT != 0) {
+    let entry = match (was_established, flags & CONNECTION_KEPT != 0) {
         (true, true) => KEPT.get_ptr_mut(key.as_key()),
         (false, false) => CONNECTIONS.get_ptr_mut(key.as_key()),
         (false, true) => {
-            if conntrack::keep(key.as_key(), held.as_value()) {
+            if conntrack::establish(key.as_key(), held.as_value()) {
                 return;
             }
-            // Without room it is open all the same.
+            // It is established even if that map is full.
             flags &= !CONNECTION_KEPT;
             held.flags = flags;
             CONNECTIONS.get_ptr_mut(key.as_key())

@@ -1,6 +1,6 @@
-//! Connections of pods, each seen from the pod: answers to a connection may pass the pod's policies, and it keeps its way out.
+//! Connections of pods, each seen from the pod: replies to a connection may pass the pod's policies, and it keeps its egress path.
 //!
-//! Keys and values lie in a map of this CPU: on the stack there is no room for them beside the programs' own.
+//! Keys and values lie in [`crate::scratch`], to spare the stack.
 
 mod related;
 
@@ -43,7 +43,7 @@ struct Key {
 #[repr(C)]
 pub struct Connection {
     key: Key,
-    /// The connection's entry, as it is to be. [`Connection::known`] sets its way.
+    /// The connection's entry, as it is to be. [`Connection::known`] sets its egress path.
     value: ConnectionValue,
     /// The beginning of a transport header, or of a packet that an ICMP error quotes.
     read: [u32; 11],
@@ -53,15 +53,15 @@ pub struct Connection {
     now_seconds: u32,
 }
 
-/// Result of looking a connection up, so that noting a packet needs no second look.
+/// Result of a lookup, so that noting a packet needs no second one.
 #[derive(Clone, Copy)]
 pub struct Known {
     /// Flags of the entry; [`UNKNOWN`] if there is none, or one that is too old.
     pub flags: u32,
-    /// The entry among open TCP connections, or null.
-    kept: *mut ConnectionValue,
+    /// The entry among established TCP connections, or null.
+    established: *mut ConnectionValue,
     /// Otherwise the entry among other connections, or null.
-    loose: *mut ConnectionValue,
+    lru: *mut ConnectionValue,
 }
 
 /// The role of a packet in its connection.
@@ -79,7 +79,7 @@ pub struct Place {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// It answers a connection, or is an error about one.
-    Answer,
+    Reply,
     /// It is from the side that began the connection, or belongs to no known connection.
     Request,
 }
@@ -97,10 +97,10 @@ pub fn begins(frame: impl Bytes, packet: &Packet) -> bool {
 }
 
 impl Connection {
-    /// Takes the addresses and the protocol of a packet that the pod sends (`outwards`) or gets.
+    /// Takes the addresses and the protocol of a packet that the pod sends (`is_egress`) or gets.
     #[inline(always)]
-    fn begin(&mut self, packet: &Packet, outwards: bool) {
-        if outwards {
+    fn begin(&mut self, packet: &Packet, is_egress: bool) {
+        if is_egress {
             self.key.pod = packet.source;
             self.key.other = packet.destination;
         } else {
@@ -121,9 +121,9 @@ impl Connection {
         &mut self,
         frame: impl Bytes,
         packet: &Packet,
-        outwards: bool,
+        is_egress: bool,
     ) -> Result<Place, DropReason> {
-        self.begin(packet, outwards);
+        self.begin(packet, is_egress);
         let mut place = Place {
             is_first: false,
             is_error: false,
@@ -137,7 +137,7 @@ impl Connection {
         // All of these headers have 8 bytes at least.
         self.load::<2>(frame, packet.transport_offset)?;
         let ports = self.ports(protocol);
-        self.key.ports = if outwards {
+        self.key.ports = if is_egress {
             ports
         } else {
             ports.rotate_right(16)
@@ -161,7 +161,7 @@ impl Connection {
         );
         if self.is_error(packet) {
             place.is_error = true;
-            self.relate(frame, packet, outwards);
+            self.relate(frame, packet, is_egress);
         }
         Ok(place)
     }
@@ -190,7 +190,7 @@ impl Connection {
         }
     }
 
-    /// Whether the packet begins a TCP connection while open ones take all room.
+    /// Whether the packet begins a TCP connection while the map of established ones is full.
     #[inline(always)]
     pub fn is_refused(&self, place: Place) -> bool {
         place.is_first && self.is_tcp() && conntrack::is_full(self.now_seconds)
@@ -198,7 +198,7 @@ impl Connection {
 
     /// Notes that a packet passed, so that what answers it passes, too.
     #[inline(always)]
-    pub fn note(&mut self, place: Place, outwards: bool, standing: Standing, known: Known) {
+    pub fn note(&mut self, place: Place, is_egress: bool, standing: Standing, known: Known) {
         if place.is_error {
             return;
         }
@@ -209,7 +209,7 @@ impl Connection {
             known.flags
         };
         let mut flags = before & CONNECTION_ENDED;
-        if outwards == asks {
+        if is_egress == asks {
             flags |= CONNECTION_FROM_POD;
         }
         if asks {
@@ -219,36 +219,36 @@ impl Connection {
             flags |= CONNECTION_ENDED;
         }
         let is_open = self.is_tcp() && flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0;
-        if !known.kept.is_null() {
+        if !known.established.is_null() {
             if is_open {
-                return self.refresh(known.kept, flags | CONNECTION_KEPT, self.value.way);
+                return self.refresh(known.established, flags | CONNECTION_KEPT, self.value.way);
             }
             let _ = KEPT.remove(self.as_key());
             return self.store(flags);
         }
-        // An answer alone proves little: anybody may ask under a false address.
-        if is_open && asks && self.keep(flags) {
+        // A reply alone proves little: anybody may ask under a false address.
+        if is_open && asks && self.establish(flags) {
             return;
         }
-        if known.loose.is_null() {
+        if known.lru.is_null() {
             self.insert(flags);
         } else {
-            self.refresh(known.loose, flags, self.value.way);
+            self.refresh(known.lru, flags, self.value.way);
         }
     }
 
-    /// See [`conntrack::keep`].
+    /// See [`conntrack::establish`].
     #[inline(always)]
-    fn keep(&mut self, flags: u32) -> bool {
+    fn establish(&mut self, flags: u32) -> bool {
         self.value.flags = flags | CONNECTION_KEPT;
         self.value.seen_seconds = self.now_seconds;
-        conntrack::keep(self.as_key(), &self.value)
+        conntrack::establish(self.as_key(), &self.value)
     }
 
     /// Notes who began a connection of a pod without policies.
     #[inline(always)]
-    pub fn note_begin(&mut self, outwards: bool) {
-        self.value.flags = if outwards { CONNECTION_FROM_POD } else { 0 };
+    pub fn note_begin(&mut self, is_egress: bool) {
+        self.value.flags = if is_egress { CONNECTION_FROM_POD } else { 0 };
         self.value.seen_seconds = self.now_seconds;
         self.value.way = 0;
         // Without memory a first policy has to guess who began the connection.
@@ -257,24 +257,24 @@ impl Connection {
 
     /// Notes that the first fragment of a datagram passed, so that the others do, too.
     #[inline(always)]
-    pub fn note_datagram(&mut self, packet: &Packet, outwards: bool) {
+    pub fn note_datagram(&mut self, packet: &Packet, is_egress: bool) {
         // After an ICMP error the key is that of the quoted packet.
-        self.find_datagram(packet, outwards);
+        self.find_datagram(packet, is_egress);
         self.store(0);
     }
 
     /// Whether the first fragment has passed of the datagram to which this later one belongs.
     #[inline(always)]
-    pub fn has_passed(&mut self, packet: &Packet, outwards: bool) -> bool {
-        self.begin(packet, outwards);
+    pub fn has_passed(&mut self, packet: &Packet, is_egress: bool) -> bool {
+        self.begin(packet, is_egress);
         self.set_datagram(packet);
         self.known(false).flags & UNKNOWN == 0
     }
 
     /// Makes the key that of the whole datagram. The packet is a later fragment of it.
     #[inline(always)]
-    pub fn find_datagram(&mut self, packet: &Packet, outwards: bool) {
-        self.begin(packet, outwards);
+    pub fn find_datagram(&mut self, packet: &Packet, is_egress: bool) {
+        self.begin(packet, is_egress);
         self.set_datagram(packet);
     }
 
@@ -296,17 +296,17 @@ impl Connection {
     pub fn known(&mut self, is_first: bool) -> Known {
         let mut known = Known {
             flags: UNKNOWN,
-            kept: null_mut(),
-            loose: null_mut(),
+            established: null_mut(),
+            lru: null_mut(),
         };
         let mut found = None;
         if self.is_tcp() {
             found = KEPT.get_ptr_mut(self.as_key());
-            known.kept = found.unwrap_or(null_mut());
+            known.established = found.unwrap_or(null_mut());
         }
         if found.is_none() {
             found = CONNECTIONS.get_ptr_mut(self.as_key());
-            known.loose = found.unwrap_or(null_mut());
+            known.lru = found.unwrap_or(null_mut());
         }
         if found.is_none() && self.is_tcp() && !is_first {
             found = BEGUN.get_ptr_mut(self.as_key());
@@ -321,52 +321,52 @@ impl Connection {
         conntrack::entry(self.as_key(), self.is_tcp())
     }
 
-    /// Flags and way of an entry; [`UNKNOWN`] and 0 if there is none, or one that is too old.
+    /// Flags and egress path of an entry; [`UNKNOWN`] and 0 if there is none, or one that is too old.
     #[inline(always)]
     pub fn state(&self, entry: Option<*mut ConnectionValue>) -> (u32, u32) {
         let Some(value) = entry else {
             return (UNKNOWN, 0);
         };
         // SAFETY: the entry may be given to another connection while it is read: the same may happen just after.
-        let (flags, seen, way) = unsafe { ((*value).flags, (*value).seen_seconds, (*value).way) };
+        let (flags, seen, path) = unsafe { ((*value).flags, (*value).seen_seconds, (*value).way) };
         let (protocol, kind) = (self.key.protocol as u8, (self.key.protocol >> 8) as u8);
         let quiet_seconds = conntrack::quiet_seconds(seen, self.now_seconds);
         if quiet_seconds > connection_idle_seconds(protocol, kind, flags) {
             return (UNKNOWN, 0);
         }
         // Rather too early than too late: both times are whole seconds.
-        let is_forgotten_by_host = way_gateway(way) == EGRESS_FROM_OUTSIDE
+        let is_forgotten_by_host = way_gateway(path) == EGRESS_FROM_OUTSIDE
             && !self.is_tcp()
             && quiet_seconds >= EGRESS_FROM_OUTSIDE_IDLE_SECONDS;
-        let way = if is_forgotten_by_host { 0 } else { way };
-        (flags & !UNKNOWN, way)
+        let path = if is_forgotten_by_host { 0 } else { path };
+        (flags & !UNKNOWN, path)
     }
 
-    /// Notes by which way the connection leaves. `known` are the flags of its entry. The entry is
+    /// Notes the connection's egress path. `known` are the flags of its entry. The entry is
     /// there if network policies select the pod.
     #[inline(always)]
-    pub fn note_way(
+    pub fn note_path(
         &mut self,
         entry: Option<*mut ConnectionValue>,
         known: u32,
-        way: u32,
-        outwards: bool,
+        path: u32,
+        is_egress: bool,
     ) {
         let flags = if known & UNKNOWN == 0 {
             known
         } else {
-            self.beginner(outwards)
+            self.beginner(is_egress)
         };
         if let Some(value) = entry {
-            return self.refresh(value, flags, way);
+            return self.refresh(value, flags, path);
         }
-        self.value.way = way;
+        self.value.way = path;
         self.insert(flags);
     }
 
     /// Returns as flags who began a connection that has no entry: for a first network policy.
     #[inline(always)]
-    fn beginner(&self, outwards: bool) -> u32 {
+    fn beginner(&self, is_egress: bool) -> u32 {
         let mut begun = None;
         if self.is_tcp() {
             begun = BEGUN.get_ptr_mut(self.as_key());
@@ -374,7 +374,7 @@ impl Connection {
         let (flags, _) = self.state(begun);
         if flags & UNKNOWN == 0 {
             flags
-        } else if outwards {
+        } else if is_egress {
             CONNECTION_FROM_POD
         } else {
             0
@@ -393,13 +393,13 @@ impl Connection {
     fn insert(&mut self, flags: u32) {
         self.value.flags = flags;
         self.value.seen_seconds = self.now_seconds;
-        // Without memory an answer is judged as if it were a request, and the next packet chooses a gateway again.
+        // Without memory a reply is evaluated as if it were a request, and the next packet chooses a gateway again.
         let _ = CONNECTIONS.insert(self.as_key(), &self.value, 0);
     }
 
     /// Writes what is new of an entry.
     #[inline(always)]
-    fn refresh(&self, value: *mut ConnectionValue, flags: u32, way: u32) {
+    fn refresh(&self, value: *mut ConnectionValue, flags: u32, path: u32) {
         // SAFETY: the entry is there; whole words. Of two CPUs that write at once either may win. Unchanged words are not written, so
         // that CPUs do not take the line from each other with every packet.
         unsafe {
@@ -409,8 +409,8 @@ impl Connection {
             if (*value).flags != flags {
                 (*value).flags = flags;
             }
-            if (*value).way != way {
-                (*value).way = way;
+            if (*value).way != path {
+                (*value).way = path;
             }
         }
     }
@@ -425,10 +425,10 @@ impl Connection {
 
 /// The relation of a packet to its connection, by the flags of the entry.
 #[inline(always)]
-pub fn standing(known: u32, place: Place, outwards: bool) -> Standing {
+pub fn standing(known: u32, place: Place, is_egress: bool) -> Standing {
     let is_pods = known & CONNECTION_FROM_POD != 0;
-    if known & UNKNOWN == 0 && (place.is_error || (!place.is_first && is_pods != outwards)) {
-        Standing::Answer
+    if known & UNKNOWN == 0 && (place.is_error || (!place.is_first && is_pods != is_egress)) {
+        Standing::Reply
     } else {
         Standing::Request
     }

@@ -1,5 +1,5 @@
-//! A connection keeps the gateway that translates it, also when another one is preferred again. A connection that somebody
-//! outside has begun is answered the way it came.
+//! A connection keeps the gateway that has its NAT session, also when another one is preferred again. Replies to an
+//! external client take no gateway.
 //!
 //! These are stages: the packet is in [`Scratch`].
 
@@ -33,7 +33,7 @@ pub(super) extern "C" fn egress_quoted(skb: *mut __sk_buff, identity: u32) -> u6
 /// new connections, `group` the `EGRESS_GROUP_MASK` bits of the same entry.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32) -> u32 {
+pub(super) extern "C" fn egress_gateway(skb: *mut __sk_buff, chosen: u32, group: u32) -> u32 {
     let Some(scratch) = Scratch::here() else {
         return chosen;
     };
@@ -51,8 +51,8 @@ pub(super) extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32
     }
     let entry = connection.entry();
     let (known, held) = connection.state(entry);
-    let is_from_outside = way_gateway(held) == EGRESS_FROM_OUTSIDE;
-    if is_from_outside && !begins {
+    let is_external = way_gateway(held) == EGRESS_FROM_OUTSIDE;
+    if is_external && !begins {
         return EGRESS_FROM_OUTSIDE;
     }
     if chosen == NO_GATEWAY {
@@ -60,22 +60,22 @@ pub(super) extern "C" fn egress_way(skb: *mut __sk_buff, chosen: u32, group: u32
     }
     // Each echo request begins something, but `ping` is to stay with its gateway.
     let stays = held != 0
-        && !is_from_outside
+        && !is_external
         && way_group(held) == group
         && !(begins && packet.protocol == PROTOCOL_TCP);
-    let way = if stays {
+    let path = if stays {
         held
     } else {
         connection_way(chosen, group)
     };
     if is_noted {
-        connection.note_way(entry, known, way, true);
+        connection.note_path(entry, known, path, true);
         if packet.datagram != 0 {
             connection.set_datagram(packet);
-            connection.note_way(connection.entry(), 0, way, true);
+            connection.note_path(connection.entry(), 0, path, true);
         }
     }
-    way_gateway(way)
+    way_gateway(path)
 }
 
 /// Remembers that an external packet enters a pod.
@@ -97,11 +97,11 @@ pub(super) extern "C" fn egress_arrived(skb: *mut __sk_buff) -> u32 {
     }
     let entry = connection.entry();
     let (known, held) = connection.state(entry);
-    // If the pod has begun the connection, this answers it. Nobody outside can take it over.
+    // If the pod has begun the connection, this is a reply. No external host can take it over.
     if held != 0 && way_gateway(held) != EGRESS_FROM_OUTSIDE {
         return 0;
     }
-    let way = connection_way(EGRESS_FROM_OUTSIDE, 0);
-    connection.note_way(entry, known, way, false);
+    let path = connection_way(EGRESS_FROM_OUTSIDE, 0);
+    connection.note_path(entry, known, path, false);
     1
 }

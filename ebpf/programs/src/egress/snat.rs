@@ -1,17 +1,17 @@
-//! TCP and UDP that leave by this node as their pods' egress gateway, translated by the connection table.
+//! Egress SNAT for TCP and UDP that leave by this node as their pods' gateway.
 //!
 //! ```text
-//! pod ─ tunnel ─▶ from_network: unpacked and translated ─▶ outside, past the host's stack
-//! pod of this node, or WireGuard ─▶ cm_host, inwards: from_pods translates ─▶ outside
-//! outside ─▶ from_network or from_world: translated back ─▶ cm_host, outwards ─▶ from_host ─▶ pod
+//! pod ─ tunnel ─▶ from_network: decapsulation, SNAT ─▶ uplink, past the host's stack
+//! pod of this node, or WireGuard ─▶ cm_host, ingress: from_pods, SNAT ─▶ uplink
+//! reply ─▶ from_network or from_world: reverse NAT ─▶ cm_host, egress ─▶ from_host ─▶ pod
 //! ```
 //!
 //! The ports are some that neither netfilter nor sockets choose. The following packets keep their mark and reach the host,
-//! where netfilter translates them under the same address:
+//! where netfilter gives them the same address:
 //!
 //! * other protocols, IP options, and source ports below 1,024, because these must stay privileged;
 //! * connections for whose device the agent has named no address, or whose device is narrower than pods' packets;
-//! * connections that find no port, no room in the table, or none in the ring of notices.
+//! * connections that find no port, a full table, or a full ring of conntrack events.
 //!
 //! A connection stays with the one of both that it began with. An entry with `CONNECTION_STACKS` says that it is netfilter's.
 
@@ -34,12 +34,12 @@ use crate::conntrack::entry::{Value, forget, note};
 use crate::conntrack::{quiet_seconds, seconds};
 use crate::forward::fib::{AF_INET, AF_INET6};
 use crate::maps::CONFIG;
-use crate::nat::{BalanceRoom, ERROR, FIRST_PIECE, LATER_PIECE, WHOLE};
+use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::packet::frame::Frame;
 use crate::packet::transport::TCP_RST;
 use crate::verdict::{Action, count_drop};
 
-/// Results of [`outwards_find`], beside 0 for a packet of netfilter's.
+/// Results of [`snat_find`], beside 0 for a packet of netfilter's.
 const KNOWN: u32 = 1;
 const NEW: u32 = 2;
 
@@ -58,23 +58,23 @@ pub fn leave(frame: Frame) -> Action {
     let kind = read(skb, CONNECTION_OUTWARDS);
     let found = match kind {
         0 => 0,
-        ERROR => icmp::translate(skb, CONNECTION_OUTWARDS, true),
-        LATER_PIECE => fragments::outwards_later(),
-        _ => outwards_find(skb),
+        ERROR => icmp::rewrite(skb, CONNECTION_OUTWARDS, true),
+        LATER_FRAGMENT => fragments::snat_later_fragment(),
+        _ => snat_find(skb),
     };
     let is_ours = match found {
         0 => false,
         NEW => begin::begin(skb),
         _ => true,
     };
-    if kind == FIRST_PIECE {
-        fragments::outwards_first(is_ours.into());
+    if kind == FIRST_FRAGMENT {
+        fragments::snat_first_fragment(is_ours.into());
     }
     if !is_ours {
         return Action::PASS;
     }
-    if found == NEW || outwards_route(skb, 0) != 0 {
-        outwards_send(skb);
+    if found == NEW || snat_route(skb, 0) != 0 {
+        snat_send(skb);
     }
     Action::REDIRECTED
 }
@@ -86,109 +86,109 @@ fn is_on() -> bool {
         .is_some_and(|config| config.flags & CONFIG_EGRESS_FAST != 0)
 }
 
-/// Reads a packet into the room, for an entry of that kind. Gives [`WHOLE`] or one of the numbers after it.
+/// Reads a packet into [`NatScratch`], for an entry of that kind. Gives [`WHOLE`] or one of the numbers after it.
 #[inline(always)]
 fn read(skb: *mut __sk_buff, kind: u8) -> u8 {
-    match outwards_read(skb, kind.into()) {
-        0 => fragments::outwards_read_rare(skb, kind.into()) as u8,
+    match snat_read(skb, kind.into()) {
+        0 => fragments::snat_read_rare(skb, kind.into()) as u8,
         _ => WHOLE,
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_read(skb: *mut __sk_buff, kind: u32) -> u32 {
-    BalanceRoom::here().map_or(0, |room| room.read(Frame { skb }, kind as u8).into())
+extern "C" fn snat_read(skb: *mut __sk_buff, kind: u32) -> u32 {
+    NatScratch::here().map_or(0, |scratch| scratch.read(Frame { skb }, kind as u8).into())
 }
 
 /// Looks for the packet's connection, and notes the packet there.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_find(skb: *mut __sk_buff) -> u32 {
-    let Some(room) = BalanceRoom::here() else {
+extern "C" fn snat_find(skb: *mut __sk_buff) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
     let now = seconds();
-    if room.recall_and_count(Frame { skb }, now) {
-        if room.to.flags & CONNECTION_STACKS == 0 {
-            if !room.begins() && room.keep_outwards(now) {
+    if scratch.lookup_and_count(Frame { skb }, now) {
+        if scratch.to.flags & CONNECTION_STACKS == 0 {
+            if !scratch.begins() && scratch.refresh_snat(now) {
                 return KNOWN;
             }
-        } else if room.is_tcp() {
-            if quiet_seconds(room.to.seen_seconds, now) <= SYN_REPEATED_SECONDS {
+        } else if scratch.is_tcp() {
+            if quiet_seconds(scratch.to.seen_seconds, now) <= SYN_REPEATED_SECONDS {
                 return 0;
             }
-        } else if !room.has_expired(&room.to, now) {
-            if room.to.seen_seconds != now {
-                note(&room.packet, &mut room.to, now, CONNECTION_STACKS);
+        } else if !scratch.has_expired(&scratch.to, now) {
+            if scratch.to.seen_seconds != now {
+                note(&scratch.packet, &mut scratch.to, now, CONNECTION_STACKS);
             }
             return 0;
         }
-        return room.forget_outwards(now);
+        return scratch.forget_snat(now);
     }
-    if room.is_tcp() && !room.begins() {
+    if scratch.is_tcp() && !scratch.begins() {
         0
     } else {
         NEW
     }
 }
 
-/// Asks the host's routes for the packet, as if it had come by `cm_host`; 0 = they have no way for it. With `packet_bytes` the way must
-/// take so much. Without, a packet that has no way is dropped: netfilter would give it another port.
+/// Asks the host's routes for the packet, as if it had come by `cm_host`; 0 = there is none. With `packet_bytes` the route must
+/// take so much. Without, a packet that has no route is dropped: netfilter would give it another port.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_route(skb: *mut __sk_buff, packet_bytes: u32) -> u32 {
-    let (Some(room), Some(config)) = (BalanceRoom::here(), CONFIG.get(0)) else {
+extern "C" fn snat_route(skb: *mut __sk_buff, packet_bytes: u32) -> u32 {
+    let (Some(scratch), Some(config)) = (NatScratch::here(), CONFIG.get(0)) else {
         return 0;
     };
-    let ends = (&raw const room.packet.source).cast();
+    let ends = (&raw const scratch.packet.source).cast();
     // Routing rules may name these. The pod's own port stays out, because later fragments do not know it.
-    let ports = match room.piece {
-        LATER_PIECE => room.to.ports,
-        _ => room.packet.ports,
+    let ports = match scratch.fragment {
+        LATER_FRAGMENT => scratch.to.ports,
+        _ => scratch.packet.ports,
     };
-    room.route.l4_protocol = room.packet.protocol as u8;
-    room.route.dport = (ports >> 16) as u16;
-    let status = room.find_route(Frame { skb }, ends, config.host_ifindex, packet_bytes);
+    scratch.route.l4_protocol = scratch.packet.protocol as u8;
+    scratch.route.dport = (ports >> 16) as u16;
+    let status = scratch.find_route(Frame { skb }, ends, config.host_ifindex, packet_bytes);
     // The redirect asks for a neighbour that is not known yet.
-    let has_way = status == BPF_FIB_LKUP_RET_SUCCESS || status == BPF_FIB_LKUP_RET_NO_NEIGH;
+    let has_route = status == BPF_FIB_LKUP_RET_SUCCESS || status == BPF_FIB_LKUP_RET_NO_NEIGH;
     if packet_bytes != 0 {
-        return has_way.into();
+        return has_route.into();
     }
-    if has_way {
+    if has_route {
         // Entries of earlier builds may name no device.
-        if room.to.ifindex == 0
-            || room.to.ifindex == room.route.ifindex
-            || begin::may_move(skb, room)
+        if scratch.to.ifindex == 0
+            || scratch.to.ifindex == scratch.route.ifindex
+            || begin::may_move(skb, scratch)
         {
             return 1;
         }
         // Its address is of no use on that device. The next packet begins anew.
-        if room.piece != LATER_PIECE {
-            room.forget_earlier(seconds());
+        if scratch.fragment != LATER_FRAGMENT {
+            scratch.forget_earlier(seconds());
         }
     }
     discard(DropReason::NoRoute);
     0
 }
 
-/// Translates the packet by `to`, and sends it by `route`.
+/// Rewrites the packet by `to`, and sends it by `route`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_send(skb: *mut __sk_buff) -> u32 {
-    let Some(room) = BalanceRoom::here() else {
+extern "C" fn snat_send(skb: *mut __sk_buff) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    if room.piece != ERROR && !room.rewrite(Frame { skb }) {
+    if scratch.fragment != ERROR && !scratch.rewrite(Frame { skb }) {
         discard(DropReason::Malformed);
         return 0;
     }
-    room.next_hop.nh_family = room.route.family.into();
+    scratch.next_hop.nh_family = scratch.route.family.into();
     // SAFETY: the kernel has put the next hop in place of the destination. The parameters are as large as is said.
     unsafe {
-        room.next_hop.__bindgen_anon_1.ipv6_nh = room.route.__bindgen_anon_4.ipv6_dst;
+        scratch.next_hop.__bindgen_anon_1.ipv6_nh = scratch.route.__bindgen_anon_4.ipv6_dst;
         let size = size_of::<bpf_redir_neigh>() as i32;
-        bpf_redirect_neigh(room.route.ifindex, &raw mut room.next_hop, size, 0);
+        bpf_redirect_neigh(scratch.route.ifindex, &raw mut scratch.next_hop, size, 0);
     }
     1
 }
@@ -201,8 +201,8 @@ fn discard(reason: DropReason) {
     unsafe { bpf_redirect(0, 0) };
 }
 
-impl BalanceRoom {
-    /// Fills `route` for a packet that comes in by `ifindex`. `ends` are its source and destination, somewhere in this room. Gives the
+impl NatScratch {
+    /// Fills `route` for a packet that comes in by `ifindex`. `ends` are its source and destination, somewhere in `self`. Gives the
     /// kernel's status.
     #[inline(always)]
     fn find_route(
@@ -215,9 +215,9 @@ impl BalanceRoom {
         let route = &mut self.route;
         route.ifindex = ifindex;
         route.__bindgen_anon_1.tot_len = packet_bytes as u16;
-        // The last look-up has left its metric there.
+        // The last lookup has left its metric there.
         route.__bindgen_anon_2.flowinfo = 0;
-        // SAFETY: the addresses lie in the room, and the query is as large as is said.
+        // SAFETY: the addresses lie in `self`, and the query is as large as is said.
         unsafe {
             if self.is_v6 == 0 {
                 route.family = AF_INET as u8;
@@ -241,9 +241,9 @@ impl BalanceRoom {
             > connection_idle_seconds(protocol, CONNECTION_OUTWARDS, entry.flags)
     }
 
-    /// Forgets the entry in `to`, which is of an earlier connection. Gives what [`outwards_find`] gives.
+    /// Forgets the entry in `to`, which is of an earlier connection. Gives what [`snat_find`] gives.
     #[inline(always)]
-    fn forget_outwards(&mut self, now: u32) -> u32 {
+    fn forget_snat(&mut self, now: u32) -> u32 {
         if self.begins() {
             self.forget_earlier(now);
             return NEW;
@@ -254,16 +254,16 @@ impl BalanceRoom {
 
     /// Notes that the connection is in use, or has ended. False: it has lost its port.
     #[inline(always)]
-    fn keep_outwards(&mut self, now: u32) -> bool {
-        if self.is_no_news(now) {
+    fn refresh_snat(&mut self, now: u32) -> bool {
+        if self.is_unchanged(now) {
             return true;
         }
-        if !self.recall_other_side() || self.has_expired(&self.back, now) {
+        if !self.lookup_other_side() || self.has_expired(&self.back, now) {
             return false;
         }
         let mut end = self.end();
         if end != 0 && self.back.flags & CONNECTION_ENDED == 0 {
-            self.tell(NOTICE_ENDED, self.to.list_id + self.back.list_id, now);
+            self.report(NOTICE_ENDED, self.to.list_id + self.back.list_id, now);
         }
         if self.tcp_flags & TCP_RST != 0 {
             end |= CONNECTION_RESET;

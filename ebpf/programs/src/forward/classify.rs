@@ -1,4 +1,4 @@
-//! Reads the outer headers of a frame from the underlay, and tells what it is for.
+//! Classifies a frame from the underlay by its outer headers.
 
 use clustermesh_ebpf_abi::{DropReason, NodeConfig, TRANSLATED_MARK_BIT};
 
@@ -28,7 +28,7 @@ pub enum Kind {
     Tunnel = 1 << 16,
     /// For a pod address of ours, not in a tunnel.
     Direct,
-    /// For the host's address, not in a tunnel. Netfilter may have [translated](is_translated) it to any other.
+    /// For the host's address, not in a tunnel. Netfilter's [NAT](is_translated) may have changed it to any other.
     Host,
     /// The host's own business.
     Other,

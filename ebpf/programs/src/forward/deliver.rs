@@ -237,7 +237,7 @@ pub fn send(
             forget_segments(frame);
             into_wireguard(node);
         }
-        count_way(node, packet.length_bytes);
+        count_outgoing(node, packet.length_bytes);
         return Ok(Action::forward(TrafficPath::DirectOut));
     }
     let own = if endpoint.is_mapped() {
@@ -250,12 +250,12 @@ pub fn send(
     }
     encapsulate(frame, config, packet, node, &endpoint, identity)?;
     route_outer(node);
-    count_way(node, packet.length_bytes);
+    count_outgoing(node, packet.length_bytes);
     Ok(Action::forward(TrafficPath::TunnelOut))
 }
 
 #[inline(always)]
-fn count_way(node: &NodeValue, bytes: u32) {
+fn count_outgoing(node: &NodeValue, bytes: u32) {
     if node.flags & NODE_ENCRYPTED == 0 {
         count_wire(WireTraffic::ClearOut, bytes);
     } else {

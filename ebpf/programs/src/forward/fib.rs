@@ -1,4 +1,4 @@
-//! Look-ups in the host's routes.
+//! Lookups in the host's routes.
 
 use aya_ebpf::bindings::{
     BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NOT_FWDED, bpf_fib_lookup,

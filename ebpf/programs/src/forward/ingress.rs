@@ -188,7 +188,7 @@ fn to_stack_in_clear(
     let is_routed = config.flags & CONFIG_DIRECT != 0;
     if is_routed
         && let Some(source) = ipcache(&outer.source)
-        // Our own addresses do not come from the network. The stack judges packets that claim them.
+        // Our own addresses do not come from the network. The stack evaluates packets that claim them.
         && source.node_index != NODE_INDEX_LOCAL
         && !cleartext::is_node(&outer.source)
     {
@@ -246,7 +246,7 @@ fn tunnel(
     }
     match ipcache(&packet.source) {
         Some(value) if value.node_index == node_index && node_index != NODE_INDEX_LOCAL => {}
-        None if egress::is_answer(frame, config, node, seen) => {}
+        None if egress::is_reply(frame, config, node, seen) => {}
         Some(_) | None => return Err(DropReason::TunnelForgedSource),
     }
     wire.count(packet.length_bytes);
@@ -385,7 +385,7 @@ fn is_underlay(config: &NodeConfig, packet: &Packet) -> bool {
 }
 
 /// Handles a packet for a pod of ours that came outside the tunnel. It must be from a node with which direct routing is
-/// agreed. If outside networks have routes to pods, it may also be from an address that is nobody's in the mesh.
+/// agreed. If external networks have routes to pods, it may also be from an address that is nobody's in the mesh.
 #[inline(always)]
 fn direct(
     frame: Frame,
@@ -401,7 +401,7 @@ fn direct(
             Wire::Encrypted => Err(DropReason::DirectForgedSource),
         };
     };
-    // A node's health address also stands for clients of its node ports. Through the tunnel they come as a node, too.
+    // A node's health address is also the SNAT address of its node ports' clients. Through the tunnel they come as a node, too.
     seen.identity = if source.identity == IDENTITY_HEALTH {
         IDENTITY_REMOTE_NODE
     } else {
@@ -434,7 +434,7 @@ fn direct(
 }
 
 /// Packets from outside the mesh always have the identity of the world. The host's stack hands them on to the pod, as
-/// it does with the pod's packets to outside networks. So its firewall judges them, and connection tracking sees both
+/// it does with the pod's packets to external networks. So its firewall evaluates them, and connection tracking sees both
 /// directions.
 #[inline(always)]
 fn from_world(config: &NodeConfig, seen: &mut Seen) -> Result<Action, DropReason> {

@@ -29,7 +29,7 @@ pub enum Next {
     /// Not an address that the mesh knows.
     Elsewhere,
     /// As [`Self::Elsewhere`], and this node is the pod's egress gateway: the packet has its mark.
-    Outside,
+    EgressSnat,
     /// For another node, but larger than the path takes: [`Seen::path_mtu_bytes`].
     TooBig,
     /// For an egress gateway, but larger than the path takes. No route of the host says so.
@@ -111,7 +111,7 @@ pub enum Sender {
 /// Sends the packet to the pod or node that has its destination, or to the pod's egress gateway.
 ///
 /// Addresses outside the own pod CIDR are looked up in the ipcache first: that is the
-/// long way, and one look-up less counts there.
+/// long path, and one lookup less counts there.
 #[inline(always)]
 pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sender) -> Next {
     let packet = &seen.packet;
@@ -129,7 +129,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
             Some(endpoint) if endpoint.flags & ENDPOINT_HOST != 0 => return Next::Host,
             Some(endpoint) => {
                 let family = packet.family;
-                let is_outside = sender != Sender::Pod && seen.identity == IDENTITY_WORLD;
+                let is_external = sender != Sender::Pod && seen.identity == IDENTITY_WORLD;
                 let is_hosts = sender == Sender::Host && is_own_host(config, &packet.source);
                 if is_hosts {
                     // Policies and flow records tell it from other nodes.
@@ -137,7 +137,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
                 }
                 let outcome =
                     may_enter(frame, config, endpoint, seen, is_hosts).and_then(|admitted| {
-                        if is_outside {
+                        if is_external {
                             egress::arrived(frame, config, &seen.packet, endpoint.identity);
                         }
                         to_endpoint(frame, endpoint, family, TrafficPath::Local, admitted)
@@ -158,19 +158,21 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
         if let Err(reason) = mesh::refuse_destination(config, &packet.destination) {
             return done(seen, Err(reason));
         }
-        let way = entry.way(frame);
-        if way == EGRESS_FROM_OUTSIDE {
+        let gateway_index = entry.gateway(frame);
+        if gateway_index == EGRESS_FROM_OUTSIDE {
             return Next::Elsewhere;
         }
         // This node may have been the gateway of the connection, and not be one any more.
-        if way == gateway::NO_GATEWAY || (way == NODE_INDEX_LOCAL && !entry.is_served()) {
+        if gateway_index == gateway::NO_GATEWAY
+            || (gateway_index == NODE_INDEX_LOCAL && !entry.is_served())
+        {
             return done(seen, Err(DropReason::NoEgressGateway));
         }
-        if way == NODE_INDEX_LOCAL {
+        if gateway_index == NODE_INDEX_LOCAL {
             entry.mark(frame);
-            return Next::Outside;
+            return Next::EgressSnat;
         }
-        (node_index, to_gateway, tunnelled) = (way, true, true);
+        (node_index, to_gateway, tunnelled) = (gateway_index, true, true);
     }
     seen.action = to_node(frame, node_index, tunnelled);
     if seen.action != Action::refuse(DropReason::TooBig) {

@@ -42,7 +42,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         return Ok(Action::IGNORE);
     }
     seen.read_ports(config, frame);
-    // The host's address may stand for somebody else's, as kube-proxy has it.
+    // The host may have masqueraded somebody else, as kube-proxy does.
     let is_hosts = frame.mark() & FORWARDED_MARK_BIT == 0;
     // A pod's packet comes this way when the kernel had to cut it to size: it keeps the pod's identity. The host itself has
     // one where it is a workload.
@@ -66,7 +66,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     };
     match forward(frame, config, seen, sender) {
         Next::Done => Ok(seen.action),
-        Next::Host | Next::Outside => to_host(frame, config, seen.packet.family),
+        Next::Host | Next::EgressSnat => to_host(frame, config, seen.packet.family),
         // For a service whose backend is this host or outside the mesh.
         Next::Elsewhere if is_clients(config, &seen.packet) => {
             to_host(frame, config, seen.packet.family)

@@ -31,8 +31,8 @@ pub fn from_network(context: TcContext) -> i32 {
 /// A packet that is not of the mesh is the host's, unless it is an egress reply or is for a service.
 #[inline(always)]
 fn external(frame: Frame) -> Action {
-    match snat::reply::come_back(frame) {
-        Action::PASS => lb::from_outside(frame),
+    match snat::reply::reverse(frame) {
+        Action::PASS => lb::from_external(frame),
         action => action,
     }
 }
@@ -55,7 +55,7 @@ fn classify(frame: Frame) -> Result<Kind, DropReason> {
         // The host must be reachable before its agent has started.
         return Ok(Kind::Skipped);
     };
-    // The kernel takes off a second tag too, but only after this: what is behind it cannot be judged here.
+    // The kernel takes off a second tag too, but only after this: what is behind it cannot be evaluated here.
     if frame.has_vlan_tag() && matches!(frame.protocol(), ETHERTYPE_VLAN | ETHERTYPE_SERVICE_VLAN) {
         return Err(DropReason::VlanTagged);
     }

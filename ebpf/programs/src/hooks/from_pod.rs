@@ -58,7 +58,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         // This node's host would send it out by itself, not through the gateway.
         Next::TooBigForGateway => (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig),
         // The kernel tells the sender: its route for pods is as narrow as the path.
-        Next::Host | Next::Outside | Next::TooBig => {
+        Next::Host | Next::EgressSnat | Next::TooBig => {
             return to_host(frame, config, seen.packet.family);
         }
         Next::UnknownPod => (Why::UNKNOWN_POD, DropReason::UnknownPod),

@@ -1,6 +1,6 @@
-//! Hook: ingress of `cm_host`, that is, what pods send to the host. Attached only where single packets are translated.
-//! The program sees pods' answers to balanced clients, and their packets to services that the socket balancer has not
-//! translated. On an egress gateway it sees what is to leave.
+//! Hook: ingress of `cm_host`, that is, what pods send to the host. Attached only where packets need NAT.
+//! The program sees pods' replies to balanced clients, and their packets to services that the socket balancer has not
+//! resolved. On an egress gateway it sees what is to leave.
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;

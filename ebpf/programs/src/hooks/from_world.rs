@@ -1,4 +1,4 @@
-//! Hook: ingress of an egress gateway's devices that lead off the machine, other than those of the underlay. Answers from outside may
+//! Hook: ingress of an egress gateway's devices that lead off the machine, other than those of the underlay. Egress replies may
 //! come by any of them.
 
 use aya_ebpf::macros::classifier;
@@ -11,5 +11,5 @@ use crate::verdict::uncounted;
 /// Entry point.
 #[classifier]
 pub fn from_world(context: TcContext) -> i32 {
-    uncounted(reply::come_back(Frame::of(&context)))
+    uncounted(reply::reverse(Frame::of(&context)))
 }

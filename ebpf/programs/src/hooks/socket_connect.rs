@@ -1,4 +1,4 @@
-//! `connect()`: a virtual address becomes a backend, chosen once for the connection.
+//! `connect()`: a VIP becomes a backend, chosen once for the connection.
 
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
@@ -38,7 +38,7 @@ fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
         return refuse();
     }
     let mut choice = remember(&named, &chosen);
-    // Without memory or room the connection still works, but `getpeername()` tells the backend's address. UDP sockets
+    // If the map is full the connection still works, but `getpeername()` returns the backend's address. UDP sockets
     // are stored for the agent, which finds those whose backend is gone by their cookies.
     let _full = TCP_CHOICES.insert(&cookie(ctx), &choice, 0);
     if protocol == TCP {

@@ -3,7 +3,7 @@
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
 
-use crate::lb::socket::{ALLOW, TCP, backend_of, virtual_of};
+use crate::lb::socket::{ALLOW, TCP, backend_of, vip_of};
 use crate::lb::socket_address::{Family, V4, V6, cookie, protocol};
 use crate::maps::{SOCKET_CHOICES, TCP_CHOICES};
 
@@ -30,7 +30,7 @@ fn getpeername<F: Family>(ctx: &SockAddrContext) -> i32 {
     if let Some(choice) = choice
         && backend_of(choice) == peer
     {
-        F::write(ctx, &virtual_of(choice));
+        F::write(ctx, &vip_of(choice));
     }
     ALLOW
 }

@@ -1,5 +1,5 @@
 //! `close()`: deletes the choice that is stored under the socket's cookie. If the connection was never answered or had
-//! already ended, the agent is told the backend, because that one may refuse connections.
+//! already ended, the backend is reported to the agent, because it may refuse connections.
 
 use aya_ebpf::helpers::generated::bpf_get_socket_cookie;
 use aya_ebpf::macros::cgroup_sock;
@@ -41,7 +41,7 @@ fn suspect(cookie: u64) {
         return;
     };
     let key = frontend_key(&backend_of(&choice), TCP);
-    // A look takes no lock, a write does.
+    // A lookup takes no lock, a write does.
     if SUSPECTS.get_ptr(&key).is_none() {
         let _full = SUSPECTS.insert(&key, &1_u32, 0);
     }

@@ -1,4 +1,4 @@
-//! `sendmsg()` on a UDP socket with an address: one backend for each socket and virtual address, as long as it is there.
+//! `sendmsg()` on a UDP socket with an address: one backend for each socket and VIP, as long as it is there.
 
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
@@ -6,7 +6,7 @@ use clustermesh_ebpf_abi::{FrontendKey, FrontendValue, UDP_CHOICES_PER_SOCKET_MA
 
 use crate::lb::socket::{
     ALLOW, LIST_LOOKUPS_MAX, UDP, backend_of, called, choose, contains, frontend, frontend_key,
-    refuse, remember, store, virtual_of,
+    refuse, remember, store, vip_of,
 };
 use crate::lb::socket_address::{Family, SocketAddress, V4, V6};
 use crate::maps::UDP_CHOICES;
@@ -58,7 +58,7 @@ fn kept_or_chosen(
     let mut found = None;
     for age in 1..=UDP_CHOICES_PER_SOCKET_MAX as u32 {
         let place = storage.next.wrapping_sub(age) as usize % UDP_CHOICES_PER_SOCKET_MAX;
-        if virtual_of(&storage.choices[place].choice) == *named {
+        if vip_of(&storage.choices[place].choice) == *named {
             found = Some(place);
             break;
         }

@@ -1,9 +1,9 @@
 //! Hook: egress of every device that leads off the machine. Packets that must be encrypted do not leave in clear.
 //!
 //! Packets of pods are encrypted before they get here. The program sees the host's own traffic, which goes into
-//! WireGuard if nodes are encrypted too. It also sees packets that took a wrong way; strict mode drops them.
+//! WireGuard if nodes are encrypted too. It also sees misrouted packets; strict mode drops them.
 //!
-//! On an egress gateway it translates the host's errors about answers that were on their way to pods.
+//! On an egress gateway it applies SNAT to the host's ICMP errors about replies for pods.
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;

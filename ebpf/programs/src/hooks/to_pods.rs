@@ -6,7 +6,7 @@
 //! Packets for a service, which `from_network` and `from_pods` have sent here, get their backend.
 //!
 //! Only underlay devices have a program for incoming packets. This one checks the rest: clear text for a pod by another
-//! network card, or by an address of the host that its firewall translated.
+//! network card, or by DNAT in the host's firewall.
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
@@ -50,10 +50,10 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         return Err(reason);
     }
     if config.flags & (CONFIG_STRICT | CONFIG_ENCRYPT_NODES) != 0
-        && cleartext::came_from_outside(frame, config)
+        && cleartext::is_external(frame, config)
         && let Ok(seen) = Seen::begin()
         && parse::addresses(frame, &mut seen.packet)
-        // An address of this node stands for somebody outside.
+        // The SNAT address of an external client.
         && !is_clients(config, &seen.packet)
     {
         cleartext::routed_to_pod(config, &seen.packet)?;

@@ -2,13 +2,13 @@
 
 use clustermesh_ebpf_abi::CONNECTION_STACKS;
 
-use crate::conntrack::entry::{Value, recall, write};
+use crate::conntrack::entry::{Value, lookup, write};
 use crate::lb::host_snat::first_of_pods;
 use crate::maps::CONFIG;
-use crate::nat::BalanceRoom;
+use crate::nat::NatScratch;
 use crate::packet::transport::{TCP_RST, TCP_SYN};
 
-impl BalanceRoom {
+impl NatScratch {
     /// Whether the packet has got a backend, to which the host's stack is to send it. If that is a service's address, too, the two
     /// could lead to each other, and the packet would go round and round.
     #[inline(always)]
@@ -19,13 +19,13 @@ impl BalanceRoom {
     }
 
     /// Whether the packet answers a connection that this node has begun. Netfilter gives those of pods any port, also one that
-    /// is a service's. The first answer shows it, and is remembered for those that follow.
+    /// is a service's. The first reply shows it, and is remembered for those that follow.
     #[inline(always)]
     pub(super) fn is_stacks(&mut self) -> bool {
         if !self.is_tcp() || self.begins() {
             return false;
         }
-        if recall(&self.packet, &mut self.to) {
+        if lookup(&self.packet, &mut self.to) {
             return self.to.flags & CONNECTION_STACKS != 0;
         }
         if self.tcp_flags & (TCP_SYN | TCP_RST) == 0 {

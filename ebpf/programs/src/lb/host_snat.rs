@@ -1,4 +1,4 @@
-//! The address that stands for clients whose backend is reached by the host's stack.
+//! The SNAT address of clients whose backend is reached by the host's stack.
 
 use clustermesh_ebpf_abi::{CONFIG_BALANCE, NodeConfig};
 

@@ -1,4 +1,4 @@
-//! Backend selection for single packets. It works on the tuple that [`BalanceRoom::read`] has read, and touches no packet.
+//! Backend selection for single packets. It works on the tuple that [`NatScratch::read`] has read, and touches no packet.
 
 use core::sync::atomic::{Ordering, compiler_fence};
 
@@ -7,13 +7,13 @@ use clustermesh_ebpf_abi::{
     OUTSIDE_LOCAL, frontend_tag,
 };
 
-use crate::conntrack::entry::recall;
+use crate::conntrack::entry::lookup;
 use crate::conntrack::{self, seconds};
 use crate::forward::route::{endpoint, ipcache_in};
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::maglev::place;
 use crate::maps::{BACKENDS, FRONTENDS, OUTSIDE};
-use crate::nat::BalanceRoom;
+use crate::nat::NatScratch;
 use crate::packet::parse::Words;
 
 /// Attempts to read a list that user space replaces and deletes meanwhile.
@@ -23,18 +23,18 @@ const PORTS: u32 = (1 << 16) - BALANCED_PORT_FIRST as u32;
 
 /// An `OutsideValue`, read by words.
 #[repr(C)]
-struct Outside {
+struct ExternalFrontend {
     frontend_tag: u32,
     service: [u32; 5],
     source: [u32; 4],
     flags: u32,
 }
 
-/// Result of [`BalanceRoom::select`].
+/// Result of [`NatScratch::select`].
 pub enum Selection {
     /// The packet is for no service.
     NoService,
-    /// Its new addresses and ports are in [`BalanceRoom::to`].
+    /// Its new addresses and ports are in [`NatScratch::to`].
     Backend,
     /// The service has no backend, or no source port is free.
     NoBackend,
@@ -42,7 +42,7 @@ pub enum Selection {
     TableFull,
 }
 
-impl BalanceRoom {
+impl NatScratch {
     /// Whether the packet is to be balanced. If a service at an address of the host has no backend, the host's stack
     /// refuses the connection. `is_inside`: the packet comes by `cm_host`.
     #[inline(always)]
@@ -50,7 +50,7 @@ impl BalanceRoom {
         self.find_service(is_inside)
             && !self.has_backend()
             && !self.is_stacks()
-            && (self.way & OUTSIDE_FOREIGN != 0 || self.list().1 != 0)
+            && (self.frontend_flags & OUTSIDE_FOREIGN != 0 || self.list().1 != 0)
     }
 
     /// Finds the backend of the packet's connection, or chooses one, and updates conntrack. Replies leave by `came_in_on`.
@@ -63,7 +63,7 @@ impl BalanceRoom {
         if self.begins() && conntrack::is_full(now) {
             return Selection::TableFull;
         }
-        let is_known = recall(&self.packet, &mut self.to);
+        let is_known = lookup(&self.packet, &mut self.to);
         if !is_known || !self.is_settled(config, came_in_on, now) {
             if is_known {
                 self.forget_earlier(now);
@@ -84,19 +84,19 @@ impl BalanceRoom {
         let Some(found) = OUTSIDE.get_ptr(as_frontend(&self.frontend)) else {
             return false;
         };
-        let found = found.cast::<Outside>();
+        let found = found.cast::<ExternalFrontend>();
         // SAFETY: same size and layout. The entry may be used anew meanwhile, which the tag shows.
         let tag = unsafe {
             self.service = (*found).service;
             self.own = (*found).source;
-            self.way = (*found).flags;
+            self.frontend_flags = (*found).flags;
             compiler_fence(Ordering::Acquire);
             (&raw const (*found).frontend_tag).read_volatile()
         };
         if is_inside {
-            self.way &= !OUTSIDE_LOCAL;
+            self.frontend_flags &= !OUTSIDE_LOCAL;
         }
-        if self.way & OUTSIDE_LOCAL != 0 {
+        if self.frontend_flags & OUTSIDE_LOCAL != 0 {
             // The last byte of the key.
             self.service[4] |= u32::from(FRONTEND_HERE) << 24;
         }
@@ -123,7 +123,7 @@ impl BalanceRoom {
         if self.begins() {
             return false;
         }
-        if self.is_no_news(now) {
+        if self.is_unchanged(now) {
             return true;
         }
         let goes_on = (self.is_tcp() || self.to.list_id == self.list().0)
@@ -159,8 +159,8 @@ impl BalanceRoom {
         self.keeps_client = 0;
         if !is_in_mesh {
             self.to.source = first_of_pods(config, self.is_v6 == 0).0;
-        } else if self.way & OUTSIDE_LOCAL != 0
-            // Answers to clients in the mesh would go back to them directly, past this node.
+        } else if self.frontend_flags & OUTSIDE_LOCAL != 0
+            // Replies to clients in the mesh would go back to them directly, past this node.
             && endpoint(&self.packet.source).is_none()
             && ipcache_in(&mut self.address, &self.packet.source).is_none()
         {

@@ -1,4 +1,4 @@
-//! From a virtual address to a backend, at socket calls.
+//! From a VIP to a backend, at socket calls.
 //!
 //! A map remembers the choice of each connected socket by its cookie, until `close()` (`socket_release`). UDP sockets have it in
 //! socket storage, too. A backend carries a tag of its frontend, by which a program notices that the kernel has reused the memory
@@ -45,7 +45,7 @@ pub fn frontend_key(to: &SocketAddress, protocol: u32) -> FrontendKey {
     }
 }
 
-/// The frontend that a call is for. Most calls have none, and cost only this look-up and one of the node's settings.
+/// The frontend that a call is for. Most calls have none, and cost only this lookup and one of the node's settings.
 ///
 /// If the node replaces kube-proxy, node ports and external addresses lead to a service. `key` then becomes the key of
 /// that service.
@@ -64,10 +64,10 @@ pub fn called(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendVa
     }
     // SAFETY: the entry may be used anew meanwhile, which the tag shows: it is written first and read last.
     unsafe {
-        let way = OUTSIDE.get_ptr(&*key)?;
-        let service = (*way).service;
+        let external = OUTSIDE.get_ptr(&*key)?;
+        let service = (*external).service;
         compiler_fence(Ordering::Acquire);
-        if (&raw const (*way).frontend_tag).read_volatile() != key.tag() {
+        if (&raw const (*external).frontend_tag).read_volatile() != key.tag() {
             return None;
         }
         *key = service;
@@ -193,7 +193,7 @@ pub unsafe fn store(to: *mut SocketChoice, choice: &SocketChoice) {
     }
 }
 
-/// Removes what a socket remembers by its cookie. Most remember nothing: a look takes no lock, a removal does.
+/// Removes what a socket remembers by its cookie. Most remember nothing: a lookup takes no lock, a removal does.
 #[inline(always)]
 pub fn forget_choice(cookie: u64) {
     if TCP_CHOICES.get_ptr(&cookie).is_some() {
@@ -203,7 +203,7 @@ pub fn forget_choice(cookie: u64) {
 
 /// The address that the application named.
 #[inline(always)]
-pub fn virtual_of(choice: &SocketChoice) -> SocketAddress {
+pub fn vip_of(choice: &SocketChoice) -> SocketAddress {
     SocketAddress::new(&choice.virtual_address, choice.virtual_port_be)
 }
 

@@ -1,7 +1,7 @@
-//! Stand-in addresses: pods of two clusters with the same pod range reach each other by addresses that nobody else has.
+//! Mapped addresses (1:1 NAT): pods of two clusters with the same pod range reach each other by addresses that nobody else has.
 //!
-//! Between such clusters a packet carries the stand-ins of both pods. The sending node puts in that of its own pod, and the
-//! receiving node turns that of its own pod back. So both pods see their own address, and the stand-in of the other one.
+//! Between such clusters a packet carries the mapped addresses of both pods. The sending node puts in that of its own pod, and the
+//! receiving node turns that of its own pod back. So both pods see their own address, and the mapped address of the other one.
 //! Only the first half of an address differs: nothing is remembered.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
@@ -23,7 +23,7 @@ const ADDRESS_BYTES: u64 = 4;
 const DONE: u32 = 0;
 const FAILED: u32 = 1;
 
-/// First halves of the real addresses of this node's pods, and of their stand-ins.
+/// First halves of the real addresses of this node's pods, and of their mapped addresses.
 #[inline(always)]
 fn halves(config: &NodeConfig) -> (u32, u32) {
     let real = Words::from_value(&config.pod_cidr_v4).0[3].swap_bytes() >> 16;
@@ -41,7 +41,7 @@ const fn turned(address: u32, from: u32, to: u32) -> u32 {
     }
 }
 
-/// Puts the stand-in of the packet's sender into it, if it is for a node whose cluster knows our pods by stand-ins.
+/// Puts the mapped address of the packet's sender into it, if it is for a node whose cluster knows our pods by mapped addresses.
 ///
 /// # Errors
 /// `Malformed`.
@@ -50,8 +50,8 @@ pub fn leave(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(), 
     if node.flags & NODE_STAND_IN == 0 {
         return Ok(());
     }
-    let (real, stand_in) = halves(config);
-    change(frame, V4_SOURCE, real, stand_in)
+    let (real, mapped) = halves(config);
+    change(frame, V4_SOURCE, real, mapped)
 }
 
 /// Puts the real address of the receiver into an unpacked packet from such a node.
@@ -63,16 +63,16 @@ pub fn arrive(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(),
     if node.flags & NODE_STAND_IN == 0 {
         return Ok(());
     }
-    let (real, stand_in) = halves(config);
-    change(frame, V4_DESTINATION, stand_in, real)
+    let (real, mapped) = halves(config);
+    change(frame, V4_DESTINATION, mapped, real)
 }
 
 /// The real address of the pod that such a node means by `destination`. The packet itself is changed by [`arrive`].
 #[inline(always)]
 pub fn find_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words) {
     if node.flags & NODE_STAND_IN != 0 && destination.is_mapped() {
-        let (real, stand_in) = halves(config);
-        destination.0[3] = turned(destination.0[3], stand_in, real);
+        let (real, mapped) = halves(config);
+        destination.0[3] = turned(destination.0[3], mapped, real);
     }
 }
 
@@ -80,8 +80,8 @@ pub fn find_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words)
 #[inline(always)]
 pub fn is_of(address: u32, pod: u32) -> bool {
     CONFIG.get(0).is_some_and(|config| {
-        let (real, stand_in) = halves(config);
-        turned(pod, real, stand_in) == address
+        let (real, mapped) = halves(config);
+        turned(pod, real, mapped) == address
     })
 }
 
@@ -89,8 +89,8 @@ pub fn is_of(address: u32, pod: u32) -> bool {
 #[inline(always)]
 pub fn forget_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words) {
     if node.flags & NODE_STAND_IN != 0 && destination.is_mapped() {
-        let (real, stand_in) = halves(config);
-        destination.0[3] = turned(destination.0[3], real, stand_in);
+        let (real, mapped) = halves(config);
+        destination.0[3] = turned(destination.0[3], real, mapped);
     }
 }
 
@@ -106,7 +106,7 @@ fn change(frame: Frame, offset: u32, from: u32, to: u32) -> Result<(), DropReaso
 /// Changes the first half of the address at `offset` in the IP header, if that is `from`, and makes the checksums fit. A packet that
 /// an ICMP error quotes went the other way: there the other end changes. IPv6 packets stay as they are.
 ///
-/// It has a symbol of its own, so that the verifier walks it once, and not for every state in which programs call it.
+/// It is a global function, so that the verifier walks it once, and not for every state in which programs call it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn replace_half(skb: *mut __sk_buff, offset: u32, from: u32, to: u32) -> u32 {

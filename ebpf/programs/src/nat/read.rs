@@ -1,6 +1,6 @@
-//! Reads the packets that can be translated: TCP and UDP, whole, and without IP options.
+//! Reads the tuple for NAT: of TCP and UDP packets that are no fragments and have no IP options.
 
-use crate::nat::{BalanceRoom, WHOLE};
+use crate::nat::{NatScratch, WHOLE};
 use crate::packet::bytes::Bytes;
 use crate::packet::frame::{
     ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_BYTES, IPV6_BYTES,
@@ -9,14 +9,14 @@ use crate::packet::ip::IP_OFFSET;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words, ipv4_is_fragment};
 use crate::packet::transport::TCP_FLAGS_OFFSET;
 
-/// Of a header without options, as all have that are translated.
+/// Of a header without options.
 const V4_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV4_BYTES) as u32;
 const V6_TRANSPORT_OFFSET: u32 = (ETHERNET_BYTES + IPV6_BYTES) as u32;
 /// Version 4, five words.
 pub const PLAIN_HEADER: u8 = 0x45;
 
-impl BalanceRoom {
-    /// Reads a packet; false if it is none that is translated.
+impl NatScratch {
+    /// Reads a packet; false if NAT does not apply to it.
     #[inline(always)]
     pub fn read(&mut self, frame: impl Bytes, kind: u8) -> bool {
         let protocol = match frame.ethertype() {
@@ -25,7 +25,7 @@ impl BalanceRoom {
             _ => return false,
         };
         self.tcp_flags = 0;
-        self.piece = WHOLE;
+        self.fragment = WHOLE;
         match protocol {
             PROTOCOL_TCP => {
                 let offset = self.transport_offset + TCP_FLAGS_OFFSET;

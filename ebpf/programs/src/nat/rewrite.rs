@@ -5,7 +5,7 @@ use aya_ebpf::helpers::generated::{
     bpf_csum_diff, bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace,
 };
 
-use crate::nat::{BalanceRoom, LATER_PIECE};
+use crate::nat::{LATER_FRAGMENT, NatScratch};
 use crate::packet::frame::Frame;
 use crate::packet::ip::{IP_OFFSET, V4_CHECKSUM, V4_SOURCE, V6_SOURCE};
 use crate::packet::transport::{TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET};
@@ -15,7 +15,7 @@ pub const PORTS_BYTES: u64 = 4;
 /// Source and destination, mapped.
 pub const ADDRESSES_BYTES: u32 = 32;
 
-impl BalanceRoom {
+impl NatScratch {
     /// Puts the addresses and ports of `to` into the packet, and makes its checksums fit.
     #[inline(always)]
     pub fn rewrite(&mut self, frame: Frame) -> bool {
@@ -25,7 +25,7 @@ impl BalanceRoom {
             // A datagram without a checksum stays so.
             (UDP_CHECKSUM_OFFSET, u64::from(BPF_F_MARK_MANGLED_0))
         };
-        let has_ports = self.piece != LATER_PIECE;
+        let has_ports = self.fragment != LATER_FRAGMENT;
         let transport_offset = self.transport_offset;
         let offset = transport_offset + checksum_offset;
         let (before, after) = (&raw mut self.packet.source, &raw mut self.to.source);

@@ -1,7 +1,7 @@
-//! The two entries of a translated connection: taking a port for a new one, and keeping both in step.
+//! A NAT session is two conntrack entries. This file takes a port for a new session, and keeps both entries in step.
 //!
-//! The entry of the answers has the state of the connection. Both move among the open connections with the client's first packet
-//! after an answer. An answer alone proves little: anybody may ask under a false address.
+//! The entry of the replies has the state of the connection. Both move among the established connections with the client's first packet
+//! after a reply. A reply alone proves little: anybody may ask under a false address.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use clustermesh_ebpf_abi::{
@@ -10,16 +10,16 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::conntrack;
-use crate::conntrack::entry::{Value, forget, note, recall, recall_at, write};
+use crate::conntrack::entry::{Value, forget, lookup, lookup_entry, note, write};
 use crate::lb::maglev::part;
-use crate::nat::BalanceRoom;
+use crate::nat::NatScratch;
 use crate::packet::parse::Words;
 use crate::packet::transport::{TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 
 /// Ports that are tried for a new connection.
 pub const PORT_TRIES_MAX: u32 = 8;
 
-impl BalanceRoom {
+impl NatScratch {
     /// Whether the packet begins a TCP connection.
     #[inline(always)]
     pub const fn begins(&self) -> bool {
@@ -36,19 +36,19 @@ impl BalanceRoom {
         }
     }
 
-    /// Whether a client's packet changes nothing in its entry, which is in `to`. The rest is looked at once in a second.
+    /// Whether a client's packet changes nothing in its entry, which is in `to`. The rest is checked once a second.
     #[inline(always)]
-    pub fn is_no_news(&self, now: u32) -> bool {
+    pub fn is_unchanged(&self, now: u32) -> bool {
         now == self.to.seen_seconds
             && self.end() == 0
             && (self.to.flags & CONNECTION_ASKED == 0 || !self.is_tcp())
     }
 
-    /// Notes a client's packet in both entries. False: the kernel has dropped that of the answers, and another connection may have
+    /// Notes a client's packet in both entries. False: the kernel has dropped that of the replies, and another connection may have
     /// the port.
     #[inline(always)]
     pub fn note_request(&mut self, now: u32, end: u32) -> bool {
-        if !self.recall_other_side() {
+        if !self.lookup_other_side() {
             return false;
         }
         self.note_both(now, end);
@@ -63,27 +63,27 @@ impl BalanceRoom {
         if held != came_in_on
             && held != host_ifindex
             && came_in_on != host_ifindex
-            && let Some(entry) = recall_at(&self.answer, &mut self.back)
+            && let Some(entry) = lookup_entry(&self.reply_key, &mut self.back)
         {
             // SAFETY: the entry is there; a whole word.
             unsafe { (*entry).ifindex = came_in_on };
         }
     }
 
-    /// As [`Self::note_request`], with the entry of the answers in `back`.
+    /// As [`Self::note_request`], with the entry of the replies in `back`.
     #[inline(always)]
     pub fn note_both(&mut self, now: u32, end: u32) {
         let mut flags = (self.back.flags & !(CONNECTION_KEPT | CONNECTION_UNCONFIRMED)) | end;
         if flags == 0 && self.is_tcp() {
             flags = CONNECTION_KEPT;
         }
-        note(&self.answer, &mut self.back, now, flags);
+        note(&self.reply_key, &mut self.back, now, flags);
         note(&self.packet, &mut self.to, now, flags);
     }
 
-    /// Notes an answer, whose entry is in `to`.
+    /// Notes a reply, whose entry is in `to`.
     #[inline(always)]
-    pub fn note_answer(&mut self, now: u32) {
+    pub fn note_reply(&mut self, now: u32) {
         let (before, end) = (self.to.flags, self.end());
         let mut flags = (before & !CONNECTION_ASKED) | end;
         // Anybody may ask under a false address. That must not hold a port for days.
@@ -93,8 +93,8 @@ impl BalanceRoom {
         if end != 0 && before & CONNECTION_KEPT != 0 {
             flags &= !CONNECTION_KEPT;
             // After a reset the client sends nothing more.
-            if self.recall_other_side() {
-                note(&self.answer, &mut self.back, now, flags);
+            if self.lookup_other_side() {
+                note(&self.reply_key, &mut self.back, now, flags);
             }
         }
         if (now, flags) != (self.to.seen_seconds, before) {
@@ -104,41 +104,41 @@ impl BalanceRoom {
 
     /// Copies the other entry of the packet's connection into `back`; false if there is none.
     #[inline(always)]
-    pub fn recall_other_side(&mut self) -> bool {
-        self.expect_answers();
-        recall(&self.answer, &mut self.back) && self.is_own_answer()
+    pub fn lookup_other_side(&mut self) -> bool {
+        self.make_reply_key();
+        lookup(&self.reply_key, &mut self.back) && self.is_own_reply()
     }
 
-    /// Makes the key of what answers the packet once it is translated.
+    /// Makes the key that replies have after NAT.
     #[inline(always)]
-    fn expect_answers(&mut self) {
+    fn make_reply_key(&mut self) {
         let kind = connection_other_side((self.packet.protocol >> 8) as u8);
-        self.answer.source = Words(self.to.destination);
-        self.answer.destination = Words(self.to.source);
-        self.answer.ports = self.to.ports.rotate_right(16);
-        self.answer.protocol = (self.packet.protocol & 0xff) | (u32::from(kind) << 8);
+        self.reply_key.source = Words(self.to.destination);
+        self.reply_key.destination = Words(self.to.source);
+        self.reply_key.ports = self.to.ports.rotate_right(16);
+        self.reply_key.protocol = (self.packet.protocol & 0xff) | (u32::from(kind) << 8);
     }
 
     /// Whether the entry in `back` leads to the packet's sender.
     #[inline(always)]
-    fn is_own_answer(&self) -> bool {
+    fn is_own_reply(&self) -> bool {
         Words(self.back.destination).equals(&self.packet.source)
             && Words(self.back.source).equals(&self.packet.destination)
             && self.back.ports == self.packet.ports.rotate_right(16)
     }
 
-    /// Forgets an earlier connection with the packet's ports, whose entry is in `to`. The entry of its answers keeps its port for
+    /// Forgets an earlier connection with the packet's ports, whose entry is in `to`. The entry of its replies keeps its port for
     /// the time of one that has ended.
     #[inline(always)]
     pub fn forget_earlier(&mut self, now: u32) {
-        if self.to.flags & CONNECTION_KEPT != 0 && self.recall_other_side() {
-            note(&self.answer, &mut self.back, now, CONNECTION_ENDED);
+        if self.to.flags & CONNECTION_KEPT != 0 && self.lookup_other_side() {
+            note(&self.reply_key, &mut self.back, now, CONNECTION_ENDED);
         }
         forget(&self.packet, &self.to);
     }
 
     /// Takes one of the first `ports` that no other connection to the receiver has. A client that was here finds its own again.
-    /// Answers leave by the device `ifindex`.
+    /// Replies leave by the device `ifindex`.
     #[inline(always)]
     pub fn take_port(&mut self, ifindex: u32, now: u32, ports: u32) -> bool {
         for attempt in 0..PORT_TRIES_MAX {
@@ -161,16 +161,16 @@ impl BalanceRoom {
             u32::from(((u32::from(BALANCED_PORT_FIRST) + place) as u16).to_be())
         };
         self.to.ports = (self.to.ports & 0xffff_0000) | port;
-        self.expect_answers();
-        if recall(&self.answer, &mut self.back) {
-            if !self.is_own_answer() && !self.is_over(now) {
+        self.make_reply_key();
+        if lookup(&self.reply_key, &mut self.back) {
+            if !self.is_own_reply() && !self.is_over(now) {
                 return false;
             }
             // If another CPU does the same now, one of both finds the place taken.
-            forget(&self.answer, &self.back);
+            forget(&self.reply_key, &self.back);
         }
         self.back = Value {
-            tag: self.answer.tag(),
+            tag: self.reply_key.tag(),
             ports: self.packet.ports.rotate_right(16),
             source: self.packet.destination.0,
             destination: self.packet.source.0,
@@ -179,7 +179,7 @@ impl BalanceRoom {
             list_id: 0,
             flags: CONNECTION_ASKED,
         };
-        write(&self.answer, &self.back, BPF_NOEXIST.into())
+        write(&self.reply_key, &self.back, BPF_NOEXIST.into())
     }
 
     /// Writes the entry of a new connection, once it has a port. False without memory.
@@ -194,7 +194,7 @@ impl BalanceRoom {
     /// Whether the connection in `back` is over, or forgotten by both sides.
     #[inline(always)]
     fn is_over(&self, now: u32) -> bool {
-        let (protocol, flags) = (self.answer.protocol, self.back.flags);
+        let (protocol, flags) = (self.reply_key.protocol, self.back.flags);
         flags & CONNECTION_RESET != 0
             || conntrack::quiet_seconds(self.back.seen_seconds, now)
                 > connection_idle_seconds(protocol as u8, (protocol >> 8) as u8, flags)

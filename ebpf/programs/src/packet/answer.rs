@@ -280,7 +280,7 @@ fn reset<const IP_BYTES: usize>(
     write(frame, offset + IP_BYTES, &words)
 }
 
-/// Memory for the quotation while the frame changes. On the stack it would take the room of the functions that a
+/// Memory for the quotation while the frame changes. On the stack it would take the space of the functions that a
 /// program calls.
 #[inline(always)]
 fn quoted<const WORDS: usize>() -> Result<&'static mut [u32; WORDS], DropReason> {

@@ -290,7 +290,7 @@ fn walk_extensions(frame: Frame, packet: &mut Packet) -> Result<(), DropReason> 
 /// Walks from the header at `offset`, whose kind is `protocol`. Gives from the lowest bit on: how it ended, 8 bits; the
 /// transport protocol, 8; its header's offset, 16; [`Packet::datagram`], 32.
 ///
-/// It has a symbol of its own, so that the verifier walks it once, and not for every state in which programs call it.
+/// It is a global function, so that the verifier walks it once, and not for every state in which programs call it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn extensions(skb: *mut __sk_buff, offset: u32, protocol: u32) -> u64 {

@@ -67,7 +67,7 @@ struct Transport {
     hop_limit: u8,
 }
 
-/// Judges a packet from `seen.packet.source` to the host's own address that came in clear and in no tunnel.
+/// Evaluates a packet from `seen.packet.source` to the host's own address that came in clear and in no tunnel.
 ///
 /// # Errors
 /// `ClearReceived`, `MeshUnknown`.
@@ -109,7 +109,7 @@ pub fn received(
 
 /// True if a packet that the host hands on came from another machine, neither through the tunnel nor out of WireGuard.
 #[inline(always)]
-pub fn came_from_outside(frame: Frame, config: &NodeConfig) -> bool {
+pub fn is_external(frame: Frame, config: &NodeConfig) -> bool {
     let device = frame.came_in_on();
     device != 0
         && device != config.host_ifindex
@@ -117,7 +117,7 @@ pub fn came_from_outside(frame: Frame, config: &NodeConfig) -> bool {
         && device != config.wireguard_ifindexes[1]
 }
 
-/// Judges such a packet, which the host routes to a pod.
+/// Evaluates such a packet, which the host routes to a pod.
 ///
 /// # Errors
 /// `ClearReceived`, `MeshUnknown`, `DirectForgedSource`.
@@ -125,7 +125,7 @@ pub fn came_from_outside(frame: Frame, config: &NodeConfig) -> bool {
 pub fn routed_to_pod(config: &NodeConfig, packet: &Packet) -> Result<(), DropReason> {
     let source = &packet.source;
     if let Some(endpoint) = endpoint(source) {
-        // The host puts packets that it translates under its own address.
+        // The host masquerades packets to its own address.
         return if endpoint.flags & ENDPOINT_HOST != 0 {
             Ok(())
         } else {
@@ -135,8 +135,8 @@ pub fn routed_to_pod(config: &NodeConfig, packet: &Packet) -> Result<(), DropRea
     match place_of(source) {
         Place::Here => Ok(()),
         Place::Node(node, _) => {
-            let is_judged = config.flags & CONFIG_ENCRYPT_NODES != 0 || !is_node(source);
-            if is_judged && node.flags & NODE_CLEAR_REFUSED != 0 {
+            let is_enforced = config.flags & CONFIG_ENCRYPT_NODES != 0 || !is_node(source);
+            if is_enforced && node.flags & NODE_CLEAR_REFUSED != 0 {
                 return Err(DropReason::ClearReceived);
             }
             Ok(())
@@ -145,7 +145,7 @@ pub fn routed_to_pod(config: &NodeConfig, packet: &Packet) -> Result<(), DropRea
     }
 }
 
-/// Judges a packet that leaves the machine and is none of WireGuard's. Its addresses are in `seen.packet`.
+/// Evaluates a packet that leaves the machine and is none of WireGuard's. Its addresses are in `seen.packet`.
 ///
 /// # Errors
 /// `ClearWouldLeave`, `AwaitingKey`, `MeshUnknown`.
@@ -206,12 +206,12 @@ pub fn leaving(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action,
 /// Counts a packet of the host's own to another node.
 #[inline(always)]
 fn count_host(frame: Frame, node_index: u32, is_encrypted: bool) {
-    let way = if is_encrypted {
+    let kind = if is_encrypted {
         WireTraffic::EncryptedOut
     } else {
         WireTraffic::ClearOut
     };
-    count_wire(way, payload_bytes(frame));
+    count_wire(kind, payload_bytes(frame));
     count_sent(node_index, is_encrypted, payload_bytes(frame));
 }
 
@@ -245,7 +245,7 @@ fn place_of(address: &Words) -> Place {
     }
 }
 
-/// Judges a packet to the host in clear, from an address that no record explains.
+/// Evaluates a packet to the host in clear, from an address that no record explains.
 #[inline(always)]
 fn received_from_unknown(
     config: &NodeConfig,
@@ -253,7 +253,7 @@ fn received_from_unknown(
     carried: Carried,
 ) -> Result<(), DropReason> {
     let mesh = mesh::unknown(config, source);
-    if mesh == 0 || (!mesh::is_workloads(mesh) && !judges_nodes(config, mesh)) {
+    if mesh == 0 || (!mesh::is_workloads(mesh) && !covers_nodes(config, mesh)) {
         return Ok(());
     }
     // A node that is not known yet, or a server. The beginning of this file lists which of their traffic stays in
@@ -264,7 +264,7 @@ fn received_from_unknown(
     Err(DropReason::MeshUnknown)
 }
 
-/// Judges a packet that would leave in clear to such an address.
+/// Evaluates a packet that would leave in clear to such an address.
 #[inline(always)]
 fn leaving_to_unknown(
     frame: Frame,
@@ -279,7 +279,7 @@ fn leaving_to_unknown(
         return Err(DropReason::MeshUnknown);
     }
     let from_pod = in_pod_cidr(config, packet.family, &packet.source);
-    if !from_pod && !judges_nodes(config, mesh) {
+    if !from_pod && !covers_nodes(config, mesh) {
         return Ok(Action::PASS);
     }
     match carried(frame, config, packet.family) {
@@ -290,9 +290,9 @@ fn leaving_to_unknown(
     }
 }
 
-/// Whether traffic between hosts and an address that is no pod's is judged.
+/// Whether traffic between hosts and an address that is no pod's is evaluated.
 #[inline(always)]
-const fn judges_nodes(config: &NodeConfig, mesh: u32) -> bool {
+const fn covers_nodes(config: &NodeConfig, mesh: u32) -> bool {
     mesh & MESH_LISTED != 0 || config.flags & CONFIG_ENCRYPT_NODES != 0
 }
 
@@ -314,7 +314,7 @@ fn is_strict(config: &NodeConfig, frame: Frame, packet: &Packet) -> bool {
     if config.flags & CONFIG_STRICT == 0 {
         return false;
     }
-    // Under whatever address it leaves: the host's rules may have translated it.
+    // Under whatever address it leaves: the host's rules may have masqueraded it.
     let came_in_on = frame.came_in_on();
     came_in_on == 0
         || came_in_on == config.host_ifindex

@@ -1,6 +1,6 @@
 //! Addresses of the mesh that no record explains: strict mode lets nothing in clear go to them or come from them.
 //!
-//! A second trie holds the mesh's prefixes, learnt by the agent (`node/core/src/mesh_prefixes.rs`) or listed by the operator. It is
+//! A second trie holds the mesh's prefixes, learnt by the agent (`node/core/src/encryption/mesh_prefixes.rs`) or listed by the operator. It is
 //! asked only where the ipcache has no answer, so packets of known nodes pay nothing for it. Incoming packets are checked at the
 //! underlay, outgoing ones there and at the pod.
 

@@ -18,7 +18,7 @@ const TICKS_BITS: u32 = 5;
 /// 2^64 divided by the golden ratio. Multiplying by it carries every bit into the highest ones.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The look of a forwarded packet at one time: its ends, its way, and whether it begins or ends something.
+/// A hash of a forwarded packet at one time: its ends, its path, and whether it begins or ends something.
 #[derive(Clone, Copy)]
 pub struct Fingerprint(u64);
 

@@ -18,10 +18,10 @@ const UNRELATED: u32 = u32::MAX;
 impl Connection {
     /// Makes the key that of the connection to which an error is related. If there can be none, the key finds no entry.
     #[inline(always)]
-    pub(super) fn relate(&mut self, frame: impl Bytes, packet: &Packet, outwards: bool) {
+    pub(super) fn relate(&mut self, frame: impl Bytes, packet: &Packet, is_egress: bool) {
         if !self.read_quotation(frame, packet) {
             self.key.protocol = UNRELATED;
-        } else if outwards {
+        } else if is_egress {
             if !self.key.other.equals(&packet.source) {
                 self.key.protocol = UNRELATED;
             }
@@ -83,7 +83,7 @@ impl Connection {
         let is_usable = (first as u8) >> 4 == 4
             && header_bytes >= IPV4_BYTES as u32
             && !parse::ipv4_is_later_fragment(fragment)
-            // Policies are evaluated before mapped addresses in the packet are translated.
+            // Policies are evaluated before the 1:1 NAT of mapped addresses.
             && (source == receiver.0[3] || mapped::is_of(source, receiver.0[3]));
         is_usable.then_some(((protocol >> 8) as u8, offset + header_bytes))
     }

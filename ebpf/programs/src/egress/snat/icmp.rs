@@ -1,4 +1,4 @@
-//! ICMP errors about translated packets. Without them nobody would learn that a path takes less, or that a port is closed.
+//! NAT for ICMP errors. Without them nobody would learn that a path takes less, or that a port is closed.
 //!
 //! An error travels against the packet that it quotes. So the quotation, turned round, is the key of the entry for the error's own
 //! direction.
@@ -8,10 +8,10 @@ use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_l3_csum_replace, bpf_l4_cs
 use clustermesh_ebpf_abi::{CONNECTION_OUTWARDS, CONNECTION_STACKS};
 
 use super::{KNOWN, fragments, is_on};
-use crate::conntrack::entry::recall;
+use crate::conntrack::entry::lookup;
 use crate::conntrack::seconds;
 use crate::nat::rewrite::{ADDRESSES_BYTES, PORTS_BYTES};
-use crate::nat::{BalanceRoom, ERROR, LATER_PIECE};
+use crate::nat::{ERROR, LATER_FRAGMENT, NatScratch};
 use crate::packet::frame::{ETHERTYPE_IPV4, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::{
     IP_OFFSET, V4_CHECKSUM, V4_PROTOCOL, V4_SOURCE, V6_DESTINATION, V6_PROTOCOL, V6_SOURCE,
@@ -21,7 +21,7 @@ use crate::packet::transport::{ICMP_BYTES, is_icmp_error};
 
 const ICMP_CHECKSUM_OFFSET: u32 = 2;
 
-/// Translates an error of this host about an answer that it could not hand on to a pod. The packet is about to leave the machine.
+/// Rewrites an error of this host about a reply that it could not hand on to a pod. The packet is about to leave the machine.
 #[inline(always)]
 pub fn of_host(frame: Frame) {
     // A forwarded error is somebody else's, who could quote the connection of any pod.
@@ -37,40 +37,45 @@ pub fn of_host(frame: Frame) {
     let kind = CONNECTION_OUTWARDS.into();
     if frame.load(IP_OFFSET + place, &mut protocol).is_ok()
         && protocol == icmp
-        && fragments::outwards_read_rare(frame.skb, kind) == u32::from(ERROR)
+        && fragments::snat_read_rare(frame.skb, kind) == u32::from(ERROR)
     {
-        translate(frame.skb, CONNECTION_OUTWARDS, false);
+        rewrite(frame.skb, CONNECTION_OUTWARDS, false);
     }
 }
 
-/// Translates the ICMP message whose IP header has just been read, by an entry of that kind; 0 = it is no error about such a
+/// Rewrites the ICMP message whose IP header has just been read, by an entry of that kind; 0 = it is no error about such a
 /// connection. With `is_pods` the sender must be the quoted packet's receiver: pods speak only for themselves.
 #[inline(always)]
-pub(super) fn translate(skb: *mut __sk_buff, kind: u8, is_pods: bool) -> u32 {
-    if outwards_quotation(skb, kind.into()) == 0 || outwards_quoted(is_pods.into()) == 0 {
+pub(super) fn rewrite(skb: *mut __sk_buff, kind: u8, is_pods: bool) -> u32 {
+    if snat_quotation(skb, kind.into()) == 0 || snat_quoted(is_pods.into()) == 0 {
         return 0;
     }
-    outwards_error(skb)
+    snat_error(skb)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_quotation(skb: *mut __sk_buff, kind: u32) -> u32 {
-    BalanceRoom::here().map_or(0, |room| room.read_quotation(Frame { skb }, kind).into())
+extern "C" fn snat_quotation(skb: *mut __sk_buff, kind: u32) -> u32 {
+    NatScratch::here().map_or(0, |scratch| {
+        scratch.read_quotation(Frame { skb }, kind).into()
+    })
 }
 
 /// Copies the entry of the quoted packet's connection into `to`; 0 = there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_quoted(is_pods: u32) -> u32 {
-    let Some(room) = BalanceRoom::here() else {
+extern "C" fn snat_quoted(is_pods: u32) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    if !room.answer.destination.equals(&room.packet.destination)
-        || (is_pods != 0 && !room.answer.source.equals(&room.packet.source))
-        || !recall(&room.packet, &mut room.to)
-        || room.to.flags & CONNECTION_STACKS != 0
-        || room.has_expired(&room.to, seconds())
+    if !scratch
+        .reply_key
+        .destination
+        .equals(&scratch.packet.destination)
+        || (is_pods != 0 && !scratch.reply_key.source.equals(&scratch.packet.source))
+        || !lookup(&scratch.packet, &mut scratch.to)
+        || scratch.to.flags & CONNECTION_STACKS != 0
+        || scratch.has_expired(&scratch.to, seconds())
     {
         return 0;
     }
@@ -79,25 +84,25 @@ extern "C" fn outwards_quoted(is_pods: u32) -> u32 {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn outwards_error(skb: *mut __sk_buff) -> u32 {
-    let Some(room) = BalanceRoom::here() else {
+extern "C" fn snat_error(skb: *mut __sk_buff) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    // The error's own new addresses. Routers outside keep theirs.
-    room.back.destination = room.to.destination;
-    room.back.source = if (room.packet.protocol >> 8) as u8 == CONNECTION_OUTWARDS {
-        room.to.source
+    // The error's own new addresses. External routers keep theirs.
+    scratch.back.destination = scratch.to.destination;
+    scratch.back.source = if (scratch.packet.protocol >> 8) as u8 == CONNECTION_OUTWARDS {
+        scratch.to.source
     } else {
-        room.answer.source.0
+        scratch.reply_key.source.0
     };
-    room.piece = ERROR;
+    scratch.fragment = ERROR;
     // All that is written has been read, so only a lack of memory makes this fail. The checksum is wrong then.
-    room.rewrite_error(Frame { skb });
+    scratch.rewrite_error(Frame { skb });
     KNOWN
 }
 
-impl BalanceRoom {
-    /// Moves the error's own addresses to `answer`, and puts the quoted packet into `packet`, turned round. False if there is none.
+impl NatScratch {
+    /// Moves the error's own addresses to `reply_key`, and puts the quoted packet into `packet`, turned round. False if there is none.
     #[inline(always)]
     fn read_quotation(&mut self, frame: Frame, kind: u32) -> bool {
         let mut icmp = 0_u8;
@@ -107,10 +112,10 @@ impl BalanceRoom {
         {
             return false;
         }
-        self.answer = self.packet;
+        self.reply_key = self.packet;
         let protocol = self.read_header(frame, self.transport_offset + ICMP_BYTES);
         if (protocol != PROTOCOL_TCP && protocol != PROTOCOL_UDP)
-            || self.piece == LATER_PIECE
+            || self.fragment == LATER_FRAGMENT
             || frame
                 .load(self.transport_offset, &mut self.packet.ports)
                 .is_err()
@@ -146,7 +151,7 @@ impl BalanceRoom {
                 &raw mut self.to.source,
             );
             let outer = difference(
-                (&raw mut self.answer.source).cast(),
+                (&raw mut self.reply_key.source).cast(),
                 &raw mut self.back.source,
             );
             bpf_l4_csum_replace(skb, checksum, before, after, PORTS_BYTES);

@@ -1,7 +1,7 @@
-//! Answers from outside to connections that this gateway has translated.
+//! Reverse NAT for replies to this gateway's egress SNAT.
 //!
-//! They go straight to `cm_host`. Those that are too big for the way to their pod are translated and then given to the host, which
-//! cuts or refuses them by its route. `to_network` translates its refusal: see [`super::icmp`].
+//! They go straight to `cm_host`. Those that are too big for the path to their pod are rewritten and then given to the host, which
+//! fragments or refuses them by its route. `to_network` applies SNAT to its ICMP error: see [`super::icmp`].
 
 use aya_ebpf::bindings::{__sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED};
 use aya_ebpf::helpers::generated::{bpf_redirect, bpf_skb_vlan_pop};
@@ -16,7 +16,7 @@ use crate::conntrack::seconds;
 use crate::forward::deliver::PACKET_HOST;
 use crate::forward::route::ipcache_in;
 use crate::maps::NODES;
-use crate::nat::{BalanceRoom, ERROR, FIRST_PIECE, LATER_PIECE, WHOLE};
+use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::packet::encap::UDP_BYTES;
 use crate::packet::frame::Frame;
 use crate::packet::ip::IP_OFFSET;
@@ -24,12 +24,12 @@ use crate::packet::parse::Words;
 use crate::packet::transport::TCP_LENGTH_OFFSET;
 use crate::verdict::Action;
 
-/// Every way to a pod takes packets of that size.
+/// Every path to a pod takes packets of that size.
 const SMALL_BYTES: u32 = 1_280;
 
-/// Takes an answer, or an error about what was sent. Switches flood frames of other machines, which are left alone.
+/// Takes a reply, or an error about what was sent. Switches flood frames of other machines, which are left alone.
 #[inline(always)]
-pub fn come_back(frame: Frame) -> Action {
+pub fn reverse(frame: Frame) -> Action {
     let skb = frame.skb;
     if !is_on() || frame.packet_type() != PACKET_HOST {
         return Action::PASS;
@@ -42,16 +42,16 @@ pub fn come_back(frame: Frame) -> Action {
     let kind = read(skb, CONNECTION_HOMEWARDS);
     let found = match kind {
         0 => 0,
-        ERROR => icmp::translate(skb, CONNECTION_HOMEWARDS, false),
-        LATER_PIECE => fragments::outwards_later(),
-        _ => homewards_find(skb),
+        ERROR => icmp::rewrite(skb, CONNECTION_HOMEWARDS, false),
+        LATER_FRAGMENT => fragments::snat_later_fragment(),
+        _ => snat_reply_find(skb),
     };
-    if kind == FIRST_PIECE {
-        fragments::outwards_first(found);
+    if kind == FIRST_FRAGMENT {
+        fragments::snat_first_fragment(found);
     }
     if found == 0 {
         Action::PASS
-    } else if homewards_send(skb, homewards_is_hosts(skb)) == 0 {
+    } else if snat_reply_send(skb, snat_reply_is_hosts(skb)) == 0 {
         Action::TO_STACK
     } else {
         Action::REDIRECTED
@@ -61,22 +61,22 @@ pub fn come_back(frame: Frame) -> Action {
 /// Looks for the packet's connection, and notes the packet there; 0 = there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn homewards_find(skb: *mut __sk_buff) -> u32 {
-    let Some(room) = BalanceRoom::here() else {
+extern "C" fn snat_reply_find(skb: *mut __sk_buff) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    let port = u16::from_be((room.packet.ports >> 16) as u16);
+    let port = u16::from_be((scratch.packet.ports >> 16) as u16);
     if !(BALANCED_PORT_FIRST..OUTWARDS_PORT_END).contains(&port) {
         return 0;
     }
     let now = seconds();
-    if !room.recall_and_count(Frame { skb }, now) || room.has_expired(&room.to, now) {
+    if !scratch.lookup_and_count(Frame { skb }, now) || scratch.has_expired(&scratch.to, now) {
         return 0;
     }
-    let flags = room.to.flags;
-    if flags & CONNECTION_STACKS != 0 || !room.is_tcp() {
-        if room.to.seen_seconds != now {
-            note(&room.packet, &mut room.to, now, flags);
+    let flags = scratch.to.flags;
+    if flags & CONNECTION_STACKS != 0 || !scratch.is_tcp() {
+        if scratch.to.seen_seconds != now {
+            note(&scratch.packet, &mut scratch.to, now, flags);
         }
         return if flags & CONNECTION_STACKS == 0 {
             KNOWN
@@ -84,64 +84,64 @@ extern "C" fn homewards_find(skb: *mut __sk_buff) -> u32 {
             0
         };
     }
-    if room.end() != 0 && room.to.flags & CONNECTION_ENDED == 0 {
-        let mut bytes = room.to.list_id;
-        if room.recall_other_side() {
-            bytes += room.back.list_id;
+    if scratch.end() != 0 && scratch.to.flags & CONNECTION_ENDED == 0 {
+        let mut bytes = scratch.to.list_id;
+        if scratch.lookup_other_side() {
+            bytes += scratch.back.list_id;
         }
-        room.tell(NOTICE_ENDED, bytes, now);
+        scratch.report(NOTICE_ENDED, bytes, now);
     }
-    room.note_answer(now);
+    scratch.note_reply(now);
     KNOWN
 }
 
 /// Whether the host must cut or refuse the packet. It joins fragments before, so it needs all of them.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn homewards_is_hosts(skb: *mut __sk_buff) -> u32 {
+extern "C" fn snat_reply_is_hosts(skb: *mut __sk_buff) -> u32 {
     let frame = Frame { skb };
-    let Some(room) = BalanceRoom::here() else {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    if room.piece != WHOLE {
-        return (room.piece != ERROR).into();
+    if scratch.fragment != WHOLE {
+        return (scratch.fragment != ERROR).into();
     }
     let mut bytes = frame.len();
     if frame.segment_bytes() != 0 {
         let mut header_bytes = UDP_BYTES as u32;
-        if room.is_tcp() {
+        if scratch.is_tcp() {
             let mut words = 0_u8;
-            let _ = frame.load(room.transport_offset + TCP_LENGTH_OFFSET, &mut words);
+            let _ = frame.load(scratch.transport_offset + TCP_LENGTH_OFFSET, &mut words);
             header_bytes = u32::from(words >> 4) * 4;
         }
-        bytes = room.transport_offset + header_bytes + frame.segment_bytes();
+        bytes = scratch.transport_offset + header_bytes + frame.segment_bytes();
     }
     bytes = bytes.wrapping_sub(IP_OFFSET);
     if bytes <= SMALL_BYTES {
         return 0;
     }
-    // The look-up of routes knows only the size that their device takes.
-    if let Some(pod) = ipcache_in(&mut room.address, &Words(room.to.destination))
+    // The lookup of routes knows only the size that their device takes.
+    if let Some(pod) = ipcache_in(&mut scratch.address, &Words(scratch.to.destination))
         && pod.node_index != NODE_INDEX_LOCAL
         && let Some(node) = NODES.get(pod.node_index)
         && node.path_mtu_bytes != 0
     {
         return (bytes > node.path_mtu_bytes.into()).into();
     }
-    let ends = (&raw const room.to.source).cast();
-    room.route.l4_protocol = 0;
-    room.route.dport = 0;
-    (room.find_route(frame, ends, frame.ifindex(), bytes) == BPF_FIB_LKUP_RET_FRAG_NEEDED).into()
+    let ends = (&raw const scratch.to.source).cast();
+    scratch.route.l4_protocol = 0;
+    scratch.route.dport = 0;
+    (scratch.find_route(frame, ends, frame.ifindex(), bytes) == BPF_FIB_LKUP_RET_FRAG_NEEDED).into()
 }
 
-/// Translates the packet by `to`, and sends it to its pod; 0 = the host is to have it.
+/// Rewrites the packet by `to`, and sends it to its pod; 0 = the host is to have it.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn homewards_send(skb: *mut __sk_buff, is_hosts: u32) -> u32 {
-    let Some(room) = BalanceRoom::here() else {
+extern "C" fn snat_reply_send(skb: *mut __sk_buff, is_hosts: u32) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    if room.piece != ERROR && !room.rewrite(Frame { skb }) {
+    if scratch.fragment != ERROR && !scratch.rewrite(Frame { skb }) {
         discard(DropReason::Malformed);
         return 1;
     }
@@ -150,6 +150,6 @@ extern "C" fn homewards_send(skb: *mut __sk_buff, is_hosts: u32) -> u32 {
         return 0;
     }
     // SAFETY: takes two numbers.
-    unsafe { bpf_redirect(room.to.ifindex, 0) };
+    unsafe { bpf_redirect(scratch.to.ifindex, 0) };
     1
 }
