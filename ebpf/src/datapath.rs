@@ -1,6 +1,5 @@
 //! A node's kernel programs and maps, from opening to taking over to removal.
 
-use std::collections::HashSet;
 use std::path::PathBuf;
 
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
@@ -11,7 +10,7 @@ use crate::maps::{self, Maps};
 use crate::pins::{self, Pins};
 use crate::programs::{Hook, Programs};
 use crate::sys::bpf;
-use crate::{Error, FlowReader, former_connections};
+use crate::{Error, FlowReader};
 
 /// Settings for a node's kernel state.
 #[derive(Clone, Debug)]
@@ -175,7 +174,6 @@ impl Datapath {
         if !self.has_programs() {
             return Ok(());
         }
-        let open = former_connections::carry_over(&self.pins, &self.maps, &HashSet::new())?;
         let before = links::attached(&self.pins)?;
         for (hook, ifindex) in &before {
             if !matches!(hook, Hook::Host | Hook::Network) {
@@ -214,9 +212,6 @@ impl Datapath {
             }
         }
         links::detach_unknown(&self.pins)?;
-        // Connections may have begun or ended while programs were being switched.
-        former_connections::carry_over(&self.pins, &self.maps, &open)?;
-        former_connections::forget(&self.pins)?;
         match (&self.options.cgroup, &self.programs) {
             (Some(cgroup), Some(programs)) => links::attach_cgroup(&self.pins, programs, cgroup),
             _ => links::detach_cgroup(&self.pins),

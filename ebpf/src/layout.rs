@@ -68,7 +68,7 @@ impl Spec {
     /// other maps are being filled.
     ///
     /// Connections name their egress gateways by indexes that a new layout gives anew. A release that changes the layout must
-    /// translate these, as [`crate::former_connections`] does.
+    /// renumber these.
     pub(crate) fn outlives_its_layout(&self) -> bool {
         self.kind == Kind::SocketStorage
             || [

@@ -8,7 +8,6 @@
 mod datapath;
 mod error;
 mod features;
-mod former_connections;
 mod layout;
 mod links;
 mod maps;

@@ -16,9 +16,9 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::layout::{
-    BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
-    INTERFACES, IPCACHE, KEPT, MAGLEV, MESH, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE,
-    POLICED, POLICIES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
+    BACKENDS, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS, INTERFACES,
+    IPCACHE, KEPT, MAGLEV, MESH, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE, POLICED,
+    POLICIES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
 };
 use crate::pins::Pins;
 use crate::sys::bpf;
@@ -57,8 +57,6 @@ pub struct Maps {
     pub connections: Table<ConnectionKey, ConnectionValue>,
     /// Open TCP connections of that table, which do not give way to others.
     pub kept_connections: Table<ConnectionKey, ConnectionValue>,
-    /// TCP connections of pods without policies: who began them.
-    pub(crate) begun: Table<ConnectionKey, ConnectionValue>,
     /// Gateways by which packets for outside networks leave.
     pub egress: Table<EgressKey, EgressValue>,
     /// Addresses under which the programs of this gateway let connections leave.
@@ -114,7 +112,6 @@ impl Maps {
             blocks: table(pins, &BLOCKS)?,
             connections: table(pins, &CONNECTIONS)?,
             kept_connections: table(pins, &KEPT)?,
-            begun: table(pins, &BEGUN)?,
             egress: table(pins, &EGRESS)?,
             sources: table(pins, &SOURCES)?,
             outside: table(pins, &OUTSIDE)?,
@@ -150,7 +147,6 @@ impl Maps {
             blocks: table(&BLOCKS),
             connections: table(&CONNECTIONS),
             kept_connections: table(&KEPT),
-            begun: table(&BEGUN),
             egress: table(&EGRESS),
             sources: table(&SOURCES),
             outside: table(&OUTSIDE),

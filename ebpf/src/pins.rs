@@ -54,16 +54,6 @@ impl Pins {
         self.root.join(format!("{}_v{version}", spec.name))
     }
 
-    /// Paths at which a map is pinned, whatever its layout.
-    pub(crate) fn all_of(&self, map: &str) -> Result<Vec<PathBuf>, Error> {
-        let mut paths = names(&self.root)?;
-        paths.retain(|name| {
-            name.rsplit_once("_v")
-                .is_some_and(|(found, _)| found == map)
-        });
-        Ok(paths.iter().map(|name| self.root.join(name)).collect())
-    }
-
     /// Links (tcx, cgroup).
     pub(crate) fn links(&self) -> PathBuf {
         self.root.join("links")

@@ -30,8 +30,6 @@ macro_rules! plain {
 plain!(
     u32,
     u64,
-    [u32; 4],
-    [u32; 8],
     Address,
     BackendKey,
     BackendValue,

@@ -3,16 +3,12 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{TcpStream, UdpSocket};
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use aya::maps::{Array, HashMap};
+use aya::maps::Array;
 use clustermesh_ebpf::abi::{
-    BALANCE_IDLE_ENTRIES, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD,
-    CONNECTION_HOMEWARDS, CONNECTION_KEPT, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT,
-    CONNECTION_OF_POD, CONNECTION_STACKS, ConnectionKey, ConnectionValue, EndpointValue,
-    FrontendKey, LAYOUT_VERSION, NodeAddressValue, OutsideValue, connection_way, v4_mapped,
-    way_gateway,
+    BALANCE_IDLE_ENTRIES, CONNECTION_KEPT, ConnectionKey, ConnectionValue, EndpointValue,
+    FrontendKey, LAYOUT_VERSION, OutsideValue, v4_mapped,
 };
 use clustermesh_ebpf::{Datapath, Error, Options, Takeover};
 
@@ -162,107 +158,6 @@ fn a_new_layout_is_filled_beside_the_old_one_and_then_switched_to() {
         assert_eq!(connect(V4).unwrap().1, new_server);
         let (_next, takeover) = node.open();
         assert_eq!(takeover, Takeover::Adopted);
-    });
-}
-
-/// Gives the gateway of these tests an index.
-fn number_gateway(datapath: &Datapath, node_index: u32) {
-    let entry = (v4_mapped([192, 0, 2, 7]), NodeAddressValue { node_index });
-    datapath.maps().node_addresses.upsert(&[entry]).unwrap();
-}
-
-#[test]
-fn gateways_of_connections_are_taken_over_from_the_map_of_an_earlier_release() {
-    in_node(|node| {
-        number_gateway(&node.active(), 5);
-        renamed_to_version(node, 5);
-        let path = node.pins().join("egress_flows_v5");
-        let mut former = HashMap::<_, [u8; 40], [u32; 4]>::create(4, 0).unwrap();
-        former.insert([7; 40], [5, 0, 100, 0], 0).unwrap();
-        former.pin(&path).unwrap();
-        let (mut next, _) = node.open();
-        number_gateway(&next, 3);
-        next.activate(node.cm_net, &[]).unwrap();
-        let known = next.maps().connections.entries().unwrap();
-        let gateways: Vec<u32> = known.iter().map(|(_, of)| way_gateway(of.way)).collect();
-        assert_eq!(gateways, [3]);
-        assert!(!path.exists());
-    });
-}
-
-#[test]
-fn connections_are_taken_over_from_the_maps_of_layout_5() {
-    // Ten words: two addresses, both ports, then protocol and kind.
-    let key = |from: u32, to: u32, kind: u32| [0, 0, 0, from, 0, 0, 0, to, 0, 6 | (kind << 8)];
-    // Fourteen: tag, ports, two addresses, device, time, list, flags.
-    let to = |from: u32, to: u32, flags: u32| [0, 0, 0, 0, 0, from, 0, 0, 0, to, 2, 900, 0, flags];
-    let pods = |flags: u32, gateway| [flags, 900, 0, 0, 0, 0, 0, connection_way(gateway, 0)];
-    fn pin<const WORDS: usize>(path: PathBuf, entries: &[([u32; 10], [u32; WORDS])]) {
-        let mut map = HashMap::<_, [u32; 10], [u32; WORDS]>::create(4, 0).unwrap();
-        for (key, value) in entries {
-            map.insert(key, value, 0).unwrap();
-        }
-        map.pin(path).unwrap();
-    }
-    in_node(|node| {
-        number_gateway(&node.active(), 5);
-        renamed_to_version(node, 5);
-        let path = |name: &str| node.pins().join(format!("{name}_v5"));
-        for name in ["connections", "kept_connections"] {
-            fs::remove_file(path(name)).unwrap();
-        }
-        let open = CONNECTION_FROM_POD | CONNECTION_KEPT;
-        pin(path("kept_connections"), &[(key(1, 9, 0), pods(open, 5))]);
-        // Their gateway is gone.
-        let asked = [1, 2].map(|pod| (key(pod, 9, 0), pods(CONNECTION_ASKED, 6)));
-        pin(path("connections"), &asked);
-        let (answered, ended, stacks) = (1, 2, 4);
-        let mut of_host = to(0, 0, stacks);
-        // It has no time.
-        of_host[11] = 0;
-        let client = [
-            (key(3, 9, 0), to(8, 4, 0)),
-            (key(4, 8, 1), to(9, 3, answered)),
-            (key(6, 9, 0), of_host),
-        ];
-        pin(path("balanced"), &client);
-        pin(
-            path("outwards"),
-            &[(key(5, 8, 1), to(5, 6, answered | ended))],
-        );
-
-        let (mut next, _) = node.open();
-        number_gateway(&next, 3);
-        next.activate(node.cm_net, &[]).unwrap();
-        next.finish_takeover().unwrap();
-        let all = next.maps().connections_where(|_| true).unwrap();
-        let mut found = Vec::new();
-        for (key, value) in all {
-            assert_eq!(
-                value.seen_seconds,
-                if key.source[12] == 6 { 0 } else { 900 }
-            );
-            assert_eq!(value.tag, if key.is_pods() { 0 } else { key.tag() });
-            let leads_to = value.way + u32::from(value.destination[12]);
-            found.push((key.source[12], key.kind, value.flags, leads_to));
-        }
-        found.sort_unstable();
-        let expected = [
-            (1, CONNECTION_OF_POD, open, connection_way(3, 0)),
-            (2, CONNECTION_OF_POD, CONNECTION_ASKED, 0),
-            (3, CONNECTION_OF_CLIENT, CONNECTION_KEPT, 4),
-            (4, CONNECTION_OF_BACKEND, CONNECTION_KEPT, 3),
-            (5, CONNECTION_HOMEWARDS, CONNECTION_ENDED, 6),
-            (
-                6,
-                CONNECTION_OF_CLIENT,
-                CONNECTION_ASKED | CONNECTION_STACKS,
-                0,
-            ),
-        ];
-        assert_eq!(found, expected);
-        assert_eq!(next.maps().kept_connections.len().unwrap(), 3);
-        assert!(!path("balanced").exists());
     });
 }
 
