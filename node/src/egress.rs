@@ -392,11 +392,11 @@ impl EgressFeature {
         };
         let is_over = |key: &ConnectionKey, value: &ConnectionValue| {
             let is_tcp = key.protocol == PROTOCOL_TCP && key.kind == CONNECTION_OF_POD;
-            let gateway = way_gateway(value.way);
+            let gateway = way_gateway(value.egress_path());
             key.is_pods()
-                && value.way != 0
+                && value.egress_path() != 0
                 && (gone.contains(&gateway)
-                    || (!is_tcp && left.contains(&(gateway, way_group(value.way)))))
+                    || (!is_tcp && left.contains(&(gateway, way_group(value.egress_path())))))
         };
         let maps = &self.node.maps;
         for connections in [&maps.kept_connections, &maps.connections] {
@@ -404,7 +404,7 @@ impl EgressFeature {
             over.retain(|(key, value)| is_over(key, value));
             for (_, value) in &mut over {
                 // The entry itself stays: by it, answers pass the pod's network policies.
-                value.way = 0;
+                value.set_egress_path(0);
             }
             connections.upsert(&over)?;
         }

@@ -36,6 +36,12 @@ pub const CONNECTION_RESET: u32 = 1 << 4;
 pub const CONNECTION_STACKS: u32 = 1 << 5;
 /// [`ConnectionValue::flags`]: the SYN of a translated connection has been answered, and its client has sent nothing since.
 pub const CONNECTION_UNCONFIRMED: u32 = 1 << 6;
+/// [`ConnectionValue::flags`]: the connection goes through the node's proxy. Nothing uses it yet.
+pub const CONNECTION_PROXIED: u32 = 1 << 7;
+/// Position of [`CONNECTION_MOVES_MASK`].
+pub const CONNECTION_MOVES_SHIFT: u32 = 8;
+/// [`ConnectionValue::flags`]: how often an unanswered SYN was moved to another backend. Nothing uses it yet.
+pub const CONNECTION_MOVES_MASK: u32 = 0b111 << CONNECTION_MOVES_SHIFT;
 
 /// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
 pub const CONNECTION_OF_POD: u8 = 0;
@@ -52,6 +58,11 @@ pub const CONNECTION_OUTWARDS: u8 = 4;
 pub const CONNECTION_HOMEWARDS: u8 = 5;
 /// [`ConnectionKey::kind`]: as [`CONNECTION_DATAGRAM`], of such a connection.
 pub const CONNECTION_PIECES: u8 = 6;
+/// [`ConnectionKey::kind`]: what a socket sends to the backend that it chose, after its unanswered SYN was moved. The value
+/// names the new backend. Nothing uses it yet.
+pub const CONNECTION_MOVED: u8 = 8;
+/// [`ConnectionKey::kind`]: replies of that new backend.
+pub const CONNECTION_MOVED_REPLY: u8 = 9;
 
 /// The kind of the other entry of a translated connection.
 #[must_use]
@@ -187,13 +198,39 @@ pub struct ConnectionValue {
     pub ifindex: u32,
     /// When the last packet passed, seconds since the machine started.
     pub seen_seconds: u32,
-    /// The way that the connection takes. For a pod its egress gateway, see [`crate::connection_way`]; 0 = no egress policy is for it. For
-    /// a client the list that its backend is from. On a gateway, the bytes of this side that no [`crate::Notice`] has told.
-    pub way: u32,
+    /// One of [`Self::egress_path`], [`Self::list_id`] and [`Self::unreported_bytes`], by the key's kind. No kind needs two.
+    pub by_kind: u32,
     /// `CONNECTION_*` bits.
     pub flags: u32,
+}
+
+impl ConnectionValue {
+    /// Of a pod's entry: its egress gateway, see [`crate::connection_way`]; 0 = no egress policy applies.
+    #[must_use]
+    pub const fn egress_path(&self) -> u32 {
+        self.by_kind
+    }
+
+    /// See [`Self::egress_path`].
+    pub const fn set_egress_path(&mut self, path: u32) {
+        self.by_kind = path;
+    }
+
+    /// Of a client's entry: the list that its backend is from.
+    #[must_use]
+    pub const fn list_id(&self) -> u32 {
+        self.by_kind
+    }
+
+    /// Of an entry of egress SNAT: the bytes of this direction that no [`crate::Notice`] has reported.
+    #[must_use]
+    pub const fn unreported_bytes(&self) -> u32 {
+        self.by_kind
+    }
 }
 
 const _: () = assert!(size_of::<ConnectionKey>() == 40 && size_of::<ConnectionValue>() == 56);
 const _: () = assert!(connection_other_side(CONNECTION_OF_CLIENT) == CONNECTION_OF_BACKEND);
 const _: () = assert!(connection_other_side(CONNECTION_OUTWARDS) == CONNECTION_HOMEWARDS);
+const _: () = assert!(connection_other_side(CONNECTION_MOVED) == CONNECTION_MOVED_REPLY);
+const _: () = assert!(core::mem::offset_of!(ConnectionValue, by_kind) == 48);

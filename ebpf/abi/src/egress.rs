@@ -62,7 +62,7 @@ pub const EGRESS_FROM_OUTSIDE: u32 = crate::NODES_MAX;
 /// whom they answer for as long (Linux: `nf_conntrack_udp_timeout`).
 pub const EGRESS_FROM_OUTSIDE_IDLE_SECONDS: u32 = 30;
 
-/// In [`crate::ConnectionValue::way`]: there is one.
+/// In [`crate::ConnectionValue::egress_path`]: there is one.
 const WAY_KNOWN: u32 = EGRESS_FROM_OUTSIDE << 1;
 /// Number of places by which the [`EGRESS_GROUP_MASK`] bits stand higher there than in [`EgressValue::flags`].
 const WAY_GROUP_SHIFT: u32 = 16;

@@ -88,14 +88,27 @@ pub struct PolicyKey {
 }
 
 /// [`PolicyValue::action`]: the entry is in force.
-pub const POLICY_ALLOW: u32 = 1;
+pub const POLICY_ALLOW: u16 = 1;
 
 /// The decision on a new connection. Without an entry that allows it, it is dropped.
-#[repr(C)]
+///
+/// Released programs compare both fields as one little-endian word with [`POLICY_ALLOW`], so they ignore an entry that has a
+/// proxy port.
+#[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PolicyValue {
     /// `POLICY_*`.
-    pub action: u32,
+    pub action: u16,
+    /// Port of the node's proxy to which the connection is redirected, big-endian; 0 = none. Nothing uses it yet.
+    pub proxy_port_be: [u8; 2],
+}
+
+impl PolicyValue {
+    /// An entry that is in force, without a proxy.
+    pub const ALLOW: Self = Self {
+        action: POLICY_ALLOW,
+        proxy_port_be: [0; 2],
+    };
 }
 
 /// Bits of a [`BlockKey`] before the address: they always count.
@@ -125,3 +138,5 @@ pub struct BlockValue {
 const _: () = assert!(size_of::<PolicedValue>() == 4 && size_of::<PolicyValue>() == 4);
 const _: () = assert!(size_of::<PolicyKey>() == 16);
 const _: () = assert!(size_of::<BlockKey>() == 24 && size_of::<BlockValue>() == 4);
+const _: () =
+    assert!(core::mem::offset_of!(PolicyValue, action) == 0 && cfg!(target_endian = "little"));

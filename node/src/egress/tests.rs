@@ -276,7 +276,7 @@ fn flow(protocol: u8, gateway: u32, group: u32) -> (ConnectionKey, ConnectionVal
     let value = ConnectionValue {
         flags: 0,
         seen_seconds: 1,
-        way: connection_way(gateway, group),
+        by_kind: connection_way(gateway, group),
         ..ConnectionValue::default()
     };
     (key, value)
@@ -375,7 +375,7 @@ async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
     let have_ways = || {
         let entries = flows.entries().unwrap().into_iter();
         let mut found: Vec<(u8, bool)> = entries
-            .map(|(key, value)| (key.protocol, value.way != 0))
+            .map(|(key, value)| (key.protocol, value.egress_path() != 0))
             .collect();
         found.sort_unstable();
         found

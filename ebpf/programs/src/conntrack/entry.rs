@@ -31,8 +31,8 @@ pub struct Value {
     pub destination: [u32; 4],
     pub ifindex: u32,
     pub seen_seconds: u32,
-    /// `ConnectionValue::way`: the list of backends, or on a gateway a count of bytes.
-    pub list_id: u32,
+    /// See `ConnectionValue::by_kind`.
+    pub by_kind: u32,
     pub flags: u32,
 }
 
@@ -52,6 +52,26 @@ impl Key {
 }
 
 impl Value {
+    #[inline(always)]
+    pub fn list_id(&self) -> u32 {
+        self.as_value().list_id()
+    }
+
+    #[inline(always)]
+    pub const fn set_list_id(&mut self, list_id: u32) {
+        self.by_kind = list_id;
+    }
+
+    #[inline(always)]
+    pub fn unreported_bytes(&self) -> u32 {
+        self.as_value().unreported_bytes()
+    }
+
+    #[inline(always)]
+    pub const fn set_unreported_bytes(&mut self, bytes: u32) {
+        self.by_kind = bytes;
+    }
+
     #[inline(always)]
     fn as_value(&self) -> &ConnectionValue {
         // SAFETY: same size and layout, any bytes are valid.

@@ -221,7 +221,11 @@ impl Connection {
         let is_open = self.is_tcp() && flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0;
         if !known.established.is_null() {
             if is_open {
-                return self.refresh(known.established, flags | CONNECTION_KEPT, self.value.way);
+                return self.refresh(
+                    known.established,
+                    flags | CONNECTION_KEPT,
+                    self.value.egress_path(),
+                );
             }
             let _ = KEPT.remove(self.as_key());
             return self.store(flags);
@@ -233,7 +237,7 @@ impl Connection {
         if known.lru.is_null() {
             self.insert(flags);
         } else {
-            self.refresh(known.lru, flags, self.value.way);
+            self.refresh(known.lru, flags, self.value.egress_path());
         }
     }
 
@@ -250,7 +254,7 @@ impl Connection {
     pub fn note_begin(&mut self, is_egress: bool) {
         self.value.flags = if is_egress { CONNECTION_FROM_POD } else { 0 };
         self.value.seen_seconds = self.now_seconds;
-        self.value.way = 0;
+        self.value.set_egress_path(0);
         // Without memory a first policy has to guess who began the connection.
         let _ = BEGUN.insert(self.as_key(), &self.value, 0);
     }
@@ -311,7 +315,9 @@ impl Connection {
         if found.is_none() && self.is_tcp() && !is_first {
             found = BEGUN.get_ptr_mut(self.as_key());
         }
-        (known.flags, self.value.way) = self.state(found);
+        let (flags, path) = self.state(found);
+        known.flags = flags;
+        self.value.set_egress_path(path);
         known
     }
 
@@ -328,7 +334,13 @@ impl Connection {
             return (UNKNOWN, 0);
         };
         // SAFETY: the entry may be given to another connection while it is read: the same may happen just after.
-        let (flags, seen, path) = unsafe { ((*value).flags, (*value).seen_seconds, (*value).way) };
+        let (flags, seen, path) = unsafe {
+            (
+                (*value).flags,
+                (*value).seen_seconds,
+                (*value).egress_path(),
+            )
+        };
         let (protocol, kind) = (self.key.protocol as u8, (self.key.protocol >> 8) as u8);
         let quiet_seconds = conntrack::quiet_seconds(seen, self.now_seconds);
         if quiet_seconds > connection_idle_seconds(protocol, kind, flags) {
@@ -360,7 +372,7 @@ impl Connection {
         if let Some(value) = entry {
             return self.refresh(value, flags, path);
         }
-        self.value.way = path;
+        self.value.set_egress_path(path);
         self.insert(flags);
     }
 
@@ -384,7 +396,7 @@ impl Connection {
     #[inline(always)]
     fn store(&mut self, flags: u32) {
         match CONNECTIONS.get_ptr_mut(self.as_key()) {
-            Some(value) => self.refresh(value, flags, self.value.way),
+            Some(value) => self.refresh(value, flags, self.value.egress_path()),
             None => self.insert(flags),
         }
     }
@@ -409,8 +421,8 @@ impl Connection {
             if (*value).flags != flags {
                 (*value).flags = flags;
             }
-            if (*value).way != path {
-                (*value).way = path;
+            if (*value).egress_path() != path {
+                (*value).set_egress_path(path);
             }
         }
     }

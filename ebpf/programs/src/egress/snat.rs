@@ -263,7 +263,11 @@ impl NatScratch {
         }
         let mut end = self.end();
         if end != 0 && self.back.flags & CONNECTION_ENDED == 0 {
-            self.report(NOTICE_ENDED, self.to.list_id + self.back.list_id, now);
+            self.report(
+                NOTICE_ENDED,
+                self.to.unreported_bytes() + self.back.unreported_bytes(),
+                now,
+            );
         }
         if self.tcp_flags & TCP_RST != 0 {
             end |= CONNECTION_RESET;

@@ -38,7 +38,7 @@ impl NatScratch {
             destination: [0; 4],
             ifindex: 0,
             seen_seconds: 0,
-            list_id: 0,
+            by_kind: 0,
             flags: CONNECTION_STACKS,
         };
         // Without memory the next packet is taken for a client's.

@@ -126,7 +126,7 @@ impl NatScratch {
         if self.is_unchanged(now) {
             return true;
         }
-        let goes_on = (self.is_tcp() || self.to.list_id == self.list().0)
+        let goes_on = (self.is_tcp() || self.to.list_id() == self.list().0)
             && self.note_request(now, self.end());
         if goes_on {
             self.follow_device(config.host_ifindex, came_in_on);
@@ -178,9 +178,9 @@ impl NatScratch {
             if count == 0 {
                 return false;
             }
-            self.to.list_id = list_id;
+            self.to.set_list_id(list_id);
             self.backend.list_id = list_id;
-            self.backend.slot = place(&self.to.list_id, count, self.hash());
+            self.backend.slot = place(&self.backend.list_id, count, self.hash());
             if self.read_backend() {
                 return true;
             }

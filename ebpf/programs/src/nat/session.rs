@@ -176,7 +176,7 @@ impl NatScratch {
             destination: self.packet.source.0,
             ifindex,
             seen_seconds: now,
-            list_id: 0,
+            by_kind: 0,
             flags: CONNECTION_ASKED,
         };
         write(&self.reply_key, &self.back, BPF_NOEXIST.into())

@@ -8,8 +8,8 @@ use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BlockKey, BlockValue, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS,
     DIRECTION_INGRESS, DIRECTION_OUTSIDE, EndpointValue, IDENTITY_ANY, IDENTITY_WORLD,
     InterfaceValue, NodeConfig, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS,
-    POLICED_INGRESS, POLICY_ALLOW, POLICY_BASE_BITS, POLICY_PORT_BITS, POLICY_PROTOCOL_BITS,
-    PolicedValue, PolicyKey, PolicyValue, all_of_cluster,
+    POLICED_INGRESS, POLICY_BASE_BITS, POLICY_PORT_BITS, POLICY_PROTOCOL_BITS, PolicedValue,
+    PolicyKey, PolicyValue, all_of_cluster,
 };
 use clustermesh_node_core::policy::{Attempt, PolicyTables};
 
@@ -125,8 +125,7 @@ fn tables(random: &mut Random, own: u32) -> PolicyTables {
         if key.direction & DIRECTION_DENIES != 0 {
             flags |= POLICED_DENIES;
         }
-        let action = POLICY_ALLOW;
-        tables.entries.insert(key, PolicyValue { action });
+        tables.entries.insert(key, PolicyValue::ALLOW);
     }
     tables.policed.insert(own, PolicedValue { flags });
     tables

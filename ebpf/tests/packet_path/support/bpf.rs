@@ -14,8 +14,8 @@ use clustermesh_ebpf_abi::{
     ConnectionValue, DropReason, EGRESS_BASE_BITS, EgressKey, EgressValue, EndpointValue,
     FrontendKey, FrontendValue, IPCACHE_PREFIX_BASE_BITS, InterfaceValue, IpcacheKey, IpcacheValue,
     MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig, NodeValue, OutsideValue,
-    POLICY_ALLOW, PolicedValue, PolicyKey, PolicyValue, SentValue, SourceValue, TrafficPath,
-    TrafficValue, WireTraffic, v4_mapped,
+    PolicedValue, PolicyKey, PolicyValue, SentValue, SourceValue, TrafficPath, TrafficValue,
+    WireTraffic, v4_mapped,
 };
 
 const OBJECT: &[u8] = include_bytes!(env!("CLUSTERMESH_BPF_OBJECT"));
@@ -209,8 +209,7 @@ impl Datapath {
 
     /// Something that a policy allows.
     pub fn allow(&self, key: &PolicyKey) {
-        let action = POLICY_ALLOW;
-        self.update("POLICIES", key, &PolicyValue { action });
+        self.update("POLICIES", key, &PolicyValue::ALLOW);
     }
 
     /// A range of addresses that policies of an identity name, and what entries call it.

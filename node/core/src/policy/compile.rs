@@ -12,8 +12,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use clustermesh_api::manifest::{IpBlock, NetworkPolicySpec, PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BLOCKS_MAX, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_OUTSIDE,
-    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICY_ALLOW, POLICY_ENTRIES_MAX,
-    PolicedValue, PolicyKey, PolicyValue, V4_MAPPED_BITS,
+    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICY_ENTRIES_MAX, PolicedValue,
+    PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
 use ipnetwork::{IpNetwork, Ipv4Network};
 
@@ -298,11 +298,10 @@ impl PolicyRecords {
                 });
                 continue;
             }
-            let action = POLICY_ALLOW;
             let entries = share.entries.into_iter();
             tables
                 .entries
-                .extend(entries.map(|key| (key, PolicyValue { action })));
+                .extend(entries.map(|key| (key, PolicyValue::ALLOW)));
             tables.blocks.extend(share.blocks);
         }
         compiled

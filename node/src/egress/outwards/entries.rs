@@ -173,7 +173,7 @@ pub(super) mod tests {
             source_port_be: other.destination_port_be,
             destination_port_be: other.source_port_be,
             seen_seconds,
-            way: 100,
+            by_kind: 100,
             flags,
             ..ConnectionValue::default()
         };

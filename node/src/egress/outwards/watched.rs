@@ -90,7 +90,7 @@ impl Watched {
             });
             if !is_open {
                 let both = answers.into_iter().chain(maps.connection(&request)?);
-                let bytes = both.map(|value| u64::from(value.way)).sum();
+                let bytes = both.map(|value| u64::from(value.unreported_bytes())).sum();
                 over.push(end(held.found, bytes, now));
             }
         }

@@ -107,7 +107,7 @@ extern "C" fn snat_port(attempt: u32) -> u32 {
     }
     scratch.to.destination = scratch.packet.destination.0;
     scratch.to.ports = scratch.packet.ports;
-    scratch.to.list_id = 0;
+    scratch.to.set_unreported_bytes(0);
     // They belong to the hash by which a port is chosen.
     scratch.service = [0; 5];
     scratch.is_sticky = 0;
@@ -141,7 +141,7 @@ extern "C" fn snat_decline() -> u32 {
     };
     scratch.to.tag = scratch.packet.tag();
     scratch.to.seen_seconds = seconds();
-    scratch.to.list_id = 0;
+    scratch.to.set_unreported_bytes(0);
     scratch.to.flags = CONNECTION_STACKS;
     write(&scratch.packet, &scratch.to, 0).into()
 }

@@ -55,13 +55,15 @@ impl NatScratch {
         let Some(entry) = lookup_entry(&self.packet, &mut self.to) else {
             return false;
         };
-        self.to.list_id += frame.len().wrapping_sub(IP_OFFSET);
-        if self.to.list_id >= COUNTED_BYTES_MAX {
-            self.report(NOTICE_BYTES, self.to.list_id, now);
-            self.to.list_id = 0;
+        let mut bytes = self.to.unreported_bytes() + frame.len().wrapping_sub(IP_OFFSET);
+        self.to.set_unreported_bytes(bytes);
+        if bytes >= COUNTED_BYTES_MAX {
+            self.report(NOTICE_BYTES, bytes, now);
+            bytes = 0;
+            self.to.set_unreported_bytes(bytes);
         }
         // SAFETY: a whole word. The packets of one side are nearly always on one CPU; otherwise some are not counted.
-        unsafe { (*entry).list_id = self.to.list_id };
+        unsafe { (*entry).set_unreported_bytes(bytes) };
         true
     }
 }

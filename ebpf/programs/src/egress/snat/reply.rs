@@ -85,9 +85,9 @@ extern "C" fn snat_reply_find(skb: *mut __sk_buff) -> u32 {
         };
     }
     if scratch.end() != 0 && scratch.to.flags & CONNECTION_ENDED == 0 {
-        let mut bytes = scratch.to.list_id;
+        let mut bytes = scratch.to.unreported_bytes();
         if scratch.lookup_other_side() {
-            bytes += scratch.back.list_id;
+            bytes += scratch.back.unreported_bytes();
         }
         scratch.report(NOTICE_ENDED, bytes, now);
     }
