@@ -48,10 +48,10 @@ use crate::health::{HealthFeature, Liveness};
 use crate::kernel::maps::write;
 use crate::netlink;
 
+pub use clustermesh_ebpf::abi::CONTROL_MARK;
 use config::Egress;
 use copies::Copies;
 use metrics::EgressMetrics;
-pub use own::CONTROL_MARK;
 
 /// After a change, connections through gateways no longer in use are checked this many times.
 const SWEEPS: u8 = 2;

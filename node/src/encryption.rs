@@ -26,6 +26,7 @@ mod task;
 pub mod verify;
 mod warnings;
 
-pub use devices::{DEVICE_NAMES, Encryption, MARK, left_over, remove_devices};
+pub use clustermesh_ebpf::abi::WIREGUARD_MARK as MARK;
+pub use devices::{DEVICE_NAMES, Encryption, left_over, remove_devices};
 pub use feature::EncryptionFeature;
 pub use report::RelayablePeer;

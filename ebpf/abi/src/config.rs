@@ -34,24 +34,6 @@ pub const CONFIG_EGRESS_FAST: u32 = 1 << 8;
 /// most.
 pub const CONFIG_FLOWS_BRIEF: u32 = 1 << 9;
 
-/// `SO_MARK` of the agent's probes of paths and ports: they are sent even if they are larger than the path is known to take.
-/// Marks of pods do not leave their namespaces.
-pub const PROBE_MARK: u32 = 0xe01;
-
-/// Bits of a mark that identify packets of the host. Other software sets its own marks in the same 32 bits.
-pub const MARK_MASK: u32 = 0xfff;
-
-/// Bit in the mark of packets that the host's stack forwards to pods. It stays if the host has translated their source
-/// to its own address. Without the bit the host itself is the sender.
-pub const FORWARDED_MARK_BIT: u32 = 1 << 13;
-
-/// Bit in the mark of packets from the underlay that netfilter has translated before `from_network` sees them.
-///
-/// That happens on a bridge with `bridge-nf-call-iptables`, whose ports run the prerouting hook. A reply to a
-/// masqueraded pod then has the pod's address already, as a forged packet would. The agent's masquerade table sets
-/// the bit, and `from_network` clears it.
-pub const TRANSLATED_MARK_BIT: u32 = 1 << 24;
-
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;
 /// Ports of the control plane in [`NodeConfig::control_ports_be`].

@@ -26,14 +26,6 @@ pub const EGRESS_GROUP_SHIFT: u32 = 4;
 /// See [`EGRESS_GROUP_SHIFT`].
 pub const EGRESS_GROUP_MASK: u32 = 0xfff << EGRESS_GROUP_SHIFT;
 
-/// Position of the address's number in [`EgressValue::flags`], and in the mark of a packet that is to get that address.
-pub const EGRESS_ADDRESS_SHIFT: u32 = 16;
-/// Its bits. 0 = the address of the device by which the packet leaves.
-pub const EGRESS_ADDRESS_MASK: u32 = 0xff << EGRESS_ADDRESS_SHIFT;
-
-/// Bit in the mark of what leaves by this node as a gateway: the host translates its source.
-pub const EGRESS_MARK_BIT: u32 = 1 << 12;
-
 /// Key of the longest-prefix-match trie, as the kernel wants it: bits, then data.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

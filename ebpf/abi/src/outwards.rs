@@ -8,9 +8,6 @@ pub const OUTWARDS_PORT_END: u16 = 30_000;
 /// How many there are for all connections from one address to one port of one receiver.
 pub const OUTWARDS_PORTS: u32 = OUTWARDS_PORT_END as u32 - BALANCED_PORT_FIRST as u32;
 
-/// The whole mark of an answer that is translated back and given to the host.
-pub const HOMEWARDS_MARK: u32 = crate::EGRESS_MARK_BIT | crate::EGRESS_ADDRESS_MASK;
-
 /// Entries of the map of source addresses.
 pub const SOURCES_MAX: u32 = 1 << 12;
 

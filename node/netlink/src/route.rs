@@ -3,6 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use clustermesh_ebpf_abi::{
+    ROUTE_PROTOCOL, ROUTE_TABLE_EGRESS, ROUTE_TABLE_FIRST, ROUTE_TABLE_INTERFACES,
+    ROUTE_TABLE_INTERFACES_COUNT, ROUTE_TABLE_SEALED, ROUTE_TABLE_SIZES,
+};
 use ipnetwork::IpNetwork;
 use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::neighbour::NeighbourState;
@@ -16,7 +20,7 @@ use super::list::list;
 use super::{NetlinkError, sysctl};
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range). We never change those with another number.
-pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(88);
+pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
 
 /// A route through one device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,17 +69,14 @@ pub enum Table {
 
 /// Metric of refusals. It is higher than the kernel's own for IPv6 routes (1024), so every real route goes first.
 const REFUSAL_METRIC: u32 = 4_096;
-/// Number of the first table for interfaces.
-const INTERFACE_TABLES: u8 = 128;
-/// Number of tables for interfaces.
-const INTERFACE_TABLES_COUNT: u32 = 64;
 
 impl Table {
     /// Returns the table of an interface. Only packets from the interface's own address use it.
     #[must_use]
     pub fn of_interface(index: u32) -> Self {
-        let place = u8::try_from(index % INTERFACE_TABLES_COUNT).unwrap_or_default();
-        Self::Interface(INTERFACE_TABLES + place)
+        let place =
+            u8::try_from(index % u32::from(ROUTE_TABLE_INTERFACES_COUNT)).unwrap_or_default();
+        Self::Interface(ROUTE_TABLE_INTERFACES + place)
     }
 
     /// Returns the table's number in the kernel.
@@ -83,10 +84,10 @@ impl Table {
     pub const fn number(self) -> u8 {
         match self {
             Self::Main => RouteHeader::RT_TABLE_MAIN,
-            Self::First => 88,
-            Self::Sizes => 89,
-            Self::Sealed => 90,
-            Self::Egress => 91,
+            Self::First => ROUTE_TABLE_FIRST,
+            Self::Sizes => ROUTE_TABLE_SIZES,
+            Self::Sealed => ROUTE_TABLE_SEALED,
+            Self::Egress => ROUTE_TABLE_EGRESS,
             Self::Interface(number) => number,
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use clustermesh_ebpf_abi::{RULE_PRIORITY, RULE_PRIORITY_SIZES};
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
@@ -12,17 +13,12 @@ use super::NetlinkError;
 use super::list::list;
 use super::route::{PROTOCOL, Table};
 
-/// After the table of the machine's own addresses (0), before the main table (32766).
-const PRIORITY: u32 = 3_000;
-/// Directly before the main table, so that the rules of other programs come first.
-const SIZES_PRIORITY: u32 = 32_765;
-
 /// Adds or removes the rule for [`Table::First`].
 ///
 /// # Errors
 /// The kernel refused it, or has no rules (`EOPNOTSUPP`).
 pub async fn set_first_table(handle: &Handle, wanted: bool) -> Result<(), NetlinkError> {
-    set_table(handle, Table::First, PRIORITY, wanted.then_some(&[])).await
+    set_table(handle, Table::First, RULE_PRIORITY, wanted.then_some(&[])).await
 }
 
 /// Adds or removes the rule for [`Table::Sizes`]. It applies to packets with none of the mark's bits.
@@ -35,7 +31,7 @@ pub async fn set_sizes_table(
 ) -> Result<(), NetlinkError> {
     let selector = skipped_mark.map(|mark| [RuleAttribute::FwMark(0), RuleAttribute::FwMask(mark)]);
     let selector = selector.as_ref().map(<[_; 2]>::as_slice);
-    set_table(handle, Table::Sizes, SIZES_PRIORITY, selector).await
+    set_table(handle, Table::Sizes, RULE_PRIORITY_SIZES, selector).await
 }
 
 /// Adds or removes the rule for [`Table::Egress`]. It applies to packets with a mark, which is given with its mask.
@@ -49,7 +45,7 @@ pub async fn set_egress_table(
     let selector =
         mark.map(|(mark, mask)| [RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     let selector = selector.as_ref().map(<[_; 2]>::as_slice);
-    set_table(handle, Table::Egress, PRIORITY, selector).await
+    set_table(handle, Table::Egress, RULE_PRIORITY, selector).await
 }
 
 /// Adds or removes the rule for [`Table::Sealed`]. It applies to tunnel packets, which go to this UDP port.
@@ -82,7 +78,7 @@ pub async fn set_sealed_table(
             }
         }
     }
-    set_table(handle, Table::Sealed, PRIORITY, selector).await
+    set_table(handle, Table::Sealed, RULE_PRIORITY, selector).await
 }
 
 /// Makes packets with these attributes use a table; `None` removes the rule.
@@ -154,7 +150,7 @@ pub async fn choose_by_source(
         .rule()
         .add()
         .table_id(table.number().into())
-        .priority(PRIORITY)
+        .priority(RULE_PRIORITY)
         .action(RuleAction::ToTable);
     let message = request.message_mut();
     message.header.family = family;
@@ -203,7 +199,7 @@ pub async fn set_unreachable(
             .rule()
             .add()
             .input_interface(interface)
-            .priority(PRIORITY)
+            .priority(RULE_PRIORITY)
             .action(RuleAction::Unreachable);
         let message = request.message_mut();
         message.header.family = match prefix {
@@ -244,7 +240,7 @@ pub async fn set_silent(handle: &Handle, sources: &[IpAddr]) -> Result<(), Netli
         }
     }
     for source in missing {
-        let rule = handle.rule().add().priority(PRIORITY);
+        let rule = handle.rule().add().priority(RULE_PRIORITY);
         let mut request = rule.action(RuleAction::Unreachable);
         let message = request.message_mut();
         (message.header.family, message.header.src_len) = match source {

@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_ebpf::abi::{MARK_MASK, PROBE_MARK};
+use clustermesh_ebpf::abi::{CONTROL_MARK, MARK_MASK, PROBE_MARK, TO_GATEWAY_MARK, WIREGUARD_MARK};
 use clustermesh_nftables::Batch;
-use clustermesh_node_core::egress::own::{Machine, PACKET_BYTES_MAX, TABLE, TO_GATEWAY_MARK, Ways};
+use clustermesh_node_core::egress::own::{Machine, PACKET_BYTES_MAX, TABLE, Ways};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::Drain;
@@ -19,15 +19,13 @@ use tracing::{debug, info, warn};
 
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
+use crate::dns;
 use crate::dns::config::Dns;
 use crate::egress::EgressFeature;
 use crate::endpoints::is_machine;
 use crate::kernel::host::HOST_DEVICE;
 use crate::netlink::{self, Route, Table, Tracked};
-use crate::{dns, encryption};
 
-/// Mark of a machine's connections to servers and relays. They take no gateway, or nobody could tell it of a new one.
-pub const CONTROL_MARK: u32 = 0x1d3;
 /// Interval of checks that table and routes still exist. Firewalls and network managers may remove them.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -129,7 +127,7 @@ async fn keep(
         numbers: &numbers,
         nodes: &nodes.unwrap_or_default(),
         resolvers: dns::machines_resolvers(&egress.node.config.section::<Dns>()).as_ref(),
-        own_marks: &[CONTROL_MARK, encryption::MARK, PROBE_MARK],
+        own_marks: &[CONTROL_MARK, WIREGUARD_MARK, PROBE_MARK],
     });
     if written.rules.as_ref() != Some(&rules) || !netlink::has_table(TABLE)? {
         written.is_removed = false;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clustermesh_api::v1::{WireguardKey as KeyMessage, WireguardKeys};
-use clustermesh_ebpf::abi::WIREGUARD_DEVICES_MAX;
+use clustermesh_ebpf::abi::{WIREGUARD_DEVICES_MAX, WIREGUARD_MARK};
 use clustermesh_encryption::kernel::{self, KernelDevice};
 use clustermesh_encryption::process::{ProcessDevice, ProcessOptions, end_silent};
 use clustermesh_encryption::{Backend, Device, DeviceError, DeviceStatus, Origin, Others};
@@ -33,8 +33,6 @@ use crate::netlink::{self, NetlinkError};
 
 /// Names of the devices. The next key gets the one that is free.
 pub const DEVICE_NAMES: [&str; WIREGUARD_DEVICES_MAX] = ["cm_wg0", "cm_wg1"];
-/// `SO_MARK` of the devices' own datagrams. The programs let these through unchanged.
-pub const MARK: u32 = 0xe00;
 /// Time without an answer after which a device is ended and started again.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(15);
 /// Interval of attempts until then.
@@ -452,7 +450,7 @@ fn device_config(key: &StoredKey, port: u16, peers: Vec<PeerConfig>) -> DeviceCo
     DeviceConfig {
         private_key: Some(key.private.clone()),
         listen_port: port,
-        fwmark: MARK,
+        fwmark: WIREGUARD_MARK,
         peers,
     }
 }

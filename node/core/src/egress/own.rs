@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
     EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_OPEN,
-    EGRESS_OTHERS, EGRESS_SERVED, EgressKey, EgressValue, MARK_MASK, NODE_INDEX_LOCAL,
-    V4_MAPPED_BITS,
+    EGRESS_OTHERS, EGRESS_SERVED, EgressKey, EgressValue, LEAVES_HERE_MARK, MARK_MASK,
+    NODE_INDEX_LOCAL, TO_GATEWAY_MARK, V4_MAPPED_BITS,
 };
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
@@ -22,12 +22,8 @@ use crate::kernel::tables;
 
 /// The table.
 pub const TABLE: TableId = TableId::inet("clustermesh_own_egress");
-/// Mark of connections and packets that go to a gateway, within [`MARK_MASK`].
-pub const TO_GATEWAY_MARK: u32 = 0x9d7;
 /// Largest packet to a gateway, bytes. Every path takes it, also in the tunnel and encrypted.
 pub const PACKET_BYTES_MAX: u16 = 1_280;
-/// Mark of connections that leave here under a given address, beside the number of the address.
-const LEAVES_HERE_MARK: u32 = 0xb00;
 /// Bytes of the headers of IPv6 and TCP.
 const HEADERS_BYTES: u16 = 60;
 /// Before the rules of others (100), because a connection is translated only once.

@@ -1,0 +1,141 @@
+//! All packet marks, routing tables and rule priorities. Other software on the host shares these number spaces.
+//!
+//! | bits of a mark | use |
+//! |---|---|
+//! | 0 to 11 | [`MARK_MASK`]: one value, for packets and connections of the host |
+//! | 12 | [`EGRESS_MARK_BIT`] |
+//! | 13 | [`FORWARDED_MARK_BIT`] |
+//! | 16 to 23 | [`EGRESS_ADDRESS_MASK`] |
+//! | 24 | [`TRANSLATED_MARK_BIT`] |
+//!
+//! The values outlive an agent in sockets, conntrack entries and rules, so they cannot change. Add a new one to the
+//! assertions at the end of this file.
+
+/// Bits of a mark that identify packets of the host.
+pub const MARK_MASK: u32 = 0xfff;
+
+/// `SO_MARK` of the WireGuard devices' own datagrams. The eBPF programs let these through unchanged. Packets with any of its
+/// bits skip [`ROUTE_TABLE_SIZES`].
+pub const WIREGUARD_MARK: u32 = 0xe00;
+
+/// `SO_MARK` of the agent's probes of paths and ports: they are sent even if they are larger than the path is known to take.
+/// Marks of pods do not leave their namespaces.
+pub const PROBE_MARK: u32 = 0xe01;
+
+/// `SO_MARK` of a machine's connections to servers and relays. They take no egress gateway, or the machine could not learn
+/// of a new one.
+pub const CONTROL_MARK: u32 = 0x1d3;
+
+/// Mark of a machine's own connections and packets that go to an egress gateway.
+pub const TO_GATEWAY_MARK: u32 = 0x9d7;
+
+/// Conntrack mark of a machine's own connections for which it is the egress gateway itself. The lowest byte is the number of
+/// their SNAT address.
+pub const LEAVES_HERE_MARK: u32 = 0xb00;
+
+/// Bit in the mark of packets that leave by this node as an egress gateway: they get SNAT.
+pub const EGRESS_MARK_BIT: u32 = 1 << 12;
+
+/// Bit in the mark of packets that the host's stack forwards to pods. It stays if the host has masqueraded them. Without
+/// the bit the host itself is the sender.
+pub const FORWARDED_MARK_BIT: u32 = 1 << 13;
+
+/// Position of the SNAT address's number in a mark, and in [`crate::EgressValue::flags`].
+pub const EGRESS_ADDRESS_SHIFT: u32 = 16;
+/// Its bits. 0 = the address of the device by which the packet leaves.
+pub const EGRESS_ADDRESS_MASK: u32 = 0xff << EGRESS_ADDRESS_SHIFT;
+
+/// The whole mark of an egress reply that has had its reverse NAT and is given to the host.
+pub const HOMEWARDS_MARK: u32 = EGRESS_MARK_BIT | EGRESS_ADDRESS_MASK;
+
+/// Bit in the mark of packets from the underlay to which netfilter has applied NAT before `from_network` sees them.
+///
+/// That happens on a bridge with `bridge-nf-call-iptables`, whose ports run the prerouting hook. A reply to a
+/// masqueraded pod then has the pod's address already, as a forged packet would. The agent's masquerade table sets
+/// the bit, and `from_network` clears it.
+pub const TRANSLATED_MARK_BIT: u32 = 1 << 24;
+
+/// Protocol number of our routes and rules (`RTPROT_*`, free range).
+pub const ROUTE_PROTOCOL: u8 = 88;
+
+/// Routing table that precedes those which other programs' rules choose by a packet's source.
+pub const ROUTE_TABLE_FIRST: u8 = 88;
+/// Routing table that limits the size of the host's own packets to some addresses.
+pub const ROUTE_TABLE_SIZES: u8 = 89;
+/// Routing table that leads tunnel packets into WireGuard, on machines without eBPF programs.
+pub const ROUTE_TABLE_SEALED: u8 = 90;
+/// Routing table for packets with [`TO_GATEWAY_MARK`].
+pub const ROUTE_TABLE_EGRESS: u8 = 91;
+/// First of the routing tables for a pod's further interfaces.
+pub const ROUTE_TABLE_INTERFACES: u8 = 128;
+/// How many of these there are.
+pub const ROUTE_TABLE_INTERFACES_COUNT: u8 = 64;
+
+/// Priority of our routing rules: after the table of the host's own addresses (0), before the main table (32766).
+pub const RULE_PRIORITY: u32 = 3_000;
+/// Priority of the rule for [`ROUTE_TABLE_SIZES`]: directly before the main table, so that other programs' rules come first.
+pub const RULE_PRIORITY_SIZES: u32 = 32_765;
+
+/// Asserts that no two of these masks share a bit.
+const fn assert_disjoint_bits(mut masks: &[u32]) {
+    let mut taken = 0;
+    while let [mask, rest @ ..] = masks {
+        assert!(taken & *mask == 0, "two marks share a bit");
+        taken |= *mask;
+        masks = rest;
+    }
+}
+
+/// Asserts that these ranges (first number, count) ascend without overlap, from 1 up to `last` at most.
+const fn assert_disjoint_ranges(mut ranges: &[(u32, u32)], last: u32) {
+    let mut free = 1;
+    while let [(first, count), rest @ ..] = ranges {
+        assert!(*first >= free, "two numbers overlap or are out of order");
+        free = *first + *count;
+        ranges = rest;
+    }
+    assert!(free - 1 <= last, "a number is out of range");
+}
+
+const _: () = {
+    /// `KUBE-MARK-MASQ` and `KUBE-MARK-DROP`.
+    const KUBERNETES_MARK_BITS: u32 = 0xc000;
+    /// The kernel's own begin with `RT_TABLE_COMPAT` (252).
+    const LAST_FREE_TABLE: u32 = 251;
+    const MAIN_RULE_PRIORITY: u32 = 32_766;
+    assert_disjoint_bits(&[
+        MARK_MASK,
+        EGRESS_MARK_BIT,
+        FORWARDED_MARK_BIT,
+        KUBERNETES_MARK_BITS,
+        EGRESS_ADDRESS_MASK,
+        TRANSLATED_MARK_BIT,
+    ]);
+    assert_disjoint_ranges(
+        &[
+            (CONTROL_MARK, 1),
+            (TO_GATEWAY_MARK, 1),
+            (LEAVES_HERE_MARK, 1 << u8::BITS),
+            (WIREGUARD_MARK, 1),
+            (PROBE_MARK, 1),
+        ],
+        MARK_MASK,
+    );
+    assert_disjoint_ranges(
+        &[
+            (ROUTE_TABLE_FIRST as u32, 1),
+            (ROUTE_TABLE_SIZES as u32, 1),
+            (ROUTE_TABLE_SEALED as u32, 1),
+            (ROUTE_TABLE_EGRESS as u32, 1),
+            (
+                ROUTE_TABLE_INTERFACES as u32,
+                ROUTE_TABLE_INTERFACES_COUNT as u32,
+            ),
+        ],
+        LAST_FREE_TABLE,
+    );
+    assert_disjoint_ranges(
+        &[(RULE_PRIORITY, 1), (RULE_PRIORITY_SIZES, 1)],
+        MAIN_RULE_PRIORITY - 1,
+    );
+};
