@@ -5,6 +5,8 @@ pub mod read;
 pub mod rewrite;
 pub mod session;
 
+use core::marker::PhantomPinned;
+
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_redir_neigh};
 use clustermesh_ebpf_abi::{BackendKey, frontend_tag, mixed};
 
@@ -59,13 +61,15 @@ pub struct NatScratch {
     /// Its route on the host.
     pub route: bpf_fib_lookup,
     pub next_hop: bpf_redir_neigh,
+    /// As in [`crate::scratch::Seen`].
+    shared: PhantomPinned,
 }
 
 impl NatScratch {
     /// This CPU's.
     #[inline(always)]
     pub fn here() -> Option<&'static mut Self> {
-        // SAFETY: programs on one CPU do not interrupt each other here, and each function asks once.
+        // SAFETY: as in `Scratch::here`.
         NAT_SCRATCH
             .get_ptr_mut(0)
             .map(|scratch| unsafe { &mut *scratch })

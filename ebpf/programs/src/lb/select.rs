@@ -14,6 +14,7 @@ use crate::lb::host_snat::first_of_pods;
 use crate::lb::maglev::place;
 use crate::maps::{BACKENDS, FRONTENDS, OUTSIDE};
 use crate::nat::NatScratch;
+use crate::nat::session::PORT_TRIES_MAX;
 use crate::packet::parse::Words;
 
 /// Attempts to read a list that user space replaces and deletes meanwhile.
@@ -141,7 +142,7 @@ impl NatScratch {
             return false;
         }
         self.choose_source(config);
-        if !self.take_port(ifindex, now, PORTS) {
+        if !(0..PORT_TRIES_MAX).any(|attempt| lb_port(attempt, ifindex, now) != 0) {
             return false;
         }
         self.to.ifindex = 0;
@@ -202,6 +203,15 @@ impl NatScratch {
             (&raw const (*value).frontend_tag).read_volatile() == frontend_tag(self.service)
         }
     }
+}
+
+/// One attempt to take a source port; 0 = it is taken. As a stage, the verifier walks it once for all attempts.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_port(attempt: u32, ifindex: u32, now: u32) -> u32 {
+    NatScratch::here().map_or(0, |scratch| {
+        scratch.try_port(attempt, ifindex, now, PORTS).into()
+    })
 }
 
 #[inline(always)]

@@ -137,19 +137,8 @@ impl NatScratch {
         forget(&self.packet, &self.to);
     }
 
-    /// Takes one of the first `ports` that no other connection to the receiver has. A client that was here finds its own again.
-    /// Replies leave by the device `ifindex`.
-    #[inline(always)]
-    pub fn take_port(&mut self, ifindex: u32, now: u32, ports: u32) -> bool {
-        for attempt in 0..PORT_TRIES_MAX {
-            if self.try_port(attempt, ifindex, now, ports) {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// One attempt of [`Self::take_port`].
+    /// Tries one of the first `ports`, and takes it if no other connection to the receiver has it. A client that was here finds
+    /// its own again. Replies leave by the device `ifindex`.
     #[inline(always)]
     pub fn try_port(&mut self, attempt: u32, ifindex: u32, now: u32, ports: u32) -> bool {
         // The client's port counts here even if the client gets the same backend from all its ports.
