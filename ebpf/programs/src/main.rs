@@ -16,7 +16,7 @@
 //! ```
 //!
 //! **Stages.** A program is a short entry point in `hooks/` that calls stages ([`scratch`]) and ends in [`verdict`].
-//! `from_network` classifies a frame, then enters one of them: tunnel, direct routing or host. What these pass on may be an
+//! `from_network` classifies a frame, then enters one of them: tunnel, direct routing or host. A frame that they pass on may be an
 //! egress reply or be for a service. New work belongs in a new stage, where it adds to the verifier's steps instead of
 //! multiplying them.
 //!
