@@ -7,8 +7,8 @@ use clustermesh_client::Client;
 use serde_json::json;
 
 use crate::{
-    args::{GlobalArgs, Output},
     connect::connect,
+    global::{GlobalArgs, Output},
     member,
     output::{self, Table},
 };

@@ -8,7 +8,7 @@ use clustermesh_process::{CertificateSubject, Organisation, said_once};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::args::GlobalArgs;
+use crate::global::GlobalArgs;
 
 /// etcd's text, also in a replica's status.
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -195,8 +195,7 @@ mod tests {
 
     #[test]
     fn a_call_that_fails_without_a_word_comes_with_what_to_look_at() {
-        use clap::Parser as _;
-        let cli = crate::args::Cli::parse_from(["clustermesh", "status"]);
+        let global = GlobalArgs::of(&[]);
         for (message, remedy) in [
             ("cancelled: Timeout expired", "who is missing"),
             ("unavailable: etcdserver: no leader", "who is missing"),
@@ -217,7 +216,7 @@ mod tests {
                 message: message.to_owned(),
                 status: Box::new(tonic::Status::new(code, "")),
             };
-            let text = explain(&cli.global, &Error::new(error));
+            let text = explain(&global, &Error::new(error));
             assert!(
                 text.starts_with("https://s1:2379: ") && text.contains(remedy),
                 "{text}"
@@ -226,13 +225,9 @@ mod tests {
     }
 
     fn told(endpoint: &str, reason: &str) -> String {
-        use clap::Parser as _;
-        let cli = crate::args::Cli::parse_from(["clustermesh", "--endpoint", endpoint, "status"]);
+        let global = GlobalArgs::of(&["--endpoint", endpoint]);
         let error = ClientError::Connect(format!("{endpoint}: {reason}"));
-        explain(
-            &cli.global,
-            &Error::new(error).context("something asked for"),
-        )
+        explain(&global, &Error::new(error).context("something asked for"))
     }
 
     #[test]

@@ -14,7 +14,7 @@ use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
 use clustermesh_ca::{Authority, DAY, Pair, Profile, Subject};
 use serde_json::json;
 
-use crate::{args::Output, output};
+use crate::{global::Output, output};
 use files::Existing;
 
 const CA_NAME: &str = "ca";

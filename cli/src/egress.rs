@@ -13,9 +13,9 @@ use clustermesh_client::Client;
 use serde::Serialize;
 
 use crate::{
-    args::{GlobalArgs, Output},
     connect::connect,
     get::pods,
+    global::{GlobalArgs, Output},
     output::{self, Table},
     silence::Silence,
 };

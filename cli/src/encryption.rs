@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tonic::{Response, Status};
 
 use crate::{
-    args::{GlobalArgs, Output},
+    global::{GlobalArgs, Output},
     output::{self, Table},
 };
 use rotate::RotateArgs;

@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    args::{GlobalArgs, Output, parse_duration},
     connect::connect,
+    global::{GlobalArgs, Output, parse_duration},
     output::{self, printable},
 };
 

@@ -27,9 +27,9 @@ use clustermesh_node_core::records::{ClusterName, PROTOCOL_TCP, PROTOCOL_UDP};
 use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
 
 use crate::{
-    args::{GlobalArgs, Output},
     connect::connect,
     evacuate::has_applied,
+    global::{GlobalArgs, Output},
     output::{self, Table, printable},
 };
 

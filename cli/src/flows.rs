@@ -23,8 +23,8 @@ use clustermesh_client::{Client, ClientConfig, local};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use crate::args::{GlobalArgs, Output, parse_duration};
 use crate::connect::{config, connect};
+use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::output;
 pub use others::Others;
 

@@ -23,9 +23,10 @@ use clustermesh_api::{
 use clustermesh_client::Client;
 
 use crate::{
-    args::{GlobalArgs, Output},
     connect::connect,
-    evacuate, output,
+    evacuate,
+    global::{GlobalArgs, Output},
+    output,
     selector::Selected,
 };
 use cells::table;

@@ -10,6 +10,7 @@ mod evacuate;
 mod explain;
 mod flows;
 mod get;
+mod global;
 mod manifests;
 mod member;
 mod objects;
@@ -33,7 +34,8 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-use args::{Cli, Command, GlobalArgs};
+use args::{Cli, Command};
+use global::GlobalArgs;
 use service::ServiceCommand;
 
 /// The command ran and failed, or what `status --wait` waited for did not come.

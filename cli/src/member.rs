@@ -10,8 +10,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    args::{GlobalArgs, Output, parse_duration, parse_replica_url},
     connect::connect,
+    global::{GlobalArgs, Output, parse_duration, parse_replica_url},
     output::{self, Table},
 };
 

@@ -17,8 +17,8 @@ use clustermesh_api::{
 use serde_json::{Value, json};
 
 use crate::{
-    args::{GlobalArgs, Output},
     connect::connect,
+    global::{GlobalArgs, Output},
     manifests,
     output::{self, printable},
 };

@@ -9,7 +9,7 @@ use clustermesh_api::names::check_cluster_name;
 use clustermesh_kubernetes::connect::{Declaration, Target, connect, declare};
 use serde_json::{Value, json};
 
-use crate::args::Output;
+use crate::global::Output;
 use crate::output;
 
 #[derive(Debug, Args)]

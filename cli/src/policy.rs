@@ -29,8 +29,8 @@ use clustermesh_node_core::policy::{
 use clustermesh_process::clock::unix_seconds;
 use serde::Serialize;
 
-use crate::args::{GlobalArgs, Output, parse_duration};
 use crate::connect::connect;
+use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::output::{self, Table};
 use crate::{explain, flows, manifests};
 use nodes::Nodes;

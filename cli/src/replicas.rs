@@ -9,9 +9,8 @@ use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    alarm,
-    args::GlobalArgs,
-    connect,
+    alarm, connect,
+    global::GlobalArgs,
     output::{NONE, Table},
 };
 

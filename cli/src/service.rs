@@ -16,8 +16,8 @@ use clustermesh_client::Client;
 use serde_json::Value;
 
 use crate::{
-    args::{GlobalArgs, Output},
     connect::connect,
+    global::{GlobalArgs, Output},
     output,
     selector::Selected,
     silence::Silence,

@@ -11,8 +11,8 @@ use openraft_rt_tokio::TokioRuntime;
 use serde_json::json;
 
 use crate::{
-    args::{GlobalArgs, Output, parse_replica_url},
     connect::connect,
+    global::{GlobalArgs, Output, parse_replica_url},
     output,
 };
 

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    args::{GlobalArgs, Output, parse_duration},
     connect::connect,
     evacuate,
+    global::{GlobalArgs, Output, parse_duration},
     output::{self, NONE, Table},
     replicas::{self, Replica},
     silence::Silence,

@@ -23,9 +23,9 @@ use clustermesh_process::clock::unix_seconds;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::args::{GlobalArgs, Output, parse_duration};
 use crate::connect::{config, connect};
 use crate::get::GetKind;
+use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::troubleshoot::probe::{Target, page};
 use crate::troubleshoot::{TroubleshootArgs, agent_status, checks, targets};
 use crate::{flows, get, output, status};
@@ -355,8 +355,6 @@ async fn from_flows(global: &GlobalArgs, args: &SysdumpArgs, dump: &mut Dump) {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
     use super::*;
 
     fn text_of(dump: &Dump) -> String {
@@ -411,8 +409,7 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let endpoint = format!("http://{}", socket.local_addr().unwrap());
-        let words = ["clustermesh", "--endpoint", &endpoint, "status"];
-        let global = crate::args::Cli::parse_from(words).global;
+        let global = GlobalArgs::of(&["--endpoint", &endpoint]);
         let args = SysdumpArgs {
             file: Some(file.clone()),
             flows: None,

@@ -22,8 +22,8 @@ use clustermesh_process::clock::unix_seconds;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::args::{GlobalArgs, Output};
 use crate::connect::{config, explain};
+use crate::global::{GlobalArgs, Output};
 use crate::output;
 use certificate::{Certificate, authorities};
 use judge::{Check, OF_FLAGS, OF_PEERS, Words};

@@ -22,9 +22,9 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::LocalSet;
 
-use crate::args::{GlobalArgs, Output};
 use crate::connect::{config, connect, explain};
 use crate::flows::Others;
+use crate::global::{GlobalArgs, Output};
 use crate::output;
 use mesh::Mesh;
 
@@ -94,8 +94,6 @@ async fn server(global: &GlobalArgs) -> Result<Client> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
     use super::*;
 
     #[tokio::test]
@@ -106,8 +104,7 @@ mod tests {
         let address = socket.local_addr().unwrap();
         for (scheme, is_good) in [("http", true), ("https", false)] {
             let url = format!("{scheme}://{address}");
-            let words = ["clustermesh", "--endpoint", &url, "ui"];
-            let global = crate::args::Cli::parse_from(words).global;
+            let global = GlobalArgs::of(&["--endpoint", &url]);
             assert_eq!(server(&global).await.is_ok(), is_good, "{url}");
         }
     }

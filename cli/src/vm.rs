@@ -17,8 +17,8 @@ use clustermesh_client::ClientError;
 use clustermesh_process::clock::since_epoch;
 use serde_json::{Value, json};
 
-use crate::args::{GlobalArgs, Output, parse_duration};
 use crate::connect::connect;
+use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::objects;
 use crate::output::{self, Table};
 

@@ -1,5 +1,8 @@
+use std::time::Duration;
+
 use super::*;
 use crate::get::GetKind;
+use crate::global::Output;
 
 fn parse(words: &[&str]) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(std::iter::once(&"clustermesh").chain(words))

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 use super::answer;
-use crate::args::{GlobalArgs, Output, parse_duration};
+use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::output;
 
 /// The agent is asked this often how far it is.

@@ -8,8 +8,8 @@ use clustermesh_client::Client;
 use tokio::task::JoinSet;
 
 use super::nodes;
-use crate::args::GlobalArgs;
 use crate::connect::connect;
+use crate::global::GlobalArgs;
 use crate::output;
 
 #[derive(Debug, Clone, Default, Args)]
@@ -117,13 +117,11 @@ fn parse(global: &GlobalArgs, file: &Path, text: &str) -> Result<GlobalArgs> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
     use super::*;
 
     #[test]
     fn a_file_of_variables_leads_to_another_cluster() {
-        let global = crate::args::Cli::parse_from(["clustermesh", "status"]).global;
+        let global = GlobalArgs::of(&[]);
         let file = Path::new("/etc/mesh/west.env");
         let text = "# west\nexport CLUSTERMESH_ENDPOINT=https://w1:2379,https://w2:2379\nCLUSTERMESH_CA='ca.crt'\n\nCLUSTERMESH_KEY=/k\n";
         let other = parse(&global, file, text).unwrap();

@@ -13,8 +13,8 @@ use tonic::Code;
 
 use super::FlowsArgs;
 use super::others::Others;
-use crate::args::{GlobalArgs, Output};
 use crate::connect::{connect, explain};
+use crate::global::{GlobalArgs, Output};
 use crate::output::{self, Table};
 
 /// Minutes before the present one, if the command names none.
@@ -337,16 +337,8 @@ mod tests {
 
     #[test]
     fn rows_are_chosen_as_flows_are() {
-        use clap::Parser as _;
-
-        let begin: &[&str] = &["clustermesh", "flows", "--summary"];
-        let is_shown = |flags: &[&str]| {
-            let line = [begin, flags].concat();
-            match crate::args::Cli::parse_from(line).command {
-                crate::args::Command::Flows(args) => is_wanted(&args, &pair(1, 0)),
-                other => panic!("{other:?}"),
-            }
-        };
+        let parse = |flags: &[&str]| crate::global::parse(&[&["--summary"], flags].concat());
+        let is_shown = |flags: &[&str]| is_wanted(&parse(flags).unwrap().1, &pair(1, 0));
         assert!(is_shown(&[]));
         assert!(is_shown(&["--namespace", "shop", "--port", "5432"]));
         assert!(is_shown(&["--from", "shop/w", "--to", "shop/"]));
@@ -354,7 +346,6 @@ mod tests {
         assert!(!is_shown(&["--from", "shop/db"]));
         assert!(!is_shown(&["--dropped"]));
         assert!(!is_shown(&["--port", "80"]));
-        let refused = ["clustermesh", "flows", "--summary", "--follow"];
-        assert!(crate::args::Cli::try_parse_from(refused).is_err());
+        assert!(parse(&["--follow"]).is_err());
     }
 }

@@ -11,7 +11,7 @@ use clustermesh_api::v1::{
 use serde_json::{Value, json};
 
 use super::{PROGRAM, expiry_seconds, fetching, left, parse_label, parse_life, text};
-use crate::args::Output;
+use crate::global::Output;
 use crate::output::{self, Table};
 
 /// Letters of a key's hash that tables show. `--machine-key` needs as many.
@@ -155,10 +155,7 @@ pub fn print(known: &ListRequestsResponse, form: Output) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
     use super::*;
-    use crate::args::{Cli, Command};
     use crate::vm::{VmArgs, VmCommand};
 
     #[test]
@@ -182,13 +179,17 @@ mod tests {
 
     #[test]
     fn the_key_of_a_machine_is_not_that_of_the_operator() {
-        let line = "clustermesh --key own.key vm approve db-1 --machine-key 3f0c";
-        let arguments = Cli::try_parse_from(line.split(' ')).unwrap();
-        assert_eq!(arguments.global.key.unwrap().to_str(), Some("own.key"));
-        let Command::Vm(VmArgs {
-            command: VmCommand::Approve(approve),
-        }) = arguments.command
-        else {
+        let words = [
+            "--key",
+            "own.key",
+            "approve",
+            "db-1",
+            "--machine-key",
+            "3f0c",
+        ];
+        let (global, args) = crate::global::parse::<VmArgs>(&words).unwrap();
+        assert_eq!(global.key.unwrap().to_str(), Some("own.key"));
+        let VmCommand::Approve(approve) = args.command else {
             panic!("another command")
         };
         assert_eq!(approve.machine_key.as_deref(), Some("3f0c"));

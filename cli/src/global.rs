@@ -1,0 +1,111 @@
+//! The flags that all commands have, and parsers of values that several commands take.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, ValueEnum};
+
+/// The server's address, our certificate, and the output format.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct GlobalArgs {
+    /// Server of the cluster, https://HOST:PORT; several: separated by commas
+    #[arg(
+        long,
+        global = true,
+        env = "CLUSTERMESH_ENDPOINT",
+        value_name = "URL",
+        value_delimiter = ',',
+        default_value = "https://127.0.0.1:2379"
+    )]
+    pub endpoint: Vec<String>,
+    /// Certificate of the CA that signed the server's certificate
+    #[arg(long, global = true, env = "CLUSTERMESH_CA", value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    /// Own certificate
+    #[arg(long, global = true, env = "CLUSTERMESH_CERT", value_name = "FILE")]
+    pub cert: Option<PathBuf>,
+    /// Own private key
+    #[arg(
+        long,
+        global = true,
+        env = "CLUSTERMESH_KEY",
+        value_name = "FILE",
+        hide_env_values = true
+    )]
+    pub key: Option<PathBuf>,
+    /// Name in the server's certificate, when it is not the endpoint's host
+    #[arg(
+        long,
+        global = true,
+        env = "CLUSTERMESH_SERVER_NAME",
+        value_name = "NAME"
+    )]
+    pub server_name: Option<String>,
+    /// Output format
+    #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
+    pub output: Output,
+}
+
+/// Form of the output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// For people.
+    Table,
+    /// For programs; fields are only ever added.
+    Json,
+}
+
+/// As the server checks it.
+pub fn parse_replica_url(text: &str) -> Result<String, String> {
+    let rest = text.strip_prefix("https://").unwrap_or_default();
+    let is_url = rest.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port > 0)
+    });
+    if is_url {
+        Ok(text.to_owned())
+    } else {
+        Err("it is not https://HOST:PORT".to_owned())
+    }
+}
+
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let split = text
+        .find(|character: char| !character.is_ascii_digit())
+        .unwrap_or(text.len());
+    let (number, unit) = text.split_at(split);
+    let factor_ms = match unit {
+        "ms" => 1,
+        "s" | "" => 1000,
+        "m" => 60_000,
+        _ => return Err(format!("unit {unit:?} is not ms, s or m")),
+    };
+    let number: u64 = number
+        .parse()
+        .map_err(|_| "expected a number and a unit, for example 30s".to_owned())?;
+    let ms = number.checked_mul(factor_ms).ok_or("too long")?;
+    let max_ms = u64::from(clustermesh_api::limits::WAIT_MAX_MS);
+    if ms == 0 || ms > max_ms {
+        return Err(format!("must be 1 ms to {} s", max_ms / 1000));
+    }
+    Ok(Duration::from_millis(ms))
+}
+
+/// Parses global flags and the arguments of one command, so that its tests need not import the list of commands.
+#[cfg(test)]
+pub fn parse<A: Args>(words: &[&str]) -> Result<(GlobalArgs, A), clap::Error> {
+    use clap::FromArgMatches as _;
+
+    let command = A::augment_args(GlobalArgs::augment_args(clap::Command::new("clustermesh")));
+    let matches = command.no_binary_name(true).try_get_matches_from(words)?;
+    Ok((
+        GlobalArgs::from_arg_matches(&matches)?,
+        A::from_arg_matches(&matches)?,
+    ))
+}
+
+#[cfg(test)]
+impl GlobalArgs {
+    pub fn of(words: &[&str]) -> Self {
+        parse::<()>(words).unwrap().0
+    }
+}
