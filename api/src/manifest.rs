@@ -15,8 +15,10 @@ mod peer_view;
 mod policy_level;
 mod preference;
 mod reach;
+mod service;
+mod workload;
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -55,6 +57,11 @@ pub use peer_view::{PeerViewManifest, PeerViewSpec};
 pub use policy_level::{POLICY_LEVEL, POLICY_LEVEL_TIERS, unknown_at_policy_level};
 pub use preference::{CLUSTERS_ANNOTATION, ClusterPreference, TrafficDistribution};
 pub use reach::{EndpointPort, ServiceEndpoints, SessionAffinity, TrafficPolicy};
+pub use service::{
+    IpFamily, NoAddress, Protocol, ServiceManifest, ServicePort, ServiceSpec, ServiceStatus,
+    StoredService,
+};
+pub use workload::{StoredWorkload, WorkloadManifest, WorkloadSpec, WorkloadStatus};
 
 use crate::{
     limits::MAX_MANIFEST_BYTES,
@@ -140,194 +147,6 @@ pub struct Stored<Spec, Status> {
     pub object: Object<Spec>,
     /// Decisions of the server.
     pub status: Status,
-}
-
-/// A Service manifest.
-pub type ServiceManifest = Object<ServiceSpec>;
-/// A Workload manifest.
-pub type WorkloadManifest = Object<WorkloadSpec>;
-/// The value of `clustermesh.io/services/v1/<ns>/<name>`.
-pub type StoredService = Stored<ServiceSpec, ServiceStatus>;
-/// The value of `clustermesh.io/workloads/v1/<ns>/<name>`.
-pub type StoredWorkload = Stored<WorkloadSpec, WorkloadStatus>;
-
-/// A service: which workloads back it, on which ports.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ServiceSpec {
-    /// Labels that a workload of the same namespace must have to back the service.
-    #[serde(default)]
-    pub selector: BTreeMap<String, String>,
-    /// Ports.
-    pub ports: Vec<ServicePort>,
-    /// Families of its virtual addresses; empty = all that the cluster has.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ip_families: Vec<IpFamily>,
-    /// `None`: the service has no virtual address.
-    #[serde(rename = "clusterIP", default, skip_serializing_if = "Option::is_none")]
-    pub cluster_ip: Option<NoAddress>,
-    /// Virtual addresses that somebody else has assigned, at most one per family; empty = the server chooses.
-    #[serde(rename = "clusterIPs", default, skip_serializing_if = "Vec::is_empty")]
-    pub cluster_ips: Vec<IpAddr>,
-    /// More addresses at which outside clients reach the service, on its ports.
-    #[serde(rename = "externalIPs", default, skip_serializing_if = "Vec::is_empty")]
-    pub external_ips: Vec<IpAddr>,
-    /// Whether a client keeps its backend.
-    #[serde(default, skip_serializing_if = "SessionAffinity::is_none")]
-    pub session_affinity: SessionAffinity,
-    /// Nodes whose backends serve pods and nodes.
-    #[serde(default, skip_serializing_if = "TrafficPolicy::is_cluster")]
-    pub internal_traffic_policy: TrafficPolicy,
-    /// Nodes whose backends serve outside clients. With `Local`, backends see the client's own address.
-    #[serde(default, skip_serializing_if = "TrafficPolicy::is_cluster")]
-    pub external_traffic_policy: TrafficPolicy,
-    /// HTTP port on which every node says whether it has backends.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health_check_node_port: Option<u16>,
-    /// Backends that are not workloads. They replace the selector.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub endpoints: Vec<ServiceEndpoints>,
-    /// Checks that each backend has to pass; empty: each port has to accept connections.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub checks: Vec<ServiceCheck>,
-    /// Clusters that new connections of this cluster's clients go to.
-    #[serde(default, skip_serializing_if = "ClusterPreference::is_empty")]
-    pub clusters: ClusterPreference,
-    /// Backends that each node prefers among these; left out: it has no preference.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub traffic_distribution: Option<TrafficDistribution>,
-}
-
-impl ServiceSpec {
-    /// True when the service has no virtual address.
-    #[must_use]
-    pub const fn is_headless(&self) -> bool {
-        self.cluster_ip.is_some()
-    }
-}
-
-/// The word that takes the place of an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NoAddress {
-    /// `None`, as Kubernetes writes it.
-    None,
-}
-
-/// An address family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum IpFamily {
-    /// IPv4.
-    IPv4,
-    /// IPv6.
-    IPv6,
-}
-
-impl IpFamily {
-    /// The family of an address.
-    #[must_use]
-    pub const fn of(address: IpAddr) -> Self {
-        match address {
-            IpAddr::V4(_) => Self::IPv4,
-            IpAddr::V6(_) => Self::IPv6,
-        }
-    }
-
-    /// `IPv4` or `IPv6`.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::IPv4 => "IPv4",
-            Self::IPv6 => "IPv6",
-        }
-    }
-}
-
-/// A transport protocol.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub enum Protocol {
-    /// TCP.
-    #[default]
-    #[serde(rename = "TCP")]
-    Tcp,
-    /// UDP.
-    #[serde(rename = "UDP")]
-    Udp,
-}
-
-impl Protocol {
-    /// `TCP` or `UDP`, as records write it.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "TCP",
-            Self::Udp => "UDP",
-        }
-    }
-}
-
-/// A port of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ServicePort {
-    /// Name; required when there are several.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub name: String,
-    /// Protocol; TCP when left out.
-    #[serde(default)]
-    pub protocol: Protocol,
-    /// Port of the virtual address.
-    pub port: u16,
-    /// Port of the workload; `port` when left out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub target_port: Option<u16>,
-    /// Port on every node that leads here too. kube-proxy serves it, or agents with `kube_proxy_replacement`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node_port: Option<u16>,
-}
-
-impl ServicePort {
-    /// Port of the workload.
-    #[must_use]
-    pub fn target(&self) -> u16 {
-        self.target_port.unwrap_or(self.port)
-    }
-}
-
-/// A workload: labels (in its metadata) for an endpoint that appears under its namespace and name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct WorkloadSpec {
-    /// Service account, part of the identity.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub service_account: Option<String>,
-    /// The node that it runs on. Other nodes do not learn of it. Left out: every node may attach it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    /// `false`: it takes no traffic, whatever the probes say. Left out or `true`: the probes decide.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ready: Option<bool>,
-    /// The workload is shutting down: it takes no new connections and keeps its open ones.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub terminating: bool,
-}
-
-/// Decisions of the server for a service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServiceStatus {
-    /// Virtual addresses.
-    #[serde(rename = "clusterIPs")]
-    pub cluster_ips: Vec<IpAddr>,
-}
-
-/// Decisions of the server for a workload.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct WorkloadStatus {
-    /// Security identity.
-    pub identity: u32,
 }
 
 /// Any manifest.
@@ -450,14 +269,6 @@ impl Manifest {
             Self::EgressGatewayPolicy(object) => object.namespace(),
             _ => &self.metadata().namespace,
         }
-    }
-}
-
-impl Object<ServiceSpec> {
-    /// Reads the reserved annotations of the service.
-    #[must_use]
-    pub fn service_annotations(&self) -> ServiceAnnotations {
-        ServiceAnnotations::read(&self.metadata.annotations)
     }
 }
 

@@ -6,6 +6,7 @@ mod egress;
 mod network_policy;
 mod preference;
 mod reach;
+mod service;
 mod service_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,25 +18,17 @@ use super::{
     API_VERSION, AnnotationError, CIDR_GROUP_ALPHA_VERSION, CILIUM_API_VERSION,
     CLUSTER_POLICY_API_VERSION, CLUSTER_POLICY_BETA_VERSION, CidrGroupSpec,
     ClusterNetworkPolicySpec, DEFAULT_NAMESPACE, EgressGatewayPolicySpec, EgressIpPoolSpec,
-    EvacuationSpec, IpFamily, KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_EGRESS_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY, KIND_EGRESS_IP_POOL, KIND_EVACUATION,
-    KIND_NETWORK_POLICY, KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD, Manifest, Metadata,
-    NETWORK_POLICY_API_VERSION, NetworkPolicySpec, Object, PeerViewSpec, ServiceAnnotations,
-    ServiceSpec, WorkloadSpec, cilium_egress::CiliumEgressGatewayPolicy,
+    EvacuationSpec, KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_EGRESS_POLICY,
+    KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY,
+    KIND_EGRESS_GATEWAY_POLICY, KIND_EGRESS_IP_POOL, KIND_EVACUATION, KIND_NETWORK_POLICY,
+    KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD, Manifest, Metadata, NETWORK_POLICY_API_VERSION,
+    NetworkPolicySpec, Object, PeerViewSpec, ServiceSpec, WorkloadSpec,
+    cilium_egress::CiliumEgressGatewayPolicy,
 };
 use crate::{
-    limits::{
-        MAX_ANNOTATIONS_BYTES, MAX_LABELS_PER_OBJECT, MAX_MANIFEST_BYTES, MAX_PORTS_PER_SERVICE,
-    },
+    limits::{MAX_ANNOTATIONS_BYTES, MAX_LABELS_PER_OBJECT, MAX_MANIFEST_BYTES},
     names::{NameError, check_cluster_name, check_dns_label, check_dns_subdomain},
-    records::{
-        error::IdentityError,
-        identity::{
-            CLUSTER_LABEL, Identity, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX,
-            SERVICE_ACCOUNT_LABEL,
-        },
-    },
+    records::{error::IdentityError, identity::NAMESPACE_LABELS_PREFIX},
 };
 
 /// Longest label value, as in Kubernetes.
@@ -349,8 +342,8 @@ pub(super) fn faults(manifest: &Manifest) -> Vec<ManifestError> {
     let metadata = manifest.metadata();
     let mut found: Vec<(String, Fault)> = check_metadata(metadata).err().into_iter().collect();
     match manifest {
-        Manifest::Service(service) => found.extend(service_faults(service)),
-        Manifest::Workload(workload) => found.extend(check_workload(workload).err()),
+        Manifest::Service(service) => found.extend(service::faults(service)),
+        Manifest::Workload(workload) => found.extend(super::workload::check(workload).err()),
         Manifest::PeerView(view) => found.extend(check_peer_view(view).err()),
         Manifest::NetworkPolicy(policy) => found.extend(network_policy::check(policy).err()),
         Manifest::CiliumPolicy(policy) => found.extend(cilium_policy::check(policy).err()),
@@ -380,9 +373,9 @@ pub(super) fn faults(manifest: &Manifest) -> Vec<ManifestError> {
     errors.collect()
 }
 
-type Checked = Result<(), (String, Fault)>;
+pub(super) type Checked = Result<(), (String, Fault)>;
 
-fn at<E: Into<Fault>>(field: &str) -> impl FnOnce(E) -> (String, Fault) + '_ {
+pub(super) fn at<E: Into<Fault>>(field: &str) -> impl FnOnce(E) -> (String, Fault) + '_ {
     move |error| (field.to_owned(), error.into())
 }
 
@@ -436,93 +429,6 @@ fn check_labels(field: &str, labels: &BTreeMap<String, String>) -> Checked {
     Ok(())
 }
 
-fn service_faults(service: &Object<ServiceSpec>) -> Vec<(String, Fault)> {
-    let spec = &service.spec;
-    let selector = if spec.selector.is_empty() && spec.endpoints.is_empty() {
-        Err(("spec.selector".to_owned(), Fault::Empty))
-    } else {
-        check_labels("spec.selector", &spec.selector)
-    };
-    let mut checked = vec![
-        // A service's name is a host name in DNS.
-        check_dns_label(&service.metadata.name).map_err(at("metadata.name")),
-        ServiceAnnotations::check(&service.metadata.annotations)
-            .map_err(at("metadata.annotations")),
-        selector,
-    ];
-    checked.extend(check_ports(spec));
-    checked.extend([
-        check_families(spec),
-        check_cluster_ips(spec),
-        reach::check(spec),
-        preference::check(service),
-        service_checks::check(spec),
-    ]);
-    checked.into_iter().filter_map(Result::err).collect()
-}
-
-fn check_ports(spec: &ServiceSpec) -> Vec<Checked> {
-    if spec.ports.is_empty() {
-        return vec![Err(("spec.ports".to_owned(), Fault::Empty))];
-    }
-    let count = at_most("spec.ports", spec.ports.len(), MAX_PORTS_PER_SERVICE);
-    if count.is_err() {
-        return vec![count];
-    }
-    let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
-    let ports = spec.ports.iter().enumerate().map(|(index, port)| {
-        let field = |name: &str| format!("spec.ports[{index}].{name}");
-        if port.port == 0 {
-            return Err((field("port"), Fault::PortZero));
-        }
-        if port.target_port == Some(0) {
-            return Err((field("targetPort"), Fault::PortZero));
-        }
-        if port.node_port == Some(0) {
-            return Err((field("nodePort"), Fault::PortZero));
-        }
-        if !(port.name.is_empty() && spec.ports.len() == 1) {
-            check_dns_label(&port.name).map_err(at(&field("name")))?;
-        }
-        if !names.insert(&port.name) {
-            return Err((field("name"), Fault::Duplicate(port.name.clone())));
-        }
-        if !numbers.insert((port.port, port.protocol)) {
-            let number = format!("{}/{}", port.port, port.protocol.name());
-            return Err((field("port"), Fault::Duplicate(number)));
-        }
-        Ok(())
-    });
-    ports.collect()
-}
-
-fn check_families(spec: &ServiceSpec) -> Checked {
-    let families: BTreeSet<_> = spec.ip_families.iter().collect();
-    if families.len() < spec.ip_families.len() {
-        let fault = Fault::Duplicate("a family".to_owned());
-        return Err(("spec.ipFamilies".to_owned(), fault));
-    }
-    Ok(())
-}
-
-fn check_cluster_ips(spec: &ServiceSpec) -> Checked {
-    let field = || "spec.clusterIPs".to_owned();
-    if spec.is_headless() && !spec.cluster_ips.is_empty() {
-        return Err((field(), Fault::Headless));
-    }
-    let mut families = BTreeSet::new();
-    for address in &spec.cluster_ips {
-        if address.is_loopback() || address.is_unspecified() || address.is_multicast() {
-            return Err((field(), Fault::Unusable(*address)));
-        }
-        if !families.insert(IpFamily::of(*address)) {
-            let family = IpFamily::of(*address).name();
-            return Err((field(), Fault::Duplicate(family.to_owned())));
-        }
-    }
-    Ok(())
-}
-
 /// Checks objects that belong to the whole cluster and are named after a cluster.
 fn check_names_cluster(metadata: &Metadata) -> Checked {
     check_cluster_name(&metadata.name).map_err(at("metadata.name"))?;
@@ -538,28 +444,4 @@ fn check_peer_view(view: &Object<PeerViewSpec>) -> Checked {
         check_dns_label(namespace).map_err(at("spec.namespaces"))?;
     }
     check_labels("spec.selector", &view.spec.selector)
-}
-
-fn check_workload(workload: &Object<WorkloadSpec>) -> Checked {
-    let metadata = &workload.metadata;
-    if let Some(account) = &workload.spec.service_account {
-        check_dns_subdomain(account).map_err(at("spec.serviceAccount"))?;
-    }
-    if let Some(node) = &workload.spec.node {
-        check_dns_subdomain(node).map_err(at("spec.node"))?;
-    }
-    for key in [CLUSTER_LABEL, NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL] {
-        if metadata.labels.contains_key(key) {
-            return Err((
-                "metadata.labels".to_owned(),
-                Fault::ReservedLabel(key.to_owned()),
-            ));
-        }
-    }
-    // Only the server knows the cluster's name. A name of maximum length shows whether the labels always fit.
-    let cluster = "c".repeat(crate::limits::MAX_CLUSTER_NAME_BYTES);
-    let account = workload.spec.service_account.as_deref();
-    Identity::of_workload(&cluster, &metadata.namespace, account, &metadata.labels)
-        .map(|_| ())
-        .map_err(at("metadata.labels"))
 }

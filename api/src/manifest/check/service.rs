@@ -1,0 +1,97 @@
+//! The rules of a Service.
+
+use std::collections::BTreeSet;
+
+use super::{Checked, Fault, at, at_most, check_labels, preference, reach, service_checks};
+use crate::{
+    limits::MAX_PORTS_PER_SERVICE,
+    manifest::{IpFamily, Object, ServiceAnnotations, ServiceSpec},
+    names::check_dns_label,
+};
+
+pub(in crate::manifest) fn faults(service: &Object<ServiceSpec>) -> Vec<(String, Fault)> {
+    let spec = &service.spec;
+    let selector = if spec.selector.is_empty() && spec.endpoints.is_empty() {
+        Err(("spec.selector".to_owned(), Fault::Empty))
+    } else {
+        check_labels("spec.selector", &spec.selector)
+    };
+    let mut checked = vec![
+        // A service's name is a host name in DNS.
+        check_dns_label(&service.metadata.name).map_err(at("metadata.name")),
+        ServiceAnnotations::check(&service.metadata.annotations)
+            .map_err(at("metadata.annotations")),
+        selector,
+    ];
+    checked.extend(check_ports(spec));
+    checked.extend([
+        check_families(spec),
+        check_cluster_ips(spec),
+        reach::check(spec),
+        preference::check(service),
+        service_checks::check(spec),
+    ]);
+    checked.into_iter().filter_map(Result::err).collect()
+}
+
+fn check_ports(spec: &ServiceSpec) -> Vec<Checked> {
+    if spec.ports.is_empty() {
+        return vec![Err(("spec.ports".to_owned(), Fault::Empty))];
+    }
+    let count = at_most("spec.ports", spec.ports.len(), MAX_PORTS_PER_SERVICE);
+    if count.is_err() {
+        return vec![count];
+    }
+    let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
+    let ports = spec.ports.iter().enumerate().map(|(index, port)| {
+        let field = |name: &str| format!("spec.ports[{index}].{name}");
+        if port.port == 0 {
+            return Err((field("port"), Fault::PortZero));
+        }
+        if port.target_port == Some(0) {
+            return Err((field("targetPort"), Fault::PortZero));
+        }
+        if port.node_port == Some(0) {
+            return Err((field("nodePort"), Fault::PortZero));
+        }
+        if !(port.name.is_empty() && spec.ports.len() == 1) {
+            check_dns_label(&port.name).map_err(at(&field("name")))?;
+        }
+        if !names.insert(&port.name) {
+            return Err((field("name"), Fault::Duplicate(port.name.clone())));
+        }
+        if !numbers.insert((port.port, port.protocol)) {
+            let number = format!("{}/{}", port.port, port.protocol.name());
+            return Err((field("port"), Fault::Duplicate(number)));
+        }
+        Ok(())
+    });
+    ports.collect()
+}
+
+fn check_families(spec: &ServiceSpec) -> Checked {
+    let families: BTreeSet<_> = spec.ip_families.iter().collect();
+    if families.len() < spec.ip_families.len() {
+        let fault = Fault::Duplicate("a family".to_owned());
+        return Err(("spec.ipFamilies".to_owned(), fault));
+    }
+    Ok(())
+}
+
+fn check_cluster_ips(spec: &ServiceSpec) -> Checked {
+    let field = || "spec.clusterIPs".to_owned();
+    if spec.is_headless() && !spec.cluster_ips.is_empty() {
+        return Err((field(), Fault::Headless));
+    }
+    let mut families = BTreeSet::new();
+    for address in &spec.cluster_ips {
+        if address.is_loopback() || address.is_unspecified() || address.is_multicast() {
+            return Err((field(), Fault::Unusable(*address)));
+        }
+        if !families.insert(IpFamily::of(*address)) {
+            let family = IpFamily::of(*address).name();
+            return Err((field(), Fault::Duplicate(family.to_owned())));
+        }
+    }
+    Ok(())
+}

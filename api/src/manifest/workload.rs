@@ -1,0 +1,65 @@
+//! The kind `Workload`.
+
+use serde::{Deserialize, Serialize};
+
+use super::check::{Checked, at};
+use super::{Fault, Object, Stored};
+use crate::{
+    names::check_dns_subdomain,
+    records::identity::{CLUSTER_LABEL, Identity, NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL},
+};
+
+/// A Workload manifest.
+pub type WorkloadManifest = Object<WorkloadSpec>;
+/// The value of `clustermesh.io/workloads/v1/<ns>/<name>`.
+pub type StoredWorkload = Stored<WorkloadSpec, WorkloadStatus>;
+
+/// A workload: labels (in its metadata) for an endpoint that appears under its namespace and name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkloadSpec {
+    /// Service account, part of the identity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_account: Option<String>,
+    /// The node that it runs on. Other nodes do not learn of it. Left out: every node may attach it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// `false`: it takes no traffic, whatever the probes say. Left out or `true`: the probes decide.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<bool>,
+    /// The workload is shutting down: it takes no new connections and keeps its open ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub terminating: bool,
+}
+
+/// Decisions of the server for a workload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkloadStatus {
+    /// Security identity.
+    pub identity: u32,
+}
+
+pub(super) fn check(workload: &Object<WorkloadSpec>) -> Checked {
+    let metadata = &workload.metadata;
+    if let Some(account) = &workload.spec.service_account {
+        check_dns_subdomain(account).map_err(at("spec.serviceAccount"))?;
+    }
+    if let Some(node) = &workload.spec.node {
+        check_dns_subdomain(node).map_err(at("spec.node"))?;
+    }
+    for key in [CLUSTER_LABEL, NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL] {
+        if metadata.labels.contains_key(key) {
+            return Err((
+                "metadata.labels".to_owned(),
+                Fault::ReservedLabel(key.to_owned()),
+            ));
+        }
+    }
+    // Only the server knows the cluster's name. A name of maximum length shows whether the labels always fit.
+    let cluster = "c".repeat(crate::limits::MAX_CLUSTER_NAME_BYTES);
+    let account = workload.spec.service_account.as_deref();
+    Identity::of_workload(&cluster, &metadata.namespace, account, &metadata.labels)
+        .map(|_| ())
+        .map_err(at("metadata.labels"))
+}
