@@ -10,7 +10,11 @@ use std::{fmt, net::IpAddr};
 
 pub use kind::{Kind, Origin, Tree};
 
-use crate::{address::AddressOrPrefix, limits::MAX_KEY_BYTES};
+use crate::{
+    address::AddressOrPrefix,
+    limits::MAX_KEY_BYTES,
+    manifest::{ManifestKind, Scope},
+};
 
 /// Prefix of everything that follows Cilium's schema.
 pub const CILIUM_PREFIX: &str = "cilium/";
@@ -29,29 +33,21 @@ pub const OWN_PREFIX: &str = "clustermesh.io/";
 /// Prefix of the allocator's bookkeeping, which agents do not see.
 pub const ALLOC_PREFIX: &str = "clustermesh.io/alloc/";
 /// Prefix of stored Workloads.
-pub const WORKLOADS_PREFIX: &str = "clustermesh.io/workloads/v1/";
+pub const WORKLOADS_PREFIX: &str = ManifestKind::Workload.prefix();
 /// Prefix of stored Services.
-pub const STORED_SERVICES_PREFIX: &str = "clustermesh.io/services/v1/";
-/// Prefix of network policies.
-pub const POLICIES_PREFIX: &str = "clustermesh.io/policies/v1/";
-/// Prefix of Cilium's network policies.
-pub const CILIUM_POLICIES_PREFIX: &str = "clustermesh.io/ciliumpolicies/v1/";
-/// Prefix of network policies in tiers.
-pub const CLUSTER_POLICIES_PREFIX: &str = "clustermesh.io/clusterpolicies/v1/";
-/// Prefix of ranges of addresses that policies name together.
-pub const CIDR_GROUPS_PREFIX: &str = "clustermesh.io/cidrgroups/v1/";
+pub const STORED_SERVICES_PREFIX: &str = ManifestKind::Service.prefix();
 /// Prefix of endpoint slices that no other cluster reads.
 pub const LOCAL_SLICES_PREFIX: &str = "clustermesh.io/endpointslices/v1/";
 /// Prefix of readiness records.
 pub const READINESS_PREFIX: &str = "clustermesh.io/readiness/v1/";
 /// Prefix of PeerViews, which limit what other clusters may see.
-pub const PEER_VIEWS_PREFIX: &str = "clustermesh.io/peerviews/v1/";
+pub const PEER_VIEWS_PREFIX: &str = ManifestKind::PeerView.prefix();
 /// Prefix of the operator's orders to take traffic away from clusters.
-pub const EVACUATIONS_PREFIX: &str = "clustermesh.io/evacuations/v1/";
+pub const EVACUATIONS_PREFIX: &str = ManifestKind::Evacuation.prefix();
 /// Prefix of policies for egress gateways.
-pub const EGRESS_POLICIES_PREFIX: &str = "clustermesh.io/egressgatewaypolicies/v1/";
+pub const EGRESS_POLICIES_PREFIX: &str = ManifestKind::EgressGatewayPolicy.prefix();
 /// Prefix of addresses for egress gateways.
-pub const EGRESS_POOLS_PREFIX: &str = "clustermesh.io/egressippools/v1/";
+pub const EGRESS_POOLS_PREFIX: &str = ManifestKind::EgressIpPool.prefix();
 /// Prefix of session states.
 pub const SESSIONS_PREFIX: &str = "clustermesh.io/sessions/v1/";
 
@@ -142,18 +138,13 @@ pub enum RecordKey {
         /// Slice.
         name: String,
     },
-    /// `clustermesh.io/workloads/v1/<ns>/<name>`.
-    Workload {
-        /// Namespace.
+    /// A stored manifest: the prefix of its kind, then `<ns>/<name>`, or `<name>` for an object of the whole cluster.
+    Manifest {
+        /// Its type.
+        kind: ManifestKind,
+        /// Namespace; empty for an object of the whole cluster.
         namespace: String,
-        /// Workload.
-        name: String,
-    },
-    /// `clustermesh.io/services/v1/<ns>/<name>`.
-    StoredService {
-        /// Namespace.
-        namespace: String,
-        /// Service.
+        /// Object.
         name: String,
     },
     /// `clustermesh.io/endpointslices/v1/<ns>/<slice>`: endpoints of a service that is not shared with other clusters.
@@ -174,52 +165,6 @@ pub enum RecordKey {
     Session {
         /// The node.
         node: String,
-    },
-    /// `clustermesh.io/peerviews/v1/<C>`: the part of this cluster's records that another one may see.
-    PeerView {
-        /// The other cluster.
-        cluster: String,
-    },
-    /// `clustermesh.io/policies/v1/<ns>/<name>`: a network policy.
-    Policy {
-        /// Namespace.
-        namespace: String,
-        /// Policy.
-        name: String,
-    },
-    /// `clustermesh.io/ciliumpolicies/v1/<ns>/<name>`, or `…/<name>`: a network policy of Cilium's kinds.
-    CiliumPolicy {
-        /// Namespace; empty if it is for all.
-        namespace: String,
-        /// Policy.
-        name: String,
-    },
-    /// `clustermesh.io/clusterpolicies/v1/<name>`: a network policy in a tier.
-    ClusterPolicy {
-        /// Policy.
-        name: String,
-    },
-    /// `clustermesh.io/cidrgroups/v1/<name>`: ranges of addresses that policies name together.
-    CidrGroup {
-        /// Group.
-        name: String,
-    },
-    /// `clustermesh.io/egressgatewaypolicies/v1/<ns>/<name>`, or `…/<name>`: pods and their gateways to outside networks.
-    EgressPolicy {
-        /// Namespace; empty if it is for all.
-        namespace: String,
-        /// Policy.
-        name: String,
-    },
-    /// `clustermesh.io/egressippools/v1/<name>`: addresses for egress gateways.
-    EgressPool {
-        /// Pool.
-        name: String,
-    },
-    /// `clustermesh.io/evacuations/v1/<C>`: new connections do not go to that cluster.
-    Evacuation {
-        /// The evacuated cluster.
-        cluster: String,
     },
     /// `clustermesh.io/alloc/<path>`: the allocator's bookkeeping.
     Alloc {
@@ -343,33 +288,28 @@ impl fmt::Display for RecordKey {
                 "{}endpointslices/v1/{cluster}/{namespace}/{name}",
                 tree.prefix()
             ),
-            Self::Workload { namespace, name } => write!(f, "{WORKLOADS_PREFIX}{namespace}/{name}"),
-            Self::StoredService { namespace, name } => {
-                write!(f, "{STORED_SERVICES_PREFIX}{namespace}/{name}")
+            Self::Manifest {
+                kind,
+                namespace,
+                name,
+            } => {
+                let descriptor = kind.descriptor();
+                let may_lack = descriptor
+                    .kinds
+                    .iter()
+                    .any(|kind| kind.scope != Scope::Namespace);
+                let slash = if may_lack && namespace.is_empty() {
+                    ""
+                } else {
+                    "/"
+                };
+                write!(f, "{}{namespace}{slash}{name}", descriptor.prefix)
             }
             Self::LocalEndpointSlice { namespace, name } => {
                 write!(f, "{LOCAL_SLICES_PREFIX}{namespace}/{name}")
             }
             Self::Readiness { node, address } => write!(f, "{READINESS_PREFIX}{node}/{address}"),
             Self::Session { node } => write!(f, "{SESSIONS_PREFIX}{node}"),
-            Self::PeerView { cluster } => write!(f, "{PEER_VIEWS_PREFIX}{cluster}"),
-            Self::Policy { namespace, name } => write!(f, "{POLICIES_PREFIX}{namespace}/{name}"),
-            Self::CiliumPolicy { namespace, name } if namespace.is_empty() => {
-                write!(f, "{CILIUM_POLICIES_PREFIX}{name}")
-            }
-            Self::CiliumPolicy { namespace, name } => {
-                write!(f, "{CILIUM_POLICIES_PREFIX}{namespace}/{name}")
-            }
-            Self::ClusterPolicy { name } => write!(f, "{CLUSTER_POLICIES_PREFIX}{name}"),
-            Self::CidrGroup { name } => write!(f, "{CIDR_GROUPS_PREFIX}{name}"),
-            Self::EgressPolicy { namespace, name } if namespace.is_empty() => {
-                write!(f, "{EGRESS_POLICIES_PREFIX}{name}")
-            }
-            Self::EgressPool { name } => write!(f, "{EGRESS_POOLS_PREFIX}{name}"),
-            Self::EgressPolicy { namespace, name } => {
-                write!(f, "{EGRESS_POLICIES_PREFIX}{namespace}/{name}")
-            }
-            Self::Evacuation { cluster } => write!(f, "{EVACUATIONS_PREFIX}{cluster}"),
             Self::Alloc { path } => write!(f, "{ALLOC_PREFIX}{path}"),
         }
     }

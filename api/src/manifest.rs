@@ -1,4 +1,6 @@
 //! Manifests: what an operator applies, their validation, and how the server stores them.
+//!
+//! A kind is a file with a [`Definition`], and a line in the list `kinds!` below.
 
 mod annotations;
 mod check;
@@ -7,8 +9,11 @@ mod cidr_group;
 mod cilium_egress;
 mod cilium_policy;
 mod cluster_policy;
+mod descriptor;
 mod egress;
+mod egress_pool;
 mod evacuation;
+mod kinds;
 mod network_policy;
 mod nulls;
 mod peer_view;
@@ -18,10 +23,10 @@ mod reach;
 mod service;
 mod workload;
 
-use std::collections::BTreeMap;
+use std::{borrow::Borrow, collections::BTreeMap};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub use annotations::{
     AFFINITY_ANNOTATION, Affinity, AnnotationError, GLOBAL_ANNOTATION, SHARED_ANNOTATION,
@@ -29,7 +34,7 @@ pub use annotations::{
 };
 pub use check::{Fault, ManifestError};
 pub use checks::{CheckType, ServiceCheck};
-pub use cidr_group::{CIDR_GROUP_ALPHA_VERSION, CidrGroupManifest, CidrGroupSpec};
+pub use cidr_group::{CidrGroupManifest, CidrGroupSpec};
 pub use cilium_policy::{
     CILIUM_API_VERSION, CiliumCidr, CiliumDefaultDeny, CiliumEgress, CiliumEntity, CiliumIcmp,
     CiliumIcmps, CiliumIngress, CiliumName, CiliumPolicyManifest, CiliumPort, CiliumPortRule,
@@ -37,15 +42,17 @@ pub use cilium_policy::{
     CiliumSide, cilium_label_key, selects_namespaces,
 };
 pub use cluster_policy::{
-    CLUSTER_POLICY_API_VERSION, CLUSTER_POLICY_BETA_VERSION, ClusterEgressRule, ClusterIngressRule,
+    CLUSTER_POLICY_API_VERSION, ClusterEgressRule, ClusterIngressRule,
     ClusterNetworkPolicyManifest, ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyPeer,
     ClusterPolicyPods, ClusterPolicyPort, ClusterPolicyPortRange, ClusterPolicyProtocol,
     ClusterPolicyRule, ClusterPolicyTier, ClusterPolicyTransport,
 };
+pub use descriptor::{ApiKind, Definition, Descriptor, InKubernetes, Listing, Receivers, Scope};
 pub use egress::{
     EgressGateway, EgressGatewayPolicyManifest, EgressGatewayPolicySpec, EgressGatewayPolicyStatus,
-    EgressIpPoolManifest, EgressIpPoolSpec, EgressPods, PlannedGateway, StoredEgressGatewayPolicy,
+    EgressPods, PlannedGateway, StoredEgressGatewayPolicy,
 };
+pub use egress_pool::{EgressIpPoolManifest, EgressIpPoolSpec};
 pub use evacuation::{EvacuationManifest, EvacuationSpec, EvacuationStatus, StoredEvacuation};
 pub use network_policy::{
     EgressRule, IngressRule, IpBlock, LabelOperator, LabelRequirement, LabelSelector,
@@ -63,10 +70,20 @@ pub use service::{
 };
 pub use workload::{StoredWorkload, WorkloadManifest, WorkloadSpec, WorkloadStatus};
 
-use crate::{
-    limits::MAX_MANIFEST_BYTES,
-    records::{error::DecodeError, json},
-};
+use crate::records::{error::DecodeError, json};
+
+kinds::kinds! {
+    Service(ServiceManifest),
+    Workload(WorkloadManifest),
+    PeerView(PeerViewManifest),
+    NetworkPolicy(NetworkPolicyManifest),
+    CiliumPolicy(CiliumPolicyManifest),
+    ClusterNetworkPolicy(ClusterNetworkPolicyManifest),
+    CidrGroup(CidrGroupManifest),
+    EgressGatewayPolicy(EgressGatewayPolicyManifest),
+    EgressIpPool(EgressIpPoolManifest),
+    Evacuation(EvacuationManifest),
+}
 
 /// `apiVersion` of all kinds but those of Kubernetes.
 pub const API_VERSION: &str = "clustermesh.io/v1";
@@ -84,8 +101,6 @@ pub const KIND_NETWORK_POLICY: &str = "NetworkPolicy";
 pub const KIND_CILIUM_POLICY: &str = "CiliumNetworkPolicy";
 /// `kind` of a CiliumClusterwideNetworkPolicy, which belongs to no namespace.
 pub const KIND_CILIUM_CLUSTERWIDE_POLICY: &str = "CiliumClusterwideNetworkPolicy";
-/// `kind` of a CiliumCIDRGroup, which belongs to no namespace.
-pub const KIND_CIDR_GROUP: &str = "CiliumCIDRGroup";
 /// `kind` of a ClusterNetworkPolicy, which belongs to no namespace.
 pub const KIND_CLUSTER_NETWORK_POLICY: &str = "ClusterNetworkPolicy";
 /// `kind` of an Evacuation, which belongs to no namespace.
@@ -149,126 +164,31 @@ pub struct Stored<Spec, Status> {
     pub status: Status,
 }
 
-/// Any manifest.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Manifest {
-    /// A Service.
-    Service(ServiceManifest),
-    /// A Workload.
-    Workload(WorkloadManifest),
-    /// A PeerView.
-    PeerView(PeerViewManifest),
-    /// A NetworkPolicy.
-    NetworkPolicy(NetworkPolicyManifest),
-    /// A CiliumNetworkPolicy or CiliumClusterwideNetworkPolicy.
-    CiliumPolicy(CiliumPolicyManifest),
-    /// A CiliumCIDRGroup.
-    CidrGroup(CidrGroupManifest),
-    /// A ClusterNetworkPolicy.
-    ClusterNetworkPolicy(ClusterNetworkPolicyManifest),
-    /// An Evacuation.
-    Evacuation(EvacuationManifest),
-    /// An EgressGatewayPolicy or ClusterEgressGatewayPolicy.
-    EgressGatewayPolicy(EgressGatewayPolicyManifest),
-    /// An EgressIPPool.
-    EgressIpPool(EgressIpPoolManifest),
+impl<Spec: Serialize + DeserializeOwned + Default> Object<Spec> {
+    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
+    ///
+    /// # Errors
+    /// Not JSON of this shape.
+    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
+        json::decode(value)
+    }
+
+    /// The bytes to store.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        json::encode(self)
+    }
 }
 
-impl Manifest {
-    /// Reads and validates one manifest. An unknown field is an error, so that typing mistakes are noticed.
-    ///
-    /// # Errors
-    /// Too long, no JSON, another `apiVersion` or `kind`, an unknown field, or a broken rule; the error names the object.
-    pub fn from_json(json: &[u8]) -> Result<Self, ManifestError> {
-        if json.len() > MAX_MANIFEST_BYTES {
-            return Err(ManifestError::TooLarge(json.len()));
-        }
-        let manifest = check::read(&nulls::removed(json))?;
-        check::validate(&manifest)?;
-        Ok(manifest)
+impl<Spec, Status> Borrow<Object<Spec>> for Stored<Spec, Status> {
+    fn borrow(&self) -> &Object<Spec> {
+        &self.object
     }
+}
 
-    /// Like [`Self::from_json`], but returns every broken rule, so that people can correct all at once.
-    ///
-    /// # Errors
-    /// The manifest cannot be read, or breaks rules. The list is never empty.
-    pub fn read_all_faults(json: &[u8]) -> Result<Self, Vec<ManifestError>> {
-        let manifest = check::read(&nulls::removed(json)).map_err(|error| vec![error])?;
-        let faults = check::faults(&manifest);
-        if faults.is_empty() {
-            return Self::from_json(json).map_err(|error| vec![error]);
-        }
-        Err(faults)
-    }
-
-    /// The JSON, with defaults filled in.
-    #[must_use]
-    pub fn to_json(&self) -> Bytes {
-        match self {
-            Self::Service(object) => json::encode(object),
-            Self::Workload(object) => json::encode(object),
-            Self::PeerView(object) => object.encode(),
-            Self::NetworkPolicy(object) => object.encode(),
-            Self::CiliumPolicy(object) => object.encode(),
-            Self::CidrGroup(object) => object.encode(),
-            Self::ClusterNetworkPolicy(object) => object.encode(),
-            Self::Evacuation(object) => json::encode(object),
-            Self::EgressGatewayPolicy(object) => json::encode(object),
-            Self::EgressIpPool(object) => object.encode(),
-        }
-    }
-
-    /// Its kind.
-    #[must_use]
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Service(_) => KIND_SERVICE,
-            Self::Workload(_) => KIND_WORKLOAD,
-            Self::PeerView(_) => KIND_PEER_VIEW,
-            Self::NetworkPolicy(_) => KIND_NETWORK_POLICY,
-            Self::CiliumPolicy(object) if object.is_clusterwide() => KIND_CILIUM_CLUSTERWIDE_POLICY,
-            Self::CiliumPolicy(_) => KIND_CILIUM_POLICY,
-            Self::CidrGroup(_) => KIND_CIDR_GROUP,
-            Self::ClusterNetworkPolicy(_) => KIND_CLUSTER_NETWORK_POLICY,
-            Self::Evacuation(_) => KIND_EVACUATION,
-            Self::EgressGatewayPolicy(object) if object.kind == KIND_CLUSTER_EGRESS_POLICY => {
-                KIND_CLUSTER_EGRESS_POLICY
-            }
-            Self::EgressGatewayPolicy(_) => KIND_EGRESS_GATEWAY_POLICY,
-            Self::EgressIpPool(_) => KIND_EGRESS_IP_POOL,
-        }
-    }
-
-    /// Its metadata.
-    #[must_use]
-    pub const fn metadata(&self) -> &Metadata {
-        match self {
-            Self::Service(object) => &object.metadata,
-            Self::Workload(object) => &object.metadata,
-            Self::PeerView(object) => &object.metadata,
-            Self::NetworkPolicy(object) => &object.metadata,
-            Self::CiliumPolicy(object) => &object.metadata,
-            Self::CidrGroup(object) => &object.metadata,
-            Self::ClusterNetworkPolicy(object) => &object.metadata,
-            Self::Evacuation(object) => &object.metadata,
-            Self::EgressGatewayPolicy(object) => &object.metadata,
-            Self::EgressIpPool(object) => &object.metadata,
-        }
-    }
-
-    /// Its namespace; empty if it belongs to the whole cluster.
-    #[must_use]
-    pub fn namespace(&self) -> &str {
-        match self {
-            Self::PeerView(_)
-            | Self::Evacuation(_)
-            | Self::EgressIpPool(_)
-            | Self::CidrGroup(_)
-            | Self::ClusterNetworkPolicy(_) => "",
-            Self::CiliumPolicy(object) => object.namespace(),
-            Self::EgressGatewayPolicy(object) => object.namespace(),
-            _ => &self.metadata().namespace,
-        }
+impl<Spec, Status> From<Stored<Spec, Status>> for Object<Spec> {
+    fn from(stored: Stored<Spec, Status>) -> Self {
+        stored.object
     }
 }
 

@@ -5,11 +5,7 @@ use bytes::Bytes;
 use crate::{
     keys::{KeyError, RecordKey},
     limits::MAX_VALUE_BYTES,
-    manifest::{
-        CidrGroupManifest, CiliumPolicyManifest, ClusterNetworkPolicyManifest,
-        EgressIpPoolManifest, NetworkPolicyManifest, PeerViewManifest, StoredEgressGatewayPolicy,
-        StoredEvacuation, StoredService, StoredWorkload,
-    },
+    manifest::StoredManifest,
     records::{
         ClusterConfig, ClusterService, DecodeError, EndpointSlice, Identity, IpIdentityPair, Node,
         Readiness, Session, Timestamp,
@@ -65,28 +61,10 @@ pub enum Record {
     Service(ClusterService),
     /// Endpoints of a shared service.
     EndpointSlice(EndpointSlice),
-    /// A stored Workload.
-    Workload(StoredWorkload),
-    /// A stored Service.
-    StoredService(StoredService),
+    /// A stored manifest.
+    Manifest(StoredManifest),
     /// Readiness of one endpoint's ports.
     Readiness(Readiness),
-    /// The part of this cluster's records that another one may see.
-    PeerView(PeerViewManifest),
-    /// A network policy.
-    Policy(NetworkPolicyManifest),
-    /// A network policy of Cilium's kinds.
-    CiliumPolicy(CiliumPolicyManifest),
-    /// A network policy in a tier.
-    ClusterPolicy(ClusterNetworkPolicyManifest),
-    /// Ranges of addresses that policies name together.
-    CidrGroup(CidrGroupManifest),
-    /// An order to take traffic away from a cluster.
-    Evacuation(StoredEvacuation),
-    /// Pods and their egress gateways.
-    EgressPolicy(StoredEgressGatewayPolicy),
-    /// Addresses for egress gateways.
-    EgressPool(EgressIpPoolManifest),
     /// State of one node's session.
     Session(Session),
 }
@@ -116,28 +94,9 @@ impl Record {
             RecordKey::EndpointSlice { .. } | RecordKey::LocalEndpointSlice { .. } => {
                 EndpointSlice::decode(value).map(Self::EndpointSlice)
             }
-            RecordKey::Workload { .. } => StoredWorkload::decode(value).map(Self::Workload),
-            RecordKey::StoredService { .. } => {
-                StoredService::decode(value).map(Self::StoredService)
-            }
+            RecordKey::Manifest { kind, .. } => kind.decode(value).map(Self::Manifest),
             RecordKey::Readiness { .. } => Readiness::decode(value).map(Self::Readiness),
             RecordKey::Session { .. } => Session::decode(value).map(Self::Session),
-            RecordKey::PeerView { .. } => PeerViewManifest::decode(value).map(Self::PeerView),
-            RecordKey::Policy { .. } => NetworkPolicyManifest::decode(value).map(Self::Policy),
-            RecordKey::CiliumPolicy { .. } => {
-                CiliumPolicyManifest::decode(value).map(Self::CiliumPolicy)
-            }
-            RecordKey::ClusterPolicy { .. } => {
-                ClusterNetworkPolicyManifest::decode(value).map(Self::ClusterPolicy)
-            }
-            RecordKey::CidrGroup { .. } => CidrGroupManifest::decode(value).map(Self::CidrGroup),
-            RecordKey::EgressPolicy { .. } => {
-                StoredEgressGatewayPolicy::decode(value).map(Self::EgressPolicy)
-            }
-            RecordKey::EgressPool { .. } => {
-                EgressIpPoolManifest::decode(value).map(Self::EgressPool)
-            }
-            RecordKey::Evacuation { .. } => StoredEvacuation::decode(value).map(Self::Evacuation),
             RecordKey::Alloc { .. } => {
                 return Err(RecordError::Untyped {
                     object: key.to_string(),
@@ -171,17 +130,8 @@ impl Record {
             Self::Identity(record) => record.encode(),
             Self::Service(record) => record.encode(),
             Self::EndpointSlice(record) => record.encode(),
-            Self::Workload(record) => record.encode(),
-            Self::StoredService(record) => record.encode(),
+            Self::Manifest(record) => record.encode(),
             Self::Readiness(record) => record.encode(),
-            Self::PeerView(record) => record.encode(),
-            Self::Policy(record) => record.encode(),
-            Self::CiliumPolicy(record) => record.encode(),
-            Self::ClusterPolicy(record) => record.encode(),
-            Self::CidrGroup(record) => record.encode(),
-            Self::Evacuation(record) => record.encode(),
-            Self::EgressPolicy(record) => record.encode(),
-            Self::EgressPool(record) => record.encode(),
             Self::Session(record) => record.encode(),
         }
     }

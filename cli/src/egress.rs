@@ -5,7 +5,9 @@ use clap::{Args, Subcommand};
 use clustermesh_api::{
     Record, RecordKey, Tree,
     keys::EGRESS_POLICIES_PREFIX,
-    manifest::{DEFAULT_NAMESPACE, EgressGateway, PlannedGateway, StoredEgressGatewayPolicy},
+    manifest::{
+        DEFAULT_NAMESPACE, EgressGateway, PlannedGateway, StoredEgressGatewayPolicy, StoredManifest,
+    },
     records::{AddressType, Node, NodeEgress},
     v1::MeshStatusResponse,
 };
@@ -14,7 +16,6 @@ use serde::Serialize;
 
 use crate::{
     connect::connect,
-    get::pods,
     global::{GlobalArgs, Output},
     output::{self, Table},
     silence::Silence,
@@ -122,7 +123,7 @@ pub async fn run(global: &GlobalArgs, args: &EgressArgs) -> Result<()> {
     let found = client.list_prefix(&prefix).collect(MAX_POLICIES).await?;
     let mut rows = Vec::new();
     for kv in &found.kvs {
-        let (RecordKey::EgressPolicy { .. }, Record::EgressPolicy(stored)) =
+        let (_, Record::Manifest(StoredManifest::EgressGatewayPolicy(stored))) =
             Record::decode_pair(&kv.key, &kv.value)?
         else {
             continue;
@@ -206,7 +207,7 @@ fn row(
     PolicyRow {
         namespace: namespace.to_owned(),
         name: metadata.name.clone(),
-        pods: pods(spec),
+        pods: spec.pods_text(),
         destinations: spec
             .destination_cidrs
             .iter()

@@ -8,11 +8,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use clustermesh_api::{
     IdentitySplit, Record, RecordKey,
-    keys::{
-        CIDR_GROUPS_PREFIX, CILIUM_POLICIES_PREFIX, CILIUM_PREFIX, CLUSTER_POLICIES_PREFIX,
-        EGRESS_POLICIES_PREFIX, EVACUATIONS_PREFIX, LOCAL_SLICES_PREFIX, POLICIES_PREFIX,
-        STORED_SERVICES_PREFIX,
-    },
+    keys::{CILIUM_PREFIX, LOCAL_SLICES_PREFIX},
+    manifest::{ManifestKind, Receivers},
     v1::{MeshStatusResponse, NodeStatus, PolicyReport, SendingReport, node_status, peer_status},
 };
 use clustermesh_client::Client;
@@ -39,17 +36,13 @@ const MAX_RECORDS: usize = 1_000_000;
 const MAX_WAYS_SHOWN: usize = 10;
 
 /// Prefixes of the records by which agents decide about connections.
-const PREFIXES: [&str; 9] = [
-    CILIUM_PREFIX,
-    STORED_SERVICES_PREFIX,
-    LOCAL_SLICES_PREFIX,
-    POLICIES_PREFIX,
-    CILIUM_POLICIES_PREFIX,
-    CLUSTER_POLICIES_PREFIX,
-    CIDR_GROUPS_PREFIX,
-    EGRESS_POLICIES_PREFIX,
-    EVACUATIONS_PREFIX,
-];
+fn prefixes() -> impl Iterator<Item = &'static str> {
+    let kinds = ManifestKind::ALL.iter().map(|kind| kind.descriptor());
+    let of_nodes = kinds.filter(|kind| kind.receivers == Receivers::AllNodes);
+    [CILIUM_PREFIX, LOCAL_SLICES_PREFIX]
+        .into_iter()
+        .chain(of_nodes.map(|kind| kind.prefix))
+}
 
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
@@ -140,7 +133,7 @@ async fn world(client: &Client) -> Result<World> {
     let split = split(client, &status.cluster).await?;
     let decoder = Decoder::new(cluster.clone(), split).with_pod_names(true);
     let (mut changes, mut refused) = (Vec::new(), Vec::new());
-    for prefix in PREFIXES {
+    for prefix in prefixes().collect::<Vec<_>>() {
         let mut pages = client.list_prefix(prefix);
         let mut count = 0;
         while let Some(page) = pages.next_page().await? {

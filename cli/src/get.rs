@@ -1,24 +1,19 @@
 //! `get`: records of this cluster and of the copies of its peers, read with plain Range calls.
 
 mod cells;
-mod cilium;
-mod cluster_policy;
 mod dump;
-mod egress;
 mod rows;
 pub mod services;
 
+use std::sync::LazyLock;
+
 use anyhow::Result;
-use clap::{Args, ValueEnum};
+use clap::{Args, ValueEnum, builder::PossibleValue};
 use clustermesh_api::{
-    Kind, RecordKey,
+    Kind,
     etcd::mvcc::KeyValue,
-    keys::{
-        CACHE_PREFIX, CIDR_GROUPS_PREFIX, CILIUM_POLICIES_PREFIX, CLUSTER_POLICIES_PREFIX,
-        EGRESS_POLICIES_PREFIX, EGRESS_POOLS_PREFIX, LOCAL_SLICES_PREFIX, PEER_VIEWS_PREFIX,
-        POLICIES_PREFIX, STORED_SERVICES_PREFIX,
-    },
-    manifest::StoredService,
+    keys::{CACHE_PREFIX, LOCAL_SLICES_PREFIX, STORED_SERVICES_PREFIX},
+    manifest::{ManifestKind, StoredService},
 };
 use clustermesh_client::Client;
 
@@ -26,14 +21,13 @@ use crate::{
     connect::connect,
     evacuate,
     global::{GlobalArgs, Output},
-    output,
+    kind_names, output,
     selector::Selected,
 };
 use cells::table;
 pub use dump::records;
-pub use egress::pods;
 pub use rows::ServiceRow;
-use rows::{Row, mode, read};
+use rows::{Row, read};
 
 /// Most records that are read: a million is beyond what a mesh holds of one kind.
 const MAX_RECORDS: usize = 1_000_000;
@@ -55,47 +49,64 @@ pub struct GetArgs {
     pub namespace: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GetKind {
-    /// Machines
-    #[value(alias = "node")]
     Nodes,
-    /// Addresses of workloads
-    #[value(alias = "endpoint")]
     Endpoints,
-    /// Services: own ones, and those that peers share
-    #[value(alias = "service")]
     Services,
-    /// Identities and their labels
-    #[value(alias = "identity")]
     Identities,
-    /// Limits on what peers may see of this cluster
-    #[value(name = "peerviews", alias = "peerview")]
-    PeerViews,
-    /// Network policies of this cluster
-    #[value(name = "networkpolicies", aliases = ["networkpolicy", "netpol"])]
-    NetworkPolicies,
-    /// CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster
-    #[value(
-        name = "ciliumnetworkpolicies",
-        aliases = ["ciliumnetworkpolicy", "cnp", "ciliumclusterwidenetworkpolicies", "ccnp"]
-    )]
-    CiliumNetworkPolicies,
-    /// ClusterNetworkPolicies of this cluster, the strongest first
-    #[value(name = "clusternetworkpolicies", alias = "clusternetworkpolicy")]
-    ClusterNetworkPolicies,
-    /// Address ranges that policies of this cluster name together
-    #[value(name = "ciliumcidrgroups", aliases = ["ciliumcidrgroup", "ccg"])]
-    CiliumCidrGroups,
-    /// Policies of this cluster for egress gateways
-    #[value(
-        name = "egressgatewaypolicies",
-        aliases = ["egressgatewaypolicy", "egp", "clusteregressgatewaypolicies", "ciliumegressgatewaypolicies", "cegp"]
-    )]
-    EgressGatewayPolicies,
-    /// Addresses of this cluster for egress gateways
-    #[value(name = "egressippools", alias = "egressippool")]
-    EgressIpPools,
+    /// A kind whose descriptor has a listing.
+    Manifest(ManifestKind),
+}
+
+impl GetKind {
+    /// The kinds of manifests that have a table.
+    pub fn manifests() -> impl Iterator<Item = Self> {
+        let kinds = ManifestKind::ALL.iter().copied();
+        kinds
+            .filter(|kind| kind.descriptor().listing.is_some())
+            .map(Self::Manifest)
+    }
+
+    /// Its name in commands.
+    pub fn name(self) -> String {
+        let value = self.to_possible_value();
+        value.map_or_else(String::new, |value| value.get_name().to_owned())
+    }
+}
+
+impl ValueEnum for GetKind {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<GetKind>> = LazyLock::new(|| {
+            let records = [
+                GetKind::Nodes,
+                GetKind::Endpoints,
+                GetKind::Services,
+                GetKind::Identities,
+            ];
+            records.into_iter().chain(GetKind::manifests()).collect()
+        });
+        &ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let (name, singular, help) = match self {
+            Self::Nodes => ("nodes", "node", "Machines"),
+            Self::Endpoints => ("endpoints", "endpoint", "Addresses of workloads"),
+            Self::Services => (
+                "services",
+                "service",
+                "Services: own ones, and those that peers share",
+            ),
+            Self::Identities => ("identities", "identity", "Identities and their labels"),
+            Self::Manifest(kind) => {
+                let descriptor = kind.descriptor();
+                let value = kind_names::value(descriptor.kinds.first()?.plural, descriptor.kinds);
+                return Some(value.help(descriptor.listing.as_ref()?.summary));
+            }
+        };
+        Some(PossibleValue::new(name).alias(singular).help(help))
+    }
 }
 
 pub async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<()> {
@@ -152,11 +163,9 @@ async fn explain_empty(client: &Client, kvs: &[KeyValue], rows: &[Row], own: &st
         if row.cluster != own || row.total_backends > 0 || explained >= MAX_EMPTY_EXPLAINED {
             continue;
         }
-        let key = RecordKey::StoredService {
-            namespace: row.namespace.clone(),
-            name: row.name.clone(),
-        };
-        let key = key.to_bytes();
+        let key = ManifestKind::Service
+            .key(&row.namespace, &row.name)
+            .to_bytes();
         let Some(kv) = kvs.iter().find(|kv| kv.key == key) else {
             continue;
         };
@@ -172,10 +181,7 @@ async fn explain_empty(client: &Client, kvs: &[KeyValue], rows: &[Row], own: &st
 
 /// Explains why the list is empty. It is for standard error, so that programs still read a list.
 fn nothing_found(args: &GetArgs, found: usize) -> String {
-    let kind = args
-        .kind
-        .to_possible_value()
-        .map_or_else(String::new, |value| value.get_name().to_owned());
+    let kind = args.kind.name();
     match found {
         0 => format!("no {kind} are on record"),
         _ => format!(
@@ -194,13 +200,7 @@ fn prefixes(kind: GetKind, own: &str) -> Vec<String> {
         GetKind::Endpoints => Kind::Ip,
         GetKind::Identities => Kind::Identities,
         GetKind::Services => Kind::Services,
-        GetKind::PeerViews => return vec![PEER_VIEWS_PREFIX.to_owned()],
-        GetKind::NetworkPolicies => return vec![POLICIES_PREFIX.to_owned()],
-        GetKind::CiliumNetworkPolicies => return vec![CILIUM_POLICIES_PREFIX.to_owned()],
-        GetKind::ClusterNetworkPolicies => return vec![CLUSTER_POLICIES_PREFIX.to_owned()],
-        GetKind::CiliumCidrGroups => return vec![CIDR_GROUPS_PREFIX.to_owned()],
-        GetKind::EgressGatewayPolicies => return vec![EGRESS_POLICIES_PREFIX.to_owned()],
-        GetKind::EgressIpPools => return vec![EGRESS_POOLS_PREFIX.to_owned()],
+        GetKind::Manifest(kind) => return vec![kind.prefix().to_owned()],
     };
     let mut prefixes = vec![kind.state_prefix(own), format!("{CACHE_PREFIX}{kind}/v1/")];
     if kind == Kind::Services {

@@ -11,6 +11,7 @@ mod explain;
 mod flows;
 mod get;
 mod global;
+mod kind_names;
 mod manifests;
 mod member;
 mod objects;

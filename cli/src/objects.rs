@@ -1,16 +1,11 @@
 //! `apply` and `delete`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::LazyLock};
 
-use anyhow::{Result, ensure};
-use clap::{Args, ValueEnum};
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, ValueEnum, builder::PossibleValue};
 use clustermesh_api::{
-    manifest::{
-        DEFAULT_NAMESPACE, KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-        KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY,
-        KIND_EGRESS_IP_POOL, KIND_NETWORK_POLICY, KIND_NODE, KIND_PEER_VIEW, KIND_SERVICE,
-        KIND_WORKLOAD, Manifest,
-    },
+    manifest::{ApiKind, DEFAULT_NAMESPACE, KIND_NODE, Manifest, ManifestKind, Scope},
     names::{check_cluster_name, check_dns_label, check_dns_subdomain},
     v1::{ObjectOutcome, ObjectRef, object_outcome::Action},
 };
@@ -19,7 +14,7 @@ use serde_json::{Value, json};
 use crate::{
     connect::connect,
     global::{GlobalArgs, Output},
-    manifests,
+    kind_names, manifests,
     output::{self, printable},
 };
 
@@ -45,57 +40,45 @@ pub struct DeleteArgs {
     pub object: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy)]
 pub enum ObjectKind {
-    /// A Service
-    #[value(aliases = ["services", "Service"])]
-    Service,
-    /// A Workload
-    #[value(aliases = ["workloads", "Workload"])]
-    Workload,
-    /// Limits on what a peer may see: NAME alone, that of the other cluster
-    #[value(name = "peerview", aliases = ["peerviews", "PeerView"])]
-    PeerView,
-    /// A machine that is gone for good, with its endpoints; it must not be connected
-    #[value(aliases = ["nodes", "Node"])]
+    Manifest(&'static ApiKind),
     Node,
-    /// A network policy
-    #[value(name = "networkpolicy", aliases = ["networkpolicies", "NetworkPolicy", "netpol"])]
-    NetworkPolicy,
-    /// A CiliumNetworkPolicy
-    #[value(
-        name = "ciliumnetworkpolicy",
-        aliases = ["ciliumnetworkpolicies", "CiliumNetworkPolicy", "cnp"]
-    )]
-    CiliumNetworkPolicy,
-    /// A CiliumClusterwideNetworkPolicy: NAME alone
-    #[value(
-        name = "ciliumclusterwidenetworkpolicy",
-        aliases = ["ciliumclusterwidenetworkpolicies", "CiliumClusterwideNetworkPolicy", "ccnp"]
-    )]
-    CiliumClusterwideNetworkPolicy,
-    /// A ClusterNetworkPolicy: NAME alone
-    #[value(
-        name = "clusternetworkpolicy",
-        aliases = ["clusternetworkpolicies", "ClusterNetworkPolicy"]
-    )]
-    ClusterNetworkPolicy,
-    /// A CiliumCIDRGroup: NAME alone
-    #[value(name = "ciliumcidrgroup", aliases = ["ciliumcidrgroups", "CiliumCIDRGroup", "ccg"])]
-    CiliumCidrGroup,
-    /// A policy for egress gateways
-    #[value(name = "egressgatewaypolicy", aliases = ["egressgatewaypolicies", "EgressGatewayPolicy", "egp"])]
-    EgressGatewayPolicy,
-    /// A policy for egress gateways of the whole cluster, or a CiliumEgressGatewayPolicy: NAME alone
-    #[value(
-        name = "clusteregressgatewaypolicy",
-        aliases = ["clusteregressgatewaypolicies", "ClusterEgressGatewayPolicy", "ciliumegressgatewaypolicy",
-            "ciliumegressgatewaypolicies", "CiliumEgressGatewayPolicy", "cegp"]
-    )]
-    ClusterEgressGatewayPolicy,
-    /// Addresses for egress gateways: NAME alone
-    #[value(name = "egressippool", aliases = ["egressippools", "EgressIPPool"])]
-    EgressIpPool,
+}
+
+impl ValueEnum for ObjectKind {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<ObjectKind>> = LazyLock::new(|| {
+            let kinds = ManifestKind::api_kinds().map(|(_, kind)| kind);
+            let stored = kinds.filter(|kind| kind.translated_to.is_none());
+            stored
+                .map(ObjectKind::Manifest)
+                .chain([ObjectKind::Node])
+                .collect()
+        });
+        &ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let Self::Manifest(kind) = self else {
+            let help =
+                "A machine that is gone for good, with its endpoints; it must not be connected";
+            return Some(
+                PossibleValue::new("node")
+                    .aliases(["nodes", KIND_NODE])
+                    .help(help),
+            );
+        };
+        let all = ManifestKind::api_kinds().map(|(_, other)| other);
+        let same = all.filter(|other| other.stored_name() == kind.name);
+        let hint = match kind.scope {
+            Scope::Namespace => "",
+            Scope::Cluster => ": NAME alone",
+            Scope::NamedCluster => ": NAME alone, that of the other cluster",
+        };
+        let value = kind_names::value(kind_names::singular(kind), same);
+        Some(value.help(format!("{}{hint}", kind.summary)))
+    }
 }
 
 pub async fn apply(global: &GlobalArgs, args: &ApplyArgs) -> Result<()> {
@@ -137,43 +120,22 @@ fn references(args: &DeleteArgs) -> Result<Vec<ObjectRef>> {
         return Ok(manifests::read(file)?.iter().map(reference).collect());
     }
     let object = args.object.as_deref().unwrap_or_default();
-    if args.kind == Some(ObjectKind::PeerView) {
-        check_cluster_name(object)?;
-        return Ok(vec![ObjectRef {
-            kind: KIND_PEER_VIEW.to_owned(),
-            namespace: String::new(),
-            name: object.to_owned(),
-        }]);
-    }
-    let without_namespace = match args.kind {
-        Some(ObjectKind::Node) => Some(KIND_NODE),
-        Some(ObjectKind::CiliumClusterwideNetworkPolicy) => Some(KIND_CILIUM_CLUSTERWIDE_POLICY),
-        Some(ObjectKind::ClusterNetworkPolicy) => Some(KIND_CLUSTER_NETWORK_POLICY),
-        Some(ObjectKind::CiliumCidrGroup) => Some(KIND_CIDR_GROUP),
-        Some(ObjectKind::ClusterEgressGatewayPolicy) => Some(KIND_CLUSTER_EGRESS_POLICY),
-        Some(ObjectKind::EgressIpPool) => Some(KIND_EGRESS_IP_POOL),
-        _ => None,
+    let (kind, scope) = match args.kind.context("name a kind, or a file with -f")? {
+        ObjectKind::Manifest(kind) => (kind.name, kind.scope),
+        ObjectKind::Node => (KIND_NODE, Scope::Cluster),
     };
-    if let Some(kind) = without_namespace {
-        check_dns_subdomain(object)?;
-        return Ok(vec![ObjectRef {
-            kind: kind.to_owned(),
-            namespace: String::new(),
-            name: object.to_owned(),
-        }]);
-    }
-    let (namespace, name) = object
-        .split_once('/')
-        .unwrap_or((DEFAULT_NAMESPACE, object));
-    ensure!(!name.is_empty(), "{object:?} is not NAMESPACE/NAME");
-    check_dns_label(namespace)?;
-    check_dns_subdomain(name)?;
-    let kind = match args.kind {
-        Some(ObjectKind::Workload) => KIND_WORKLOAD,
-        Some(ObjectKind::NetworkPolicy) => KIND_NETWORK_POLICY,
-        Some(ObjectKind::CiliumNetworkPolicy) => KIND_CILIUM_POLICY,
-        Some(ObjectKind::EgressGatewayPolicy) => KIND_EGRESS_GATEWAY_POLICY,
-        _ => KIND_SERVICE,
+    let (namespace, name) = match scope {
+        Scope::NamedCluster => check_cluster_name(object).map(|()| ("", object))?,
+        Scope::Cluster => check_dns_subdomain(object).map(|()| ("", object))?,
+        Scope::Namespace => {
+            let (namespace, name) = object
+                .split_once('/')
+                .unwrap_or((DEFAULT_NAMESPACE, object));
+            ensure!(!name.is_empty(), "{object:?} is not NAMESPACE/NAME");
+            check_dns_label(namespace)?;
+            check_dns_subdomain(name)?;
+            (namespace, name)
+        }
     };
     Ok(vec![ObjectRef {
         kind: kind.to_owned(),
@@ -258,7 +220,7 @@ mod tests {
     fn delete_args(object: &str) -> DeleteArgs {
         DeleteArgs {
             file: None,
-            kind: Some(ObjectKind::Workload),
+            kind: ObjectKind::from_str("workload", false).ok(),
             object: Some(object.to_owned()),
         }
     }
@@ -274,6 +236,36 @@ mod tests {
         assert_eq!(named("cart").unwrap().namespace, "default");
         for bad in ["", "shop/", "/cart", "a/b/c", "Shop/cart"] {
             assert!(named(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn each_word_for_a_kind_names_the_kind_that_is_stored() {
+        for (words, kind, namespace) in [
+            ("service services Service", "Service", "default"),
+            ("peerview peerviews PeerView", "PeerView", ""),
+            ("networkpolicy netpol", "NetworkPolicy", "default"),
+            (
+                "ciliumnetworkpolicies cnp",
+                "CiliumNetworkPolicy",
+                "default",
+            ),
+            ("ccnp", "CiliumClusterwideNetworkPolicy", ""),
+            ("ciliumcidrgroup CiliumCIDRGroup ccg", "CiliumCIDRGroup", ""),
+            ("egp", "EgressGatewayPolicy", "default"),
+            (
+                "clusteregressgatewaypolicy ciliumegressgatewaypolicy cegp",
+                "ClusterEgressGatewayPolicy",
+                "",
+            ),
+            ("egressippool EgressIPPool", "EgressIPPool", ""),
+            ("node nodes Node", "Node", ""),
+        ] {
+            for word in words.split(' ') {
+                let (_, args) = crate::global::parse(&[word, "west"]).unwrap();
+                let found = references(&args).unwrap().remove(0);
+                assert_eq!((&*found.kind, &*found.namespace), (kind, namespace));
+            }
         }
     }
 

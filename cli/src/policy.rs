@@ -14,11 +14,10 @@ use clustermesh_api::hubble::flow::layer4::Protocol;
 use clustermesh_api::hubble::flow::{DropReason, Endpoint, Flow, FlowFilter, Verdict};
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
-use clustermesh_api::keys::{
-    CACHE_PREFIX, CIDR_GROUPS_PREFIX, CILIUM_POLICIES_PREFIX, CLUSTER_POLICIES_PREFIX,
-    POLICIES_PREFIX,
+use clustermesh_api::keys::CACHE_PREFIX;
+use clustermesh_api::manifest::{
+    CiliumRule, ClusterPolicyPeer, Manifest, ManifestKind, PolicyType,
 };
-use clustermesh_api::manifest::{CiliumRule, ClusterPolicyPeer, Manifest, PolicyType};
 use clustermesh_api::{IdentitySplit, Kind};
 use clustermesh_client::Client;
 use clustermesh_node_core::change::Change;
@@ -231,10 +230,10 @@ async fn records(
     for prefix in [
         Kind::Identities.state_prefix(cluster),
         format!("{CACHE_PREFIX}{}/v1/", Kind::Identities),
-        POLICIES_PREFIX.to_owned(),
-        CILIUM_POLICIES_PREFIX.to_owned(),
-        CLUSTER_POLICIES_PREFIX.to_owned(),
-        CIDR_GROUPS_PREFIX.to_owned(),
+        ManifestKind::NetworkPolicy.prefix().to_owned(),
+        ManifestKind::CiliumPolicy.prefix().to_owned(),
+        ManifestKind::ClusterNetworkPolicy.prefix().to_owned(),
+        ManifestKind::CidrGroup.prefix().to_owned(),
     ] {
         let listed = client.list_prefix(&prefix).collect(RECORDS_MAX).await?;
         for kv in listed.kvs {

@@ -8,7 +8,7 @@ use clustermesh_api::{
     Kind, Record, RecordKey,
     etcd::mvcc::KeyValue,
     keys::{LOCAL_SLICES_PREFIX, Origin},
-    manifest::{DEFAULT_NAMESPACE, StoredService},
+    manifest::{DEFAULT_NAMESPACE, ManifestKind, StoredService},
     names::{NameError, check_dns_label, check_dns_subdomain},
     records::{ClusterService, EndpointSlice, Readiness},
 };
@@ -91,10 +91,7 @@ impl Found {
     pub async fn ask(client: &Client, namespace: &str, name: &str) -> Result<Self> {
         let mesh = client.mesh_status().await?;
         let own = mesh.cluster.as_str();
-        let key = RecordKey::StoredService {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        };
+        let key = ManifestKind::Service.key(namespace, name);
         let Some(kv) = client.get(key.to_bytes()).await? else {
             bail!(
                 "cluster {own} has no service {namespace}/{name}; `clustermesh get services` lists those that there are"

@@ -43,21 +43,6 @@ const FLOWS_HERE: u64 = 1_000;
 /// Flows that may be asked for.
 const FLOWS_MAX: u64 = 10_000;
 const CONTENTS: &str = "contents.txt";
-/// Records by file.
-const RECORDS: [(&str, GetKind); 9] = [
-    ("nodes.json", GetKind::Nodes),
-    ("services.json", GetKind::Services),
-    ("networkpolicies.json", GetKind::NetworkPolicies),
-    ("ciliumnetworkpolicies.json", GetKind::CiliumNetworkPolicies),
-    (
-        "clusternetworkpolicies.json",
-        GetKind::ClusterNetworkPolicies,
-    ),
-    ("ciliumcidrgroups.json", GetKind::CiliumCidrGroups),
-    ("egressgatewaypolicies.json", GetKind::EgressGatewayPolicies),
-    ("egressippools.json", GetKind::EgressIpPools),
-    ("peerviews.json", GetKind::PeerViews),
-];
 
 #[derive(Debug, Args)]
 pub struct SysdumpArgs {
@@ -259,7 +244,11 @@ async fn from_server(client: &Client, dump: &mut Dump) {
     };
     dump.add_json(name, status::to_json(&status));
     dump.add_json("versions.json", versions(&status));
-    for (name, kind) in RECORDS {
+    for kind in [GetKind::Nodes, GetKind::Services]
+        .into_iter()
+        .chain(GetKind::manifests())
+    {
+        let name = &format!("{}.json", kind.name());
         let asked = get::records(client, kind, &status.cluster);
         if let Some((records, missing)) = dump.ask(name, asked).await {
             dump.add_json(name, records);

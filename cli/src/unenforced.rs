@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clustermesh_api::manifest::ManifestKind;
 use clustermesh_client::Client;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ pub struct Unenforced {
 
 /// Reads those of the cluster `own`; `None` if the asker may not read policies, or the store does not answer.
 pub async fn ask(client: &Client, own: &str) -> Option<Vec<Unenforced>> {
-    let records = get::records(client, GetKind::CiliumNetworkPolicies, own);
+    let records = get::records(client, GetKind::Manifest(ManifestKind::CiliumPolicy), own);
     let (rows, _) = timeout(READ_WITHIN, records).await.ok()?.ok()?;
     let mut policies: Vec<Unenforced> = serde_json::from_value(rows).ok()?;
     policies.retain(|policy| !policy.not_enforced.is_empty());

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
-use clustermesh_api::keys::RecordKey;
 use clustermesh_api::manifest::{
-    API_VERSION, CheckType, DEFAULT_NAMESPACE, GLOBAL_ANNOTATION, KIND_SERVICE, Manifest, Metadata,
-    Protocol, ServiceCheck, ServiceManifest, ServicePort, ServiceSpec, StoredService,
+    API_VERSION, CheckType, DEFAULT_NAMESPACE, GLOBAL_ANNOTATION, KIND_SERVICE, Manifest,
+    ManifestKind, Metadata, Protocol, ServiceCheck, ServiceManifest, ServicePort, ServiceSpec,
+    StoredService,
 };
 use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Machine, Token, machine};
 use clustermesh_client::ClientError;
@@ -240,10 +240,7 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
             done(global, &format!("machine {}", args.name), "refused")
         }
         VmCommand::Expose(args) => {
-            let key = RecordKey::StoredService {
-                namespace: args.namespace.clone(),
-                name: args.name.clone(),
-            };
+            let key = ManifestKind::Service.key(&args.namespace, &args.name);
             let stored = client.get(key.to_bytes()).await?;
             let stored = stored
                 .map(|kv| StoredService::decode(&kv.value))

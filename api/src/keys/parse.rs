@@ -9,6 +9,7 @@ use super::{
 use crate::{
     address::{parse_address, parse_decimal},
     limits::MAX_KEY_BYTES,
+    manifest::{ManifestKind, Scope},
     names::check_cluster_name,
 };
 
@@ -48,7 +49,11 @@ impl RecordKey {
         } else if let Some(rest) = text.strip_prefix(CACHE_PREFIX) {
             parse_shared(Tree::Cache, rest)
         } else if let Some(rest) = text.strip_prefix(OWN_PREFIX) {
-            parse_own(rest)
+            let of_kind = |kind: &ManifestKind| Some((*kind, text.strip_prefix(kind.prefix())?));
+            match ManifestKind::ALL.iter().find_map(of_kind) {
+                Some((kind, rest)) => parse_manifest(kind, rest),
+                None => parse_own(rest),
+            }
         } else {
             Err(Fault::UnknownKind)
         }
@@ -171,57 +176,21 @@ fn parse_shared(tree: Tree, rest: &str) -> Result<RecordKey, Fault> {
     }
 }
 
-/// Reads namespace and name. The namespace is empty for objects of the whole cluster.
-fn place(rest: &str) -> Result<(String, String), Fault> {
-    if rest.contains('/') {
+fn parse_manifest(kind: ManifestKind, rest: &str) -> Result<RecordKey, Fault> {
+    let has = |scope| kind.descriptor().has_scope(scope);
+    if has(Scope::NamedCluster) {
+        Ok(kind.key("", &cluster(rest)?))
+    } else if has(Scope::Cluster) && !(has(Scope::Namespace) && rest.contains('/')) {
+        let [name] = parts(rest)?;
+        Ok(kind.key("", name))
+    } else {
         let [namespace, name] = parts(rest)?;
-        return Ok((namespace.to_owned(), name.to_owned()));
+        Ok(kind.key(namespace, name))
     }
-    let [name] = parts(rest)?;
-    Ok((String::new(), name.to_owned()))
 }
 
 fn parse_own(rest: &str) -> Result<RecordKey, Fault> {
-    if let Some(rest) = rest.strip_prefix("workloads/v1/") {
-        let [namespace, name] = parts(rest)?;
-        Ok(RecordKey::Workload {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        })
-    } else if let Some(rest) = rest.strip_prefix("services/v1/") {
-        let [namespace, name] = parts(rest)?;
-        Ok(RecordKey::StoredService {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        })
-    } else if let Some(rest) = rest.strip_prefix("policies/v1/") {
-        let [namespace, name] = parts(rest)?;
-        Ok(RecordKey::Policy {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        })
-    } else if let Some(rest) = rest.strip_prefix("ciliumpolicies/v1/") {
-        let (namespace, name) = place(rest)?;
-        Ok(RecordKey::CiliumPolicy { namespace, name })
-    } else if let Some(rest) = rest.strip_prefix("clusterpolicies/v1/") {
-        let [name] = parts(rest)?;
-        Ok(RecordKey::ClusterPolicy {
-            name: name.to_owned(),
-        })
-    } else if let Some(rest) = rest.strip_prefix("cidrgroups/v1/") {
-        let [name] = parts(rest)?;
-        Ok(RecordKey::CidrGroup {
-            name: name.to_owned(),
-        })
-    } else if let Some(rest) = rest.strip_prefix("egressgatewaypolicies/v1/") {
-        let (namespace, name) = place(rest)?;
-        Ok(RecordKey::EgressPolicy { namespace, name })
-    } else if let Some(rest) = rest.strip_prefix("egressippools/v1/") {
-        let [name] = parts(rest)?;
-        Ok(RecordKey::EgressPool {
-            name: name.to_owned(),
-        })
-    } else if let Some(rest) = rest.strip_prefix("endpointslices/v1/") {
+    if let Some(rest) = rest.strip_prefix("endpointslices/v1/") {
         let [namespace, name] = parts(rest)?;
         Ok(RecordKey::LocalEndpointSlice {
             namespace: namespace.to_owned(),
@@ -237,14 +206,6 @@ fn parse_own(rest: &str) -> Result<RecordKey, Fault> {
         let [node] = parts(rest)?;
         Ok(RecordKey::Session {
             node: node.to_owned(),
-        })
-    } else if let Some(name) = rest.strip_prefix("peerviews/v1/") {
-        Ok(RecordKey::PeerView {
-            cluster: cluster(name)?,
-        })
-    } else if let Some(name) = rest.strip_prefix("evacuations/v1/") {
-        Ok(RecordKey::Evacuation {
-            cluster: cluster(name)?,
         })
     } else if let Some(path) = rest.strip_prefix("alloc/") {
         if path.is_empty() {

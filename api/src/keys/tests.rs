@@ -16,6 +16,20 @@ fn any_cluster() -> impl Strategy<Value = String> {
     "[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?"
 }
 
+fn any_manifest_key() -> impl Strategy<Value = RecordKey> {
+    let kinds = prop::sample::select(ManifestKind::api_kinds().collect::<Vec<_>>());
+    (kinds, any_part(), any_part(), any_cluster()).prop_map(
+        |((of_type, kind), namespace, name, cluster)| {
+            let name = if kind.scope == Scope::NamedCluster {
+                cluster
+            } else {
+                name
+            };
+            of_type.key(kind.namespace(&namespace), &name)
+        },
+    )
+}
+
 fn any_part() -> impl Strategy<Value = String> {
     "[^/\\x00]{1,20}"
 }
@@ -79,25 +93,11 @@ fn any_key() -> impl Strategy<Value = RecordKey> {
                 }
             }),
         (any_part(), any_part())
-            .prop_map(|(namespace, name)| RecordKey::Workload { namespace, name }),
-        (any_part(), any_part())
-            .prop_map(|(namespace, name)| RecordKey::StoredService { namespace, name }),
-        (any_part(), any_part())
             .prop_map(|(namespace, name)| RecordKey::LocalEndpointSlice { namespace, name }),
         (any_part(), any_address())
             .prop_map(|(node, address)| RecordKey::Readiness { node, address }),
         any_part().prop_map(|node| RecordKey::Session { node }),
-        any_cluster().prop_map(|cluster| RecordKey::PeerView { cluster }),
-        (any_part(), any_part())
-            .prop_map(|(namespace, name)| RecordKey::Policy { namespace, name }),
-        (prop_oneof![Just(String::new()), any_part()], any_part())
-            .prop_map(|(namespace, name)| RecordKey::EgressPolicy { namespace, name }),
-        any_part().prop_map(|name| RecordKey::EgressPool { name }),
-        any_part().prop_map(|name| RecordKey::ClusterPolicy { name }),
-        any_part().prop_map(|name| RecordKey::CidrGroup { name }),
-        (prop_oneof![Just(String::new()), any_part()], any_part())
-            .prop_map(|(namespace, name)| RecordKey::CiliumPolicy { namespace, name }),
-        any_cluster().prop_map(|cluster| RecordKey::Evacuation { cluster }),
+        any_manifest_key(),
         "[a-z/]{1,20}".prop_map(|path| RecordKey::Alloc { path }),
     ]
 }

@@ -1,12 +1,12 @@
 //! Strict reading and the rules of manifests.
 
-mod cilium_policy;
-mod cluster_policy;
-mod egress;
-mod network_policy;
+pub(super) mod cilium_policy;
+pub(super) mod cluster_policy;
+pub(super) mod egress;
+pub(super) mod network_policy;
 mod preference;
 mod reach;
-mod service;
+pub(super) mod service;
 mod service_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,15 +15,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    API_VERSION, AnnotationError, CIDR_GROUP_ALPHA_VERSION, CILIUM_API_VERSION,
-    CLUSTER_POLICY_API_VERSION, CLUSTER_POLICY_BETA_VERSION, CidrGroupSpec,
-    ClusterNetworkPolicySpec, DEFAULT_NAMESPACE, EgressGatewayPolicySpec, EgressIpPoolSpec,
-    EvacuationSpec, KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_EGRESS_POLICY,
-    KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY,
-    KIND_EGRESS_GATEWAY_POLICY, KIND_EGRESS_IP_POOL, KIND_EVACUATION, KIND_NETWORK_POLICY,
-    KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD, Manifest, Metadata, NETWORK_POLICY_API_VERSION,
-    NetworkPolicySpec, Object, PeerViewSpec, ServiceSpec, WorkloadSpec,
-    cilium_egress::CiliumEgressGatewayPolicy,
+    API_VERSION, AnnotationError, ApiKind, DEFAULT_NAMESPACE, Manifest, ManifestKind, Metadata,
+    Scope, descriptor::joined,
 };
 use crate::{
     limits::{MAX_ANNOTATIONS_BYTES, MAX_LABELS_PER_OBJECT, MAX_MANIFEST_BYTES},
@@ -55,7 +48,8 @@ pub enum ManifestError {
     },
     /// Another `kind`.
     #[error(
-        "{object}: kind {found:?} is not known, expected {KIND_SERVICE:?}, {KIND_WORKLOAD:?}, {KIND_PEER_VIEW:?}, {KIND_EVACUATION:?}, {KIND_EGRESS_GATEWAY_POLICY:?}, {KIND_CLUSTER_EGRESS_POLICY:?}, {KIND_CILIUM_EGRESS_POLICY:?}, {KIND_EGRESS_IP_POOL:?}, {KIND_CILIUM_POLICY:?}, {KIND_CILIUM_CLUSTERWIDE_POLICY:?}, {KIND_CIDR_GROUP:?}, {KIND_CLUSTER_NETWORK_POLICY:?} or {KIND_NETWORK_POLICY:?}"
+        "{object}: kind {found:?} is not known, expected one of {}",
+        joined(ManifestKind::api_kinds().map(|(_, kind)| kind.name), ", ")
     )]
     Kind {
         /// Kind, namespace and name.
@@ -230,83 +224,32 @@ pub(super) fn read(json: &[u8]) -> Result<Manifest, ManifestError> {
         "{} {}/{}",
         head.kind, head.metadata.namespace, head.metadata.name
     );
-    let expected = match head.kind.as_str() {
-        KIND_NETWORK_POLICY => NETWORK_POLICY_API_VERSION,
-        KIND_CLUSTER_NETWORK_POLICY if head.api_version == CLUSTER_POLICY_BETA_VERSION => {
-            CLUSTER_POLICY_BETA_VERSION
-        }
-        KIND_CLUSTER_NETWORK_POLICY => CLUSTER_POLICY_API_VERSION,
-        KIND_CIDR_GROUP if head.api_version == CIDR_GROUP_ALPHA_VERSION => CIDR_GROUP_ALPHA_VERSION,
-        KIND_CILIUM_POLICY
-        | KIND_CILIUM_CLUSTERWIDE_POLICY
-        | KIND_CILIUM_EGRESS_POLICY
-        | KIND_CIDR_GROUP => CILIUM_API_VERSION,
-        _ => API_VERSION,
-    };
-    if head.api_version != expected {
+    let found = ManifestKind::find(&head.kind);
+    let kind = found.map_or(&ApiKind::BASE, |(_, kind)| kind);
+    if !kind.has_version(&head.api_version) {
         return Err(ManifestError::ApiVersion {
             object,
             found: head.api_version,
-            expected,
+            expected: kind.version,
         });
     }
-    match head.kind.as_str() {
-        KIND_SERVICE => read_object::<ServiceSpec>(json, object).map(Manifest::Service),
-        KIND_WORKLOAD => read_object::<WorkloadSpec>(json, object).map(Manifest::Workload),
-        KIND_PEER_VIEW => read_object::<PeerViewSpec>(json, object).map(Manifest::PeerView),
-        KIND_NETWORK_POLICY => {
-            read_object::<NetworkPolicySpec>(json, object).map(Manifest::NetworkPolicy)
-        }
-        KIND_CIDR_GROUP => read_object::<CidrGroupSpec>(json, object).map(Manifest::CidrGroup),
-        KIND_CLUSTER_NETWORK_POLICY => read_object::<ClusterNetworkPolicySpec>(json, object)
-            .map(Manifest::ClusterNetworkPolicy),
-        KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => {
-            read_strictly(json, object).map(Manifest::CiliumPolicy)
-        }
-        KIND_EVACUATION => read_object::<EvacuationSpec>(json, object).map(Manifest::Evacuation),
-        KIND_CILIUM_EGRESS_POLICY => {
-            let policy: CiliumEgressGatewayPolicy = read_strictly(json, object.clone())?;
-            let translated = policy.translated();
-            let translated = translated.map_err(|(field, fault)| ManifestError::Invalid {
-                object,
-                field,
-                fault,
-            });
-            translated.map(Manifest::EgressGatewayPolicy)
-        }
-        KIND_EGRESS_IP_POOL => {
-            read_object::<EgressIpPoolSpec>(json, object).map(Manifest::EgressIpPool)
-        }
-        KIND_EGRESS_GATEWAY_POLICY | KIND_CLUSTER_EGRESS_POLICY => {
-            read_object::<EgressGatewayPolicySpec>(json, object).map(Manifest::EgressGatewayPolicy)
-        }
-        _ => Err(ManifestError::Kind {
+    match found {
+        Some((of_type, kind)) => of_type.read(json, kind, object),
+        None => Err(ManifestError::Kind {
             object,
             found: head.kind,
         }),
     }
 }
 
-fn read_object<Spec: DeserializeOwned + Default>(
-    json: &[u8],
-    object: String,
-) -> Result<Object<Spec>, ManifestError> {
-    read_strictly(json, object)
-}
-
 /// Reads JSON. Unknown fields are errors.
-fn read_strictly<T: DeserializeOwned>(json: &[u8], object: String) -> Result<T, ManifestError> {
+pub(super) fn read_strictly<T: DeserializeOwned>(
+    json: &[u8],
+    kind: &ApiKind,
+    object: String,
+) -> Result<T, ManifestError> {
     let mut unknown = None;
-    let of_kubernetes = [
-        KIND_NETWORK_POLICY,
-        KIND_CLUSTER_NETWORK_POLICY,
-        KIND_CIDR_GROUP,
-        KIND_CILIUM_POLICY,
-        KIND_CILIUM_CLUSTERWIDE_POLICY,
-        KIND_CILIUM_EGRESS_POLICY,
-    ]
-    .iter()
-    .any(|kind| object.starts_with(kind));
+    let of_kubernetes = kind.version != API_VERSION;
     let mut place = serde_path_to_error::Track::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
     let reader = serde_path_to_error::Deserializer::new(&mut reader, &mut place);
@@ -341,19 +284,9 @@ pub(super) fn validate(manifest: &Manifest) -> Result<(), ManifestError> {
 pub(super) fn faults(manifest: &Manifest) -> Vec<ManifestError> {
     let metadata = manifest.metadata();
     let mut found: Vec<(String, Fault)> = check_metadata(metadata).err().into_iter().collect();
-    match manifest {
-        Manifest::Service(service) => found.extend(service::faults(service)),
-        Manifest::Workload(workload) => found.extend(super::workload::check(workload).err()),
-        Manifest::PeerView(view) => found.extend(check_peer_view(view).err()),
-        Manifest::NetworkPolicy(policy) => found.extend(network_policy::check(policy).err()),
-        Manifest::CiliumPolicy(policy) => found.extend(cilium_policy::check(policy).err()),
-        Manifest::CidrGroup(group) => found.extend(cilium_policy::check_group(group).err()),
-        Manifest::ClusterNetworkPolicy(policy) => {
-            found.extend(cluster_policy::check(policy).err());
-        }
-        Manifest::Evacuation(order) => found.extend(check_names_cluster(&order.metadata).err()),
-        Manifest::EgressGatewayPolicy(policy) => found.extend(egress::check(policy).err()),
-        Manifest::EgressIpPool(pool) => found.extend(egress::check_pool(pool).err()),
+    match check_scope(manifest.api_kind().scope, metadata) {
+        Ok(()) => found.extend(manifest.own_faults()),
+        Err(fault) => found.push(fault),
     }
     let mut fields = BTreeSet::new();
     found.retain(|(field, _)| fields.insert(field.clone()));
@@ -379,7 +312,7 @@ pub(super) fn at<E: Into<Fault>>(field: &str) -> impl FnOnce(E) -> (String, Faul
     move |error| (field.to_owned(), error.into())
 }
 
-fn at_most(field: &str, count: usize, limit: usize) -> Checked {
+pub(super) fn at_most(field: &str, count: usize, limit: usize) -> Checked {
     if count <= limit {
         return Ok(());
     }
@@ -417,7 +350,7 @@ fn check_label_key(key: &str) -> bool {
     }
 }
 
-fn check_labels(field: &str, labels: &BTreeMap<String, String>) -> Checked {
+pub(super) fn check_labels(field: &str, labels: &BTreeMap<String, String>) -> Checked {
     at_most(field, labels.len(), MAX_LABELS_PER_OBJECT)?;
     for (key, value) in labels {
         // The prefix for labels of a namespace does not count towards the length.
@@ -429,19 +362,12 @@ fn check_labels(field: &str, labels: &BTreeMap<String, String>) -> Checked {
     Ok(())
 }
 
-/// Checks objects that belong to the whole cluster and are named after a cluster.
-fn check_names_cluster(metadata: &Metadata) -> Checked {
-    check_cluster_name(&metadata.name).map_err(at("metadata.name"))?;
-    if metadata.namespace != DEFAULT_NAMESPACE {
+fn check_scope(scope: Scope, metadata: &Metadata) -> Checked {
+    if scope == Scope::NamedCluster {
+        check_cluster_name(&metadata.name).map_err(at("metadata.name"))?;
+    }
+    if scope != Scope::Namespace && metadata.namespace != DEFAULT_NAMESPACE {
         return Err(("metadata.namespace".to_owned(), Fault::Namespace));
     }
     Ok(())
-}
-
-fn check_peer_view(view: &Object<PeerViewSpec>) -> Checked {
-    check_names_cluster(&view.metadata)?;
-    for namespace in view.spec.namespaces.iter().flatten() {
-        check_dns_label(namespace).map_err(at("spec.namespaces"))?;
-    }
-    check_labels("spec.selector", &view.spec.selector)
 }

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use super::{CiliumCidr, LabelSelector, Object, cilium_label_key};
-use crate::records::{error::DecodeError, json};
-
-/// An older `apiVersion` of a group, with the same content.
-pub const CIDR_GROUP_ALPHA_VERSION: &str = "cilium.io/v2alpha1";
+use super::descriptor::label_texts;
+use super::{
+    ApiKind, CILIUM_API_VERSION, CiliumCidr, Definition, Descriptor, Fault, InKubernetes,
+    LabelSelector, Listing, Object, Receivers, Scope, cilium_label_key,
+};
 
 /// Ranges of addresses outside the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,19 +26,57 @@ pub struct CidrGroupSpec {
 /// A `CiliumCIDRGroup`, and the value of `clustermesh.io/cidrgroups/v1/<name>`.
 pub type CidrGroupManifest = Object<CidrGroupSpec>;
 
-impl CidrGroupManifest {
-    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
-    ///
-    /// # Errors
-    /// Not JSON of this shape.
-    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        json::decode(value)
+impl Definition for CidrGroupManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/cidrgroups/v1/",
+        kinds: &[ApiKind {
+            name: "CiliumCIDRGroup",
+            plural: "ciliumcidrgroups",
+            short_names: &["ccg"],
+            version: CILIUM_API_VERSION,
+            other_versions: &["cilium.io/v2alpha1"],
+            scope: Scope::Cluster,
+            summary: "A CiliumCIDRGroup",
+            kubernetes: InKubernetes::Crd,
+            is_selected_by_labels: true,
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::AllNodes,
+        listing: Some(Listing {
+            summary: "Address ranges that policies of this cluster name together",
+            columns: &["NAME", "LABELS", "RANGES"],
+        }),
+    };
+    type Stored = Self;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        let is_range = |cidr: &str| {
+            CiliumCidr::default()
+                .within_group(cidr)
+                .block()
+                .ranges()
+                .is_some()
+        };
+        let mut cidrs = self.spec.external_cidrs.iter().enumerate();
+        let wrong = cidrs.find(|(_, cidr)| !is_range(cidr));
+        Vec::from_iter(wrong.map(|(index, cidr)| {
+            (
+                format!("spec.externalCIDRs[{index}]"),
+                Fault::Range(cidr.clone()),
+            )
+        }))
     }
 
-    /// The bytes to store.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        json::encode(self)
+    fn cells(group: &Self) -> Vec<String> {
+        vec![
+            group.metadata.name.clone(),
+            label_texts(&group.metadata.labels).join(","),
+            group.spec.external_cidrs.join(", "),
+        ]
+    }
+
+    fn details(group: &Self) -> impl Serialize {
+        json!({"labels": group.metadata.labels, "ranges": group.spec.external_cidrs})
     }
 }
 

@@ -7,16 +7,15 @@ mod peers;
 mod ports;
 mod sides;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{KIND_CILIUM_CLUSTERWIDE_POLICY, LabelSelector, Metadata, PolicyType};
-use crate::records::{
-    NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX,
-    error::DecodeError,
-    json::{self, null_is_default},
+use super::descriptor::{joined, rules_cell};
+use super::{
+    ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_CILIUM_CLUSTERWIDE_POLICY,
+    KIND_CILIUM_POLICY, LabelSelector, Listing, Metadata, PolicyType, Receivers, Scope, check,
 };
+use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_default};
 
 pub use name::CiliumName;
 pub use peers::{CiliumCidr, CiliumEntity};
@@ -335,20 +334,6 @@ impl CiliumPolicyManifest {
         }
         dropped
     }
-
-    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
-    ///
-    /// # Errors
-    /// Not JSON of this shape.
-    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        json::decode(value)
-    }
-
-    /// The bytes to store.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        json::encode(self)
-    }
 }
 
 /// The key of a label in one of Cilium's selectors, without the source `k8s` or `any`. Other sources stay, so the key
@@ -369,4 +354,85 @@ pub fn selects_namespaces(selector: &LabelSelector) -> bool {
         let key = cilium_label_key(key);
         key == NAMESPACE_LABEL || key.starts_with(NAMESPACE_LABELS_PREFIX)
     })
+}
+
+impl Definition for CiliumPolicyManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/ciliumpolicies/v1/",
+        kinds: &[
+            ApiKind {
+                name: KIND_CILIUM_POLICY,
+                plural: "ciliumnetworkpolicies",
+                short_names: &["cnp"],
+                version: CILIUM_API_VERSION,
+                summary: "A CiliumNetworkPolicy",
+                kubernetes: InKubernetes::Crd,
+                ..ApiKind::BASE
+            },
+            ApiKind {
+                name: KIND_CILIUM_CLUSTERWIDE_POLICY,
+                plural: "ciliumclusterwidenetworkpolicies",
+                short_names: &["ccnp"],
+                version: CILIUM_API_VERSION,
+                scope: Scope::Cluster,
+                summary: "A CiliumClusterwideNetworkPolicy",
+                kubernetes: InKubernetes::Crd,
+                ..ApiKind::BASE
+            },
+        ],
+        receivers: Receivers::AllNodes,
+        listing: Some(Listing {
+            summary: "CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster",
+            columns: &[
+                "NAMESPACE",
+                "NAME",
+                "PODS",
+                "INGRESS",
+                "EGRESS",
+                "MODE",
+                "NOT ENFORCED",
+            ],
+        }),
+    };
+    type Stored = Self;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::from_iter(check::cilium_policy::check(self).err())
+    }
+
+    fn cells(policy: &Self) -> Vec<String> {
+        let all = || policy.spec.iter().chain(&policy.specs);
+        let pods = all().filter_map(|rule| Some(rule.endpoint_selector.as_ref()?.to_string()));
+        let nodes =
+            all().filter_map(|rule| Some(format!("nodes: {}", rule.node_selector.as_ref()?)));
+        let rules = |direction: PolicyType| {
+            let sides = all().flat_map(CiliumRule::sides);
+            let count = sides.filter(|side| side.direction == direction).count();
+            rules_cell(all().any(|rule| rule.is_for(direction)), count)
+        };
+        vec![
+            policy.namespace().to_owned(),
+            policy.metadata.name.clone(),
+            joined(pods.chain(nodes), "; "),
+            rules(PolicyType::Ingress),
+            rules(PolicyType::Egress),
+            policy.metadata.policy_mode().to_owned(),
+            policy.dropped().join(","),
+        ]
+    }
+
+    fn details(policy: &Self) -> impl Serialize {
+        #[derive(Serialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Details<'a> {
+            rules: Vec<&'a CiliumRule>,
+            mode: &'static str,
+            not_enforced: Vec<String>,
+        }
+        Details {
+            rules: policy.spec.iter().chain(&policy.specs).collect(),
+            mode: policy.metadata.policy_mode(),
+            not_enforced: policy.dropped(),
+        }
+    }
 }

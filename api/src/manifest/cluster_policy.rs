@@ -1,18 +1,18 @@
 //! Kubernetes' ClusterNetworkPolicy (`policy.networking.k8s.io`), read as it is. It succeeds AdminNetworkPolicy.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::descriptor::rules_cell;
 use super::{
-    CiliumName, IpBlock, LabelSelector, Object, PolicyPeer, PolicyPort, PolicyProtocol, PolicyType,
-    PortNumberOrName,
+    ApiKind, CiliumName, Definition, Descriptor, Fault, InKubernetes, IpBlock,
+    KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, Object, PolicyPeer, PolicyPort,
+    PolicyProtocol, PolicyType, PortNumberOrName, Receivers, Scope, check,
 };
-use crate::records::{error::DecodeError, json};
 
 /// `apiVersion` of a ClusterNetworkPolicy.
 pub const CLUSTER_POLICY_API_VERSION: &str = "policy.networking.k8s.io/v1alpha2";
 /// The next version, with the same fields. Kubernetes' API shows policies in this one where it has both.
-pub const CLUSTER_POLICY_BETA_VERSION: &str = "policy.networking.k8s.io/v1beta1";
+const BETA_VERSION: &str = "policy.networking.k8s.io/v1beta1";
 
 /// Ordered rules for pods of any namespace. The first rule that means a connection decides about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -311,18 +311,69 @@ impl ClusterNetworkPolicySpec {
 /// A ClusterNetworkPolicy manifest, and the value of `clustermesh.io/clusterpolicies/v1/<name>`.
 pub type ClusterNetworkPolicyManifest = Object<ClusterNetworkPolicySpec>;
 
-impl ClusterNetworkPolicyManifest {
-    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
-    ///
-    /// # Errors
-    /// Not JSON of this shape.
-    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        json::decode(value)
+impl Definition for ClusterNetworkPolicyManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/clusterpolicies/v1/",
+        kinds: &[ApiKind {
+            name: KIND_CLUSTER_NETWORK_POLICY,
+            plural: "clusternetworkpolicies",
+            version: CLUSTER_POLICY_API_VERSION,
+            other_versions: &[BETA_VERSION],
+            scope: Scope::Cluster,
+            summary: "A ClusterNetworkPolicy",
+            kubernetes: InKubernetes::Crd,
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::AllNodes,
+        listing: Some(Listing {
+            summary: "ClusterNetworkPolicies of this cluster, the strongest first",
+            columns: &[
+                "TIER", "PRIORITY", "NAME", "PODS", "INGRESS", "EGRESS", "MODE",
+            ],
+        }),
+    };
+    type Stored = Self;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::from_iter(check::cluster_policy::check(self).err())
     }
 
-    /// The bytes to store.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        json::encode(self)
+    fn cells(Self { metadata, spec, .. }: &Self) -> Vec<String> {
+        let tier = match spec.tier {
+            ClusterPolicyTier::Admin => "Admin",
+            ClusterPolicyTier::Baseline => "Baseline",
+        };
+        let pods = match (&spec.subject.namespaces, &spec.subject.pods) {
+            (Some(namespaces), _) => format!("{namespaces}/all"),
+            (None, Some(pods)) => format!("{}/{}", pods.namespace_selector, pods.pod_selector),
+            (None, None) => "none".to_owned(),
+        };
+        let rules = |direction| {
+            let count = spec.rules(direction).count();
+            rules_cell(count > 0, count)
+        };
+        vec![
+            tier.to_owned(),
+            spec.priority.to_string(),
+            metadata.name.clone(),
+            pods,
+            rules(PolicyType::Ingress),
+            rules(PolicyType::Egress),
+            metadata.policy_mode().to_owned(),
+        ]
+    }
+
+    fn details(Self { metadata, spec, .. }: &Self) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Details<'a> {
+            spec: &'a ClusterNetworkPolicySpec,
+            mode: &'static str,
+        }
+        let mode = metadata.policy_mode();
+        Details { spec, mode }
+    }
+
+    fn rank(&self) -> (u32, i32) {
+        (self.spec.tier as u32, self.spec.priority)
     }
 }

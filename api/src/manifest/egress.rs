@@ -2,12 +2,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use bytes::Bytes;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{KIND_CLUSTER_EGRESS_POLICY, LabelSelector, Object, Stored};
-use crate::records::{error::DecodeError, json};
+use super::cilium_egress::CiliumEgressGatewayPolicy;
+use super::descriptor::joined;
+use super::{
+    ApiKind, CILIUM_API_VERSION, Definition, Descriptor, Fault, InKubernetes,
+    KIND_CILIUM_EGRESS_POLICY, KIND_CLUSTER_EGRESS_POLICY, KIND_EGRESS_GATEWAY_POLICY,
+    LabelSelector, Listing, ManifestError, Object, Receivers, Scope, Stored, check,
+};
 
 /// Pods of the policy's namespace reach these destinations through a gateway, or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,15 +91,6 @@ pub struct EgressGateway {
     pub interface: Option<String>,
 }
 
-/// Addresses for egress gateways.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct EgressIpPoolSpec {
-    /// Ranges that nobody else uses.
-    #[serde(default)]
-    pub cidrs: Vec<IpNetwork>,
-}
-
 /// The server's choice of gateways for a policy. All nodes follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -127,9 +122,6 @@ pub type EgressGatewayPolicyManifest = Object<EgressGatewayPolicySpec>;
 /// The value of `clustermesh.io/egressgatewaypolicies/v1/<ns>/<name>`.
 pub type StoredEgressGatewayPolicy = Stored<EgressGatewayPolicySpec, EgressGatewayPolicyStatus>;
 
-/// An EgressIPPool manifest, and the value of `clustermesh.io/egressippools/v1/<name>`.
-pub type EgressIpPoolManifest = Object<EgressIpPoolSpec>;
-
 impl Object<EgressGatewayPolicySpec> {
     /// Its namespace; empty if it is for all.
     #[must_use]
@@ -142,19 +134,106 @@ impl Object<EgressGatewayPolicySpec> {
     }
 }
 
-impl Object<EgressIpPoolSpec> {
-    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
-    ///
-    /// # Errors
-    /// Not JSON of this shape.
-    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        json::decode(value)
+impl EgressGatewayPolicySpec {
+    /// The pods that it selects, for people.
+    #[must_use]
+    pub fn pods_text(&self) -> String {
+        if self.selectors.is_empty() {
+            return self.pod_selector.to_string();
+        }
+        let texts = self.selectors.iter().map(|pods| {
+            let mut text = pods.pod_selector.to_string();
+            if !pods.identities.is_empty() {
+                text += &format!(" with identity {}", joined(&pods.identities, " or "));
+            }
+            if let Some(namespaces) = &pods.namespace_selector {
+                text += &format!(" in namespaces {namespaces}");
+            }
+            if let Some(nodes) = &pods.node_selector {
+                text += &format!(" on nodes {nodes}");
+            }
+            text
+        });
+        joined(texts, "; ")
+    }
+}
+
+impl Definition for EgressGatewayPolicyManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/egressgatewaypolicies/v1/",
+        kinds: &[
+            ApiKind {
+                name: KIND_EGRESS_GATEWAY_POLICY,
+                plural: "egressgatewaypolicies",
+                short_names: &["egp"],
+                summary: "A policy for egress gateways",
+                kubernetes: InKubernetes::Crd,
+                ..ApiKind::BASE
+            },
+            ApiKind {
+                name: KIND_CLUSTER_EGRESS_POLICY,
+                plural: "clusteregressgatewaypolicies",
+                scope: Scope::Cluster,
+                summary: "A policy for egress gateways of the whole cluster, or a CiliumEgressGatewayPolicy",
+                ..ApiKind::BASE
+            },
+            ApiKind {
+                name: KIND_CILIUM_EGRESS_POLICY,
+                plural: "ciliumegressgatewaypolicies",
+                short_names: &["cegp"],
+                version: CILIUM_API_VERSION,
+                scope: Scope::Cluster,
+                kubernetes: InKubernetes::Crd,
+                translated_to: Some(KIND_CLUSTER_EGRESS_POLICY),
+                ..ApiKind::BASE
+            },
+        ],
+        receivers: Receivers::AllNodes,
+        listing: Some(Listing {
+            summary: "Policies of this cluster for egress gateways",
+            columns: &["NAMESPACE", "NAME", "PODS", "DESTINATIONS", "GATEWAYS"],
+        }),
+    };
+    type Stored = StoredEgressGatewayPolicy;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::from_iter(check::egress::check(self).err())
     }
 
-    /// The bytes to store.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        json::encode(self)
+    fn read(json: &[u8], kind: &ApiKind, object: String) -> Result<Self, ManifestError> {
+        if kind.name != KIND_CILIUM_EGRESS_POLICY {
+            return check::read_strictly(json, kind, object);
+        }
+        let policy: CiliumEgressGatewayPolicy = check::read_strictly(json, kind, object.clone())?;
+        let invalid = |(field, fault)| ManifestError::Invalid {
+            object,
+            field,
+            fault,
+        };
+        policy.translated().map_err(invalid)
+    }
+
+    fn cells(Stored { object, status }: &Self::Stored) -> Vec<String> {
+        let name = |gateway: &PlannedGateway| format!("{}/{}", gateway.cluster, gateway.node);
+        vec![
+            object.namespace().to_owned(),
+            object.metadata.name.clone(),
+            object.spec.pods_text(),
+            joined(&object.spec.destination_cidrs, ","),
+            joined(status.gateways.iter().map(name), ","),
+        ]
+    }
+
+    fn details(Stored { object, status }: &Self::Stored) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Details<'a> {
+            spec: &'a EgressGatewayPolicySpec,
+            gateways: &'a [PlannedGateway],
+        }
+        Details {
+            spec: &object.spec,
+            gateways: &status.gateways,
+        }
     }
 }
 

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Object, Stored};
+use super::{
+    ApiKind, Definition, Descriptor, Fault, KIND_EVACUATION, Object, Receivers, Scope, Stored,
+};
 
 /// Sends new connections to other clusters than the one that the manifest is named after. It has no settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,3 +22,23 @@ pub struct EvacuationStatus {
 pub type EvacuationManifest = Object<EvacuationSpec>;
 /// The value of `clustermesh.io/evacuations/v1/<cluster>`.
 pub type StoredEvacuation = Stored<EvacuationSpec, EvacuationStatus>;
+
+impl Definition for EvacuationManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/evacuations/v1/",
+        kinds: &[ApiKind {
+            name: KIND_EVACUATION,
+            plural: "evacuations",
+            scope: Scope::NamedCluster,
+            summary: "An order to evacuate a cluster",
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::AllNodes,
+        listing: None,
+    };
+    type Stored = StoredEvacuation;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::new()
+    }
+}

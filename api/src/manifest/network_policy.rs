@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
-use bytes::Bytes;
 use ipnetwork::{IpNetwork, Ipv4Network};
 use serde::{Deserialize, Serialize};
 
-use super::{AnnotationError, Metadata, Object};
-use crate::records::{
-    error::DecodeError,
-    json::{self, null_is_default},
+use super::descriptor::rules_cell;
+use super::{
+    AnnotationError, ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_NETWORK_POLICY,
+    Listing, Metadata, Object, Receivers, check,
 };
+use crate::records::json::null_is_default;
 
 /// `apiVersion` of a NetworkPolicy.
 pub const NETWORK_POLICY_API_VERSION: &str = "networking.k8s.io/v1";
@@ -26,6 +26,11 @@ impl Metadata {
     pub fn is_audited(&self) -> bool {
         let mode = self.annotations.get(POLICY_MODE_ANNOTATION);
         mode.is_some_and(|mode| mode == AUDIT)
+    }
+
+    /// `audit` or `enforce`.
+    pub(super) fn policy_mode(&self) -> &'static str {
+        if self.is_audited() { AUDIT } else { ENFORCE }
     }
 
     /// Refuses values that [`Self::is_audited`] would silently read as `enforce`.
@@ -378,18 +383,56 @@ impl NetworkPolicySpec {
 /// A NetworkPolicy manifest, and the value of `clustermesh.io/policies/v1/<ns>/<name>`.
 pub type NetworkPolicyManifest = Object<NetworkPolicySpec>;
 
-impl NetworkPolicyManifest {
-    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
-    ///
-    /// # Errors
-    /// Not JSON of this shape.
-    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        json::decode(value)
+impl Definition for NetworkPolicyManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/policies/v1/",
+        kinds: &[ApiKind {
+            name: KIND_NETWORK_POLICY,
+            plural: "networkpolicies",
+            short_names: &["netpol"],
+            version: NETWORK_POLICY_API_VERSION,
+            summary: "A network policy",
+            kubernetes: InKubernetes::BuiltIn,
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::AllNodes,
+        listing: Some(Listing {
+            summary: "Network policies of this cluster",
+            columns: &["NAMESPACE", "NAME", "PODS", "INGRESS", "EGRESS", "MODE"],
+        }),
+    };
+    type Stored = Self;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::from_iter(check::network_policy::check(self).err())
     }
 
-    /// The bytes to store.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        json::encode(self)
+    fn cells(Self { metadata, spec, .. }: &Self) -> Vec<String> {
+        let rules = |direction| rules_cell(spec.is_for(direction), spec.rules(direction).count());
+        vec![
+            metadata.namespace.clone(),
+            metadata.name.clone(),
+            spec.pod_selector.to_string(),
+            rules(PolicyType::Ingress),
+            rules(PolicyType::Egress),
+            metadata.policy_mode().to_owned(),
+        ]
+    }
+
+    fn details(Self { metadata, spec, .. }: &Self) -> impl Serialize {
+        #[derive(Serialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Details<'a> {
+            policy_types: Vec<PolicyType>,
+            spec: &'a NetworkPolicySpec,
+            mode: &'static str,
+        }
+        let mut policy_types = vec![PolicyType::Ingress, PolicyType::Egress];
+        policy_types.retain(|direction| spec.is_for(*direction));
+        Details {
+            policy_types,
+            spec,
+            mode: metadata.policy_mode(),
+        }
     }
 }

@@ -1,15 +1,16 @@
 //! Limits which records of this cluster another one may see.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
-use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::Object;
-use crate::{
-    keys::Kind,
-    records::{error::DecodeError, json},
+use super::check::{Checked, at, check_labels};
+use super::descriptor::{joined, label_texts};
+use super::{
+    ApiKind, Definition, Descriptor, Fault, KIND_PEER_VIEW, Listing, Object, Receivers, Scope,
 };
+use crate::{keys::Kind, names::check_dns_label};
 
 /// The part of this cluster's shared records that another cluster may see. The manifest is named after that cluster. A
 /// field that is left out limits nothing; an empty list lets nothing through.
@@ -47,20 +48,67 @@ where
 /// A PeerView manifest, and the value of `clustermesh.io/peerviews/v1/<cluster>`.
 pub type PeerViewManifest = Object<PeerViewSpec>;
 
-impl PeerViewManifest {
-    /// Reads the stored JSON; unknown fields, of newer writers, are ignored.
-    ///
-    /// # Errors
-    /// Not JSON of this shape.
-    pub fn decode(value: &[u8]) -> Result<Self, DecodeError> {
-        json::decode(value)
+impl Definition for PeerViewManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/peerviews/v1/",
+        kinds: &[ApiKind {
+            name: KIND_PEER_VIEW,
+            plural: "peerviews",
+            scope: Scope::NamedCluster,
+            summary: "Limits on what a peer may see",
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::Servers,
+        listing: Some(Listing {
+            summary: "Limits on what peers may see of this cluster",
+            columns: &["NAMESPACES", "KINDS", "LABELS"],
+        }),
+    };
+    type Stored = Self;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::from_iter(check(&self.spec).err())
     }
 
-    /// The bytes to store.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        json::encode(self)
+    fn cells(view: &Self) -> Vec<String> {
+        fn limited(names: Option<&BTreeSet<impl Display>>) -> String {
+            match names {
+                None => "all".to_owned(),
+                Some(names) if names.is_empty() => "none".to_owned(),
+                Some(names) => joined(names, ","),
+            }
+        }
+        vec![
+            limited(view.spec.namespaces.as_ref()),
+            limited(view.spec.kinds.as_ref()),
+            label_texts(&view.spec.selector).join(","),
+        ]
     }
+
+    fn details(view: &Self) -> impl Serialize {
+        /// Fields without a limit are absent.
+        #[derive(Serialize)]
+        struct Details<'a> {
+            #[serde(skip_serializing_if = "Option::is_none")]
+            namespaces: Option<&'a BTreeSet<String>>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            kinds: Option<&'a BTreeSet<Kind>>,
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            selector: Vec<String>,
+        }
+        Details {
+            namespaces: view.spec.namespaces.as_ref(),
+            kinds: view.spec.kinds.as_ref(),
+            selector: label_texts(&view.spec.selector),
+        }
+    }
+}
+
+fn check(spec: &PeerViewSpec) -> Checked {
+    for namespace in spec.namespaces.iter().flatten() {
+        check_dns_label(namespace).map_err(at("spec.namespaces"))?;
+    }
+    check_labels("spec.selector", &spec.selector)
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, net::IpAddr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterPreference, Object, ServiceAnnotations, ServiceCheck, ServiceEndpoints, SessionAffinity,
-    Stored, TrafficDistribution, TrafficPolicy,
+    ApiKind, ClusterPreference, Definition, Descriptor, Fault, InKubernetes, KIND_SERVICE, Object,
+    Receivers, ServiceAnnotations, ServiceCheck, ServiceEndpoints, SessionAffinity, Stored,
+    TrafficDistribution, TrafficPolicy, check,
 };
 
 /// A Service manifest.
@@ -172,5 +173,25 @@ impl Object<ServiceSpec> {
     #[must_use]
     pub fn service_annotations(&self) -> ServiceAnnotations {
         ServiceAnnotations::read(&self.metadata.annotations)
+    }
+}
+
+impl Definition for ServiceManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/services/v1/",
+        kinds: &[ApiKind {
+            name: KIND_SERVICE,
+            plural: "services",
+            summary: "A Service",
+            kubernetes: InKubernetes::BuiltIn,
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::AllNodes,
+        listing: None,
+    };
+    type Stored = StoredService;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        check::service::faults(self)
     }
 }

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::limits::MAX_MANIFEST_BYTES;
 
 const SERVICE: &str = r#"{
   "apiVersion": "clustermesh.io/v1", "kind": "Service",

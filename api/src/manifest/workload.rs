@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::check::{Checked, at};
-use super::{Fault, Object, Stored};
+use super::{
+    ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_WORKLOAD, Object, Receivers, Stored,
+};
 use crate::{
     names::check_dns_subdomain,
     records::identity::{CLUSTER_LABEL, Identity, NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL},
@@ -40,7 +42,27 @@ pub struct WorkloadStatus {
     pub identity: u32,
 }
 
-pub(super) fn check(workload: &Object<WorkloadSpec>) -> Checked {
+impl Definition for WorkloadManifest {
+    const DESCRIPTOR: Descriptor = Descriptor {
+        prefix: "clustermesh.io/workloads/v1/",
+        kinds: &[ApiKind {
+            name: KIND_WORKLOAD,
+            plural: "workloads",
+            summary: "A Workload",
+            kubernetes: InKubernetes::BuiltIn,
+            ..ApiKind::BASE
+        }],
+        receivers: Receivers::OwnNode,
+        listing: None,
+    };
+    type Stored = StoredWorkload;
+
+    fn faults(&self) -> Vec<(String, Fault)> {
+        Vec::from_iter(check(self).err())
+    }
+}
+
+fn check(workload: &Object<WorkloadSpec>) -> Checked {
     let metadata = &workload.metadata;
     if let Some(account) = &workload.spec.service_account {
         check_dns_subdomain(account).map_err(at("spec.serviceAccount"))?;

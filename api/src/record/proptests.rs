@@ -9,8 +9,8 @@ use crate::{
     address::{Cidr, Mask},
     keys::{Kind, tests::any_address},
     manifest::{
-        IpFamily, Metadata, NoAddress, Object, PeerViewSpec, Protocol, ServicePort, ServiceSpec,
-        ServiceStatus, Stored, WorkloadSpec, WorkloadStatus,
+        IpFamily, ManifestKind, Metadata, NoAddress, Object, PeerViewSpec, Protocol, ServicePort,
+        ServiceSpec, ServiceStatus, Stored, WorkloadSpec, WorkloadStatus,
     },
 };
 
@@ -303,12 +303,8 @@ where
 }
 
 fn any_stored() -> impl Strategy<Value = (Record, RecordKey)> {
-    let (namespace, name) = ("ns".to_owned(), "name".to_owned());
-    let workload_key = RecordKey::Workload {
-        namespace: namespace.clone(),
-        name: name.clone(),
-    };
-    let service_key = RecordKey::StoredService { namespace, name };
+    let workload_key = ManifestKind::Workload.key("ns", "name");
+    let service_key = ManifestKind::Service.key("ns", "name");
     let workload = (
         option::of(text()),
         option::of(text()),
@@ -325,10 +321,10 @@ fn any_stored() -> impl Strategy<Value = (Record, RecordKey)> {
                 };
                 any_object(spec, "Workload").prop_map(move |object| {
                     (
-                        Record::Workload(Stored {
+                        Record::Manifest(StoredManifest::Workload(Stored {
                             object,
                             status: WorkloadStatus { identity },
-                        }),
+                        })),
                         key.clone(),
                     )
                 })
@@ -366,7 +362,7 @@ fn any_stored() -> impl Strategy<Value = (Record, RecordKey)> {
                     cluster_ips: cluster_ips.clone(),
                 };
                 (
-                    Record::StoredService(Stored { object, status }),
+                    Record::Manifest(StoredManifest::Service(Stored { object, status })),
                     key.clone(),
                 )
             })
@@ -425,10 +421,8 @@ fn any_own() -> impl Strategy<Value = (Record, RecordKey)> {
         })
         .prop_flat_map(|spec| any_object(spec, "PeerView"))
         .prop_map(|view| {
-            let key = RecordKey::PeerView {
-                cluster: "c2".to_owned(),
-            };
-            (Record::PeerView(view), key)
+            let key = ManifestKind::PeerView.key("", "c2");
+            (Record::Manifest(StoredManifest::PeerView(view)), key)
         });
     prop_oneof![readiness, session, view]
 }

@@ -1,13 +1,11 @@
 //! Rows as a table for people.
 
-use clustermesh_api::manifest::PolicyType;
-
 use super::rows::Row;
-use super::{cilium, cluster_policy, egress};
 use crate::get::GetKind;
 use crate::output::Table;
 
 pub fn table(kind: GetKind, rows: &[Row]) -> Table {
+    let of_manifest;
     let mut table = Table::new(match kind {
         GetKind::Nodes => &["CLUSTER", "NAME", "ADDRESSES", "POD CIDRS", "VERSION"],
         GetKind::Endpoints => &[
@@ -30,21 +28,15 @@ pub fn table(kind: GetKind, rows: &[Row]) -> Table {
             "AFFINITY",
         ],
         GetKind::Identities => &["CLUSTER", "ID", "LABELS"],
-        GetKind::PeerViews => &["CLUSTER", "NAMESPACES", "KINDS", "LABELS"],
-        GetKind::NetworkPolicies => &[
-            "CLUSTER",
-            "NAMESPACE",
-            "NAME",
-            "PODS",
-            "INGRESS",
-            "EGRESS",
-            "MODE",
-        ],
-        GetKind::CiliumNetworkPolicies => cilium::HEADING,
-        GetKind::ClusterNetworkPolicies => cluster_policy::HEADING,
-        GetKind::CiliumCidrGroups => cluster_policy::GROUP_HEADING,
-        GetKind::EgressGatewayPolicies => egress::HEADING,
-        GetKind::EgressIpPools => egress::POOL_HEADING,
+        GetKind::Manifest(kind) => {
+            let listing = kind.descriptor().listing.as_ref();
+            of_manifest = [
+                &["CLUSTER"][..],
+                listing.map_or(&[][..], |listing| listing.columns),
+            ]
+            .concat();
+            of_manifest.as_slice()
+        }
     });
     for row in rows {
         table.row(cells(row));
@@ -102,38 +94,6 @@ fn cells(row: &Row) -> Vec<String> {
             row.id.to_string(),
             row.labels.join(" "),
         ],
-        Row::Policy(row) => {
-            let rules = |direction| match row.spec.is_for(direction) {
-                true => format!("{} rules", row.spec.rules(direction).count()),
-                false => "not limited".to_owned(),
-            };
-            vec![
-                row.cluster.clone(),
-                row.namespace.clone(),
-                row.name.clone(),
-                row.spec.pod_selector.to_string(),
-                rules(PolicyType::Ingress),
-                rules(PolicyType::Egress),
-                row.mode.to_owned(),
-            ]
-        }
-        Row::CiliumPolicy(row) => row.cells(),
-        Row::ClusterPolicy(row) => row.cells(),
-        Row::CidrGroup(row) => row.cells(),
-        Row::EgressPolicy(row) => row.cells(),
-        Row::EgressPool(row) => row.cells(),
-        Row::PeerView(row) => {
-            let limited = |names: &Option<Vec<String>>| match names {
-                None => "all".to_owned(),
-                Some(names) if names.is_empty() => "none".to_owned(),
-                Some(names) => names.join(","),
-            };
-            vec![
-                row.cluster.clone(),
-                limited(&row.namespaces),
-                limited(&row.kinds),
-                row.selector.join(","),
-            ]
-        }
+        Row::Manifest(row) => [vec![row.cluster.clone()], row.stored.cells()].concat(),
     }
 }

@@ -1,20 +1,15 @@
 //! Records as rows, in order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clustermesh_api::{
-    Kind, Record, RecordKey,
+    Record, RecordKey,
     etcd::mvcc::KeyValue,
-    manifest::{
-        NetworkPolicyManifest, NetworkPolicySpec, PeerViewManifest, PolicyType, StoredService,
-    },
+    manifest::{ManifestKind, Scope, StoredManifest, StoredService},
     records::{ClusterService, EndpointSlice, Identity, IpIdentityPair, Node, PortMap},
 };
 use serde::Serialize;
 
-use super::cilium::CiliumPolicyRow;
-use super::cluster_policy::{CidrGroupRow, ClusterPolicyRow};
-use super::egress::{EgressPolicyRow, EgressPoolRow};
 use crate::get::GetArgs;
 
 /// One line. The JSON field names are an interface.
@@ -25,13 +20,7 @@ pub enum Row {
     Endpoint(EndpointRow),
     Service(ServiceRow),
     Identity(IdentityRow),
-    PeerView(PeerViewRow),
-    Policy(PolicyRow),
-    CiliumPolicy(CiliumPolicyRow),
-    ClusterPolicy(ClusterPolicyRow),
-    CidrGroup(CidrGroupRow),
-    EgressPolicy(EgressPolicyRow),
-    EgressPool(EgressPoolRow),
+    Manifest(Box<ManifestRow>),
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -97,33 +86,17 @@ pub struct IdentityRow {
     pub labels: Vec<String>,
 }
 
-/// Fields without a limit are absent.
 #[derive(Debug, PartialEq, Serialize)]
-pub struct PeerViewRow {
+pub struct ManifestRow {
+    /// For an object that is named after a cluster: that one.
     pub cluster: String,
+    /// Absent if no object of this type has one; empty for one of the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub namespaces: Option<Vec<String>>,
+    namespace: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub kinds: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub selector: Vec<String>,
-}
-
-#[derive(Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PolicyRow {
-    pub cluster: String,
-    pub namespace: String,
-    pub name: String,
-    pub policy_types: Vec<PolicyType>,
-    pub spec: NetworkPolicySpec,
-    /// `enforce` or `audit`.
-    pub mode: &'static str,
-}
-
-/// Whether a policy drops anything, or is only on trial.
-pub const fn mode(is_audited: bool) -> &'static str {
-    if is_audited { "audit" } else { "enforce" }
+    name: Option<String>,
+    #[serde(flatten, serialize_with = "StoredManifest::details")]
+    pub stored: StoredManifest,
 }
 
 impl Row {
@@ -133,19 +106,12 @@ impl Row {
             Self::Endpoint(row) => (&row.cluster, Some(&row.namespace)),
             Self::Service(row) => (&row.cluster, Some(&row.namespace)),
             Self::Identity(row) => (&row.cluster, Some(&row.namespace)),
-            Self::PeerView(row) => (&row.cluster, None),
-            Self::Policy(row) => (&row.cluster, Some(&row.namespace)),
-            Self::CiliumPolicy(row) => (
+            Self::Manifest(row) => (
                 &row.cluster,
-                Some(&row.namespace).filter(|namespace| !namespace.is_empty()),
+                row.namespace
+                    .as_ref()
+                    .filter(|namespace| !namespace.is_empty()),
             ),
-            Self::EgressPolicy(row) => (
-                &row.cluster,
-                Some(&row.namespace).filter(|namespace| !namespace.is_empty()),
-            ),
-            Self::EgressPool(row) => (&row.cluster, None),
-            Self::ClusterPolicy(row) => (&row.cluster, None),
-            Self::CidrGroup(row) => (&row.cluster, None),
         };
         args.cluster.as_ref().is_none_or(|wanted| wanted == cluster)
             && args
@@ -154,19 +120,18 @@ impl Row {
                 .is_none_or(|wanted| namespace.is_none_or(|namespace| namespace == wanted))
     }
 
-    fn order(&self) -> (&str, &str, &str, u32) {
+    fn order(&self) -> (&str, (u32, i32), &str, &str) {
         match self {
-            Self::Node(row) => (&row.cluster, "", &row.name, 0),
-            Self::Endpoint(row) => (&row.cluster, &row.namespace, &row.name, 0),
-            Self::Service(row) => (&row.cluster, &row.namespace, &row.name, 0),
-            Self::Identity(row) => (&row.cluster, "", "", row.id),
-            Self::PeerView(row) => (&row.cluster, "", "", 0),
-            Self::Policy(row) => (&row.cluster, &row.namespace, &row.name, 0),
-            Self::CiliumPolicy(row) => (&row.cluster, &row.namespace, &row.name, 0),
-            Self::EgressPolicy(row) => (&row.cluster, &row.namespace, &row.name, 0),
-            Self::EgressPool(row) => (&row.cluster, "", &row.name, 0),
-            Self::ClusterPolicy(row) => (&row.cluster, row.tier(), "", row.priority()),
-            Self::CidrGroup(row) => (&row.cluster, "", &row.name, 0),
+            Self::Node(row) => (&row.cluster, (0, 0), "", &row.name),
+            Self::Endpoint(row) => (&row.cluster, (0, 0), &row.namespace, &row.name),
+            Self::Service(row) => (&row.cluster, (0, 0), &row.namespace, &row.name),
+            Self::Identity(row) => (&row.cluster, (row.id, 0), "", ""),
+            Self::Manifest(row) => (
+                &row.cluster,
+                row.stored.rank(),
+                row.namespace.as_deref().unwrap_or_default(),
+                row.name.as_deref().unwrap_or_default(),
+            ),
         }
     }
 }
@@ -188,23 +153,6 @@ pub fn read(kvs: &[KeyValue], own: &str) -> (Vec<Row>, Vec<String>) {
         let cluster = key.cluster().unwrap_or(own).to_owned();
         match (key, record) {
             (_, Record::Node(node)) => rows.push(Row::Node(node_row(cluster, &node))),
-            (_, Record::PeerView(view)) => rows.push(Row::PeerView(peer_view_row(view))),
-            (_, Record::Policy(policy)) => rows.push(Row::Policy(policy_row(cluster, policy))),
-            (_, Record::CiliumPolicy(policy)) => {
-                rows.push(Row::CiliumPolicy(CiliumPolicyRow::new(cluster, policy)))
-            }
-            (_, Record::ClusterPolicy(policy)) => {
-                rows.push(Row::ClusterPolicy(ClusterPolicyRow::new(cluster, policy)))
-            }
-            (_, Record::CidrGroup(group)) => {
-                rows.push(Row::CidrGroup(CidrGroupRow::new(cluster, group)))
-            }
-            (_, Record::EgressPool(pool)) => {
-                rows.push(Row::EgressPool(EgressPoolRow::new(cluster, pool)))
-            }
-            (_, Record::EgressPolicy(policy)) => {
-                rows.push(Row::EgressPolicy(EgressPolicyRow::new(cluster, policy)))
-            }
             (_, Record::Ip(pair)) => rows.push(Row::Endpoint(endpoint_row(cluster, &pair))),
             (RecordKey::Identity { id, .. }, Record::Identity(identity)) => {
                 rows.push(Row::Identity(identity_row(cluster, id, &identity)));
@@ -220,11 +168,26 @@ pub fn read(kvs: &[KeyValue], own: &str) -> (Vec<Row>, Vec<String>) {
                     &service,
                 );
             }
-            (RecordKey::StoredService { namespace, name }, Record::StoredService(service)) => {
+            (
+                RecordKey::Manifest {
+                    namespace, name, ..
+                },
+                Record::Manifest(StoredManifest::Service(service)),
+            ) => {
                 stored(
                     services.entry((cluster, namespace, name)).or_default(),
                     &service,
                 );
+            }
+            (
+                RecordKey::Manifest {
+                    kind,
+                    namespace,
+                    name,
+                },
+                Record::Manifest(stored),
+            ) => {
+                rows.push(manifest_row(cluster, kind, (namespace, name), stored));
             }
             (
                 RecordKey::EndpointSlice { namespace, .. }
@@ -306,19 +269,23 @@ fn identity_row(cluster: String, id: u32, identity: &Identity) -> IdentityRow {
     }
 }
 
-fn peer_view_row(view: PeerViewManifest) -> PeerViewRow {
-    let spec = view.spec;
-    let kinds = |kinds: BTreeSet<Kind>| kinds.iter().map(ToString::to_string).collect();
-    PeerViewRow {
-        cluster: view.metadata.name,
-        namespaces: spec.namespaces.map(|names| names.into_iter().collect()),
-        kinds: spec.kinds.map(kinds),
-        selector: spec
-            .selector
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect(),
-    }
+fn manifest_row(
+    own: String,
+    kind: ManifestKind,
+    (namespace, name): (String, String),
+    stored: StoredManifest,
+) -> Row {
+    let has = |scope| kind.descriptor().has_scope(scope);
+    let (cluster, name) = match has(Scope::NamedCluster) {
+        true => (name, None),
+        false => (own, Some(name)),
+    };
+    Row::Manifest(Box::new(ManifestRow {
+        cluster,
+        namespace: has(Scope::Namespace).then_some(namespace),
+        name,
+        stored,
+    }))
 }
 
 /// Ready and all endpoints of a service, for each family.
@@ -337,19 +304,6 @@ impl Backends {
         let ready = self.0.values().map(|(ready, _)| *ready).max();
         let total = self.0.values().map(|(_, total)| *total).max();
         (ready.unwrap_or(0), total.unwrap_or(0))
-    }
-}
-
-fn policy_row(cluster: String, policy: NetworkPolicyManifest) -> PolicyRow {
-    let mut policy_types = vec![PolicyType::Ingress, PolicyType::Egress];
-    policy_types.retain(|direction| policy.spec.is_for(*direction));
-    PolicyRow {
-        cluster,
-        mode: mode(policy.metadata.is_audited()),
-        namespace: policy.metadata.namespace,
-        name: policy.metadata.name,
-        policy_types,
-        spec: policy.spec,
     }
 }
 

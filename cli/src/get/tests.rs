@@ -134,3 +134,72 @@ fn rows_are_filtered_by_cluster_and_namespace() {
     assert_eq!(kept(Some("c2"), None), 0);
     assert_eq!(kept(None, Some("other")), 2, "nodes have no namespace");
 }
+
+/// The tables and JSON are those of the released command.
+#[test]
+fn manifests_are_listed_as_their_kinds_describe() {
+    let stored = |path: &str, kind: &str, rest: &str| {
+        let (of_type, api_kind) = ManifestKind::find(kind).unwrap();
+        let (namespace, name) = path.split_once('/').unwrap_or(("default", path));
+        let json = format!(
+            r#"{{"apiVersion":"{}","kind":"{kind}","metadata":{{"name":"{name}","namespace":"{namespace}","labels":{{"a":"b"}}}},{rest}}}"#,
+            api_kind.version
+        );
+        kv(&format!("{}{path}", of_type.prefix()), &json)
+    };
+    let tier = |name: &str, tier: &str, priority: u32| {
+        let spec = format!(
+            r#""spec":{{"tier":"{tier}","priority":{priority},"subject":{{"namespaces":{{}}}}}}"#
+        );
+        stored(name, "ClusterNetworkPolicy", &spec)
+    };
+    let egress = r#""spec":{"destinationCIDRs":["203.0.113.0/24"],"gateways":[{"node":"gw1"}]},"status":{"gateways":[{"cluster":"c1","node":"gw1"}]}"#;
+    let kvs = [
+        stored(
+            "west",
+            "PeerView",
+            r#""spec":{"kinds":["ip"],"namespaces":[]}"#,
+        ),
+        stored("shop/db", "NetworkPolicy", r#""spec":{"podSelector":{}}"#),
+        stored(
+            "all",
+            "CiliumClusterwideNetworkPolicy",
+            r#""spec":{"nodeSelector":{},"ingress":[{}]}"#,
+        ),
+        tier("a", "Baseline", 1),
+        tier("b", "Admin", 10),
+        tier("c", "Admin", 9),
+        stored(
+            "bad",
+            "CiliumCIDRGroup",
+            r#""spec":{"externalCIDRs":["192.0.2.0/24","::/0"]}"#,
+        ),
+        stored("shop/bank", "EgressGatewayPolicy", egress),
+        stored(
+            "bank",
+            "EgressIPPool",
+            r#""spec":{"cidrs":["198.51.100.0/28"]}"#,
+        ),
+    ];
+    let mut found = String::new();
+    for word in [
+        "peerview",
+        "netpol",
+        "ccnp",
+        "clusternetworkpolicies",
+        "ccg",
+        "cegp",
+        "egressippools",
+    ] {
+        let kind = GetKind::from_str(word, false).unwrap();
+        let prefix = prefixes(kind, "c1").remove(0);
+        let first = kvs.iter().find(|kv| kv.key.starts_with(prefix.as_bytes()));
+        let (rows, _) = read(&[first.unwrap().clone()], "c1");
+        found += &format!(
+            "{}{}\n",
+            text(kind, &kvs),
+            serde_json::to_string(&rows[0]).unwrap()
+        );
+    }
+    assert_eq!(found, include_str!("manifests.txt"));
+}

@@ -2,10 +2,9 @@
 //! every fault with its place and with what to write.
 
 use clustermesh_api::manifest::{
-    API_VERSION, CIDR_GROUP_ALPHA_VERSION, CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION,
-    CLUSTER_POLICY_BETA_VERSION, KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_EGRESS_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY,
-    KIND_NETWORK_POLICY, KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD, NETWORK_POLICY_API_VERSION,
+    API_VERSION, CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION, KIND_CILIUM_POLICY,
+    KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY, KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD,
+    ManifestKind, NETWORK_POLICY_API_VERSION,
 };
 use serde_json::{Map, Value};
 
@@ -74,24 +73,10 @@ pub(super) fn tidy(object: &mut Value, source: &str) -> Result<Vec<String>, Stri
         value.unwrap_or_default().to_owned()
     };
     let (version, kind) = (text(fields, "apiVersion"), text(fields, "kind"));
-    let is_policy = match version.as_str() {
-        NETWORK_POLICY_API_VERSION => kind == KIND_NETWORK_POLICY,
-        CLUSTER_POLICY_API_VERSION | CLUSTER_POLICY_BETA_VERSION => {
-            kind == KIND_CLUSTER_NETWORK_POLICY
-        }
-        CILIUM_API_VERSION => matches!(
-            kind.as_str(),
-            KIND_CILIUM_POLICY
-                | KIND_CILIUM_CLUSTERWIDE_POLICY
-                | KIND_CILIUM_EGRESS_POLICY
-                | KIND_CIDR_GROUP
-        ),
-        CIDR_GROUP_ALPHA_VERSION => kind == KIND_CIDR_GROUP,
-        _ => false,
-    };
+    let is_known = ManifestKind::find(&kind).is_some_and(|(_, kind)| kind.has_version(&version));
     if version == "v1" && kind == KIND_SERVICE {
         fields.insert("apiVersion".to_owned(), API_VERSION.into());
-    } else if !version.is_empty() && version != API_VERSION && !is_policy {
+    } else if !version.is_empty() && version != API_VERSION && !is_known {
         return Err(format!(
             "kind {kind} of {version} is not known here: write a {KIND_SERVICE}, {KIND_WORKLOAD} (one for each pod or machine) or \
              {KIND_PEER_VIEW} with apiVersion {API_VERSION}, a {KIND_NETWORK_POLICY} of {NETWORK_POLICY_API_VERSION}, \

@@ -380,7 +380,12 @@ mod tests {
                 expected::<ClusterConnection>(),
                 expected::<ServiceExport>(),
                 expected::<ServiceImport>(),
-                expected::<crate::policy_kinds::EgressGatewayPolicy>()
+                [
+                    "egressgatewaypolicies.clustermesh.io",
+                    "EgressGatewayPolicy",
+                    "v1"
+                ]
+                .map(str::to_owned)
             ]
         );
     }

@@ -14,7 +14,7 @@ use clustermesh_process::{
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::{Api, Client};
+use kube::Client;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -23,16 +23,13 @@ use tracing::warn;
 use crate::certificates::{POD_RENEWED_AFTER, Pair, issue_for_pod};
 use crate::cluster;
 use crate::connections;
+use crate::custom;
 use crate::events;
 use crate::lease::Leadership;
-use crate::objects::Watched;
-use crate::policy_kinds::{
-    CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
-    CiliumNetworkPolicy, ClusterNetworkPolicy, EgressGatewayPolicy,
-};
+use crate::objects::{Objects, Seen, Watched};
 use crate::setup::replace;
 use crate::translate::Served;
-use crate::watch::{Followed, follow_kind};
+use crate::watch::{Followed, Object, follow_kind};
 use crate::writer::{Change, Metrics, Store, Writer};
 
 /// Changes that wait; past it the watches wait.
@@ -170,12 +167,17 @@ async fn lead(
     watch::<Service>(&mut tasks, client, &changes);
     watch::<EndpointSlice>(&mut tasks, client, &changes);
     watch::<NetworkPolicy>(&mut tasks, client, &changes);
-    watch::<CiliumNetworkPolicy>(&mut tasks, client, &changes);
-    watch::<CiliumClusterwideNetworkPolicy>(&mut tasks, client, &changes);
-    watch::<CiliumEgressGatewayPolicy>(&mut tasks, client, &changes);
-    watch::<EgressGatewayPolicy>(&mut tasks, client, &changes);
-    watch::<ClusterNetworkPolicy>(&mut tasks, client, &changes);
-    watch::<CiliumCidrGroup>(&mut tasks, client, &changes);
+    for kind in custom::kinds() {
+        let see = move |objects: &mut Objects, seen| objects.see_custom(kind, seen);
+        watch_kind(
+            &mut tasks,
+            client,
+            &changes,
+            custom::resource(kind),
+            true,
+            see,
+        );
+    }
     let served = if args.replace_kube_proxy {
         Served::Every
     } else {
@@ -228,13 +230,26 @@ fn watch<K: Watched + Followed>(
     client: &Client,
     changes: &mpsc::Sender<Change>,
 ) {
+    watch_kind::<K>(tasks, client, changes, (), false, Objects::see);
+}
+
+fn watch_kind<K: Object>(
+    tasks: &mut TaskGroup,
+    client: &Client,
+    changes: &mpsc::Sender<Change>,
+    resource: K::DynamicType,
+    may_lack: bool,
+    see: impl Fn(&mut Objects, Seen<K>) + Copy + Send + 'static,
+) {
     let (seen, mut seen_queue) = mpsc::channel(QUEUE);
-    let api = Api::<K>::all(client.clone());
-    tasks.spawn("watch", follow_kind(api, None, K::MAY_LACK, seen));
+    tasks.spawn(
+        "watch",
+        follow_kind(client.clone(), resource, None, may_lack, seen),
+    );
     let changes = changes.clone();
     tasks.spawn("watch-queue", async move {
         while let Some(seen) = seen_queue.recv().await {
-            let change: Change = Box::new(move |objects| objects.see(seen));
+            let change: Change = Box::new(move |objects| see(objects, seen));
             if changes.send(change).await.is_err() {
                 return;
             }

@@ -4,7 +4,7 @@
 //! It writes what differs by the same call as `clustermesh apply` ([`writer`]). Of several controllers, one works
 //! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
-//! that declare it. [`chart`] prints what the Helm chart would. [`policy_kinds`] has the kinds that only some API servers know.
+//! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
 //! [`events`] tells people what the mesh does not do.
 
 pub mod certificates;
@@ -13,13 +13,13 @@ pub mod cluster;
 pub mod connect;
 pub mod connections;
 pub mod controller;
+pub mod custom;
 pub mod events;
 pub mod labels;
 pub mod lease;
 pub mod multicluster;
 pub mod objects;
 pub mod peers;
-pub mod policy_kinds;
 pub mod setup;
 pub mod translate;
 pub mod watch;

@@ -1,5 +1,6 @@
 //! Turns the objects of Kubernetes into the manifests that the store should hold, and finds what differs. Pure.
 
+mod custom;
 mod exports;
 mod kinds;
 mod lacks;
@@ -9,21 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use clustermesh_api::manifest::{
-    KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY,
-    KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, WorkloadManifest,
+    KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD,
+    WorkloadManifest,
 };
 use clustermesh_api::v1::ObjectRef;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::DynamicObject;
 
 use crate::labels::Labels;
-use crate::policy_kinds::{
-    CiliumCidrGroup, CiliumClusterwideNetworkPolicy, CiliumEgressGatewayPolicy,
-    CiliumNetworkPolicy, ClusterNetworkPolicy, EgressGatewayPolicy, PolicyObject,
-};
 use crate::translate::endpoints::endpoints;
 use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
@@ -35,7 +32,7 @@ type Name = (String, String);
 /// An object of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// `NetworkPolicy`, one of Cilium's kinds of it, `ClusterNetworkPolicy`, `Node`, `Service` or `Workload`.
+    /// `Node`, or the kind of a manifest.
     pub kind: &'static str,
     /// Namespace.
     pub namespace: String,
@@ -50,6 +47,10 @@ impl Key {
             namespace: name.0.clone(),
             name: name.1.clone(),
         }
+    }
+
+    fn name(&self) -> Name {
+        (self.namespace.clone(), self.name.clone())
     }
 
     /// As Delete wants it.
@@ -67,8 +68,6 @@ impl Key {
 pub trait Watched: Sized {
     /// Its name in logs and metrics.
     const KIND: &'static str;
-    /// Kubernetes knows the kind only if somebody has installed its definition.
-    const MAY_LACK: bool = false;
 
     /// The object is there as given.
     fn apply(self, objects: &mut Objects);
@@ -117,8 +116,8 @@ pub struct Objects {
     egress_grants: BTreeMap<String, EgressGrant>,
     services: BTreeMap<Name, Service>,
     policies: BTreeMap<Name, NetworkPolicy>,
-    /// Of Cilium's kinds, those in tiers, and ours for egress.
-    custom: BTreeMap<Key, PolicyObject>,
+    /// Custom resources, by the kinds that they have in Kubernetes.
+    custom: BTreeMap<Key, DynamicObject>,
     slices: BTreeMap<Name, Slice>,
     /// Names of a service's slices.
     slices_of: BTreeMap<Name, BTreeSet<String>>,
@@ -136,20 +135,14 @@ pub struct Objects {
     ignoring: BTreeMap<Key, String>,
 }
 
-/// Kinds that must have been listed.
-const KINDS: [&str; 12] = [
+/// Built-in kinds that must have been listed.
+const KINDS: [&str; 6] = [
     Node::KIND,
     Pod::KIND,
     Namespace::KIND,
     Service::KIND,
     EndpointSlice::KIND,
     NetworkPolicy::KIND,
-    CiliumNetworkPolicy::KIND,
-    CiliumClusterwideNetworkPolicy::KIND,
-    CiliumEgressGatewayPolicy::KIND,
-    EgressGatewayPolicy::KIND,
-    ClusterNetworkPolicy::KIND,
-    CiliumCidrGroup::KIND,
 ];
 
 impl Objects {
@@ -195,7 +188,7 @@ impl Objects {
         self.changed.extend(keys(KIND_SERVICE, &self.services));
         self.changed
             .extend(keys(KIND_NETWORK_POLICY, &self.policies));
-        self.changed.extend(self.custom.keys().cloned());
+        self.touch_all_custom();
         self.stored = Some(stored);
     }
 
@@ -213,8 +206,10 @@ impl Objects {
     /// True once every kind was listed as a whole, or is not shown.
     #[must_use]
     pub fn is_complete(&self) -> bool {
+        let custom = crate::custom::kinds().map(|kind| kind.plural);
         KINDS
-            .iter()
+            .into_iter()
+            .chain(custom)
             .all(|kind| self.listed.contains(kind) || self.hidden.contains(kind))
     }
 
@@ -280,29 +275,13 @@ impl Objects {
     /// Whether the namespace of a pod or an egress policy is not known yet. The watches run apart, so the object may be known first.
     /// Until then the store keeps what it has of it. The object is looked at again with its namespace.
     fn lacks_namespace(&self, key: &Key) -> bool {
-        let name = (key.namespace.clone(), key.name.clone());
+        let name = key.name();
         let needs_it = match key.kind {
             KIND_WORKLOAD => self.pods.contains_key(&name),
             KIND_EGRESS_GATEWAY_POLICY => self.custom.contains_key(key),
             _ => false,
         };
         needs_it && !self.namespaces.contains_key(&key.namespace)
-    }
-
-    /// Whether the API server has not shown yet which objects of this kind there are. The store keeps those that it has
-    /// until the first comparison of everything after that.
-    fn lacks_kind(&self, key: &Key) -> bool {
-        let watched = match key.kind {
-            KIND_CILIUM_POLICY => CiliumNetworkPolicy::KIND,
-            KIND_CILIUM_CLUSTERWIDE_POLICY => CiliumClusterwideNetworkPolicy::KIND,
-            KIND_CLUSTER_EGRESS_POLICY => CiliumEgressGatewayPolicy::KIND,
-            KIND_EGRESS_GATEWAY_POLICY => EgressGatewayPolicy::KIND,
-            KIND_CLUSTER_NETWORK_POLICY => ClusterNetworkPolicy::KIND,
-            KIND_CIDR_GROUP => CiliumCidrGroup::KIND,
-            // Nothing is compared without the others.
-            _ => return false,
-        };
-        !self.listed.contains(&watched)
     }
 
     /// Objects that the mesh cannot have although somebody wants it to, and why.
@@ -312,7 +291,7 @@ impl Objects {
     }
 
     fn wanted(&self, key: &Key) -> Option<Result<Bytes, LeftOut>> {
-        let name = (key.namespace.clone(), key.name.clone());
+        let name = key.name();
         if key.kind == KIND_SERVICE
             && let Some(manifest) = self.by_export(&name)
         {
@@ -325,16 +304,15 @@ impl Objects {
                 translate::in_namespace(self.pods.get(&name)?.clone(), labels)
             }
             KIND_SERVICE => translate::service(self.services.get(&name)?, &self.backends(&name)),
-            KIND_CILIUM_POLICY
-            | KIND_CILIUM_CLUSTERWIDE_POLICY
-            | KIND_CLUSTER_EGRESS_POLICY
-            | KIND_CIDR_GROUP => translate::cilium_policy(key.kind, self.custom.get(key)?),
+            KIND_NETWORK_POLICY => translate::policy(self.policies.get(&name)?),
             KIND_EGRESS_GATEWAY_POLICY => {
                 let grant = self.egress_grants.get(&key.namespace)?;
                 grant.policy(self.custom.get(key)?)
             }
-            KIND_CLUSTER_NETWORK_POLICY => translate::cluster_policy(self.custom.get(key)?),
-            _ => translate::policy(self.policies.get(&name)?),
+            _ => {
+                let (kind, object) = self.source(key)?;
+                translate::custom(kind, object)
+            }
         };
         Some(manifest.map(|manifest| manifest.to_json()))
     }

@@ -2,6 +2,7 @@
 
 mod alone;
 mod cluster_policy;
+mod custom;
 mod egress;
 pub mod endpoints;
 pub mod multicluster;
@@ -25,10 +26,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::labels::{self, Labels};
 
-pub use cluster_policy::{closed_cluster_policy, cluster_policy};
+pub use custom::{closed_custom, custom};
 pub use egress::EgressGrant;
 use endpoints::Given;
-pub use policy::{cilium_policy, closed_cilium_policy, closed_policy, policy};
+pub use policy::{closed_policy, policy};
 
 /// `metadata.owner` of all that comes from Kubernetes.
 pub const OWNER: &str = "kubernetes";

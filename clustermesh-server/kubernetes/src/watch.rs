@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, pin_mut};
 use kube::api::{ListParams, WatchEvent, WatchParams};
-use kube::{Api, Error, Resource};
+use kube::{Api, Client, Error, Resource};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -74,16 +74,15 @@ impl Backoff {
     }
 }
 
-/// Objects that can be followed.
-pub trait Followed:
-    Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static
-{
-}
+/// Objects that can be watched.
+pub trait Object: Resource + Clone + DeserializeOwned + Debug + Send + 'static {}
 
-impl<K> Followed for K where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static
-{
-}
+impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> Object for K {}
+
+/// Those whose kind is known from their type.
+pub trait Followed: Object<DynamicType = ()> {}
+
+impl<K: Object<DynamicType = ()>> Followed for K {}
 
 /// Why a listing or a watch ended.
 #[derive(Debug, thiserror::Error)]
@@ -116,19 +115,20 @@ impl Failure {
 
 /// Follows the kind of `api` in all namespaces, until nobody listens any more. `fields` may limit it by a field selector.
 pub async fn follow<K: Followed>(api: Api<K>, fields: Option<String>, seen: mpsc::Sender<Seen<K>>) {
-    follow_kind(api, fields, false, seen).await;
+    follow_kind(api.into_client(), (), fields, false, seen).await;
 }
 
 /// As [`follow`]. If the API server does not show the kind, and it `may_lack`, nobody waits for its objects. There are none once
 /// it has lacked the kind for some time.
-pub async fn follow_kind<K: Followed>(
-    api: Api<K>,
+pub async fn follow_kind<K: Object>(
+    client: Client,
+    resource: K::DynamicType,
     fields: Option<String>,
     may_lack: bool,
     seen: mpsc::Sender<Seen<K>>,
 ) {
-    let kind = K::plural(&());
-    let api: Api<Readable<K>> = Api::all(api.into_client());
+    let kind = K::plural(&resource);
+    let api: Api<Readable<K>> = Api::all_with(client, &resource);
     let mut backoff = Backoff::default();
     let mut looks_without = 0;
     while !seen.is_closed() {
@@ -167,7 +167,7 @@ pub async fn follow_kind<K: Followed>(
             }
         };
         let begun = Instant::now();
-        changes(&api, fields.as_deref(), version, &seen).await;
+        changes(&api, &kind, fields.as_deref(), version, &seen).await;
         // If the API server soon forgets the changes again, the next complete listing waits for a longer pause.
         if begun.elapsed() > PAUSE_MAX {
             backoff = Backoff::default();
@@ -177,7 +177,7 @@ pub async fn follow_kind<K: Followed>(
 }
 
 /// All objects, and the version they are of.
-async fn list<K: Followed>(
+async fn list<K: Object>(
     api: &Api<Readable<K>>,
     fields: Option<&str>,
 ) -> Result<(Vec<K>, String), Failure> {
@@ -196,13 +196,13 @@ async fn list<K: Followed>(
 }
 
 /// Passes changes on until the API server no longer knows those after `version`, or nobody listens.
-async fn changes<K: Followed>(
+async fn changes<K: Object>(
     api: &Api<Readable<K>>,
+    kind: &str,
     fields: Option<&str>,
     mut version: String,
     seen: &mpsc::Sender<Seen<K>>,
 ) {
-    let kind = K::plural(&());
     let mut backoff = Backoff::default();
     while !seen.is_closed() {
         let begun = Instant::now();
@@ -235,7 +235,7 @@ async fn changes<K: Followed>(
 }
 
 /// One watch, until the API server ends it in order.
-async fn one_watch<K: Followed>(
+async fn one_watch<K: Object>(
     api: &Api<Readable<K>>,
     fields: Option<&str>,
     version: &mut String,
@@ -289,8 +289,8 @@ mod tests {
 
     use http::{Request, Response};
     use k8s_openapi::api::core::v1::Pod;
+    use kube::ResourceExt;
     use kube::client::Body;
-    use kube::{Client, ResourceExt};
     use serde_json::{Value, json};
 
     use super::*;
@@ -422,8 +422,7 @@ mod tests {
         }
         script.push_back(("limit=500", 200, page(&[pod("a", 1)], "")));
         let (seen, mut queue) = mpsc::channel(8);
-        let api = Api::<Pod>::all(client(script));
-        tokio::spawn(follow_kind(api, None, true, seen));
+        tokio::spawn(follow_kind::<Pod>(client(script), (), None, true, seen));
         for _ in 0..KIND_LOOKS {
             assert!(matches!(queue.recv().await, Some(Seen::Hidden)));
         }

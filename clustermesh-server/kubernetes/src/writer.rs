@@ -4,16 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_api::keys::{
-    CIDR_GROUPS_PREFIX, CILIUM_POLICIES_PREFIX, CLUSTER_POLICIES_PREFIX, EGRESS_POLICIES_PREFIX,
-    Kind, POLICIES_PREFIX, STORED_SERVICES_PREFIX, WORKLOADS_PREFIX,
-};
-use clustermesh_api::manifest::{
-    CidrGroupManifest, CiliumPolicyManifest, ClusterNetworkPolicyManifest, KIND_CIDR_GROUP,
-    KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY, KIND_CLUSTER_NETWORK_POLICY,
-    KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, Manifest, NetworkPolicyManifest,
-    StoredEgressGatewayPolicy, StoredService, StoredWorkload,
-};
+use clustermesh_api::keys::Kind;
+use clustermesh_api::manifest::{ApiKind, InKubernetes, KIND_NODE, Manifest, ManifestKind};
 use clustermesh_api::records::Node;
 use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
 use clustermesh_process::{Backoff, LastFault, ReadyToken};
@@ -352,20 +344,15 @@ impl Writer {
     /// Reads our objects from the store.
     async fn stored(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {
         let mut stored = self.stored_nodes().await?;
-        for (prefix, kind) in [
-            (WORKLOADS_PREFIX, KIND_WORKLOAD),
-            (STORED_SERVICES_PREFIX, KIND_SERVICE),
-            (POLICIES_PREFIX, KIND_NETWORK_POLICY),
-            // Both of Cilium's kinds.
-            (CILIUM_POLICIES_PREFIX, KIND_CILIUM_POLICY),
-            (EGRESS_POLICIES_PREFIX, KIND_CLUSTER_EGRESS_POLICY),
-            (CLUSTER_POLICIES_PREFIX, KIND_CLUSTER_NETWORK_POLICY),
-            (CIDR_GROUPS_PREFIX, KIND_CIDR_GROUP),
-        ] {
-            let mut pages = self.store.client.list_prefix(prefix);
+        let is_watched = |kind: &ApiKind| !matches!(kind.kubernetes, InKubernetes::Absent);
+        for kind in ManifestKind::ALL {
+            if !kind.descriptor().kinds.iter().any(is_watched) {
+                continue;
+            }
+            let mut pages = self.store.client.list_prefix(kind.prefix());
             while let Some(kvs) = pages.next_page().await? {
-                let manifests = kvs.iter().filter_map(|kv| manifest(kind, &kv.value));
-                stored.extend(manifests.filter_map(|manifest| owned(manifest.kind(), &manifest)));
+                let found = kvs.iter().filter_map(|kv| kind.decode(&kv.value).ok());
+                stored.extend(found.filter_map(|found| owned(&found.into_manifest())));
             }
         }
         Ok(stored)
@@ -392,28 +379,12 @@ fn node_of_kubernetes(value: &[u8]) -> Option<Key> {
     })
 }
 
-fn manifest(kind: &str, value: &[u8]) -> Option<Manifest> {
-    Some(match kind {
-        KIND_WORKLOAD => Manifest::Workload(StoredWorkload::decode(value).ok()?.object),
-        KIND_SERVICE => Manifest::Service(StoredService::decode(value).ok()?.object),
-        KIND_CLUSTER_EGRESS_POLICY => {
-            Manifest::EgressGatewayPolicy(StoredEgressGatewayPolicy::decode(value).ok()?.object)
-        }
-        KIND_CILIUM_POLICY => Manifest::CiliumPolicy(CiliumPolicyManifest::decode(value).ok()?),
-        KIND_CIDR_GROUP => Manifest::CidrGroup(CidrGroupManifest::decode(value).ok()?),
-        KIND_CLUSTER_NETWORK_POLICY => {
-            Manifest::ClusterNetworkPolicy(ClusterNetworkPolicyManifest::decode(value).ok()?)
-        }
-        _ => Manifest::NetworkPolicy(NetworkPolicyManifest::decode(value).ok()?),
-    })
-}
-
 /// Objects of people and of other controllers are not touched.
-fn owned(kind: &'static str, manifest: &Manifest) -> Option<(Key, Bytes)> {
+fn owned(manifest: &Manifest) -> Option<(Key, Bytes)> {
     let metadata = manifest.metadata();
     (metadata.owner.as_deref() == Some(OWNER)).then(|| {
         let key = Key {
-            kind,
+            kind: manifest.kind(),
             namespace: manifest.namespace().to_owned(),
             name: metadata.name.clone(),
         };
@@ -449,15 +420,15 @@ mod tests {
 
     #[test]
     fn only_objects_from_kubernetes_are_ours() {
-        assert!(owned(KIND_WORKLOAD, &manifest(r#","owner":"kubernetes""#)).is_some());
-        assert!(owned(KIND_WORKLOAD, &manifest(r#","owner":"other""#)).is_none());
-        assert!(owned(KIND_WORKLOAD, &manifest("")).is_none());
+        assert!(owned(&manifest(r#","owner":"kubernetes""#)).is_some());
+        assert!(owned(&manifest(r#","owner":"other""#)).is_none());
+        assert!(owned(&manifest("")).is_none());
     }
 
     #[test]
     fn what_the_server_refuses_is_noted_until_it_takes_it() {
         let key = Key {
-            kind: KIND_CLUSTER_NETWORK_POLICY,
+            kind: "ClusterNetworkPolicy",
             namespace: String::new(),
             name: "guard".to_owned(),
         };
@@ -473,9 +444,7 @@ mod tests {
 
     #[test]
     fn calls_have_a_bounded_size_and_lose_nothing() {
-        let key = owned(KIND_WORKLOAD, &manifest(r#","owner":"kubernetes""#))
-            .unwrap()
-            .0;
+        let key = owned(&manifest(r#","owner":"kubernetes""#)).unwrap().0;
         let list =
             |count: usize, bytes: usize| vec![(key.clone(), Bytes::from(vec![0; bytes])); count];
         assert!(batches(&[]).is_empty());

@@ -10,7 +10,8 @@ use clustermesh_api::keys::{
     STORED_SERVICES_PREFIX, Tree,
 };
 use clustermesh_api::manifest::{
-    EvacuationManifest, EvacuationStatus, KIND_EVACUATION, StoredEvacuation, StoredService,
+    EvacuationManifest, EvacuationStatus, KIND_EVACUATION, ManifestKind, StoredEvacuation,
+    StoredService,
 };
 use clustermesh_api::records::{ClusterConfig, ClusterService, EndpointSlice};
 use clustermesh_api::v1::ObjectOutcome;
@@ -248,9 +249,14 @@ fn config_key(cluster: &str) -> bytes::Bytes {
 
 fn cluster_of(key: &[u8]) -> Option<String> {
     match RecordKey::parse(key) {
-        Ok(RecordKey::ClusterConfig { cluster } | RecordKey::Evacuation { cluster }) => {
-            Some(cluster)
-        }
+        Ok(
+            RecordKey::ClusterConfig { cluster }
+            | RecordKey::Manifest {
+                kind: ManifestKind::Evacuation,
+                name: cluster,
+                ..
+            },
+        ) => Some(cluster),
         _ => None,
     }
 }

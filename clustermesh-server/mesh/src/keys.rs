@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use clustermesh_api::keys::{Origin, RecordKey, Tree};
+use clustermesh_api::manifest::ManifestKind;
 
 /// Prefix of this cluster's address records.
 pub(crate) const OWN_ADDRESSES_PREFIX: &str = "cilium/state/ip/v1/default/";
@@ -63,68 +64,19 @@ pub(crate) fn node(cluster: &str, name: &str) -> Bytes {
 }
 
 pub(crate) fn workload(namespace: &str, name: &str) -> Bytes {
-    bytes(&RecordKey::Workload {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-    })
-}
-
-pub(crate) fn stored_service(namespace: &str, name: &str) -> Bytes {
-    bytes(&RecordKey::StoredService {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-    })
-}
-
-pub(crate) fn peer_view(cluster: &str) -> Bytes {
-    bytes(&RecordKey::PeerView {
-        cluster: cluster.to_owned(),
-    })
-}
-
-pub(crate) fn policy(namespace: &str, name: &str) -> Bytes {
-    bytes(&RecordKey::Policy {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-    })
-}
-
-pub(crate) fn cilium_policy(namespace: &str, name: &str) -> Bytes {
-    bytes(&RecordKey::CiliumPolicy {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-    })
-}
-
-pub(crate) fn cluster_policy(name: &str) -> Bytes {
-    bytes(&RecordKey::ClusterPolicy {
-        name: name.to_owned(),
-    })
-}
-
-pub(crate) fn cidr_group(name: &str) -> Bytes {
-    bytes(&RecordKey::CidrGroup {
-        name: name.to_owned(),
-    })
+    bytes(&ManifestKind::Workload.key(namespace, name))
 }
 
 pub(crate) fn egress_policy(namespace: &str, name: &str) -> Bytes {
-    bytes(&RecordKey::EgressPolicy {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-    })
+    bytes(&ManifestKind::EgressGatewayPolicy.key(namespace, name))
 }
 
 pub(crate) fn egress_pool(name: &str) -> Bytes {
-    bytes(&RecordKey::EgressPool {
-        name: name.to_owned(),
-    })
+    bytes(&ManifestKind::EgressIpPool.key("", name))
 }
 
 pub(crate) fn evacuation(cluster: &str) -> Bytes {
-    bytes(&RecordKey::Evacuation {
-        cluster: cluster.to_owned(),
-    })
+    bytes(&ManifestKind::Evacuation.key("", cluster))
 }
 
 pub(crate) fn readiness(node: &str, address: IpAddr) -> Bytes {

@@ -6,13 +6,9 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
 use clustermesh_api::manifest::{
-    CiliumPolicyManifest, KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_EGRESS_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY, KIND_EGRESS_IP_POOL, KIND_EVACUATION,
-    KIND_NETWORK_POLICY, KIND_NODE, KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD, Manifest,
-    ManifestError, NetworkPolicyManifest, POLICY_MODE_ANNOTATION, PeerViewManifest,
-    ServiceManifest, ServiceStatus, StoredService, StoredWorkload, WorkloadManifest,
-    WorkloadStatus,
+    KIND_EVACUATION, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, Manifest, ManifestError, ManifestKind,
+    POLICY_MODE_ANNOTATION, ServiceManifest, ServiceStatus, StoredService, StoredWorkload,
+    WorkloadManifest, WorkloadStatus,
 };
 use clustermesh_api::records::{Identity, IdentityError, IpIdentityPair};
 use clustermesh_api::v1::object_outcome::Action;
@@ -79,7 +75,8 @@ pub enum ApplyError {
     },
     /// Objects of this kind cannot be deleted.
     #[error(
-        "{object}: kind is not known, expected {KIND_SERVICE}, {KIND_WORKLOAD}, {KIND_PEER_VIEW}, {KIND_EVACUATION}, {KIND_EGRESS_GATEWAY_POLICY}, {KIND_CLUSTER_EGRESS_POLICY}, {KIND_EGRESS_IP_POOL}, {KIND_NETWORK_POLICY}, {KIND_CILIUM_POLICY}, {KIND_CILIUM_CLUSTERWIDE_POLICY}, {KIND_CIDR_GROUP}, {KIND_CLUSTER_NETWORK_POLICY} or {KIND_NODE}"
+        "{object}: kind is not known, expected {} or {KIND_NODE}",
+        known_kinds()
     )]
     Kind {
         /// Kind, namespace and name.
@@ -128,6 +125,11 @@ pub enum ApplyError {
     },
 }
 
+fn known_kinds() -> String {
+    let names = ManifestKind::api_kinds().map(|(_, kind)| kind.name);
+    names.collect::<Vec<_>>().join(", ")
+}
+
 /// Plans Apply: each manifest (JSON) is validated, gets its identity or virtual addresses, and is stored.
 ///
 /// # Errors
@@ -163,32 +165,6 @@ pub fn plan_apply(
             Manifest::Service(service) => apply_service(&mut draft, settings, service, now_unix_ms),
             Manifest::Workload(workload) => check_not_reserved(&draft, &workload)
                 .and_then(|()| apply_workload(&mut draft, settings, workload, now_unix_ms)),
-            Manifest::PeerView(peer_view) => Ok(apply_peer_view(&mut draft, &peer_view)),
-            Manifest::NetworkPolicy(policy) => Ok(apply_policy(&mut draft, &policy)),
-            Manifest::CiliumPolicy(policy) => Ok(apply_cilium_policy(&mut draft, &policy)),
-            Manifest::ClusterNetworkPolicy(policy) => {
-                let name = &policy.metadata.name;
-                let key = keys::cluster_policy(name);
-                let kind = KIND_CLUSTER_NETWORK_POLICY;
-                Ok(apply_of_cluster(
-                    &mut draft,
-                    kind,
-                    name,
-                    key,
-                    policy.encode(),
-                ))
-            }
-            Manifest::CidrGroup(group) => {
-                let name = &group.metadata.name;
-                let key = keys::cidr_group(name);
-                Ok(apply_of_cluster(
-                    &mut draft,
-                    KIND_CIDR_GROUP,
-                    name,
-                    key,
-                    group.encode(),
-                ))
-            }
             Manifest::EgressGatewayPolicy(policy) => egress::apply(&mut draft, settings, policy),
             Manifest::EgressIpPool(pool) => egress::apply_pool(&mut draft, settings, &pool),
             Manifest::Evacuation(order) => {
@@ -196,6 +172,7 @@ pub fn plan_apply(
                 evacuation::apply(&mut draft, settings, order, now_unix_ms)
                     .ok_or(ApplyError::UnknownCluster(cluster))
             }
+            plain => Ok(apply_plain(&mut draft, &plain)),
         };
         match outcome {
             Ok(outcome) => outcomes.push(outcome),
@@ -395,7 +372,7 @@ fn apply_service(
         manifest.metadata.name.clone(),
     );
     let object = || object_name(KIND_SERVICE, &namespace, &name);
-    let key = keys::stored_service(&namespace, &name);
+    let key = keys::bytes(&ManifestKind::Service.key(&namespace, &name));
     let current = stored_service(draft, &key, &object)?
         .map(|stored| stored.status.cluster_ips)
         .unwrap_or_default();
@@ -431,54 +408,13 @@ fn apply_service(
     })
 }
 
-fn apply_peer_view(draft: &mut Draft<'_>, manifest: &PeerViewManifest) -> ObjectOutcome {
-    let name = &manifest.metadata.name;
-    let action = store(draft, keys::peer_view(name), manifest.encode());
+/// Stores a manifest about which the server decides nothing.
+fn apply_plain(draft: &mut Draft<'_>, manifest: &Manifest) -> ObjectOutcome {
+    let action = store(draft, keys::bytes(&manifest.key()), manifest.to_json());
     ObjectOutcome {
-        kind: KIND_PEER_VIEW.to_owned(),
-        name: name.clone(),
-        action: action.into(),
-        ..Default::default()
-    }
-}
-
-fn apply_policy(draft: &mut Draft<'_>, manifest: &NetworkPolicyManifest) -> ObjectOutcome {
-    let (namespace, name) = (&manifest.metadata.namespace, &manifest.metadata.name);
-    let action = store(draft, keys::policy(namespace, name), manifest.encode());
-    ObjectOutcome {
-        kind: KIND_NETWORK_POLICY.to_owned(),
-        namespace: namespace.clone(),
-        name: name.clone(),
-        action: action.into(),
-        ..Default::default()
-    }
-}
-
-fn apply_cilium_policy(draft: &mut Draft<'_>, manifest: &CiliumPolicyManifest) -> ObjectOutcome {
-    let (namespace, name) = (manifest.namespace(), &manifest.metadata.name);
-    let key = keys::cilium_policy(namespace, name);
-    let action = store(draft, key, manifest.encode());
-    ObjectOutcome {
-        kind: manifest.kind.clone(),
-        namespace: namespace.to_owned(),
-        name: name.clone(),
-        action: action.into(),
-        ..Default::default()
-    }
-}
-
-/// Stores an object that belongs to no namespace.
-fn apply_of_cluster(
-    draft: &mut Draft<'_>,
-    kind: &str,
-    name: &str,
-    key: Bytes,
-    value: Bytes,
-) -> ObjectOutcome {
-    let action = store(draft, key, value);
-    ObjectOutcome {
-        kind: kind.to_owned(),
-        name: name.to_owned(),
+        kind: manifest.kind().to_owned(),
+        namespace: manifest.namespace().to_owned(),
+        name: manifest.metadata().name.clone(),
         action: action.into(),
         ..Default::default()
     }
@@ -521,21 +457,27 @@ fn delete(
         name,
     } = reference;
     let object = || object_name(kind, namespace, name);
-    match kind.as_str() {
-        KIND_WORKLOAD => {
-            if is_reserved(draft, namespace, name) && !is_displaced(draft, namespace, name) {
-                return Err(ApplyError::OfMachine {
-                    namespace: namespace.clone(),
-                    name: name.clone(),
-                });
-            }
-            // The Workload's endpoints keep their records until their node deletes them.
-            let key = keys::workload(namespace, name);
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
+    if kind == KIND_NODE {
+        return remove_node(draft, settings, name).map_err(|source| ApplyError::Node {
+            object: object(),
+            source,
+        });
+    }
+    let (of_type, kind) =
+        ManifestKind::find(kind).ok_or_else(|| ApplyError::Kind { object: object() })?;
+    let namespace = kind.namespace(namespace);
+    let key = keys::bytes(&of_type.key(namespace, name));
+    match of_type {
+        // A Workload's endpoints keep their records until their node deletes them.
+        ManifestKind::Workload
+            if is_reserved(draft, namespace, name) && !is_displaced(draft, namespace, name) =>
+        {
+            return Err(ApplyError::OfMachine {
+                namespace: namespace.to_owned(),
+                name: name.clone(),
+            });
         }
-        KIND_SERVICE => {
-            let key = keys::stored_service(namespace, name);
+        ManifestKind::Service => {
             let Some(stored) = stored_service(draft, &key, &object)? else {
                 return Ok(false);
             };
@@ -545,52 +487,14 @@ fn delete(
                     object: object(),
                     source,
                 })?;
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
         }
-        KIND_PEER_VIEW => {
-            let key = keys::peer_view(name);
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
-        }
-        KIND_NETWORK_POLICY => {
-            let key = keys::policy(namespace, name);
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
-        }
-        KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => {
-            let is_clusterwide = kind == KIND_CILIUM_CLUSTERWIDE_POLICY;
-            let namespace = if is_clusterwide {
-                ""
-            } else {
-                namespace.as_str()
-            };
-            let key = keys::cilium_policy(namespace, name);
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
-        }
-        KIND_CIDR_GROUP => {
-            let key = keys::cidr_group(name);
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
-        }
-        KIND_CLUSTER_NETWORK_POLICY => {
-            let key = keys::cluster_policy(name);
-            draft.guard(key.clone());
-            Ok(draft.delete(key))
-        }
-        KIND_EGRESS_GATEWAY_POLICY => Ok(egress::delete(draft, namespace, name)),
-        KIND_CLUSTER_EGRESS_POLICY | KIND_CILIUM_EGRESS_POLICY => {
-            Ok(egress::delete(draft, "", name))
-        }
-        KIND_EGRESS_IP_POOL => egress::delete_pool(draft, name),
-        KIND_EVACUATION => Ok(evacuation::delete(draft, settings, name)),
-        KIND_NODE => remove_node(draft, settings, name).map_err(|source| ApplyError::Node {
-            object: object(),
-            source,
-        }),
-        _ => Err(ApplyError::Kind { object: object() }),
+        ManifestKind::EgressGatewayPolicy => return Ok(egress::delete(draft, namespace, name)),
+        ManifestKind::EgressIpPool => return egress::delete_pool(draft, name),
+        ManifestKind::Evacuation => return Ok(evacuation::delete(draft, settings, name)),
+        _ => {}
     }
+    draft.guard(key.clone());
+    Ok(draft.delete(key))
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use clustermesh_api::keys::{CILIUM_POLICIES_PREFIX, CLUSTER_POLICIES_PREFIX};
-use clustermesh_api::manifest::{CiliumPolicyManifest, ClusterNetworkPolicyManifest, Manifest};
+use clustermesh_api::Record;
+use clustermesh_api::manifest::{Manifest, ManifestKind};
 
 use crate::keys;
 use crate::manifests::{ApplyError, object_name};
@@ -58,33 +58,28 @@ pub fn check_agents(
 /// Highest level that the policies in force need.
 #[must_use]
 pub fn needed_level(reader: &dyn Reader) -> u32 {
-    let prefixes = [CLUSTER_POLICIES_PREFIX, CILIUM_POLICIES_PREFIX];
-    let stored = prefixes
-        .into_iter()
-        .flat_map(|prefix| reader.list(prefix.as_bytes()));
+    let kinds = [
+        ManifestKind::ClusterNetworkPolicy,
+        ManifestKind::CiliumPolicy,
+    ];
+    let stored = kinds
+        .iter()
+        .flat_map(|kind| reader.list(kind.prefix().as_bytes()));
     let levels = stored.map(|kv| level_of(&kv.key, &kv.value));
     levels.max().unwrap_or(0)
 }
 
 /// Level of the stored version of a policy; 0: there is none, or it is on trial.
 fn level_in_force(reader: &dyn Reader, manifest: &Manifest) -> u32 {
-    let name = &manifest.metadata().name;
-    let key = match manifest {
-        Manifest::ClusterNetworkPolicy(_) => keys::cluster_policy(name),
-        Manifest::CiliumPolicy(policy) => keys::cilium_policy(policy.namespace(), name),
-        _ => return 0,
-    };
-    let stored = reader.get(&key);
+    let stored = reader.get(&keys::bytes(&manifest.key()));
     stored.map_or(0, |kv| level_of(&kv.key, &kv.value))
 }
 
 fn level_of(key: &[u8], value: &[u8]) -> u32 {
-    let stored = if key.starts_with(CLUSTER_POLICIES_PREFIX.as_bytes()) {
-        ClusterNetworkPolicyManifest::decode(value).map(Manifest::ClusterNetworkPolicy)
-    } else {
-        CiliumPolicyManifest::decode(value).map(Manifest::CiliumPolicy)
-    };
-    stored.map_or(0, |stored| stored.policy_level())
+    match Record::decode_pair(key, value) {
+        Ok((_, Record::Manifest(stored))) => stored.into_manifest().policy_level(),
+        _ => 0,
+    }
 }
 
 fn named(nodes: &[&str]) -> String {

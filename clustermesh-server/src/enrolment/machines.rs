@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use clustermesh_api::keys::{RecordKey, Tree};
-use clustermesh_api::manifest::{DEFAULT_NAMESPACE, StoredWorkload};
+use clustermesh_api::manifest::{DEFAULT_NAMESPACE, ManifestKind, StoredWorkload};
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
 use clustermesh_api::v1::machine::State;
 use clustermesh_api::v1::machines_server::Machines;
@@ -95,11 +95,8 @@ fn describe(reader: &dyn Reader, cluster: &str, name: String, record: &MachineRe
         name: name.clone(),
     })
     .and_then(|value| Node::decode(&value).ok());
-    let workload = get(RecordKey::Workload {
-        namespace: record.namespace.clone(),
-        name: name.clone(),
-    })
-    .and_then(|value| StoredWorkload::decode(&value).ok());
+    let workload = get(ManifestKind::Workload.key(&record.namespace, &name))
+        .and_then(|value| StoredWorkload::decode(&value).ok());
     let state = match session.map(|session| session.state) {
         _ if record.revoked => State::Revoked,
         Some(SessionState::Connected) => State::Connected,

@@ -5,7 +5,7 @@ use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
 use clustermesh_api::etcd::rpc::{RangeRequest, RangeResponse};
 use clustermesh_api::keys::{Origin, PEER_VIEWS_PREFIX, RecordKey};
-use clustermesh_api::manifest::{PeerViewManifest, PeerViewSpec};
+use clustermesh_api::manifest::{ManifestKind, PeerViewManifest, PeerViewSpec};
 use clustermesh_core::{
     EventKind, KvError, State, StoredEvent, Version, is_in_key_order, passes_revisions,
 };
@@ -30,8 +30,7 @@ pub struct BeforeUnknown;
 /// The key of the PeerView of a cluster.
 #[must_use]
 pub fn peer_view_key(cluster: &str) -> Bytes {
-    let cluster = cluster.to_owned();
-    RecordKey::PeerView { cluster }.to_bytes().into()
+    ManifestKind::PeerView.key("", cluster).to_bytes().into()
 }
 
 /// Limits that stand for one peer.

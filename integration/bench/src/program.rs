@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clustermesh_api::manifest::{
-    API_VERSION, KIND_SERVICE, Metadata, Object, Protocol, ServicePort, ServiceSpec, ServiceStatus,
-    StoredService,
+    API_VERSION, KIND_SERVICE, ManifestKind, Metadata, Object, Protocol, ServicePort, ServiceSpec,
+    ServiceStatus, StoredManifest, StoredService,
 };
 use clustermesh_api::records::{Endpoint, EndpointPort, EndpointSlice, SERVICE_NAME_LABEL};
 use clustermesh_api::{Record, RecordKey, Tree};
@@ -284,11 +284,8 @@ fn service_record(services: Services, service: u32) -> Stored {
             cluster_ips: vec![services.address(service).into()],
         },
     };
-    let key = RecordKey::StoredService {
-        namespace: "bench".to_owned(),
-        name,
-    };
-    stored_pair(&key, &Record::StoredService(stored))
+    let key = ManifestKind::Service.key("bench", &name);
+    stored_pair(&key, &Record::Manifest(StoredManifest::Service(stored)))
 }
 
 fn slice_record(service: u32, backends: &[Ipv4Addr]) -> Stored {

@@ -10,7 +10,7 @@ use clustermesh_api::{
     IdentitySplit, Record, RecordError, RecordKey,
     address::parse_address,
     keys::KeyError,
-    manifest::{self, StoredService},
+    manifest::{self, Receivers, StoredService},
     names::check_dns_label,
     records::{self, AddressType, Endpoint, WIREGUARD_PORT_DEFAULT},
     validate::{Claimant, Violation},
@@ -121,6 +121,9 @@ impl Decoder {
 
 /// Says whether a node needs the value of a record of this kind.
 fn matters(key: &RecordKey) -> bool {
+    if let RecordKey::Manifest { kind, .. } = key {
+        return kind.descriptor().receivers != Receivers::Servers;
+    }
     matches!(
         key,
         RecordKey::Node { .. }
@@ -129,15 +132,7 @@ fn matters(key: &RecordKey) -> bool {
             | RecordKey::EndpointSlice { .. }
             | RecordKey::LocalEndpointSlice { .. }
             | RecordKey::ClusterConfig { .. }
-            | RecordKey::StoredService { .. }
-            | RecordKey::Workload { .. }
             | RecordKey::Identity { .. }
-            | RecordKey::Policy { .. }
-            | RecordKey::CiliumPolicy { .. }
-            | RecordKey::ClusterPolicy { .. }
-            | RecordKey::CidrGroup { .. }
-            | RecordKey::EgressPolicy { .. }
-            | RecordKey::Evacuation { .. }
     )
 }
 

@@ -8,9 +8,8 @@ use super::{
 use crate::{
     limits::MAX_POLICY_TERMS,
     manifest::{
-        CidrGroupManifest, CiliumCidr, CiliumEntity, CiliumName, CiliumPolicyManifest, CiliumRule,
-        CiliumService, CiliumSide, DEFAULT_NAMESPACE, LabelSelector, PolicyPort, PolicyType,
-        PortNumberOrName, cilium_label_key,
+        CiliumEntity, CiliumName, CiliumPolicyManifest, CiliumRule, CiliumService, CiliumSide,
+        LabelSelector, PolicyPort, PolicyType, PortNumberOrName, cilium_label_key,
     },
 };
 
@@ -28,10 +27,7 @@ const NOT_ENFORCED: Fault = Fault::Cilium(
     "is not enforced yet, and only a rule that allows, with the default deny, can do without it: remove it",
 );
 
-pub(super) fn check(policy: &CiliumPolicyManifest) -> Checked {
-    if policy.is_clusterwide() && policy.metadata.namespace != DEFAULT_NAMESPACE {
-        return Err(("metadata.namespace".to_owned(), Fault::Namespace));
-    }
+pub(in crate::manifest) fn check(policy: &CiliumPolicyManifest) -> Checked {
     check_mode(&policy.metadata)?;
     if policy.rules().next().is_none() {
         return Err(("spec".to_owned(), Fault::Empty));
@@ -201,20 +197,6 @@ fn check_peers(place: &str, side: &CiliumSide<'_>) -> Checked {
     Ok(())
 }
 
-pub(super) fn check_group(group: &CidrGroupManifest) -> Checked {
-    if group.metadata.namespace != DEFAULT_NAMESPACE {
-        return Err(("metadata.namespace".to_owned(), Fault::Namespace));
-    }
-    for (index, cidr) in group.spec.external_cidrs.iter().enumerate() {
-        let range = CiliumCidr::default().within_group(cidr).block();
-        if range.ranges().is_none() {
-            let place = format!("spec.externalCIDRs[{index}]");
-            return Err((place, Fault::Range(cidr.clone())));
-        }
-    }
-    Ok(())
-}
-
 fn is_service(service: &CiliumService) -> bool {
     match &service.k8s_service {
         Some(named) => !named.service_name.is_empty() && service.k8s_service_selector.is_none(),
@@ -319,7 +301,10 @@ mod tests {
             for kind in ["CiliumNetworkPolicy", "CiliumClusterwideNetworkPolicy"] {
                 let policy = read(kind, &spec).unwrap();
                 assert!(policy.dropped().is_empty(), "{spec}");
-                let again = CiliumPolicyManifest::decode(&policy.encode()).unwrap();
+                let again = crate::records::json::decode::<CiliumPolicyManifest>(
+                    &crate::records::json::encode(&policy),
+                )
+                .unwrap();
                 assert_eq!(again, policy);
             }
         }
@@ -335,7 +320,10 @@ mod tests {
             "egress": [{"toEndpoints": [{"matchLabels": {"app": "web"}}]}], "egressDeny": [{"toPorts": ports("25")}]});
         let policy = read(kind, &good).unwrap();
         assert_eq!(
-            CiliumPolicyManifest::decode(&policy.encode()).unwrap(),
+            crate::records::json::decode::<CiliumPolicyManifest>(&crate::records::json::encode(
+                &policy
+            ))
+            .unwrap(),
             policy
         );
         assert!(read("CiliumNetworkPolicy", &good).is_err());

@@ -9,7 +9,7 @@ use crate::{
     limits::MAX_POLICY_TERMS,
     manifest::{
         ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyPeer, ClusterPolicyProtocol,
-        DEFAULT_NAMESPACE, Object, PolicyType, network_policy::range,
+        Object, PolicyType, network_policy::range,
     },
 };
 
@@ -20,10 +20,7 @@ const ONE_PEER: Fault = Fault::ClusterPolicy(
     "must have exactly one field: namespaces or pods; an egress rule may also have networks, nodes or domainNames",
 );
 
-pub(super) fn check(policy: &Object<ClusterNetworkPolicySpec>) -> Checked {
-    if policy.metadata.namespace != DEFAULT_NAMESPACE {
-        return Err(("metadata.namespace".to_owned(), Fault::Namespace));
-    }
+pub(in crate::manifest) fn check(policy: &Object<ClusterNetworkPolicySpec>) -> Checked {
     check_mode(&policy.metadata)?;
     let spec = &policy.spec;
     if !(0..=PRIORITY_MAX).contains(&spec.priority) {

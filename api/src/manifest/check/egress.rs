@@ -10,8 +10,8 @@ use crate::{
     identity_split::RESERVED_IDENTITY_MAX,
     limits::{MAX_EGRESS_CHECKS, MAX_EGRESS_GATEWAYS, MAX_POLICY_TERMS},
     manifest::{
-        DEFAULT_NAMESPACE, EgressGateway, EgressGatewayPolicySpec, EgressIpPoolSpec, IpFamily,
-        KIND_CLUSTER_EGRESS_POLICY, LabelSelector, Object,
+        EgressGateway, EgressGatewayPolicySpec, IpFamily, KIND_CLUSTER_EGRESS_POLICY,
+        LabelSelector, Object,
     },
     names::{check_cluster_name, check_dns_subdomain},
 };
@@ -19,13 +19,10 @@ use crate::{
 /// Limit of Linux (`IFNAMSIZ`, without the zero).
 const DEVICE_NAME_BYTES_MAX: usize = 15;
 
-pub(super) fn check(policy: &Object<EgressGatewayPolicySpec>) -> Checked {
+pub(in crate::manifest) fn check(policy: &Object<EgressGatewayPolicySpec>) -> Checked {
     let spec = &policy.spec;
     let is_clusterwide = policy.kind == KIND_CLUSTER_EGRESS_POLICY;
     check_selector("spec.podSelector", &spec.pod_selector)?;
-    if is_clusterwide && policy.metadata.namespace != DEFAULT_NAMESPACE {
-        return Err(("metadata.namespace".to_owned(), Fault::Namespace));
-    }
     if is_clusterwide && spec.pod_selector != LabelSelector::default() {
         return Err(("spec.podSelector".to_owned(), Fault::EgressPods));
     }
@@ -105,21 +102,6 @@ fn check_checks(spec: &EgressGatewayPolicySpec) -> Checked {
     Ok(())
 }
 
-pub(super) fn check_pool(pool: &Object<EgressIpPoolSpec>) -> Checked {
-    if pool.metadata.namespace != DEFAULT_NAMESPACE {
-        return Err(("metadata.namespace".to_owned(), Fault::Namespace));
-    }
-    let (field, ranges) = ("spec.cidrs", &pool.spec.cidrs);
-    if ranges.is_empty() {
-        return Err((field.to_owned(), Fault::Empty));
-    }
-    at_most(field, ranges.len(), MAX_POLICY_TERMS)?;
-    match ranges.iter().find(|range| is_unusable(range.network())) {
-        Some(range) => Err((field.to_owned(), Fault::NoSource(range.network()))),
-        None => Ok(()),
-    }
-}
-
 fn check_gateway(
     field: &str,
     gateway: &EgressGateway,
@@ -193,7 +175,7 @@ fn check_sources(field: &str, addresses: &[IpAddr], families: &BTreeSet<IpFamily
     }
 }
 
-fn is_unusable(address: IpAddr) -> bool {
+pub(in crate::manifest) fn is_unusable(address: IpAddr) -> bool {
     address.is_loopback() || address.is_unspecified() || address.is_multicast()
 }
 

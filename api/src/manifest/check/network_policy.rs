@@ -29,7 +29,7 @@ pub(super) fn is_filled_in(field: &str) -> bool {
     BY_SERVER.contains(&field)
 }
 
-pub(super) fn check(policy: &Object<NetworkPolicySpec>) -> Checked {
+pub(in crate::manifest) fn check(policy: &Object<NetworkPolicySpec>) -> Checked {
     check_mode(&policy.metadata)?;
     let spec = &policy.spec;
     check_selector("spec.podSelector", &spec.pod_selector)?;

@@ -1,4 +1,4 @@
-//! The kinds that every API server has, and Cilium's.
+//! The kinds that every API server has.
 
 use clustermesh_api::manifest::{
     KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD,
@@ -9,7 +9,6 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{Key, Name, Objects, Watched, name_of};
-use crate::policy_kinds::PolicyObject;
 use crate::translate::endpoints::Given;
 use crate::translate::{self, EgressGrant, Served};
 
@@ -242,30 +241,5 @@ impl Watched for NetworkPolicy {
 
     fn meta(&self) -> &ObjectMeta {
         &self.metadata
-    }
-}
-
-impl Objects {
-    /// A policy of a custom kind is there as given.
-    pub(crate) fn add_custom(&mut self, kind: &'static str, mut object: PolicyObject) {
-        object.metadata.managed_fields = None;
-        let key = Key::new(kind, &name_of(&object.metadata));
-        self.changed.insert(key.clone());
-        self.custom.insert(key, object);
-    }
-
-    /// One of a custom kind is gone.
-    pub(crate) fn remove_custom(&mut self, kind: &'static str, name: &Name) {
-        let key = Key::new(kind, name);
-        if self.custom.remove(&key).is_some() {
-            self.changed.insert(key);
-        }
-    }
-
-    /// Names of those that are known.
-    pub(crate) fn names_of_custom(&self, kind: &str) -> Vec<Name> {
-        let keys = self.custom.keys().filter(|key| key.kind == kind);
-        keys.map(|key| (key.namespace.clone(), key.name.clone()))
-            .collect()
     }
 }

@@ -4,10 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{
-    KIND_CIDR_GROUP, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY,
-};
+use clustermesh_api::manifest::{KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY};
 
 use super::{Key, Objects};
 use crate::translate::{self, LeftOut};
@@ -55,23 +52,18 @@ impl Objects {
     pub(super) fn instead(&self, key: &Key, stored: Option<&Bytes>) -> (Option<Bytes>, Instead) {
         let closed = match key.kind {
             KIND_NETWORK_POLICY => {
-                let name = (key.namespace.clone(), key.name.clone());
+                let name = key.name();
                 let policy = self.policies.get(&name);
                 policy.and_then(translate::closed_policy)
             }
-            KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => {
-                let policy = self.custom.get(key);
-                policy.and_then(|policy| translate::closed_cilium_policy(key.kind, policy))
-            }
-            // Policies may deny its ranges.
-            KIND_CIDR_GROUP => None,
-            KIND_CLUSTER_NETWORK_POLICY => {
-                let policy = self.custom.get(key);
-                policy.and_then(translate::closed_cluster_policy)
-            }
             // A slip must not send its pods out under other addresses. But a grant can be taken back.
-            KIND_EGRESS_GATEWAY_POLICY if self.is_granted(key, stored) => None,
-            _ => return (None, Instead::Nothing),
+            KIND_EGRESS_GATEWAY_POLICY if !self.is_granted(key, stored) => {
+                return (None, Instead::Nothing);
+            }
+            _ => match self.source(key) {
+                Some((kind, object)) => translate::closed_custom(kind, object),
+                None => return (None, Instead::Nothing),
+            },
         };
         match (closed, stored) {
             (Some(closed), _) => (Some(closed.to_json()), Instead::Closed),

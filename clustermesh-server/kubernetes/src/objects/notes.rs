@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{
-    API_VERSION, CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_EGRESS_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_EGRESS_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, KIND_SERVICE,
+    ApiKind, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_NETWORK_POLICY, KIND_SERVICE,
     KIND_WORKLOAD, Manifest,
 };
 
 use super::{Instead, Key, Objects};
+use crate::custom;
 use crate::events::Note;
 use crate::translate::{self, Served};
 
@@ -23,7 +22,7 @@ impl Objects {
             _ if !is_in_mesh => None,
             // Without kube-proxy nothing of this is left out.
             KIND_SERVICE if self.served != Served::Every => {
-                let name = (key.namespace.clone(), key.name.clone());
+                let name = key.name();
                 let field = self.services.get(&name).and_then(translate::ignored);
                 field.map(|field| format!("the mesh ignores {field} of a global Service"))
             }
@@ -38,7 +37,8 @@ impl Objects {
 
     /// Names the fields of a policy that allow nothing, because the mesh does not enforce them.
     fn unenforced(&self, key: &Key) -> Option<String> {
-        let policy = translate::cilium_policy(key.kind, self.custom.get(key)?).ok()?;
+        let (kind, object) = self.source(key)?;
+        let policy = translate::custom(kind, object).ok()?;
         let Manifest::CiliumPolicy(policy) = policy else {
             return None;
         };
@@ -87,7 +87,7 @@ impl Objects {
     }
 
     fn note(&self, key: &Key, reason: &'static str, message: String) -> Note {
-        let name = (key.namespace.clone(), key.name.clone());
+        let name = key.name();
         let (api_version, kind, metadata) = match key.kind {
             KIND_SERVICE => {
                 let service = self.services.get(&name);
@@ -99,17 +99,14 @@ impl Objects {
                 let metadata = policy.map(|policy| &policy.metadata);
                 ("networking.k8s.io/v1", key.kind, metadata)
             }
-            kind => {
-                let policy = self.custom.get(key);
-                let (api_version, kind) = match kind {
-                    KIND_CLUSTER_NETWORK_POLICY => (CLUSTER_POLICY_API_VERSION, kind),
-                    KIND_EGRESS_GATEWAY_POLICY => (API_VERSION, kind),
-                    // Only the mesh knows it by a kind of ours.
-                    KIND_CLUSTER_EGRESS_POLICY => (CILIUM_API_VERSION, KIND_CILIUM_EGRESS_POLICY),
-                    _ => (CILIUM_API_VERSION, kind),
-                };
-                (api_version, kind, policy.map(|policy| &policy.metadata))
-            }
+            _ => match self.source(key) {
+                Some((kind, object)) => (kind.version, kind.name, Some(&object.metadata)),
+                // It was deleted after the server refused it.
+                None => {
+                    let kind = custom::sources(key.kind).next().unwrap_or(&ApiKind::BASE);
+                    (kind.version, kind.name, None)
+                }
+            },
         };
         Note {
             api_version,

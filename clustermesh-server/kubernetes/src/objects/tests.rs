@@ -1,6 +1,7 @@
 use serde_json::{Value, from_value, json};
 
 use super::*;
+use crate::custom::{kinds, named};
 use crate::multicluster::api::{ServiceExport, ServiceImport};
 
 fn pod(name: &str) -> Pod {
@@ -49,12 +50,9 @@ fn settled_with(served: Served) -> Objects {
     objects.see(Seen::All(vec![service("true")]));
     objects.see(Seen::All(vec![slice(8080)]));
     objects.see(Seen::All(Vec::<NetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumNetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumClusterwideNetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumEgressGatewayPolicy>::new()));
-    objects.see(Seen::All(Vec::<EgressGatewayPolicy>::new()));
-    objects.see(Seen::All(Vec::<ClusterNetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumCidrGroup>::new()));
+    for kind in kinds() {
+        objects.see_custom(kind, Seen::All(Vec::new()));
+    }
     objects.see(Seen::All(vec![node("n1")]));
     objects.set_stored(BTreeMap::new());
     assert_eq!(
@@ -89,12 +87,9 @@ fn nothing_is_deleted_before_every_kind_was_listed() {
     objects.see(Seen::All(vec![namespace(json!({"team": "a"}))]));
     objects.see(Seen::All(vec![service("true")]));
     objects.see(Seen::All(Vec::<NetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumNetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumClusterwideNetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumEgressGatewayPolicy>::new()));
-    objects.see(Seen::All(Vec::<EgressGatewayPolicy>::new()));
-    objects.see(Seen::All(Vec::<ClusterNetworkPolicy>::new()));
-    objects.see(Seen::All(Vec::<CiliumCidrGroup>::new()));
+    for kind in kinds() {
+        objects.see_custom(kind, Seen::All(Vec::new()));
+    }
     objects.see(Seen::All(vec![node("n1")]));
     assert_eq!(objects.take_difference(), Difference::default());
     objects.see(Seen::All(vec![slice(8080)]));
@@ -266,30 +261,36 @@ fn a_policy_that_cannot_be_enforced_opens_no_pod() {
 
 #[test]
 fn ciliums_policies_come_and_go_under_their_own_kinds() {
+    let kind = named("CiliumNetworkPolicy");
+    let wide = named("CiliumClusterwideNetworkPolicy");
     let mut objects = settled();
     let spec = json!({"endpointSelector": {}, "ingress": [{}]});
-    let one: CiliumNetworkPolicy =
+    let one: DynamicObject =
         from_value(json!({"metadata": {"name": "db", "namespace": "shop"}, "spec": spec})).unwrap();
-    let all: CiliumClusterwideNetworkPolicy =
+    let all: DynamicObject =
         from_value(json!({"metadata": {"name": "all"}, "specs": [spec]})).unwrap();
-    objects.see(Seen::Changed(one.clone()));
-    objects.see(Seen::Changed(all));
+    objects.see_custom(kind, Seen::Changed(one.clone()));
+    objects.see_custom(wide, Seen::Changed(all));
     assert_eq!(applied(&objects.take_difference()), ["all", "db"]);
-    objects.see(Seen::All(Vec::<CiliumClusterwideNetworkPolicy>::new()));
+    objects.see_custom(wide, Seen::All(Vec::new()));
     assert_eq!(deleted(&objects.take_difference()), ["all"]);
-    objects.see(Seen::Gone(one));
+    objects.see_custom(kind, Seen::Gone(one));
     assert_eq!(deleted(&objects.take_difference()), ["db"]);
 }
 
 #[test]
 fn people_are_told_which_rules_of_a_policy_allow_nothing() {
+    let kind = named("CiliumNetworkPolicy");
     let mut objects = settled();
-    let policy = |rules: Value| -> CiliumNetworkPolicy {
+    let policy = |rules: Value| -> DynamicObject {
         let ports = json!([{"ports": [{"port": "80"}], "rules": rules}]);
         let spec = json!({"endpointSelector": {}, "ingress": [{"toPorts": ports}]});
         from_value(json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": spec})).unwrap()
     };
-    objects.see(Seen::Changed(policy(json!({"http": [{"method": "GET"}]}))));
+    objects.see_custom(
+        kind,
+        Seen::Changed(policy(json!({"http": [{"method": "GET"}]}))),
+    );
     assert_eq!(applied(&objects.take_difference()), ["web"]);
     let notes = objects.notes();
     let note = notes.first().unwrap();
@@ -298,51 +299,53 @@ fn people_are_told_which_rules_of_a_policy_allow_nothing() {
         note.message.contains("spec.ingress[0].toPorts[0].rules"),
         "{note:?}"
     );
-    objects.see(Seen::Changed(policy(json!({}))));
+    objects.see_custom(kind, Seen::Changed(policy(json!({}))));
     objects.take_difference();
     assert!(objects.notes().is_empty());
 }
 
 #[test]
 fn a_policy_in_a_tier_comes_and_goes_and_is_closed_if_it_cannot_be_enforced() {
-    let policy = |peer: Value| -> ClusterNetworkPolicy {
+    let kind = named("ClusterNetworkPolicy");
+    let policy = |peer: Value| -> DynamicObject {
         from_value(json!({"metadata": {"name": "guard"}, "spec": {
             "tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
             "egress": [{"action": "Deny", "to": [peer]}]}}))
         .unwrap()
     };
     let mut objects = settled();
-    objects.see(Seen::Changed(policy(json!({"namespaces": {}}))));
+    objects.see_custom(kind, Seen::Changed(policy(json!({"namespaces": {}}))));
     assert_eq!(applied(&objects.take_difference()), ["guard"]);
     let by_name = policy(json!({"domainNames": ["example.org"]}));
-    objects.see(Seen::Changed(by_name.clone()));
+    objects.see_custom(kind, Seen::Changed(by_name.clone()));
     let difference = objects.take_difference();
     assert_eq!(applied(&difference), ["guard"]);
     assert_eq!(difference.left_out[0].1.instead, Instead::Closed);
-    objects.see(Seen::Gone(by_name));
+    objects.see_custom(kind, Seen::Gone(by_name));
     assert_eq!(deleted(&objects.take_difference()), ["guard"]);
 }
 
 #[test]
 fn policies_of_a_kind_that_is_not_shown_stay() {
-    let policy: CiliumNetworkPolicy = from_value(json!({
+    let kind = named("CiliumNetworkPolicy");
+    let policy: DynamicObject = from_value(json!({
         "metadata": {"name": "db", "namespace": "shop"}, "spec": {"endpointSelector": {}, "ingress": [{}]}
     }))
     .unwrap();
     let mut objects = settled();
-    objects.see(Seen::Changed(policy));
+    objects.see_custom(kind, Seen::Changed(policy));
     assert_eq!(applied(&objects.take_difference()), ["db"]);
     let stored = objects.stored.unwrap();
 
     // Another controller takes over, and may not read the kind.
     let mut next = settled();
-    next.listed.remove(&CiliumNetworkPolicy::KIND);
+    next.listed.remove(kind.plural);
     assert!(!next.is_complete());
-    next.see(Seen::<CiliumNetworkPolicy>::Hidden);
+    next.see_custom(kind, Seen::Hidden);
     assert!(next.is_complete());
     next.set_stored(stored.clone());
     assert_eq!(next.take_difference(), Difference::default());
-    next.see(Seen::All(Vec::<CiliumNetworkPolicy>::new()));
+    next.see_custom(kind, Seen::All(Vec::new()));
     next.set_stored(stored);
     assert_eq!(deleted(&next.take_difference()), ["db"]);
 }
@@ -481,7 +484,8 @@ fn without_kube_proxy_an_ordinary_service_has_backends_that_are_no_pods() {
 
 #[test]
 fn an_egress_policy_outlives_a_slip_and_not_its_grant() {
-    let policy = |node: &str| -> Seen<EgressGatewayPolicy> {
+    let kind = named("EgressGatewayPolicy");
+    let policy = |node: &str| -> Seen<DynamicObject> {
         let spec = json!({"destinationCIDRs": ["203.0.113.0/24"], "gateways": [{"node": node}]});
         let metadata = json!({"namespace": "shop", "name": "bank"});
         Seen::Changed(from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
@@ -493,7 +497,7 @@ fn an_egress_policy_outlives_a_slip_and_not_its_grant() {
         Seen::Changed(namespace)
     };
     let mut objects = settled();
-    objects.see(policy("gw1"));
+    objects.see_custom(kind, policy("gw1"));
     assert!(objects.take_difference().apply.is_empty());
     let note = objects.notes().pop_first().unwrap();
     assert_eq!(
@@ -502,7 +506,7 @@ fn an_egress_policy_outlives_a_slip_and_not_its_grant() {
     );
     objects.see(grant("gw1"));
     assert_eq!(applied(&objects.take_difference()), ["bank"]);
-    objects.see(policy("gw11"));
+    objects.see_custom(kind, policy("gw11"));
     let difference = objects.take_difference();
     assert!(difference.apply.is_empty() && difference.delete.is_empty());
     assert_eq!(difference.left_out[0].1.instead, Instead::Before);
@@ -516,10 +520,11 @@ fn an_egress_policy_outlives_a_slip_and_not_its_grant() {
 
 #[test]
 fn a_note_names_an_egress_policy_of_ciliums_as_kubernetes_does() {
+    let kind = named("CiliumEgressGatewayPolicy");
     let policy = json!({"metadata": {"name": "bank", "uid": "7"}, "spec": {"destinationCIDRs": 3}});
-    let policy: CiliumEgressGatewayPolicy = from_value(policy).unwrap();
+    let policy: DynamicObject = from_value(policy).unwrap();
     let mut objects = settled();
-    objects.see(Seen::Changed(policy));
+    objects.see_custom(kind, Seen::Changed(policy));
     objects.take_difference();
     let note = objects.notes().pop_first().unwrap();
     assert_eq!(

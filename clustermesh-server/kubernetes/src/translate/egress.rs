@@ -7,10 +7,10 @@ use clustermesh_api::manifest::{
     API_VERSION, EgressGateway, EgressGatewayPolicySpec, KIND_EGRESS_GATEWAY_POLICY, Manifest,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::DynamicObject;
 use serde_json::json;
 
 use super::{LeftOut, metadata};
-use crate::policy_kinds::PolicyObject;
 
 /// Names of nodes, with commas between them.
 const NODES_ANNOTATION: &str = "clustermesh.io/egress-gateways";
@@ -47,10 +47,10 @@ impl EgressGrant {
     ///
     /// # Errors
     /// It is invalid, or names something that is not granted.
-    pub fn policy(&self, object: &PolicyObject) -> Result<Manifest, LeftOut> {
+    pub fn policy(&self, object: &DynamicObject) -> Result<Manifest, LeftOut> {
         let manifest = json!({
             "apiVersion": API_VERSION, "kind": KIND_EGRESS_GATEWAY_POLICY,
-            "metadata": metadata(&object.metadata), "spec": object.spec,
+            "metadata": metadata(&object.metadata), "spec": object.data["spec"],
         });
         self.read(manifest.to_string().as_bytes())
     }

@@ -1,10 +1,9 @@
 //! Network policies, which the mesh enforces as Kubernetes has them.
 
 use clustermesh_api::manifest::{
-    CILIUM_API_VERSION, CiliumPolicyManifest, DEFAULT_NAMESPACE, KIND_CIDR_GROUP,
-    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_EGRESS_POLICY, KIND_CLUSTER_EGRESS_POLICY,
-    KIND_NETWORK_POLICY, LabelSelector, Manifest, Metadata, NETWORK_POLICY_API_VERSION,
-    NetworkPolicySpec, POLICY_MODE_ANNOTATION, PolicyProtocol, cilium_label_key, port_name_label,
+    CiliumPolicyManifest, KIND_NETWORK_POLICY, LabelSelector, Manifest, Metadata,
+    NETWORK_POLICY_API_VERSION, NetworkPolicySpec, POLICY_MODE_ANNOTATION, PolicyProtocol,
+    cilium_label_key, port_name_label,
 };
 use clustermesh_api::records::{
     CLUSTER_LABEL, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, SERVICE_ACCOUNT_LABEL,
@@ -16,7 +15,6 @@ use serde_json::{Map, Value, json};
 
 use super::{LeftOut, metadata};
 use crate::labels::{self, Labels};
-use crate::policy_kinds::PolicyObject;
 
 /// Named ports of a pod that policies can use; an identity has a limited number of labels.
 const PORT_NAMES_MAX: usize = 16;
@@ -83,22 +81,12 @@ fn of_kubernetes(metadata: &ObjectMeta, spec: &Value) -> Result<Manifest, LeftOu
     Ok(manifest)
 }
 
-/// Translates a policy of one of Cilium's kinds for the mesh.
-///
-/// # Errors
-/// The mesh cannot enforce it, and why.
-pub fn cilium_policy(kind: &str, object: &PolicyObject) -> Result<Manifest, LeftOut> {
-    of_cilium(kind, &object.metadata, &object.spec, &object.specs)
-}
-
-/// As [`closed_policy`]. A policy that denies something is one that denies everything then: others may allow what it denied.
-#[must_use]
-pub fn closed_cilium_policy(kind: &str, object: &PolicyObject) -> Option<Manifest> {
-    let one = Some(&object.spec).filter(|spec| !spec.is_null());
-    let several = object.specs.as_array().into_iter().flatten();
-    let rules = one.into_iter().chain(several);
-    let closed: Option<Vec<Value>> = rules.map(closed_rule).collect();
-    of_cilium(kind, &object.metadata, &Value::Null, &json!(closed?)).ok()
+/// As [`closed_policy`], for the fields of one of Cilium's policies. A policy that denies something is one that denies everything
+/// then: others may allow what it denied.
+pub(super) fn closed_cilium_rules(fields: &Value) -> Option<Vec<Value>> {
+    let one = Some(&fields["spec"]).filter(|spec| !spec.is_null());
+    let several = fields["specs"].as_array().into_iter().flatten();
+    one.into_iter().chain(several).map(closed_rule).collect()
 }
 
 /// `None`: nothing can stand for the rule, because it wants pods open beside what it denies.
@@ -129,45 +117,8 @@ fn closed_rule(rule: &Value) -> Option<Value> {
     Some(closed.into())
 }
 
-fn of_cilium(
-    kind: &str,
-    metadata: &ObjectMeta,
-    spec: &Value,
-    specs: &Value,
-) -> Result<Manifest, LeftOut> {
-    let labels = metadata.labels.clone().unwrap_or_default();
-    let mut metadata = with_mode(metadata);
-    if kind == KIND_CIDR_GROUP {
-        // Policies may select it by these.
-        metadata.labels = labels;
-    }
-    if matches!(
-        kind,
-        KIND_CILIUM_CLUSTERWIDE_POLICY | KIND_CLUSTER_EGRESS_POLICY | KIND_CIDR_GROUP
-    ) {
-        // As in manifests that name none.
-        DEFAULT_NAMESPACE.clone_into(&mut metadata.namespace);
-    }
-    let kind = match kind {
-        KIND_CLUSTER_EGRESS_POLICY => KIND_CILIUM_EGRESS_POLICY,
-        other => other,
-    };
-    let manifest = json!({
-        "apiVersion": CILIUM_API_VERSION, "kind": kind, "metadata": metadata,
-        "spec": spec, "specs": specs,
-    });
-    let manifest = Manifest::from_json(manifest.to_string().as_bytes())
-        .map_err(|error| LeftOut::Refused(error.to_string()))?;
-    if let Manifest::CiliumPolicy(policy) = &manifest
-        && let Some(key) = unknown_label_of_cilium(policy)
-    {
-        return Err(LeftOut::Selector(key));
-    }
-    Ok(manifest)
-}
-
 /// As [`unknown_label`].
-fn unknown_label_of_cilium(policy: &CiliumPolicyManifest) -> Option<String> {
+pub(super) fn unknown_label_of_cilium(policy: &CiliumPolicyManifest) -> Option<String> {
     let is_unknown = |key: &&String| {
         let key = cilium_label_key(key);
         !key.starts_with(NAMESPACE_LABELS_PREFIX) && !is_of_identity(key)
@@ -230,7 +181,14 @@ pub(super) fn port_names(spec: &PodSpec) -> Labels {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_api::manifest::{
+        KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_EGRESS_POLICY, KIND_CLUSTER_EGRESS_POLICY,
+    };
+    use kube::api::DynamicObject;
+
     use super::*;
+    use crate::custom::named;
+    use crate::translate::{closed_custom, custom};
 
     fn translated(spec: &serde_json::Value) -> Result<Manifest, LeftOut> {
         let object =
@@ -269,11 +227,11 @@ mod tests {
         let translated = |kind: &str, spec: serde_json::Value| {
             let object =
                 json!({"metadata": {"name": "db", "uid": "x"}, "spec": spec, "status": {}});
-            let mut object: PolicyObject = serde_json::from_value(object).unwrap();
+            let mut object: DynamicObject = serde_json::from_value(object).unwrap();
             if kind != KIND_CILIUM_CLUSTERWIDE_POLICY {
                 object.metadata.namespace = Some("shop".to_owned());
             }
-            cilium_policy(kind, &object)
+            custom(named(kind), &object)
         };
         let dns = json!({"endpointSelector": {}, "egress": [{"toEndpoints": [{"matchLabels":
             {"k8s:io.kubernetes.pod.namespace": "kube-system", "k8s:k8s-app": "kube-dns"}}]}]});
@@ -325,8 +283,8 @@ mod tests {
 
         let cilium = |spec: Value| {
             let object = json!({"metadata": {"name": "db", "namespace": "shop"}, "specs": [spec]});
-            let object: PolicyObject = serde_json::from_value(object).unwrap();
-            match closed_cilium_policy("CiliumNetworkPolicy", &object)? {
+            let object: DynamicObject = serde_json::from_value(object).unwrap();
+            match closed_custom(named("CiliumNetworkPolicy"), &object)? {
                 Manifest::CiliumPolicy(policy) => Some(serde_json::to_value(policy.specs).unwrap()),
                 _ => None,
             }
@@ -387,8 +345,8 @@ mod tests {
             "selectors": [{"podSelector": {"matchLabels": {"app": "billing"}}}],
             "destinationCIDRs": ["203.0.113.0/24"],
             "egressGateway": {"nodeSelector": {"matchLabels": {"kubernetes.io/hostname": "gw1"}}}}});
-        let object: PolicyObject = serde_json::from_value(object).unwrap();
-        let manifest = cilium_policy(KIND_CLUSTER_EGRESS_POLICY, &object).unwrap();
+        let object: DynamicObject = serde_json::from_value(object).unwrap();
+        let manifest = custom(named(KIND_CILIUM_EGRESS_POLICY), &object).unwrap();
         assert_eq!(manifest.kind(), KIND_CLUSTER_EGRESS_POLICY);
         assert_eq!(manifest.namespace(), "");
         // It is compared with what the store has.

@@ -13,24 +13,24 @@ use serde_json::{Value, json};
 #[derive(Clone, Debug)]
 pub(super) struct Readable<K>(pub(super) K);
 
-impl<K: Resource<DynamicType = ()>> Resource for Readable<K> {
-    type DynamicType = ();
+impl<K: Resource> Resource for Readable<K> {
+    type DynamicType = K::DynamicType;
     type Scope = K::Scope;
 
-    fn kind((): &()) -> Cow<'_, str> {
-        K::kind(&())
+    fn kind(of: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(of)
     }
 
-    fn group((): &()) -> Cow<'_, str> {
-        K::group(&())
+    fn group(of: &K::DynamicType) -> Cow<'_, str> {
+        K::group(of)
     }
 
-    fn version((): &()) -> Cow<'_, str> {
-        K::version(&())
+    fn version(of: &K::DynamicType) -> Cow<'_, str> {
+        K::version(of)
     }
 
-    fn plural((): &()) -> Cow<'_, str> {
-        K::plural(&())
+    fn plural(of: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(of)
     }
 
     fn meta(&self) -> &ObjectMeta {

@@ -1,3 +1,8 @@
+use clustermesh_api::manifest::{
+    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY,
+    KIND_NETWORK_POLICY,
+};
+
 use super::*;
 use crate::reader::Reader;
 use crate::test_support::{Lab, commit, service, with, workload};

@@ -9,7 +9,7 @@ use clustermesh_api::keys::{
     ALLOC_PREFIX, Kind, LOCAL_SLICES_PREFIX, Origin, READINESS_PREFIX, RecordKey,
     STORED_SERVICES_PREFIX, Tree, WORKLOADS_PREFIX,
 };
-use clustermesh_api::manifest::StoredService;
+use clustermesh_api::manifest::{ManifestKind, StoredManifest, StoredService};
 use clustermesh_api::record::Record;
 use clustermesh_api::records::{EndpointSlice, Readiness};
 
@@ -194,16 +194,30 @@ impl ServiceJoin {
         };
         let record = value.and_then(|value| Record::decode(&key, value).ok());
         match (key, record) {
-            (RecordKey::StoredService { namespace, name }, record) => {
+            (
+                RecordKey::Manifest {
+                    kind: ManifestKind::Service,
+                    namespace,
+                    name,
+                },
+                record,
+            ) => {
                 let service = match record {
-                    Some(Record::StoredService(service)) => Some(service),
+                    Some(Record::Manifest(StoredManifest::Service(service))) => Some(service),
                     _ => None,
                 };
                 self.set_service((namespace, name), service);
             }
-            (RecordKey::Workload { namespace, name }, record) => {
+            (
+                RecordKey::Manifest {
+                    kind: ManifestKind::Workload,
+                    namespace,
+                    name,
+                },
+                record,
+            ) => {
                 let workload = match record {
-                    Some(Record::Workload(workload)) => Some(Workload {
+                    Some(Record::Manifest(StoredManifest::Workload(workload))) => Some(Workload {
                         labels: workload.object.metadata.labels,
                         node: workload.object.spec.node,
                         is_ready: workload.object.spec.ready.unwrap_or(true),

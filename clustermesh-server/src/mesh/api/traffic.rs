@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::limits::MAX_PROBLEM_BYTES;
+use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, TrafficRequest, TrafficResponse};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_core::State;
@@ -100,7 +101,7 @@ fn is_private(state: &State, own: &str, pair: &FlowPair) -> bool {
             namespace: namespace.clone(),
             name: name.clone(),
         };
-        let declared = RecordKey::StoredService { namespace, name };
+        let declared = ManifestKind::Service.key(&namespace, &name);
         let is_there = |key: RecordKey| state.get(&key.to_bytes()).is_some();
         is_there(declared) && !is_there(shared)
     })

@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use clustermesh_api::{
-    Record, RecordKey, Tree, address::AddressOrPrefix, keys::Origin, limits::MAX_PEERS,
+    Record, RecordKey, Tree,
+    address::AddressOrPrefix,
+    keys::Origin,
+    limits::MAX_PEERS,
+    manifest::{ManifestKind, StoredManifest},
     records::EndpointSlicesExportMode,
 };
 
@@ -59,27 +63,6 @@ impl Decoder {
                 self.slice(&self.cluster, format!("{namespace}/{name}/local"), record)?
             }
             RecordKey::ClusterConfig { cluster } => self.cluster_config(&cluster, record),
-            RecordKey::Evacuation { cluster } => Change::Evacuation {
-                cluster: self.name_of(&cluster),
-                is_ordered: record.is_some(),
-            },
-            RecordKey::StoredService { namespace, name } => Change::Service {
-                service: service_name(namespace, name),
-                declaration: match record {
-                    Some(Record::StoredService(stored)) => Some(Box::new(declaration(&stored))),
-                    _ => None,
-                },
-            },
-            RecordKey::Workload { namespace, name } => Change::Workload {
-                workload: service_name(namespace, name),
-                declaration: match record {
-                    Some(Record::Workload(stored)) => Some(Box::new(WorkloadDeclaration {
-                        labels: stored.object.metadata.labels,
-                        identity: Some(stored.status.identity).filter(|identity| *identity != 0),
-                    })),
-                    _ => None,
-                },
-            },
             RecordKey::Identity { origin, id } if self.reads(&origin) => Change::Identity {
                 identity: id,
                 subject: match record {
@@ -89,30 +72,72 @@ impl Decoder {
                     _ => None,
                 },
             },
-            RecordKey::EgressPolicy { namespace, name } => Change::EgressPolicy {
-                policy: service_name(namespace, name),
-                record: match record {
-                    Some(Record::EgressPolicy(policy)) => Some(Arc::new(policy)),
+            RecordKey::Manifest {
+                kind,
+                namespace,
+                name,
+            } => {
+                let record = match record {
+                    Some(Record::Manifest(stored)) => Some(stored),
                     _ => None,
-                },
-            },
-            RecordKey::Policy { namespace, name } => policy(service_name(namespace, name), record),
-            RecordKey::CiliumPolicy { namespace, name } => {
-                cilium_policy(service_name(namespace, name), record)
-            }
-            RecordKey::CidrGroup { name } => Change::CidrGroup {
-                name: name.into(),
-                group: match record {
-                    Some(Record::CidrGroup(group)) => Some(Box::new(group)),
-                    _ => None,
-                },
-            },
-            RecordKey::ClusterPolicy { name } => {
-                cluster_policy(service_name(String::new(), name), record)
+                };
+                self.manifest(kind, namespace, name, record)
             }
             _ => Change::Nothing,
         };
         Ok(change)
+    }
+
+    fn manifest(
+        &self,
+        kind: ManifestKind,
+        namespace: String,
+        name: String,
+        record: Option<StoredManifest>,
+    ) -> Change {
+        match kind {
+            ManifestKind::Evacuation => Change::Evacuation {
+                cluster: self.name_of(&name),
+                is_ordered: record.is_some(),
+            },
+            ManifestKind::Service => Change::Service {
+                service: service_name(namespace, name),
+                declaration: match record {
+                    Some(StoredManifest::Service(stored)) => Some(Box::new(declaration(&stored))),
+                    _ => None,
+                },
+            },
+            ManifestKind::Workload => Change::Workload {
+                workload: service_name(namespace, name),
+                declaration: match record {
+                    Some(StoredManifest::Workload(stored)) => Some(Box::new(WorkloadDeclaration {
+                        labels: stored.object.metadata.labels,
+                        identity: Some(stored.status.identity).filter(|identity| *identity != 0),
+                    })),
+                    _ => None,
+                },
+            },
+            ManifestKind::EgressGatewayPolicy => Change::EgressPolicy {
+                policy: service_name(namespace, name),
+                record: match record {
+                    Some(StoredManifest::EgressGatewayPolicy(policy)) => Some(Arc::new(policy)),
+                    _ => None,
+                },
+            },
+            ManifestKind::NetworkPolicy => policy(service_name(namespace, name), record),
+            ManifestKind::CiliumPolicy => cilium_policy(service_name(namespace, name), record),
+            ManifestKind::CidrGroup => Change::CidrGroup {
+                name: name.into(),
+                group: match record {
+                    Some(StoredManifest::CidrGroup(group)) => Some(Box::new(group)),
+                    _ => None,
+                },
+            },
+            ManifestKind::ClusterNetworkPolicy => {
+                cluster_policy(service_name(namespace, name), record)
+            }
+            _ => Change::Nothing,
+        }
     }
 
     fn name_of(&self, cluster: &str) -> ClusterName {
@@ -226,13 +251,13 @@ impl Decoder {
     }
 }
 
-fn policy(policy: PolicyName, record: Option<Record>) -> Change {
+fn policy(policy: PolicyName, record: Option<StoredManifest>) -> Change {
     match record {
-        Some(Record::Policy(stored)) if stored.metadata.is_audited() => {
+        Some(StoredManifest::NetworkPolicy(stored)) if stored.metadata.is_audited() => {
             let rules = Rules::Kubernetes(Arc::new(stored.spec));
             Change::AuditedPolicy { policy, rules }
         }
-        Some(Record::Policy(stored)) => Change::Policy {
+        Some(StoredManifest::NetworkPolicy(stored)) => Change::Policy {
             policy,
             spec: Some(Arc::new(stored.spec)),
         },
@@ -240,8 +265,8 @@ fn policy(policy: PolicyName, record: Option<Record>) -> Change {
     }
 }
 
-fn cilium_policy(policy: PolicyName, record: Option<Record>) -> Change {
-    let Some(Record::CiliumPolicy(stored)) = record else {
+fn cilium_policy(policy: PolicyName, record: Option<StoredManifest>) -> Change {
+    let Some(StoredManifest::CiliumPolicy(stored)) = record else {
         let rules = None;
         return Change::CiliumPolicy { policy, rules };
     };
@@ -256,13 +281,13 @@ fn cilium_policy(policy: PolicyName, record: Option<Record>) -> Change {
     }
 }
 
-fn cluster_policy(policy: PolicyName, record: Option<Record>) -> Change {
+fn cluster_policy(policy: PolicyName, record: Option<StoredManifest>) -> Change {
     match record {
-        Some(Record::ClusterPolicy(stored)) if stored.metadata.is_audited() => {
+        Some(StoredManifest::ClusterNetworkPolicy(stored)) if stored.metadata.is_audited() => {
             let rules = Rules::InTier(Arc::new(stored.spec));
             Change::AuditedPolicy { policy, rules }
         }
-        Some(Record::ClusterPolicy(stored)) => Change::ClusterPolicy {
+        Some(StoredManifest::ClusterNetworkPolicy(stored)) => Change::ClusterPolicy {
             policy,
             spec: Some(Arc::new(stored.spec)),
         },

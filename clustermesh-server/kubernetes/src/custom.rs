@@ -1,0 +1,71 @@
+//! The kinds of manifests that Kubernetes has as custom resources, where their CRDs are installed.
+
+use clustermesh_api::manifest::{ApiKind, InKubernetes, ManifestKind};
+use kube::api::ApiResource;
+
+/// All of them.
+pub fn kinds() -> impl Iterator<Item = &'static ApiKind> {
+    let all = ManifestKind::api_kinds().map(|(_, kind)| kind);
+    all.filter(|kind| matches!(kind.kubernetes, InKubernetes::Crd))
+}
+
+/// Those that the store has as the kind `stored`.
+pub fn sources(stored: &str) -> impl Iterator<Item = &'static ApiKind> {
+    kinds().filter(move |kind| kind.stored_name() == stored)
+}
+
+/// The resource under which the API server has a kind.
+#[must_use]
+pub fn resource(kind: &ApiKind) -> ApiResource {
+    let (group, version) = kind.version.split_once('/').unwrap_or(("", kind.version));
+    ApiResource {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        api_version: kind.version.to_owned(),
+        kind: kind.name.to_owned(),
+        plural: kind.plural.to_owned(),
+    }
+}
+
+#[cfg(test)]
+pub(crate) fn named(name: &str) -> &'static ApiKind {
+    kinds().find(|kind| kind.name == name).unwrap()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn the_chart_lets_the_controller_watch_every_kind() {
+        let text = crate::chart::render("mesh", "", &[]).unwrap();
+        let mut objects = text
+            .split("\n---\n")
+            .map(|document| serde_saphyr::from_str::<Value>(document).unwrap());
+        let role = objects
+            .find(|object| {
+                object["kind"] == "ClusterRole"
+                    && object["metadata"]["name"] == "clustermesh-controller"
+            })
+            .unwrap();
+        for ApiResource { group, plural, .. } in kinds().map(resource) {
+            let wanted = [
+                ("apiGroups", &*group),
+                ("resources", &*plural),
+                ("verbs", "list"),
+                ("verbs", "watch"),
+            ];
+            let grants = |rule: &Value| {
+                wanted
+                    .iter()
+                    .all(|(list, word)| rule[list].as_array().unwrap().contains(&json!(word)))
+            };
+            assert!(
+                role["rules"].as_array().unwrap().iter().any(grants),
+                "add {plural} of {group} to the ClusterRole clustermesh-controller in templates/rbac.yaml"
+            );
+        }
+    }
+}
