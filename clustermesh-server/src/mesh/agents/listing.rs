@@ -1,5 +1,7 @@
 //! Selects what an agent may see, and lists the complete state at one revision in bounded pages. Pure over [`State`].
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
@@ -7,6 +9,7 @@ use clustermesh_api::keys::{
     ALLOC_PREFIX, CILIUM_PREFIX, OWN_PREFIX, READINESS_PREFIX, SESSIONS_PREFIX,
 };
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
+use clustermesh_api::manifest::{ManifestKind, Receivers};
 use clustermesh_api::v1::{AgentWatchRequest, Listing};
 use clustermesh_core::{KeyRange, KvError, State};
 use clustermesh_mesh::prefix_end;
@@ -19,23 +22,26 @@ const LISTING_PAGE_KEYS: i64 = 1_000;
 /// Prefix of this cluster's service records, which only other clusters read. One of them names all backends of its
 /// service and is written again whenever one changes. Our agents take the backends from endpoint slices.
 const SERVICE_RECORDS_PREFIX: &str = "cilium/state/services/v1/";
-/// Trees that agents read, each with the prefixes in it of records that no agent uses, in order. Sessions and readiness
-/// change with every node and pod.
-const TREES: [(&str, &[&str]); 2] = [
-    (CILIUM_PREFIX, &[SERVICE_RECORDS_PREFIX]),
-    (
-        OWN_PREFIX,
-        &[ALLOC_PREFIX, READINESS_PREFIX, SESSIONS_PREFIX],
-    ),
+/// Trees that agents read.
+const TREES: [&str; 2] = [CILIUM_PREFIX, OWN_PREFIX];
+/// Prefixes of records that no agent uses, apart from manifests. Sessions and readiness change with every node and pod.
+const HIDDEN: [&str; 4] = [
+    SERVICE_RECORDS_PREFIX,
+    ALLOC_PREFIX,
+    READINESS_PREFIX,
+    SESSIONS_PREFIX,
 ];
 
 /// The key ranges that agents see.
 #[must_use]
 pub fn visible_ranges() -> Vec<KeyRange> {
+    let kinds = ManifestKind::ALL.iter().map(|kind| kind.descriptor());
+    let of_servers = kinds.filter(|kind| kind.receivers == Receivers::Servers);
+    let hidden: BTreeSet<&str> = of_servers.map(|kind| kind.prefix).chain(HIDDEN).collect();
     let mut ranges = Vec::new();
-    for (tree, hidden) in TREES {
+    for tree in TREES {
         let mut start = Bytes::from(tree);
-        for prefix in hidden {
+        for prefix in hidden.iter().filter(|prefix| prefix.starts_with(tree)) {
             ranges.push(KeyRange::Between(start, Bytes::from(*prefix)));
             start = prefix_end(prefix.as_bytes());
         }

@@ -200,3 +200,20 @@ proptest! {
         prop_assert_eq!(list(&mut state, |_| ()).0, expected);
     }
 }
+
+#[test]
+fn agents_get_only_the_manifests_that_they_use() {
+    let is_visible = |kind: ManifestKind| {
+        let key = Bytes::from(kind.key("shop", "a").to_bytes());
+        let has = |range: &KeyRange| matches!(range, KeyRange::Between(start, end) if (start..end).contains(&&key));
+        visible_ranges().iter().any(has)
+    };
+    for kind in ManifestKind::ALL {
+        assert_eq!(
+            is_visible(*kind),
+            kind.descriptor().receivers != Receivers::Servers,
+            "{kind:?}"
+        );
+    }
+    assert!(is_visible(ManifestKind::Workload) && !is_visible(ManifestKind::PeerView));
+}
