@@ -47,7 +47,9 @@ pub use cluster_policy::{
     ClusterPolicyPods, ClusterPolicyPort, ClusterPolicyPortRange, ClusterPolicyProtocol,
     ClusterPolicyRule, ClusterPolicyTier, ClusterPolicyTransport,
 };
-pub use descriptor::{ApiKind, Definition, Descriptor, InKubernetes, Listing, Receivers, Scope};
+pub use descriptor::{
+    ApiKind, Crd, Definition, Descriptor, InKubernetes, Listing, Receivers, Scope,
+};
 pub use egress::{
     EgressGateway, EgressGatewayPolicyManifest, EgressGatewayPolicySpec, EgressGatewayPolicyStatus,
     EgressPods, PlannedGateway, StoredEgressGatewayPolicy,

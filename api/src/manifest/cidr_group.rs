@@ -37,7 +37,7 @@ impl Definition for CidrGroupManifest {
             other_versions: &["cilium.io/v2alpha1"],
             scope: Scope::Cluster,
             summary: "A CiliumCIDRGroup",
-            kubernetes: InKubernetes::Crd,
+            kubernetes: InKubernetes::ForeignCrd,
             is_selected_by_labels: true,
             ..ApiKind::BASE
         }],

@@ -366,7 +366,7 @@ impl Definition for CiliumPolicyManifest {
                 short_names: &["cnp"],
                 version: CILIUM_API_VERSION,
                 summary: "A CiliumNetworkPolicy",
-                kubernetes: InKubernetes::Crd,
+                kubernetes: InKubernetes::ForeignCrd,
                 ..ApiKind::BASE
             },
             ApiKind {
@@ -376,7 +376,7 @@ impl Definition for CiliumPolicyManifest {
                 version: CILIUM_API_VERSION,
                 scope: Scope::Cluster,
                 summary: "A CiliumClusterwideNetworkPolicy",
-                kubernetes: InKubernetes::Crd,
+                kubernetes: InKubernetes::ForeignCrd,
                 ..ApiKind::BASE
             },
         ],

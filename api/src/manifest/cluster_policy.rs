@@ -321,7 +321,7 @@ impl Definition for ClusterNetworkPolicyManifest {
             other_versions: &[BETA_VERSION],
             scope: Scope::Cluster,
             summary: "A ClusterNetworkPolicy",
-            kubernetes: InKubernetes::Crd,
+            kubernetes: InKubernetes::ForeignCrd,
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,

@@ -3,6 +3,7 @@
 
 use std::borrow::Borrow;
 
+use schemars::{Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{API_VERSION, Fault, ManifestError, check};
@@ -155,8 +156,21 @@ pub enum InKubernetes {
     Absent,
     /// It translates them from resources that every API server has.
     BuiltIn,
-    /// It watches a custom resource, if its CRD is installed.
-    Crd,
+    /// It watches a custom resource of another project, if its CRD is installed.
+    ForeignCrd,
+    /// It watches a custom resource of ours. The chart has the CRD, generated from this.
+    OwnCrd(Crd),
+}
+
+/// The parts of a CRD besides its names.
+#[derive(Clone, Copy, Debug)]
+pub struct Crd {
+    /// The text of `kubectl explain` for the whole object.
+    pub description: &'static str,
+    /// The schema of `spec`. Doc comments of the fields become their descriptions.
+    pub spec: fn(&mut SchemaGenerator) -> Schema,
+    /// Columns of `kubectl get`: heading and JSONPath.
+    pub columns: &'static [(&'static str, &'static str)],
 }
 
 /// A table of `get`.

@@ -3,18 +3,20 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::cilium_egress::CiliumEgressGatewayPolicy;
 use super::descriptor::joined;
 use super::{
-    ApiKind, CILIUM_API_VERSION, Definition, Descriptor, Fault, InKubernetes,
+    ApiKind, CILIUM_API_VERSION, Crd, Definition, Descriptor, Fault, InKubernetes,
     KIND_CILIUM_EGRESS_POLICY, KIND_CLUSTER_EGRESS_POLICY, KIND_EGRESS_GATEWAY_POLICY,
     LabelSelector, Listing, ManifestError, Object, Receivers, Scope, Stored, check,
 };
 
-/// Pods of the policy's namespace reach these destinations through a gateway, or not at all.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The selected pods reach these destinations through a gateway, or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EgressGatewayPolicySpec {
     /// Pods that it is for, in all clusters; empty = all of the namespace.
@@ -25,6 +27,7 @@ pub struct EgressGatewayPolicySpec {
     pub selectors: Vec<EgressPods>,
     /// Outside networks. Pods, services and nodes of the mesh are never included.
     #[serde(rename = "destinationCIDRs", default)]
+    #[schemars(with = "Vec<String>", length(min = 1))]
     pub destination_cidrs: Vec<IpNetwork>,
     /// Parts of these networks that are excluded.
     #[serde(
@@ -32,9 +35,11 @@ pub struct EgressGatewayPolicySpec {
         default,
         skip_serializing_if = "Vec::is_empty"
     )]
+    #[schemars(with = "Vec<String>")]
     pub excluded_cidrs: Vec<IpNetwork>,
     /// Gateways in order of preference. The first one that is alive is used.
     #[serde(default)]
+    #[schemars(length(min = 1))]
     pub gateways: Vec<EgressGateway>,
     /// Addresses that the gateways share, one per family. One gateway at a time has them. Left out: each has its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -48,7 +53,7 @@ pub struct EgressGatewayPolicySpec {
 }
 
 /// Pods of some namespaces.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EgressPods {
     /// Their labels, or their namespace as `io.kubernetes.pod.namespace`.
@@ -66,7 +71,7 @@ pub struct EgressPods {
 }
 
 /// One gateway by its name, or several by their labels.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EgressGateway {
     /// Cluster of the nodes; left out: the one in which the policy stands.
@@ -167,7 +172,13 @@ impl Definition for EgressGatewayPolicyManifest {
                 plural: "egressgatewaypolicies",
                 short_names: &["egp"],
                 summary: "A policy for egress gateways",
-                kubernetes: InKubernetes::Crd,
+                kubernetes: InKubernetes::OwnCrd(Crd {
+                    description: "Pods of this namespace reach some outside networks through gateways, or not at all. Annotations of the \
+                        Namespace grant the nodes (clustermesh.io/egress-gateways) and pools (clustermesh.io/egress-pools) that it \
+                        may name. The controller refuses addresses, checks, cluster, interface and nodeSelector here.",
+                    spec: namespaced_schema,
+                    columns: &[("Destinations", ".spec.destinationCIDRs")],
+                }),
                 ..ApiKind::BASE
             },
             ApiKind {
@@ -175,6 +186,11 @@ impl Definition for EgressGatewayPolicyManifest {
                 plural: "clusteregressgatewaypolicies",
                 scope: Scope::Cluster,
                 summary: "A policy for egress gateways of the whole cluster, or a CiliumEgressGatewayPolicy",
+                kubernetes: InKubernetes::OwnCrd(Crd {
+                    description: "Pods of any namespace reach some outside networks through gateways, or not at all.",
+                    spec: clusterwide_schema,
+                    columns: &[("Destinations", ".spec.destinationCIDRs")],
+                }),
                 ..ApiKind::BASE
             },
             ApiKind {
@@ -183,7 +199,7 @@ impl Definition for EgressGatewayPolicyManifest {
                 short_names: &["cegp"],
                 version: CILIUM_API_VERSION,
                 scope: Scope::Cluster,
-                kubernetes: InKubernetes::Crd,
+                kubernetes: InKubernetes::ForeignCrd,
                 translated_to: Some(KIND_CLUSTER_EGRESS_POLICY),
                 ..ApiKind::BASE
             },
@@ -235,6 +251,33 @@ impl Definition for EgressGatewayPolicyManifest {
             gateways: &status.gateways,
         }
     }
+}
+
+/// The schema of a policy that does not have the field `foreign` of the other scope.
+fn schema(generator: &mut SchemaGenerator, foreign: &str, required: &[&str]) -> Schema {
+    let mut schema = EgressGatewayPolicySpec::json_schema(generator);
+    if let Some(Value::Object(fields)) = schema.get_mut("properties") {
+        fields.remove(foreign);
+    }
+    schema.insert("required".to_owned(), json!(required));
+    schema
+}
+
+/// It keeps the operators' fields. The API server would drop them silently otherwise, which changes the meaning.
+fn namespaced_schema(generator: &mut SchemaGenerator) -> Schema {
+    let mut schema = schema(generator, "selectors", &["destinationCIDRs", "gateways"]);
+    if let Some(gateway) = schema.pointer_mut("/properties/gateways/items") {
+        gateway["required"] = json!(["node"]);
+    }
+    schema
+}
+
+fn clusterwide_schema(generator: &mut SchemaGenerator) -> Schema {
+    schema(
+        generator,
+        "podSelector",
+        &["destinationCIDRs", "gateways", "selectors"],
+    )
 }
 
 #[cfg(test)]

@@ -1,22 +1,26 @@
 //! The kind `EgressIPPool`.
 
 use ipnetwork::IpNetwork;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::check::{Checked, at_most, egress::is_unusable};
 use super::descriptor::joined;
 use super::{
-    ApiKind, Definition, Descriptor, Fault, KIND_EGRESS_IP_POOL, Listing, Object, Receivers, Scope,
+    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, KIND_EGRESS_IP_POOL, Listing,
+    Object, Receivers, Scope,
 };
 use crate::limits::MAX_POLICY_TERMS;
 
 /// Addresses for egress gateways.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("required" = ["cidrs"]))]
 pub struct EgressIpPoolSpec {
     /// Ranges that nobody else uses.
     #[serde(default)]
+    #[schemars(with = "Vec<String>", length(min = 1))]
     pub cidrs: Vec<IpNetwork>,
 }
 
@@ -31,6 +35,11 @@ impl Definition for EgressIpPoolManifest {
             plural: "egressippools",
             scope: Scope::Cluster,
             summary: "Addresses for egress gateways",
+            kubernetes: InKubernetes::OwnCrd(Crd {
+                description: "Egress IPs. Each gateway that names the pool gets its own address from it.",
+                spec: EgressIpPoolSpec::json_schema,
+                columns: &[("CIDRs", ".spec.cidrs")],
+            }),
             ..ApiKind::BASE
         }],
         receivers: Receivers::Servers,

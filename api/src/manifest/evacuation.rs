@@ -1,13 +1,15 @@
 //! The order to take traffic away from a cluster.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiKind, Definition, Descriptor, Fault, KIND_EVACUATION, Object, Receivers, Scope, Stored,
+    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, KIND_EVACUATION, Object, Receivers,
+    Scope, Stored,
 };
 
 /// Sends new connections to other clusters than the one that the manifest is named after. It has no settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EvacuationSpec {}
 
 /// The server's notes about an evacuation.
@@ -31,6 +33,11 @@ impl Definition for EvacuationManifest {
             plural: "evacuations",
             scope: Scope::NamedCluster,
             summary: "An order to evacuate a cluster",
+            kubernetes: InKubernetes::OwnCrd(Crd {
+                description: "Moves new connections away from the cluster of this name, for as long as the object exists.",
+                spec: EvacuationSpec::json_schema,
+                columns: &[],
+            }),
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,

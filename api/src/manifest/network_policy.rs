@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::descriptor::rules_cell;
@@ -263,7 +264,7 @@ pub(super) fn range(text: &str) -> Option<IpNetwork> {
 }
 
 /// Selects objects by their labels; every term must hold.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct LabelSelector {
     /// Labels that must be there with that value.
@@ -283,11 +284,11 @@ pub struct LabelSelector {
 }
 
 /// One term about one label.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct LabelRequirement {
     /// Key of the label.
     pub key: String,
-    /// The comparison.
+    /// `In` and `NotIn` compare the label with `values`. `Exists` and `DoesNotExist` take no values.
     pub operator: LabelOperator,
     /// Values, for `In` and `NotIn`.
     #[serde(
@@ -299,7 +300,7 @@ pub struct LabelRequirement {
 }
 
 /// How a label is compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 pub enum LabelOperator {
     /// It has one of the values.
     In,

@@ -3,19 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
 
 use super::check::{Checked, at, check_labels};
 use super::descriptor::{joined, label_texts};
 use super::{
-    ApiKind, Definition, Descriptor, Fault, KIND_PEER_VIEW, Listing, Object, Receivers, Scope,
+    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, KIND_PEER_VIEW, Listing, Object,
+    Receivers, Scope,
 };
 use crate::{keys::Kind, names::check_dns_label};
 
 /// The part of this cluster's shared records that another cluster may see. The manifest is named after that cluster. A
 /// field that is left out limits nothing; an empty list lets nothing through.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+// YAML reads a list that lost its last entry as null, which must not lift the limit. The API server would drop a null that is not
+// `nullable` from a new object, and `kubectl apply` turns it into the removal of the field.
+#[schemars(extend("x-kubernetes-validations" = [stays("kinds"), stays("namespaces")]))]
 pub struct PeerViewSpec {
     /// Kinds of records. Machines are always visible, because without them the other cluster accepts no address.
     #[serde(
@@ -23,6 +29,7 @@ pub struct PeerViewSpec {
         deserialize_with = "not_null",
         skip_serializing_if = "Option::is_none"
     )]
+    #[schemars(extend("nullable" = true))]
     pub kinds: Option<BTreeSet<Kind>>,
     /// Namespaces of identities, addresses, services and endpoints. Machines have none.
     #[serde(
@@ -30,10 +37,19 @@ pub struct PeerViewSpec {
         deserialize_with = "not_null",
         skip_serializing_if = "Option::is_none"
     )]
+    #[schemars(extend("nullable" = true))]
     pub namespaces: Option<BTreeSet<String>>,
     /// Labels that a Workload or Service must have, all of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub selector: BTreeMap<String, String>,
+}
+
+/// The rule of the CRD that no update removes a list.
+fn stays(list: &str) -> Value {
+    json!({
+        "rule": format!("has(self.{list}) || !has(oldSelf.{list})"),
+        "message": format!("without {list} the peer would see all: write [] for none, or delete the PeerView and create it again"),
+    })
 }
 
 /// YAML reads a list that lost its last entry as null. Refuse it, or it would suddenly limit nothing.
@@ -56,6 +72,11 @@ impl Definition for PeerViewManifest {
             plural: "peerviews",
             scope: Scope::NamedCluster,
             summary: "Limits on what a peer may see",
+            kubernetes: InKubernetes::OwnCrd(Crd {
+                description: "Restricts which records of this cluster the peer of this name can read.",
+                spec: PeerViewSpec::json_schema,
+                columns: &[("Namespaces", ".spec.namespaces"), ("Kinds", ".spec.kinds")],
+            }),
             ..ApiKind::BASE
         }],
         receivers: Receivers::Servers,

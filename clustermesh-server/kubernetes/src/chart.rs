@@ -19,20 +19,6 @@ const TEMPLATES: [&str; 7] = [
     include_str!("../../../deploy/kubernetes/chart/templates/ui.yaml"),
 ];
 
-/// Our own kinds and those of the Multi-Cluster Services API. Helm installs them only where they are missing.
-const CRDS: [&str; 4] = [
-    include_str!("../../../deploy/kubernetes/chart/crds/clusterconnections.yaml"),
-    include_str!("../../../deploy/kubernetes/chart/crds/serviceexports.yaml"),
-    include_str!("../../../deploy/kubernetes/chart/crds/serviceimports.yaml"),
-    include_str!("../../../deploy/kubernetes/chart/crds/egressgatewaypolicies.yaml"),
-];
-
-/// The kinds that the chart brings. They are apart, because `kubectl apply` would change those of another program.
-#[must_use]
-pub fn crds() -> String {
-    CRDS.join("---\n")
-}
-
 /// The manifests for `namespace`, which is among them. `given` is YAML as in `values.yaml`, `set` has `KEY=VALUE`.
 ///
 /// # Errors
@@ -205,8 +191,6 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connections::ClusterConnection;
-    use crate::multicluster::api::{ServiceExport, ServiceImport};
 
     fn set(pairs: &[&str]) -> Result<String> {
         let pairs: Vec<_> = pairs.iter().map(|pair| (*pair).to_owned()).collect();
@@ -349,45 +333,6 @@ mod tests {
         let containers = &page["spec"]["template"]["spec"]["containers"];
         assert_eq!(containers[0]["command"][1], "ui");
         assert_eq!(containers[2]["image"], "mine");
-    }
-
-    #[test]
-    fn the_kinds_are_those_that_the_controller_uses() {
-        fn expected<K: kube::Resource<DynamicType = ()>>() -> [String; 3] {
-            let name = format!("{}.{}", K::plural(&()), K::group(&()));
-            [name, K::kind(&()).into(), K::version(&()).into()]
-        }
-        let text = crds();
-        let found: Vec<_> = text
-            .split("\n---\n")
-            .map(|document| {
-                let crd: Value = serde_saphyr::from_str(document).expect(document);
-                let version = &crd["spec"]["versions"][0];
-                let fields = &version["schema"]["openAPIV3Schema"]["properties"];
-                let is_served = version["subresources"]["status"].is_object();
-                assert_eq!(is_served, fields["status"].is_object(), "{document}");
-                [
-                    &crd["metadata"]["name"],
-                    &crd["spec"]["names"]["kind"],
-                    &version["name"],
-                ]
-                .map(|value| value.as_str().unwrap().to_owned())
-            })
-            .collect();
-        assert_eq!(
-            found,
-            [
-                expected::<ClusterConnection>(),
-                expected::<ServiceExport>(),
-                expected::<ServiceImport>(),
-                [
-                    "egressgatewaypolicies.clustermesh.io",
-                    "EgressGatewayPolicy",
-                    "v1"
-                ]
-                .map(str::to_owned)
-            ]
-        );
     }
 
     #[test]

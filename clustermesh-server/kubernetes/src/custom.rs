@@ -6,13 +6,21 @@ use kube::api::ApiResource;
 /// All of them.
 pub fn kinds() -> impl Iterator<Item = &'static ApiKind> {
     let all = ManifestKind::api_kinds().map(|(_, kind)| kind);
-    all.filter(|kind| matches!(kind.kubernetes, InKubernetes::Crd))
+    all.filter(|kind| {
+        matches!(
+            kind.kubernetes,
+            InKubernetes::ForeignCrd | InKubernetes::OwnCrd(_)
+        )
+    })
 }
 
 /// Those that the store has as the kind `stored`.
 pub fn sources(stored: &str) -> impl Iterator<Item = &'static ApiKind> {
     kinds().filter(move |kind| kind.stored_name() == stored)
 }
+
+/// Marks a manifest that was written as its own kind, although another kind is translated to that one.
+pub const SOURCE_ANNOTATION: &str = "clustermesh.io/source-kind";
 
 /// The resource under which the API server has a kind.
 #[must_use]

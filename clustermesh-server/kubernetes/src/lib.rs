@@ -5,7 +5,7 @@
 //! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
 //! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
-//! [`events`] tells people what the mesh does not do.
+//! [`crds`] generates the definitions of ours. [`events`] tells people what the mesh does not do.
 
 pub mod certificates;
 pub mod chart;
@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod connect;
 pub mod connections;
 pub mod controller;
+pub mod crds;
 pub mod custom;
 pub mod events;
 pub mod labels;

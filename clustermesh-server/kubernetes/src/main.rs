@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
-use clustermesh_kubernetes::chart;
 use clustermesh_kubernetes::controller::{self, ControllerArgs};
 use clustermesh_kubernetes::setup::{self, NodeArgs, RemoveArgs, ServerArgs, UiArgs};
+use clustermesh_kubernetes::{chart, crds};
 use clustermesh_process::{LogFormat, install_crypto_provider, logging, shutdown_signal};
 use kube::Client;
 
@@ -122,7 +122,7 @@ async fn start(command: Command) -> Result<()> {
 fn print(args: &ManifestArgs) -> Result<()> {
     use std::io::Write as _;
     if args.crds {
-        std::io::stdout().write_all(chart::crds().as_bytes())?;
+        std::io::stdout().write_all(crds::all()?.as_bytes())?;
         return Ok(());
     }
     let given = match &args.values {

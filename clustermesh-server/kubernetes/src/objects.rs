@@ -224,7 +224,7 @@ impl Objects {
         };
         for key in std::mem::take(&mut self.changed) {
             if self.lacks_namespace(&key)
-                || self.lacks_kind(&key)
+                || self.lacks_kind(&key, stored.get(&key))
                 || self.lacks_exports(&key, stored.get(&key))
             {
                 continue;

@@ -232,9 +232,20 @@ impl Writer {
         }
     }
 
+    /// Each kind has its own watch, so an object may arrive before the one that it names, such as a policy before its pool. The
+    /// server refuses it then, and it need not wait for the next comparison of everything.
     async fn write(&mut self) -> Result<(), ClientError> {
+        if self.write_difference().await? && !self.refused.0.is_empty() {
+            self.objects.forget_stored();
+            self.write_difference().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the server took an object of the whole cluster. Only operators write those.
+    async fn write_difference(&mut self) -> Result<bool, ClientError> {
         if !self.objects.is_complete() {
-            return Ok(());
+            return Ok(false);
         }
         if self.objects.needs_stored() {
             let stored = self.stored().await?;
@@ -269,7 +280,10 @@ impl Writer {
             *held = notes;
             is_news
         });
-        Ok(())
+        let is_taken = |key: &Key| !self.refused.0.contains_key(key);
+        Ok(apply
+            .iter()
+            .any(|(key, _)| key.namespace.is_empty() && is_taken(key)))
     }
 
     /// One bad object does not keep the others out. It is tried again with the next comparison of everything.

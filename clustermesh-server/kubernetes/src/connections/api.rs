@@ -4,6 +4,7 @@
 use ipnetwork::IpNetwork;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use k8s_openapi::{Metadata, NamespaceResourceScope, Resource};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -27,22 +28,26 @@ pub struct ClusterConnection {
 }
 
 /// Facts about the other cluster, and how both recognise each other.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
+#[schemars(extend("required" = ["clusterID", "podCIDRs", "endpoints", "ca", "certificate"]))]
 pub struct ConnectionSpec {
-    /// Its number.
+    /// ID of the other cluster.
     #[serde(rename = "clusterID")]
+    #[schemars(with = "i64", range(min = 1, max = 511))]
     pub cluster_id: u32,
-    /// Ranges of its pods.
+    /// Pod CIDRs of the other cluster.
     #[serde(rename = "podCIDRs")]
+    #[schemars(length(min = 1, max = 16))]
     pub pod_cidrs: Vec<String>,
-    /// Its pods may have the same IPv4 range.
+    /// Pods of both clusters may have the same IPv4 range.
     pub allow_overlap: bool,
-    /// `https://HOST:PORT` of its servers.
+    /// `https://HOST:PORT` of the other cluster's servers.
+    #[schemars(length(min = 1, max = 16))]
     pub endpoints: Vec<String>,
-    /// Certificate of its CA, PEM.
+    /// Certificate of the other cluster's CA, PEM.
     pub ca: String,
-    /// Certificate that it gave to this cluster, PEM.
+    /// Certificate that the other cluster gave to this one, PEM.
     pub certificate: String,
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use clustermesh_api::manifest::ApiKind;
+use bytes::Bytes;
+use clustermesh_api::manifest::{ApiKind, Manifest};
 use kube::api::DynamicObject;
 
 use super::{Key, Name, Objects, Seen, name_of};
@@ -55,15 +56,131 @@ impl Objects {
         }
     }
 
-    /// The custom resource that an object of the mesh is made from.
+    /// The custom resource that an object of the mesh is made from. Of two with the same name, that of our own kind counts.
     pub(super) fn source(&self, key: &Key) -> Option<(&'static ApiKind, &DynamicObject)> {
         custom::sources(key.kind)
             .find_map(|kind| Some((kind, self.custom.get(&Key::new(kind.name, &key.name()))?)))
     }
 
-    /// Whether the API server has not shown yet which objects of this kind there are. The store keeps those that it has
-    /// until the first comparison of everything after that.
-    pub(super) fn lacks_kind(&self, key: &Key) -> bool {
-        custom::sources(key.kind).any(|kind| !self.listed.contains(kind.plural))
+    /// Names the resource of another kind that has the same name, and that the mesh therefore ignores.
+    pub(super) fn shadowed(&self, key: &Key) -> Option<String> {
+        let is_there =
+            |kind: &&ApiKind| self.custom.contains_key(&Key::new(kind.name, &key.name()));
+        let other = custom::sources(key.kind).filter(is_there).nth(1)?;
+        Some(format!(
+            "the mesh ignores the {} of the same name; rename one of them",
+            other.name
+        ))
+    }
+
+    /// Whether the API server has not shown yet which objects there are of the kind that `stored` was made from. The store
+    /// keeps it until the first comparison of everything after that. A missing CRD of one kind does not hold up another kind.
+    pub(super) fn lacks_kind(&self, key: &Key, stored: Option<&Bytes>) -> bool {
+        let sources: Vec<&ApiKind> = custom::sources(key.kind).collect();
+        let is_marked = |json: &Bytes| {
+            let manifest = Manifest::from_json(json);
+            manifest.is_ok_and(|manifest| {
+                manifest
+                    .metadata()
+                    .annotations
+                    .contains_key(custom::SOURCE_ANNOTATION)
+            })
+        };
+        let source = match stored {
+            None => None,
+            Some(json) if sources.len() > 1 && is_marked(json) => sources.first(),
+            Some(_) => sources.last(),
+        };
+        source.is_some_and(|kind| !self.listed.contains(kind.plural))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+    use crate::custom::named;
+    use crate::objects::tests::settled;
+    use crate::objects::{Difference, Instead};
+
+    fn object(name: &str, spec: &Value) -> DynamicObject {
+        from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap()
+    }
+
+    fn written(difference: &Difference) -> Value {
+        serde_json::from_slice::<Value>(&difference.apply[0].1).unwrap()["spec"].take()
+    }
+
+    /// A policy of our kind, and one of Cilium's with the same name.
+    fn egress_policies() -> [(&'static ApiKind, DynamicObject); 2] {
+        let own = json!({"selectors": [{}], "destinationCIDRs": ["192.0.2.0/24"], "gateways": [{"node": "gw1"}]});
+        let ciliums =
+            json!({"selectors": [{}], "destinationCIDRs": ["203.0.113.0/24"], "egressGateway": {}});
+        [
+            (named("ClusterEgressGatewayPolicy"), object("bank", &own)),
+            (named("CiliumEgressGatewayPolicy"), object("bank", &ciliums)),
+        ]
+    }
+
+    #[test]
+    fn of_two_egress_policies_with_one_name_ours_counts() {
+        let [(own, ours), (cilium, theirs)] = egress_policies();
+        let mut objects = settled();
+        objects.see_custom(own, Seen::Changed(ours.clone()));
+        objects.see_custom(cilium, Seen::Changed(theirs));
+        assert_eq!(
+            written(&objects.take_difference())["destinationCIDRs"][0],
+            "192.0.2.0/24"
+        );
+        let note = objects.notes().pop_first().unwrap();
+        assert!(
+            note.kind == own.name && note.message.contains(cilium.name),
+            "{note:?}"
+        );
+        objects.see_custom(own, Seen::Gone(ours));
+        assert_eq!(
+            written(&objects.take_difference())["destinationCIDRs"][0],
+            "203.0.113.0/24"
+        );
+        assert!(objects.notes().is_empty());
+    }
+
+    #[test]
+    fn a_stored_egress_policy_waits_only_for_the_kind_that_it_came_from() {
+        for (source, policy) in egress_policies() {
+            let mut objects = settled();
+            objects.see_custom(source, Seen::Changed(policy));
+            objects.take_difference();
+            let stored: BTreeMap<Key, Bytes> = objects.stored.unwrap();
+            for (hidden, _) in egress_policies() {
+                let mut next = settled();
+                next.listed.remove(hidden.plural);
+                next.see_custom(hidden, Seen::Hidden);
+                next.set_stored(stored.clone());
+                let is_kept = next.take_difference().delete.is_empty();
+                assert_eq!(
+                    is_kept,
+                    hidden.name == source.name,
+                    "{} without {}",
+                    source.name,
+                    hidden.name
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn an_invalid_peer_view_lets_nothing_through() {
+        for namespaces in [json!(["No such name"]), Value::Null] {
+            let mut objects = settled();
+            let view = object("west", &json!({"namespaces": namespaces}));
+            objects.see_custom(named("PeerView"), Seen::Changed(view));
+            let difference = objects.take_difference();
+            assert_eq!(written(&difference), json!({"kinds": [], "namespaces": []}));
+            assert_eq!(difference.left_out[0].1.instead, Instead::NothingVisible);
+        }
     }
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY};
+use clustermesh_api::manifest::{KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, Manifest};
 
 use super::{Key, Objects};
 use crate::translate::{self, LeftOut};
@@ -16,6 +16,8 @@ pub enum Instead {
     Nothing,
     /// A policy for the same pods that allows nothing.
     Closed,
+    /// A PeerView that lets nothing through.
+    NothingVisible,
     /// The manifest that the store already has.
     Before,
 }
@@ -38,6 +40,10 @@ impl fmt::Display for Lack {
             Instead::Closed => write!(
                 f,
                 "cannot be enforced, so it allows nothing to the pods that it selects: {reason}"
+            ),
+            Instead::NothingVisible => write!(
+                f,
+                "cannot be enforced, so the peer sees only nodes: {reason}"
             ),
             Instead::Before => write!(
                 f,
@@ -66,6 +72,9 @@ impl Objects {
             },
         };
         match (closed, stored) {
+            (Some(view @ Manifest::PeerView(_)), _) => {
+                (Some(view.to_json()), Instead::NothingVisible)
+            }
             (Some(closed), _) => (Some(closed.to_json()), Instead::Closed),
             (None, Some(before)) => (Some(before.clone()), Instead::Before),
             (None, None) => (None, Instead::Nothing),

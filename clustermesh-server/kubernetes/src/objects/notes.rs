@@ -27,7 +27,7 @@ impl Objects {
                 field.map(|field| format!("the mesh ignores {field} of a global Service"))
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => self.unenforced(key),
-            _ => None,
+            _ => self.shadowed(key),
         };
         match ignored {
             None => drop(self.ignoring.remove(key)),
@@ -62,14 +62,14 @@ impl Objects {
         let left_out = self.left_out.iter().map(|(key, lack)| {
             let reason = match lack.instead {
                 Instead::Nothing => "NotInMesh",
-                Instead::Closed | Instead::Before => "NotEnforced",
+                Instead::Closed | Instead::NothingVisible | Instead::Before => "NotEnforced",
             };
             self.note(key, reason, format!("it {lack}"))
         });
         let ignoring = self.ignoring.iter().map(|(key, message)| {
             let reason = match key.kind {
-                KIND_SERVICE => "Ignored",
-                _ => "PartlyEnforced",
+                KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => "PartlyEnforced",
+                _ => "Ignored",
             };
             self.note(key, reason, message.clone())
         });

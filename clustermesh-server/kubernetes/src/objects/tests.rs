@@ -39,7 +39,7 @@ fn slice(port: u16) -> EndpointSlice {
 }
 
 /// Everything listed and written once.
-fn settled() -> Objects {
+pub(super) fn settled() -> Objects {
     settled_with(Served::All)
 }
 

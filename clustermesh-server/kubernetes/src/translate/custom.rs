@@ -2,13 +2,14 @@
 
 use clustermesh_api::manifest::{
     ApiKind, DEFAULT_NAMESPACE, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, Manifest, Scope,
+    KIND_CLUSTER_NETWORK_POLICY, KIND_PEER_VIEW, Manifest, Scope,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use super::{LeftOut, cluster_policy, policy};
+use crate::custom::{SOURCE_ANNOTATION, sources};
 
 /// Translates a custom resource for the mesh.
 ///
@@ -29,6 +30,7 @@ pub fn closed_custom(kind: &ApiKind, object: &DynamicObject) -> Option<Manifest>
         KIND_CLUSTER_NETWORK_POLICY => {
             json!({"spec": cluster_policy::closed(&object.data["spec"])?})
         }
+        KIND_PEER_VIEW => json!({"spec": {"kinds": [], "namespaces": []}}),
         _ => return None,
     };
     read(kind, &object.metadata, &closed).ok()
@@ -38,6 +40,11 @@ fn read(kind: &ApiKind, from: &ObjectMeta, fields: &Value) -> Result<Manifest, L
     let mut metadata = policy::with_mode(from);
     if kind.is_selected_by_labels {
         metadata.labels = from.labels.clone().unwrap_or_default();
+    }
+    if sources(kind.name).count() > 1 {
+        metadata
+            .annotations
+            .insert(SOURCE_ANNOTATION.to_owned(), kind.name.to_owned());
     }
     if kind.scope != Scope::Namespace {
         // As in manifests that name none.

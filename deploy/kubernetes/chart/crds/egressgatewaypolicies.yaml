@@ -1,3 +1,4 @@
+# Generated from the Rust types: UPDATE=1 cargo test -p clustermesh-kubernetes crds
 # Helm installs this only where it is missing, and never changes or deletes it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -5,78 +6,165 @@ metadata:
   name: egressgatewaypolicies.clustermesh.io
 spec:
   group: clustermesh.io
-  scope: Namespaced
   names:
     kind: EgressGatewayPolicy
     listKind: EgressGatewayPolicyList
     plural: egressgatewaypolicies
     singular: egressgatewaypolicy
+  scope: Namespaced
   versions:
-    - name: v1
-      served: true
-      storage: true
-      additionalPrinterColumns:
-        - {name: Destinations, type: string, jsonPath: .spec.destinationCIDRs}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
-        openAPIV3Schema:
-          type: object
-          description: Pods of this namespace reach some outside networks through gateways, or not at all.
-          required: [spec]
-          properties:
-            spec:
-              type: object
-              # No field takes unknown ones: an object that is nested too deeply would keep the controller from reading any.
-              required: [destinationCIDRs, gateways]
-              properties:
-                podSelector:
-                  type: object
-                  description: Labels of the pods; left out, all of the namespace.
+  - additionalPrinterColumns:
+    - jsonPath: .spec.destinationCIDRs
+      name: Destinations
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1
+    schema:
+      openAPIV3Schema:
+        description: >-
+          Pods of this namespace reach some outside networks through gateways, or not at
+          all. Annotations of the Namespace grant the nodes
+          (clustermesh.io/egress-gateways) and pools (clustermesh.io/egress-pools) that it may name. The controller
+          refuses addresses, checks, cluster, interface and nodeSelector here.
+        properties:
+          spec:
+            description: The selected pods reach these destinations through a gateway, or not at all.
+            properties:
+              addresses:
+                description: "Addresses that the gateways share, one per family. One gateway at a time has them. Left out: each has its own."
+                items:
+                  type: string
+                type: array
+              checks:
+                description: >-
+                  TCP ports within the outside networks. A gateway that reaches none of them is
+                  used only where no other one is left.
+                items:
+                  type: string
+                type: array
+              destinationCIDRs:
+                description: Outside networks. Pods, services and nodes of the mesh are never included.
+                items:
+                  type: string
+                minItems: 1
+                type: array
+              excludedCIDRs:
+                description: Parts of these networks that are excluded.
+                items:
+                  type: string
+                type: array
+              gateways:
+                description: Gateways in order of preference. The first one that is alive is used.
+                items:
+                  description: One gateway by its name, or several by their labels.
                   properties:
-                    matchLabels:
-                      type: object
-                      additionalProperties: {type: string}
-                    matchExpressions:
-                      type: array
+                    addresses:
+                      description: "Addresses of the node that outgoing packets get as their source, at most one per family. Left out: the address of the device by which they leave."
                       items:
-                        type: object
-                        required: [key, operator]
-                        properties:
-                          key: {type: string}
-                          operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}
-                          values:
-                            type: array
-                            items: {type: string}
-                destinationCIDRs:
-                  type: array
-                  minItems: 1
-                  items: {type: string}
-                  description: The outside networks.
-                excludedCIDRs:
-                  type: array
-                  items: {type: string}
-                  description: Parts of them that are not meant.
-                gateways:
-                  type: array
-                  minItems: 1
-                  description: In order of preference.
-                  items:
+                        type: string
+                      type: array
+                    cluster:
+                      description: "Cluster of the nodes; left out: the one in which the policy stands."
+                      type: string
+                    interface:
+                      description: >-
+                        A network device of each of the nodes. Outgoing packets get its first address
+                        as their source, by whatever device they leave.
+                      type: string
+                    node:
+                      description: Name of the node.
+                      type: string
+                    nodeSelector:
+                      description: Labels of the nodes; they are used in the order of their names.
+                      properties:
+                        matchExpressions:
+                          description: Further terms.
+                          items:
+                            description: One term about one label.
+                            properties:
+                              key:
+                                description: Key of the label.
+                                type: string
+                              operator:
+                                description: "`In` and `NotIn` compare the label with `values`. `Exists` and `DoesNotExist` take no values."
+                                enum:
+                                - In
+                                - NotIn
+                                - Exists
+                                - DoesNotExist
+                                type: string
+                              values:
+                                description: Values, for `In` and `NotIn`.
+                                items:
+                                  type: string
+                                type: array
+                            required:
+                            - key
+                            - operator
+                            type: object
+                          type: array
+                        matchLabels:
+                          additionalProperties:
+                            type: string
+                          description: Labels that must be there with that value.
+                          type: object
+                      type: object
+                    pool:
+                      description: The EgressIPPool that gives each of the nodes its own address.
+                      type: string
+                  required:
+                  - node
+                  type: object
+                minItems: 1
+                type: array
+              podSelector:
+                description: Pods that it is for, in all clusters; empty = all of the namespace.
+                properties:
+                  matchExpressions:
+                    description: Further terms.
+                    items:
+                      description: One term about one label.
+                      properties:
+                        key:
+                          description: Key of the label.
+                          type: string
+                        operator:
+                          description: "`In` and `NotIn` compare the label with `values`. `Exists` and `DoesNotExist` take no values."
+                          enum:
+                          - In
+                          - NotIn
+                          - Exists
+                          - DoesNotExist
+                          type: string
+                        values:
+                          description: Values, for `In` and `NotIn`.
+                          items:
+                            type: string
+                          type: array
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    type: array
+                  matchLabels:
+                    additionalProperties:
+                      type: string
+                    description: Labels that must be there with that value.
                     type: object
-                    required: [node]
-                    properties:
-                      node:
-                        type: string
-                        description: A node that the Namespace's annotation clustermesh.io/egress-gateways names.
-                      pool:
-                        type: string
-                        description: An EgressIPPool that its annotation clustermesh.io/egress-pools names; left out, the node's address.
-                      # The controller refuses the operators' fields with an event. Dropping them here would change the meaning.
-                      addresses: {type: array, items: {type: string}, description: For operators only.}
-                      cluster: {type: string, description: For operators only.}
-                      interface: {type: string, description: For operators only.}
-                      nodeSelector: {type: object, description: For operators only.}
-                spread:
-                  type: boolean
-                  description: Each node chooses among all good gateways, not the first one.
-                addresses: {type: array, items: {type: string}, description: For operators only.}
-                checks: {type: array, items: {type: string}, description: For operators only.}
+                type: object
+              spread:
+                description: >-
+                  Each node chooses its own gateway among them, instead of all using the first
+                  one.
+                type: boolean
+            required:
+            - destinationCIDRs
+            - gateways
+            type: object
+        required:
+        - spec
+        type: object
+    served: true
+    storage: true

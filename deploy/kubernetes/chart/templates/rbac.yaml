@@ -89,7 +89,7 @@ rules:
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumegressgatewaypolicies, ciliumcidrgroups]
     verbs: [list, watch]
   - apiGroups: [clustermesh.io]
-    resources: [egressgatewaypolicies]
+    resources: [egressgatewaypolicies, clusteregressgatewaypolicies, egressippools, evacuations, peerviews]
     verbs: [list, watch]
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
