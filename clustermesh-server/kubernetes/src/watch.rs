@@ -7,30 +7,29 @@ mod readable;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, pin_mut};
-use kube::api::{ListParams, WatchEvent, WatchParams};
+use futures_util::StreamExt as _;
+use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, Error, Resource};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::cluster::reason;
 use crate::objects::Seen;
 use readable::Readable;
 
-/// Objects of one page of a listing.
-const PAGE_OBJECTS: u32 = 500;
 /// Time limit of one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The API server ends a watch after so long, and the next one goes on from there. A dead connection is given up
-/// [`WATCH_PATIENCE`] later.
+/// The API server ends a watch after so long, and the next one goes on from there. The watcher gives up a dead connection
+/// shortly after.
 const WATCH_SECONDS: u32 = 60;
-const WATCH_PATIENCE: Duration = Duration::from_secs(15);
 /// Pause after the first failure; it doubles with each further one.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 /// Longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The client takes an object that it cannot read for a `Status` without a code.
+const UNREADABLE: u16 = 0;
 /// The API server no longer has the changes since then.
 const GONE: u16 = 410;
 /// The API server has no such kind.
@@ -84,35 +83,6 @@ pub trait Followed: Object<DynamicType = ()> {}
 
 impl<K: Object<DynamicType = ()>> Followed for K {}
 
-/// Why a listing or a watch ended.
-#[derive(Debug, thiserror::Error)]
-enum Failure {
-    #[error("{}", reason(.0))]
-    Call(#[from] Error),
-    #[error("the API server says nothing any more")]
-    Silence,
-}
-
-impl Failure {
-    fn is_compacted(&self) -> bool {
-        matches!(self, Self::Call(Error::Api(status)) if status.code == GONE)
-    }
-
-    /// The API server has sent an object that cannot be read. The client takes it for an empty `Status`.
-    fn is_unreadable(&self) -> bool {
-        matches!(self, Self::Call(Error::Api(status)) if status.code == 0)
-            || matches!(self, Self::Call(Error::SerdeError(_)))
-    }
-
-    fn is_unknown_kind(&self) -> bool {
-        matches!(self, Self::Call(Error::Api(status)) if status.code == NOT_FOUND)
-    }
-
-    fn is_forbidden(&self) -> bool {
-        matches!(self, Self::Call(Error::Api(status)) if status.code == FORBIDDEN)
-    }
-}
-
 /// Follows the kind of `api` in all namespaces, until nobody listens any more. `fields` may limit it by a field selector.
 pub async fn follow<K: Followed>(api: Api<K>, fields: Option<String>, seen: mpsc::Sender<Seen<K>>) {
     follow_kind(api.into_client(), (), fields, false, seen).await;
@@ -129,155 +99,98 @@ pub async fn follow_kind<K: Object>(
 ) {
     let kind = K::plural(&resource);
     let api: Api<Readable<K>> = Api::all_with(client, &resource);
-    let mut backoff = Backoff::default();
+    let config = watcher::Config {
+        field_selector: fields,
+        ..watcher::Config::default().timeout(WATCH_SECONDS)
+    };
+    let start = || watcher(api.clone(), config.clone()).boxed();
+    let mut events = start();
+    // The pages so far, during a listing.
+    let mut listing: Option<Vec<K>> = None;
+    let mut backoff = clustermesh_process::Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    let mut resumed = Instant::now();
     let mut looks_without = 0;
-    while !seen.is_closed() {
-        let version = match list(&api, fields.as_deref()).await {
-            Ok((objects, version)) => {
-                looks_without = 0;
-                info!(%kind, objects = objects.len(), "listed");
-                if seen.send(Seen::All(objects)).await.is_err() {
-                    return;
-                }
-                version
+    loop {
+        let event = tokio::select! {
+            Some(event) = events.next() => event,
+            // The watcher puts no time limit on a listing.
+            () = sleep(PAGE_TIMEOUT), if listing.is_some() => {
+                warn!(%kind, "the API server does not answer a listing; what is known stays; trying again");
+                events = start();
+                continue;
             }
-            Err(error) if may_lack && error.is_unknown_kind() => {
+            () = seen.closed() => return,
+        };
+        let mut pause = None;
+        let update = match event {
+            Ok(Event::Init) => {
+                listing = Some(Vec::new());
+                None
+            }
+            Ok(Event::InitApply(Readable(object))) => {
+                listing.get_or_insert_default().push(object);
+                None
+            }
+            Ok(Event::InitDone) => {
+                looks_without = 0;
+                info!(%kind, objects = listing.as_ref().map_or(0, Vec::len), "listed");
+                listing.take().map(Seen::All)
+            }
+            Ok(Event::Apply(Readable(object))) => Some(Seen::Changed(object)),
+            Ok(Event::Delete(Readable(object))) => Some(Seen::Gone(object)),
+            Err(watcher::Error::InitialListFailed(Error::Api(status)))
+                if may_lack && status.code == NOT_FOUND =>
+            {
                 looks_without += 1;
-                let found = if looks_without < KIND_LOOKS {
+                pause = Some(KIND_PAUSE);
+                Some(if looks_without < KIND_LOOKS {
                     Seen::Hidden
                 } else {
                     Seen::All(Vec::new())
-                };
-                if seen.send(found).await.is_err() {
-                    return;
-                }
-                sleep(KIND_PAUSE).await;
-                continue;
+                })
             }
-            Err(error) => {
+            Err(failure) => {
                 looks_without = 0;
-                let pause = backoff.pause();
-                warn!(%kind, %error, ?pause, "cannot list; what is known stays; trying again");
-                // The rights of an older chart lack it.
-                if may_lack && error.is_forbidden() && seen.send(Seen::Hidden).await.is_err() {
-                    return;
+                backoff.reset_if_stable(resumed.elapsed());
+                pause = Some(backoff.pause());
+                let (code, error) = describe(&failure);
+                if code == Some(GONE) {
+                    info!(%kind, "the API server has compacted the changes since the last one; listing again");
+                } else {
+                    warn!(%kind, error, ?pause, "cannot list or watch; what is known stays; trying again");
                 }
-                sleep(pause).await;
-                continue;
+                // The watcher would skip an unreadable change, and would repeat a refused request for ever.
+                if matches!(code, Some(GONE | NOT_FOUND | UNREADABLE)) {
+                    events = start();
+                }
+                // The RBAC of an older chart lacks the kind.
+                (may_lack && code == Some(FORBIDDEN)).then_some(Seen::Hidden)
             }
         };
-        let begun = Instant::now();
-        changes(&api, &kind, fields.as_deref(), version, &seen).await;
-        // If the API server soon forgets the changes again, the next complete listing waits for a longer pause.
-        if begun.elapsed() > PAUSE_MAX {
-            backoff = Backoff::default();
+        if let Some(update) = update
+            && seen.send(update).await.is_err()
+        {
+            return;
         }
-        sleep(backoff.pause()).await;
-    }
-}
-
-/// All objects, and the version they are of.
-async fn list<K: Object>(
-    api: &Api<Readable<K>>,
-    fields: Option<&str>,
-) -> Result<(Vec<K>, String), Failure> {
-    let mut params = ListParams::default().limit(PAGE_OBJECTS);
-    params.field_selector = fields.map(str::to_owned);
-    let mut objects = Vec::new();
-    loop {
-        let page = timeout(PAGE_TIMEOUT, api.list(&params)).await;
-        let page = page.map_err(|_| Failure::Silence)??;
-        objects.extend(page.items.into_iter().map(|Readable(object)| object));
-        match page.metadata.continue_.filter(|token| !token.is_empty()) {
-            Some(token) => params.continue_token = Some(token),
-            None => return Ok((objects, page.metadata.resource_version.unwrap_or_default())),
+        if let Some(pause) = pause {
+            sleep(pause).await;
+            resumed = Instant::now();
         }
     }
 }
 
-/// Passes changes on until the API server no longer knows those after `version`, or nobody listens.
-async fn changes<K: Object>(
-    api: &Api<Readable<K>>,
-    kind: &str,
-    fields: Option<&str>,
-    mut version: String,
-    seen: &mpsc::Sender<Seen<K>>,
-) {
-    let mut backoff = Backoff::default();
-    while !seen.is_closed() {
-        let begun = Instant::now();
-        let ended = one_watch(api, fields, &mut version, seen).await;
-        let was_long = begun.elapsed() > PAUSE_MAX;
-        if was_long {
-            backoff = Backoff::default();
-        }
-        let pause = backoff.pause();
-        match ended {
-            Ok(()) if was_long => continue,
-            Ok(()) => {}
-            Err(error) if error.is_compacted() => {
-                info!(%kind, "the API server has compacted the changes since the last one; listing again");
-                return;
-            }
-            // The next listing says so, too.
-            Err(error) if error.is_unknown_kind() => return,
-            // Going on from there would find it again and again. It may be deleted by now.
-            Err(error) if error.is_unreadable() => {
-                warn!(%kind, "cannot read a changed object; listing all again");
-                return;
-            }
-            Err(error) => {
-                warn!(%kind, %error, ?pause, "the watch broke; what is known stays; going on from there");
-            }
-        }
-        sleep(pause).await;
-    }
-}
-
-/// One watch, until the API server ends it in order.
-async fn one_watch<K: Object>(
-    api: &Api<Readable<K>>,
-    fields: Option<&str>,
-    version: &mut String,
-    seen: &mpsc::Sender<Seen<K>>,
-) -> Result<(), Failure> {
-    let params = WatchParams {
-        field_selector: fields.map(str::to_owned),
-        ..WatchParams::default().timeout(WATCH_SECONDS)
-    };
-    let patience = Duration::from_secs(WATCH_SECONDS.into()) + WATCH_PATIENCE;
-    let events = timeout(patience, api.watch(&params, version)).await;
-    let events = events.map_err(|_| Failure::Silence)??;
-    pin_mut!(events);
-    loop {
-        let next = tokio::select! {
-            next = timeout(patience, events.next()) => next.map_err(|_| Failure::Silence)?,
-            () = seen.closed() => return Ok(()),
-        };
-        let Some(event) = next.transpose()? else {
-            return Ok(());
-        };
-        let change = match event {
-            WatchEvent::Error(status) => return Err(Error::Api(status).into()),
-            WatchEvent::Bookmark(bookmark) => {
-                *version = bookmark.metadata.resource_version;
-                continue;
-            }
-            WatchEvent::Added(Readable(object)) | WatchEvent::Modified(Readable(object)) => {
-                Seen::Changed(object)
-            }
-            WatchEvent::Deleted(Readable(object)) => Seen::Gone(object),
-        };
-        let latest = match &change {
-            Seen::Changed(object) | Seen::Gone(object) => object.meta().resource_version.clone(),
-            Seen::All(_) | Seen::Hidden => None,
-        };
-        if seen.send(change).await.is_err() {
-            return Ok(());
-        }
-        if let Some(latest) = latest {
-            *version = latest;
-        }
+/// The status code of a failure, if it has one, and its text.
+fn describe(failure: &watcher::Error) -> (Option<u16>, String) {
+    use watcher::Error::{InitialListFailed, WatchError, WatchFailed, WatchStartFailed};
+    match failure {
+        InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => match error {
+            Error::Api(status) if status.code != UNREADABLE => (Some(status.code), reason(error)),
+            Error::Api(_) => (Some(UNREADABLE), "an object cannot be read".to_owned()),
+            Error::SerdeError(_) => (Some(UNREADABLE), reason(error)),
+            _ => (None, reason(error)),
+        },
+        WatchError(status) => (Some(status.code), status.message.clone()),
+        other => (None, other.to_string()),
     }
 }
 
@@ -381,6 +294,45 @@ mod tests {
         for expected in [1, 2] {
             assert!(matches!(queue.recv().await, Some(Seen::All(pods)) if pods.len() == expected));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_that_cannot_resume_lists_again() {
+        for code in [GONE, NOT_FOUND] {
+            let client = client(VecDeque::from([
+                ("limit=500", 200, page(&[pod("a", 1)], "")),
+                ("resourceVersion=5", code, failure(code).to_string()),
+                ("limit=500", 200, page(&[], "")),
+            ]));
+            let (seen, mut queue) = mpsc::channel(8);
+            tokio::spawn(follow(Api::<Pod>::all(client), None, seen));
+            for expected in [1, 0] {
+                assert!(
+                    matches!(queue.recv().await, Some(Seen::All(pods)) if pods.len() == expected)
+                );
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_listing_without_an_answer_begins_again() {
+        let begun = Instant::now();
+        let service = tower::service_fn(move |_: Request<Body>| async move {
+            if begun.elapsed() < PAGE_TIMEOUT {
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, Infallible>(Response::new(Body::from(
+                page(&[pod("a", 1)], "").into_bytes(),
+            )))
+        });
+        let (seen, mut queue) = mpsc::channel(8);
+        tokio::spawn(follow(
+            Api::<Pod>::all(Client::new(service, "default")),
+            None,
+            seen,
+        ));
+        let first = tokio::time::timeout(2 * PAGE_TIMEOUT, queue.recv()).await;
+        assert!(matches!(first, Ok(Some(Seen::All(pods))) if pods.len() == 1));
     }
 
     #[tokio::test(start_paused = true)]
