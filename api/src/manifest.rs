@@ -3,6 +3,7 @@
 //! A kind is a file with a [`Definition`], and a line in the list `kinds!` below.
 
 mod annotations;
+mod capability;
 mod check;
 mod checks;
 mod cidr_group;
@@ -17,7 +18,6 @@ mod kinds;
 mod network_policy;
 mod nulls;
 mod peer_view;
-mod policy_level;
 mod preference;
 mod reach;
 mod service;
@@ -32,6 +32,7 @@ pub use annotations::{
     AFFINITY_ANNOTATION, Affinity, AnnotationError, GLOBAL_ANNOTATION, SHARED_ANNOTATION,
     ServiceAnnotations,
 };
+pub use capability::{Capabilities, Capability};
 pub use check::{Fault, ManifestError};
 pub use checks::{CheckType, ServiceCheck};
 pub use cidr_group::{CidrGroupManifest, CidrGroupSpec};
@@ -63,7 +64,6 @@ pub use network_policy::{
     named_port, port_name_label,
 };
 pub use peer_view::{PeerViewManifest, PeerViewSpec};
-pub use policy_level::{POLICY_LEVEL, POLICY_LEVEL_TIERS, unknown_at_policy_level};
 pub use preference::{CLUSTERS_ANNOTATION, ClusterPreference, TrafficDistribution};
 pub use reach::{EndpointPort, ServiceEndpoints, SessionAffinity, TrafficPolicy};
 pub use service::{

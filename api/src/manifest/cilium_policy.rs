@@ -12,8 +12,9 @@ use serde_json::Value;
 
 use super::descriptor::{joined, rules_cell};
 use super::{
-    ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_CILIUM_CLUSTERWIDE_POLICY,
-    KIND_CILIUM_POLICY, LabelSelector, Listing, Metadata, PolicyType, Receivers, Scope, check,
+    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, InKubernetes,
+    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, LabelSelector, Listing, Metadata,
+    PolicyType, Receivers, Scope, check,
 };
 use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_default};
 
@@ -381,6 +382,11 @@ impl Definition for CiliumPolicyManifest {
             },
         ],
         receivers: Receivers::AllNodes,
+        capabilities: &[
+            Capability::NODE_LABELS,
+            Capability::HOST_INGRESS,
+            Capability::HOST_EGRESS,
+        ],
         listing: Some(Listing {
             summary: "CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster",
             columns: &[
@@ -398,6 +404,22 @@ impl Definition for CiliumPolicyManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check::cilium_policy::check(self).err())
+    }
+
+    fn needs(&self) -> Capabilities {
+        let mut needs = Capabilities::new();
+        for (_, rule) in self.rules().filter(|_| !self.metadata.is_audited()) {
+            // A rule that only allows nodes needs nothing: older agents allow less by it.
+            needs.extend(rule.denies_nodes().then_some(Capability::NODE_LABELS));
+            if rule.node_selector.is_some() {
+                needs.insert(Capability::HOST_INGRESS);
+                needs.extend(
+                    rule.is_for(PolicyType::Egress)
+                        .then_some(Capability::HOST_EGRESS),
+                );
+            }
+        }
+        needs
     }
 
     fn cells(policy: &Self) -> Vec<String> {

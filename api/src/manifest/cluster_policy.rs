@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor::rules_cell;
 use super::{
-    ApiKind, CiliumName, Definition, Descriptor, Fault, InKubernetes, IpBlock,
-    KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, Object, PolicyPeer, PolicyPort,
+    ApiKind, Capabilities, Capability, CiliumName, Definition, Descriptor, Fault, InKubernetes,
+    IpBlock, KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, Object, PolicyPeer, PolicyPort,
     PolicyProtocol, PolicyType, PortNumberOrName, Receivers, Scope, check,
 };
 
@@ -325,6 +325,7 @@ impl Definition for ClusterNetworkPolicyManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
+        capabilities: &[Capability::POLICY_TIERS, Capability::NODE_LABELS],
         listing: Some(Listing {
             summary: "ClusterNetworkPolicies of this cluster, the strongest first",
             columns: &[
@@ -336,6 +337,15 @@ impl Definition for ClusterNetworkPolicyManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check::cluster_policy::check(self).err())
+    }
+
+    fn needs(&self) -> Capabilities {
+        let mut needs = Capabilities::new();
+        if !self.metadata.is_audited() {
+            needs.insert(Capability::POLICY_TIERS);
+            needs.extend(self.spec.names_nodes().then_some(Capability::NODE_LABELS));
+        }
+        needs
     }
 
     fn cells(Self { metadata, spec, .. }: &Self) -> Vec<String> {

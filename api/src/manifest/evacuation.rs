@@ -41,6 +41,7 @@ impl Definition for EvacuationManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
+        capabilities: &[],
         listing: None,
     };
     type Stored = StoredEvacuation;

@@ -61,6 +61,12 @@ macro_rules! kinds {
                 match self { $(Self::$variant(object) => json::encode(object),)* }
             }
 
+            /// See [`Definition::needs`].
+            #[must_use]
+            pub fn needs(&self) -> Capabilities {
+                match self { $(Self::$variant(object) => object.needs(),)* }
+            }
+
             fn type_and_kind(&self) -> (ManifestKind, &str) {
                 match self { $(Self::$variant(object) => (ManifestKind::$variant, &object.kind),)* }
             }

@@ -397,6 +397,7 @@ impl Definition for NetworkPolicyManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
+        capabilities: &[],
         listing: Some(Listing {
             summary: "Network policies of this cluster",
             columns: &["NAMESPACE", "NAME", "PODS", "INGRESS", "EGRESS", "MODE"],

@@ -187,6 +187,7 @@ impl Definition for ServiceManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
+        capabilities: &[],
         listing: None,
     };
     type Stored = StoredService;

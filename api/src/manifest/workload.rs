@@ -53,6 +53,7 @@ impl Definition for WorkloadManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::OwnNode,
+        capabilities: &[],
         listing: None,
     };
     type Stored = StoredWorkload;

@@ -32,7 +32,11 @@ impl Nodes {
     ) -> Result<Self> {
         let decoder = Decoder::new(status.cluster.as_str().into(), split);
         let told = status.nodes.iter();
-        let told = told.filter(|node| node.policies.is_some_and(|policies| policies.for_node));
+        let told = told.filter(|node| {
+            node.policies
+                .as_ref()
+                .is_some_and(|policies| policies.for_node)
+        });
         let judged: BTreeSet<&str> = told.map(|node| node.node.as_str()).collect();
         let mut nodes = Self::default();
         for prefix in [

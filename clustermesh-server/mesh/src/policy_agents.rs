@@ -4,41 +4,45 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use clustermesh_api::Record;
-use clustermesh_api::manifest::{Manifest, ManifestKind};
+use clustermesh_api::manifest::{Capabilities, Manifest, ManifestKind};
 
 use crate::keys;
 use crate::manifests::{ApplyError, object_name};
-use crate::reader::Reader;
+use crate::reader::{Kv, Reader};
 
-/// Part of the name of each kind of network policy.
-const KINDS: &[u8] = b"NetworkPolicy";
 /// Nodes that an error names.
 const NODES_NAMED_MAX: usize = 10;
 
-/// Refuses policies that some agents would ignore. `behind` has the levels of these agents by node, see
-/// [`Manifest::policy_level`]. A policy that is in force already may change.
+/// Refuses policies that some agents would ignore. `behind` has the capabilities that these agents lack, by node. A policy that is
+/// in force already may change, unless it needs more afterwards.
 ///
 /// # Errors
 /// One for each such policy.
 pub fn check_agents(
     reader: &dyn Reader,
     manifests: &[Bytes],
-    behind: &BTreeMap<String, u32>,
+    behind: &BTreeMap<String, Capabilities>,
 ) -> Result<(), Vec<ApplyError>> {
     if behind.is_empty() {
         return Ok(());
     }
     let mut errors = Vec::new();
     // Most lists have other kinds only, which need not be read twice.
-    let is_policy = |json: &&Bytes| json.windows(KINDS.len()).any(|part| part == KINDS);
-    let policies = manifests.iter().filter(is_policy);
+    let kinds = guarded().flat_map(|kind| kind.descriptor().kinds);
+    let names: Vec<&[u8]> = kinds.map(|kind| kind.name.as_bytes()).collect();
+    let is_guarded = |json: &&Bytes| {
+        names
+            .iter()
+            .any(|name| json.windows(name.len()).any(|part| part == *name))
+    };
+    let guarded = manifests.iter().filter(is_guarded);
     // The plan refuses those that cannot be read.
-    for manifest in policies.filter_map(|json| Manifest::from_json(json).ok()) {
-        let needed = manifest.policy_level();
-        if needed <= level_in_force(reader, &manifest) {
-            continue;
-        }
-        let ignoring = behind.iter().filter(|(_, level)| **level < needed);
+    for manifest in guarded.filter_map(|json| Manifest::from_json(json).ok()) {
+        let in_force = reader.get(&keys::bytes(&manifest.key()));
+        let needed = &manifest.needs() - &in_force.as_ref().map(needs_of).unwrap_or_default();
+        let ignoring = behind
+            .iter()
+            .filter(|(_, missing)| !missing.is_disjoint(&needed));
         let ignoring: Vec<&str> = ignoring.map(|(node, _)| node.as_str()).collect();
         if !ignoring.is_empty() {
             let name = &manifest.metadata().name;
@@ -55,30 +59,23 @@ pub fn check_agents(
     }
 }
 
-/// Highest level that the policies in force need.
+/// The capabilities that the stored manifests need.
 #[must_use]
-pub fn needed_level(reader: &dyn Reader) -> u32 {
-    let kinds = [
-        ManifestKind::ClusterNetworkPolicy,
-        ManifestKind::CiliumPolicy,
-    ];
-    let stored = kinds
+pub fn needed(reader: &dyn Reader) -> Capabilities {
+    let stored = guarded().flat_map(|kind| reader.list(kind.prefix().as_bytes()));
+    stored.flat_map(|kv| needs_of(&kv)).collect()
+}
+
+fn guarded() -> impl Iterator<Item = &'static ManifestKind> {
+    ManifestKind::ALL
         .iter()
-        .flat_map(|kind| reader.list(kind.prefix().as_bytes()));
-    let levels = stored.map(|kv| level_of(&kv.key, &kv.value));
-    levels.max().unwrap_or(0)
+        .filter(|kind| !kind.descriptor().capabilities.is_empty())
 }
 
-/// Level of the stored version of a policy; 0: there is none, or it is on trial.
-fn level_in_force(reader: &dyn Reader, manifest: &Manifest) -> u32 {
-    let stored = reader.get(&keys::bytes(&manifest.key()));
-    stored.map_or(0, |kv| level_of(&kv.key, &kv.value))
-}
-
-fn level_of(key: &[u8], value: &[u8]) -> u32 {
-    match Record::decode_pair(key, value) {
-        Ok((_, Record::Manifest(stored))) => stored.into_manifest().policy_level(),
-        _ => 0,
+fn needs_of(stored: &Kv) -> Capabilities {
+    match Record::decode_pair(&stored.key, &stored.value) {
+        Ok((_, Record::Manifest(stored))) => stored.into_manifest().needs(),
+        _ => Capabilities::new(),
     }
 }
 
@@ -92,6 +89,7 @@ fn named(nodes: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_api::manifest::Capability;
     use serde_json::json;
 
     use super::*;
@@ -111,7 +109,11 @@ mod tests {
     #[test]
     fn a_policy_waits_for_the_agents_that_would_ignore_it() {
         let mut lab = Lab::new();
-        let behind = BTreeMap::from([("w1".to_owned(), 0), ("w2".to_owned(), 1)]);
+        let tiers = Capabilities::from([Capability::POLICY_TIERS]);
+        let behind = BTreeMap::from([
+            ("w1".to_owned(), Capability::all()),
+            ("w2".to_owned(), &Capability::all() - &tiers),
+        ]);
         let check = |lab: &Lab, list: &[Bytes]| {
             check_agents(&lab.reader, list, &behind).map_err(|all| all[0].to_string())
         };
@@ -126,11 +128,11 @@ mod tests {
         // On trial it drops nothing anywhere.
         assert_eq!(check(&lab, &[policy("guard", "audit", 1)]), Ok(()));
         lab.apply(&[policy("guard", "audit", 1)]);
-        assert_eq!(needed_level(&lab.reader), 0);
+        assert_eq!(needed(&lab.reader), Capabilities::new());
         assert!(check(&lab, &list).is_err());
         // If an older agent comes later, what is in force can still be mended.
         lab.apply(&list);
-        assert_eq!(needed_level(&lab.reader), 1);
+        assert_eq!(needed(&lab.reader), tiers);
         assert_eq!(check(&lab, &[policy("guard", "enforce", 2)]), Ok(()));
     }
 }

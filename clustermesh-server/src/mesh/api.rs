@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::POLICY_LEVEL;
 use clustermesh_api::v1::mesh_server::Mesh;
 use clustermesh_api::v1::{
     ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, MeshStatusRequest,
@@ -105,7 +104,7 @@ impl Mesh for MeshService {
         } = request.into_inner();
         let manifests: Vec<Bytes> = manifests_json;
         let settings = Arc::clone(&self.shared.settings);
-        let behind = self.shared.registry.behind(POLICY_LEVEL);
+        let behind = self.shared.registry.behind();
         let done = self
             .shared
             .planner

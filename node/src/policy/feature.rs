@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::POLICY_LEVEL;
+use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::{AgentStatusResponse, PolicyReport, ReportApplied};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
@@ -89,7 +89,11 @@ impl Feature for PolicyFeature {
         report.policies = Some(PolicyReport {
             for_node: config.policies_for_node,
             on_trial: config.policy_mode == PolicyMode::Audit,
-            level: POLICY_LEVEL,
+            level: Capability::LAST_LEVEL,
+            capabilities: Capability::all()
+                .iter()
+                .map(|one| one.name.to_owned())
+                .collect(),
             host_firewall: config.host_firewall,
         });
     }

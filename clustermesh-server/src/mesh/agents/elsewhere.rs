@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::MAX_SESSIONS;
+use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::v1::ReachabilityReport;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
@@ -107,14 +108,14 @@ impl Elsewhere {
             .collect()
     }
 
-    /// Nodes that are connected to another replica and whose agents enforce policies only below `level`, with their levels.
-    pub(super) fn behind(&self, level: u32) -> BTreeMap<String, u32> {
+    /// Nodes that are connected to another replica and whose agents lack capabilities, with those.
+    pub(super) fn behind(&self) -> BTreeMap<String, Capabilities> {
         let replicas = self.replicas.lock();
         let heard = replicas.values().filter(|replica| replica.is_heard());
         let sessions = heard.flat_map(|replica| &replica.sessions);
         let behind = sessions.filter_map(|(node, session)| {
-            let known = session.report.policy_level()?;
-            (known < level).then(|| (node.clone(), known))
+            let missing = session.report.missing();
+            (!missing.is_empty()).then(|| (node.clone(), missing))
         });
         behind.collect()
     }
@@ -169,7 +170,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         encryption: report.encryption.clone(),
         reachability: report.reachability.clone(),
         sending: report.sending.clone(),
-        policies: report.policies,
+        policies: report.policies.clone(),
         lagging_features: report.lagging_features.clone(),
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_PEERS, MAX_SERVICES_NAMED, MAX_SESSIONS};
+use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::v1::{ReachabilityReport, ReportApplied, SendingReport};
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
@@ -22,6 +23,8 @@ const MAX_REASONS: usize = 64;
 const MAX_NAME_BYTES: usize = 253;
 /// Longest name of a reason.
 const MAX_REASON_BYTES: usize = 64;
+/// Capabilities of one agent that are kept.
+const MAX_CAPABILITIES: usize = 256;
 
 /// All sessions; clones share them.
 #[derive(Debug, Clone)]
@@ -220,23 +223,20 @@ impl Registry {
         dead_to_most(own, &told)
     }
 
-    /// Connected nodes whose agents enforce network policies only below `level`, with their levels.
+    /// Connected nodes whose agents lack capabilities, with those.
     #[must_use]
-    pub fn behind(&self, level: u32) -> BTreeMap<String, u32> {
-        let mut behind = self.inner.elsewhere.behind(level);
+    pub fn behind(&self) -> BTreeMap<String, Capabilities> {
+        let mut behind = self.inner.elsewhere.behind();
         let nodes = self.inner.nodes.lock();
-        for (node, entry) in &nodes.open {
-            match entry.report.policy_level() {
-                Some(known) if known < level => {
-                    behind.insert(node.clone(), known);
-                }
-                // The other replica has an earlier session.
-                _ => {
-                    behind.remove(node);
-                }
-            }
-        }
+        // Another replica may still have an earlier session of such a node.
+        behind.extend(
+            nodes
+                .open
+                .iter()
+                .map(|(node, entry)| (node.clone(), entry.report.missing())),
+        );
         drop(nodes);
+        behind.retain(|_, missing| !missing.is_empty());
         behind
     }
 
@@ -344,6 +344,14 @@ impl OpenSession {
         let encryption = encryption.filter(|told| told.backend.len() <= MAX_REASON_BYTES);
         let reachability = reachability.map(bounded);
         let sending = sending.filter(is_bounded);
+        let policies = policies.map(|mut policies| {
+            policies
+                .capabilities
+                .retain(|name| name.len() <= MAX_REASON_BYTES);
+            policies.capabilities.truncate(MAX_CAPABILITIES);
+            policies.capabilities.shrink_to_fit();
+            policies
+        });
         let mut nodes = self.registry.inner.nodes.lock();
         let version = nodes.next_version();
         if let Some(entry) = nodes

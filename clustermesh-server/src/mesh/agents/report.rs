@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::manifest::POLICY_LEVEL_TIERS;
+use clustermesh_api::manifest::{Capabilities, Capability};
 use clustermesh_api::v1::{
     EncryptionReport, PolicyReport, ReachabilityReport, SendingReport, SourceRevision,
 };
@@ -58,16 +58,17 @@ impl Report {
         self.reachability.clone().or_else(nothing)
     }
 
-    /// Level of the network policies that its agent enforces; `None` until it has reported. Agents that only say how they send
-    /// are of the release that first had policies in tiers.
+    /// The capabilities that its agent lacks; none until it has reported. Agents that only say how they send are of level 1.
     #[must_use]
-    pub fn policy_level(&self) -> Option<u32> {
-        self.reported?;
-        Some(match (&self.policies, &self.sending) {
-            (Some(told), _) => told.level,
-            (None, Some(_)) => POLICY_LEVEL_TIERS,
-            (None, None) => 0,
-        })
+    pub fn missing(&self) -> Capabilities {
+        match (self.reported, &self.policies) {
+            (None, _) => Capabilities::new(),
+            (Some(_), Some(policies)) => Capability::missing(policies),
+            (Some(_), None) => Capability::missing(&PolicyReport {
+                level: self.sending.is_some().into(),
+                ..PolicyReport::default()
+            }),
+        }
     }
 
     /// Time since the last report.

@@ -2,7 +2,6 @@
 
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{Kind, RecordKey};
-use clustermesh_api::manifest::unknown_at_policy_level;
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
 use clustermesh_api::v1::{
     EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
@@ -139,8 +138,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
     let age = report
         .age()
         .and_then(|age| i64::try_from(age.as_millis()).ok());
-    let level = report.policy_level();
-    let ignored = level.map_or_else(Vec::new, unknown_at_policy_level);
+    let ignored = report.missing().into_iter();
     NodeStatus {
         state: state.into(),
         applied: report.applied,
@@ -163,7 +161,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         sending: report.sending,
         policies: report.policies,
         lagging_features: report.lagging_features,
-        ignored_policy_parts: ignored.into_iter().map(str::to_owned).collect(),
+        ignored_policy_parts: ignored.map(|part| part.description.to_owned()).collect(),
         node: record.name,
     }
 }

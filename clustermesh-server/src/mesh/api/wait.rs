@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::WAIT_MAX_MS;
-use clustermesh_api::manifest::POLICY_LEVEL;
+use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::records::SessionState;
 use clustermesh_api::v1::{Laggard, SourceRevision, WaitProgress};
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::policy_agents::needed_level;
+use clustermesh_mesh::policy_agents::needed;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -137,15 +137,15 @@ fn look(
             reason: reason.clone(),
         })
         .collect();
-    let behind = shared.registry.behind(POLICY_LEVEL);
+    let behind = shared.registry.behind();
     let needed = if behind.is_empty() {
-        0
+        Capabilities::new()
     } else {
-        shared.store.read(|state| needed_level(&StateReader(state)))
+        shared.store.read(|state| needed(&StateReader(state)))
     };
     for node in nodes {
-        let level = behind.get(&node.record.name);
-        let ignores = level.is_some_and(|level| *level < needed);
+        let missing = behind.get(&node.record.name);
+        let ignores = missing.is_some_and(|missing| !missing.is_disjoint(&needed));
         let reason = lag(shared, targets, &node);
         if let Some(reason) = reason.or_else(|| ignores.then(|| IGNORES.to_owned())) {
             lagging += 1;

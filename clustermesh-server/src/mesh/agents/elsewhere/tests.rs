@@ -1,5 +1,6 @@
 use super::super::registry::Registry;
 use super::*;
+use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::{
     EncryptionReport, ReachabilityReport, ReportApplied, SendingReport, SourceRevision,
 };
@@ -62,9 +63,9 @@ fn another_replica_knows_sessions_reports_and_ends() {
     assert_eq!(reachability.services_without_others, ["shop/web"]);
     assert_eq!(report.sending.unwrap().routing, "direct");
     // Its agent is of the release before.
-    assert_eq!(there.behind(1), BTreeMap::new());
-    assert_eq!(there.behind(2), BTreeMap::from([("w1".to_owned(), 1)]));
-    assert_eq!(here.behind(2), there.behind(2));
+    let missing = &Capability::all() - &[Capability::POLICY_TIERS].into();
+    assert_eq!(there.behind(), BTreeMap::from([("w1".to_owned(), missing)]));
+    assert_eq!(here.behind(), there.behind());
     assert!(there.is_open("w2"));
     drop(session);
     let taken = pass(&here, &there, taken).unwrap();

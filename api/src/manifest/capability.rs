@@ -1,0 +1,163 @@
+//! Kinds, and parts of kinds, that agents of earlier releases ignore. Each agent reports those that it has, and the server
+//! refuses a manifest that a connected agent would ignore.
+//!
+//! A part needs a capability if a node without it lets more pass than the manifest says.
+
+use std::collections::BTreeSet;
+
+use super::{KIND_CLUSTER_NETWORK_POLICY, ManifestKind};
+use crate::v1::PolicyReport;
+
+/// Something that an agent enforces. A kind lists those that it can need in its [`Descriptor`](super::Descriptor).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Capability {
+    /// Agents that report only a number have it from this level on.
+    level: Option<u32>,
+    /// Its name on the wire.
+    pub name: &'static str,
+    /// For people.
+    pub description: &'static str,
+}
+
+/// A set of them.
+pub type Capabilities = BTreeSet<Capability>;
+
+impl Capability {
+    /// The level that every agent reports, for servers that know no names. It no longer grows.
+    pub const LAST_LEVEL: u32 = 4;
+    /// Policies in tiers.
+    pub const POLICY_TIERS: Self = Self::numbered(1, "policy-tiers", KIND_CLUSTER_NETWORK_POLICY);
+    pub(super) const NODE_LABELS: Self =
+        Self::numbered(2, "policy-node-labels", "labels of nodes in policies");
+    pub(super) const HOST_INGRESS: Self =
+        Self::numbered(3, "host-policy-ingress", "policies for nodes");
+    pub(super) const HOST_EGRESS: Self =
+        Self::numbered(4, "host-policy-egress", "egress of policies for nodes");
+
+    /// One that agents have only if they report its name.
+    #[must_use]
+    pub const fn new(name: &'static str, description: &'static str) -> Self {
+        Self {
+            level: None,
+            name,
+            description,
+        }
+    }
+
+    const fn numbered(level: u32, name: &'static str, description: &'static str) -> Self {
+        Self {
+            level: Some(level),
+            name,
+            description,
+        }
+    }
+
+    /// Those of this release's agents.
+    #[must_use]
+    pub fn all() -> Capabilities {
+        let kinds = ManifestKind::ALL.iter();
+        kinds
+            .flat_map(|kind| kind.descriptor().capabilities)
+            .copied()
+            .collect()
+    }
+
+    /// Those that an agent with this report does not have.
+    #[must_use]
+    pub fn missing(report: &PolicyReport) -> Capabilities {
+        let mut all = Self::all();
+        all.retain(|capability| !capability.is_in(report));
+        all
+    }
+
+    fn is_in(&self, report: &PolicyReport) -> bool {
+        self.level.is_some_and(|level| level <= report.level)
+            || report.capabilities.iter().any(|name| name == self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::manifest::Manifest;
+
+    #[test]
+    fn a_policy_needs_agents_that_would_not_let_more_pass() {
+        let needs = |kind: &str, mode: &str, spec: &Value| {
+            let (of_type, api_kind) = ManifestKind::find(kind).unwrap();
+            let json = json!({"apiVersion": api_kind.version, "kind": kind, "spec": spec,
+                "metadata": {"name": "a", "annotations": {"clustermesh.io/policy-mode": mode}}});
+            let needs = Manifest::from_json(json.to_string().as_bytes())
+                .unwrap()
+                .needs();
+            assert!(
+                needs
+                    .iter()
+                    .all(|one| of_type.descriptor().capabilities.contains(one))
+            );
+            Vec::from_iter(needs)
+        };
+        let of_tier = |mode: &str, peer: Value| {
+            let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+                "egress": [{"action": "Deny", "to": [peer]}]});
+            needs("ClusterNetworkPolicy", mode, &spec)
+        };
+        let labels = json!({"matchLabels": {"role": "control"}});
+        assert_eq!(
+            of_tier("enforce", json!({"nodes": {}})),
+            [Capability::POLICY_TIERS]
+        );
+        let by_labels = json!({"nodes": labels});
+        assert_eq!(
+            of_tier("enforce", by_labels.clone()),
+            [Capability::POLICY_TIERS, Capability::NODE_LABELS]
+        );
+        assert_eq!(of_tier("audit", by_labels), []);
+        for (field, expected) in [
+            ("ingress", &[][..]),
+            ("ingressDeny", &[Capability::NODE_LABELS]),
+        ] {
+            let spec = json!({"endpointSelector": {}, field: [{"fromNodes": [labels]}]});
+            assert_eq!(needs("CiliumNetworkPolicy", "enforce", &spec), expected);
+        }
+        let both = [Capability::HOST_INGRESS, Capability::HOST_EGRESS];
+        for (field, expected) in [("ingress", &both[..1]), ("egress", &both)] {
+            let spec = json!({"nodeSelector": labels, field: [{}]});
+            assert_eq!(
+                needs("CiliumClusterwideNetworkPolicy", "enforce", &spec),
+                expected
+            );
+            assert_eq!(needs("CiliumClusterwideNetworkPolicy", "audit", &spec), []);
+        }
+    }
+
+    #[test]
+    fn a_level_stands_for_the_capabilities_of_its_release_and_for_no_later_one() {
+        let report = |level, names: &[&str]| PolicyReport {
+            level,
+            capabilities: names.iter().map(|name| (*name).to_owned()).collect(),
+            ..PolicyReport::default()
+        };
+        let missing = |level| {
+            let all = Capability::missing(&report(level, &[])).into_iter();
+            Vec::from_iter(
+                all.filter(|one| one.level.is_some())
+                    .map(|one| one.description),
+            )
+        };
+        let released = [
+            "ClusterNetworkPolicy",
+            "labels of nodes in policies",
+            "policies for nodes",
+            "egress of policies for nodes",
+        ];
+        for (index, level) in (0..=Capability::LAST_LEVEL).enumerate() {
+            assert_eq!(missing(level), released[index..]);
+        }
+        let later = Capability::new("later", "");
+        assert!(!later.is_in(&report(u32::MAX, &["policy-tiers"])));
+        assert!(later.is_in(&report(0, &["unknown", "later"])));
+    }
+}
