@@ -5,6 +5,7 @@ mod changes;
 mod conntrack;
 mod floating;
 mod ipsec;
+mod keeper;
 mod link;
 mod list;
 mod namespace;
@@ -28,6 +29,7 @@ pub use floating::{
     HeldAddress, drop_address, drop_floating, held_addresses, other_holder, take_floating,
 };
 pub use ipsec::has_ipsec_policies;
+pub use keeper::{Keeper, Wanted};
 pub use link::{
     Link, LinkAddress, VethPair, VxlanDevice, add_address, add_dummy_address, addressed, addresses,
     create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,
