@@ -33,7 +33,7 @@ use crate::control::stream::Follower;
 use crate::encryption;
 use crate::endpoints::{Vanished, work_off_queue};
 use crate::flows::config::Hubble;
-use crate::kernel::host::{self, HostPair, TunnelGuard, Underlay, Warnings};
+use crate::kernel::host::{self, HostPair, TunnelTables, Underlay, Warnings};
 use crate::kernel::maps::read_tables;
 use crate::netlink::{self, Route, Table};
 
@@ -89,7 +89,7 @@ pub(super) struct MainLoop {
     /// Routes to pods as they were last written.
     routes_written: BTreeMap<(Table, IpNetwork), Route>,
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
-    guard_written: Option<TunnelGuard>,
+    tunnel_tables: TunnelTables,
 }
 
 impl MainLoop {
@@ -136,7 +136,7 @@ impl MainLoop {
             left_over,
             left_over_until: None,
             routes_written: BTreeMap::new(),
-            guard_written: None,
+            tunnel_tables: TunnelTables::default(),
         };
         machine.guard_ways_out().await?;
         if layout_changed {

@@ -9,21 +9,21 @@ mod tunnel_guard;
 mod tunnel_sender;
 mod tunnels;
 mod underlay;
+mod uplinks;
 mod warnings;
-mod ways_out;
 
 pub use last_session::{last_session, remember_session};
 pub use own_addresses::{device_with, is_behind_nat, own_addresses};
 pub use pair::{
     HOST_DEVICE, HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, keep_receive_offload, remove,
 };
-pub use routes::{RemoteCidrs, ensure_addresses_and_routes, put_back};
+pub use routes::{RemoteCidrs, ensure_addresses_and_routes, ipam_of, put_back};
 pub use tunnel_address::{ensure_tunnel_address, remove_tunnel_address};
-pub use tunnel_guard::{TunnelGuard, remove_tunnel_guard};
+pub use tunnel_guard::{TunnelGuard, TunnelTables, remove_tunnel_guard};
 pub use tunnels::{Tunnels, ensure_tunnel_device, seal};
 pub use underlay::Underlay;
+pub use uplinks::ways_out;
 pub use warnings::{
     Topic, Warnings, nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes,
     tunnel_port,
 };
-pub use ways_out::ways_out;

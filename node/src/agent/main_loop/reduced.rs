@@ -43,7 +43,7 @@ impl MainLoop {
             }
             None => None,
         };
-        TunnelGuard::keep(wanted, port, &mut self.guard_written).await
+        self.tunnel_tables.keep(wanted, port).await
     }
 
     /// Returns the addresses under which other nodes know this machine: those in the mesh, and those of the underlay.

@@ -26,6 +26,13 @@ pub struct RemoteCidrs {
     pub complete: bool,
 }
 
+/// Returns an empty allocator, which knows the node's router and health addresses.
+pub fn ipam_of(facts: &NodeFacts) -> Ipam {
+    let mut ipam = Ipam::default();
+    ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
+    ipam
+}
+
 /// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds routes
 /// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the ways to other
 /// nodes where routes carry the packets; `None` = kernel programs do.
@@ -41,8 +48,7 @@ pub async fn ensure_addresses_and_routes(
     tunnels: Option<&Tunnels>,
     written: &mut BTreeMap<(Table, IpNetwork), Route>,
 ) -> anyhow::Result<()> {
-    let mut ipam = Ipam::default();
-    ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
+    let ipam = ipam_of(facts);
     let routers = ipam.routers();
     let present = netlink::addresses(handle, pair.host_ifindex).await?;
     let health = ipam.health();

@@ -9,12 +9,12 @@ use std::net::IpAddr;
 
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::Udp;
-use clustermesh_nftables::{Batch, Chain, Hook, Ip, Rule, Set, Table, TableId, priority};
+use clustermesh_nftables::{Chain, Hook, Ip, Rule, Set, Table, TableId, priority};
 use tracing::{debug, info, warn};
 
 use super::pair::HOST_DEVICE;
 use super::tunnel_sender;
-use crate::netlink;
+use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 
 const TABLE: TableId = TableId::inet("clustermesh_tunnel");
 
@@ -68,53 +68,64 @@ impl TunnelGuard {
             ],
         }
     }
+}
 
-    /// Writes the table if it differs from what was `written` last. `None` = the records are not known yet: then rules of
-    /// an earlier run stay. If there are none, nothing passes.
-    ///
-    /// # Errors
-    /// The kernel refuses the rules.
-    pub async fn keep(
-        wanted: Option<Self>,
-        port: u16,
-        written: &mut Option<Self>,
-    ) -> anyhow::Result<()> {
-        let exists = netlink::has_table(TABLE)?;
+/// Keeps the guard's table, and the one of [`tunnel_sender`].
+pub struct TunnelTables {
+    guard: Keeper,
+    sender: Keeper,
+    is_closed: bool,
+}
+
+impl Default for TunnelTables {
+    fn default() -> Self {
+        Self {
+            guard: Keeper::new(TABLE),
+            sender: Keeper::new(tunnel_sender::TABLE),
+            is_closed: false,
+        }
+    }
+}
+
+impl TunnelTables {
+    /// `wanted` is `None` while the records are not known: then rules of an earlier run stay. If there are none, nothing
+    /// passes.
+    pub async fn keep(&mut self, wanted: Option<TunnelGuard>, port: u16) -> anyhow::Result<()> {
         let has_device = wanted.is_some();
         let wanted = match wanted {
-            None if exists => return Ok(()),
-            None => Self::closed(port),
-            Some(wanted) => wanted,
+            None if netlink::has_table(TABLE)? => return Ok(()),
+            wanted => wanted.unwrap_or(TunnelGuard::closed(port)),
         };
-        if exists && written.as_ref() == Some(&wanted) {
+        if !self.guard.keep(Wanted::Table(&wanted.table())).await? {
             return Ok(());
         }
-        netlink::commit(Batch::replace(&wanted.table())).await?;
         // Somebody may have removed all tables. The start of the agent has logged whether the kernel knows such rules.
-        if has_device && let Err(error) = tunnel_sender::put_back().await {
+        if has_device && let Err(error) = self.keep_sender().await {
             debug!(%error, "packets for other machines without kernel programs keep their source address");
         }
-        let was_closed = written.as_ref().is_some_and(|before| before.is_closed);
-        if wanted.is_closed && !wanted.senders.is_empty() && !was_closed {
+        if wanted.is_closed && !wanted.senders.is_empty() && !self.is_closed {
             warn!(
                 "network policies select this machine, whose kernel takes no programs to enforce them: it exchanges \
                  nothing with pods"
             );
-        } else if was_closed && !wanted.is_closed {
+        } else if self.is_closed && !wanted.is_closed {
             info!("no network policy selects this machine: it exchanges packets with pods");
         }
-        *written = Some(wanted);
+        self.is_closed = wanted.is_closed;
         Ok(())
+    }
+
+    /// Needs the tunnel's device, and Linux 5.16.
+    pub(super) async fn keep_sender(&mut self) -> Result<bool, NetlinkError> {
+        let table = tunnel_sender::table();
+        self.sender.keep(Wanted::Table(&table)).await
     }
 }
 
-/// Removes the table, if it is there.
-///
-/// # Errors
-/// The kernel refused it.
-pub async fn remove_tunnel_guard() -> anyhow::Result<()> {
+/// Removes both tables, if they are there.
+pub async fn remove_tunnel_guard() -> Result<(), NetlinkError> {
     netlink::delete_table(TABLE).await?;
-    tunnel_sender::remove().await
+    netlink::delete_table(tunnel_sender::TABLE).await
 }
 
 #[cfg(test)]
@@ -137,8 +148,8 @@ mod tests {
     #[test]
     fn nothing_passes_until_the_records_say_that_no_policy_selects_the_machine() {
         in_own_namespace(async {
-            let mut written = None;
-            TunnelGuard::keep(None, 8_472, &mut written).await.unwrap();
+            let mut tables = TunnelTables::default();
+            tables.keep(None, 8_472).await.unwrap();
             let drops = format!("iifname \"{HOST_DEVICE}\" drop");
             assert!(ruleset().contains(&drops));
             let open = TunnelGuard {
@@ -152,9 +163,7 @@ mod tests {
                 is_closed: false,
             };
             let wanted = Some(open.clone());
-            TunnelGuard::keep(wanted, 8_472, &mut written)
-                .await
-                .unwrap();
+            tables.keep(wanted, 8_472).await.unwrap();
             let rules = ruleset();
             assert!(!rules.contains(&drops), "{rules}");
             assert!(rules.contains("192.0.2.7") && rules.contains("2001:db8::7"));
@@ -168,18 +177,16 @@ mod tests {
             }
 
             // An agent that was restarted does not know the records yet.
-            let mut written = None;
-            TunnelGuard::keep(None, 8_472, &mut written).await.unwrap();
+            let mut tables = TunnelTables::default();
+            tables.keep(None, 8_472).await.unwrap();
             assert_eq!(ruleset(), rules);
             let closed = TunnelGuard {
                 is_closed: true,
                 ..open
             };
-            TunnelGuard::keep(Some(closed), 8_472, &mut written)
-                .await
-                .unwrap();
+            tables.keep(Some(closed), 8_472).await.unwrap();
             // Only some kernels accept that table without its device.
-            tunnel_sender::remove().await.unwrap();
+            netlink::delete_table(tunnel_sender::TABLE).await.unwrap();
             assert_ruleset(
                 r#"table inet clustermesh_tunnel {
                 set nodes_ip { type ipv4_addr; elements = { 192.0.2.7 }; }
@@ -268,7 +275,8 @@ mod tests {
                 is_closed: false,
                 ..TunnelGuard::closed(8_472)
             };
-            TunnelGuard::keep(Some(open), 8_472, &mut None)
+            TunnelTables::default()
+                .keep(Some(open), 8_472)
                 .await
                 .unwrap();
             let before = arrived();

@@ -4,44 +4,20 @@
 //! address of its own device, because it takes them for its own. So each machine sends from the address that programs use.
 
 use clustermesh_ebpf::abi::TUNNEL_MAC_SOURCE;
-use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority};
+use clustermesh_nftables::{Chain, Hook, Rule, Table, TableId, priority};
 
 use super::pair::HOST_DEVICE;
-use crate::netlink;
 
-const TABLE: TableId = TableId::netdev("clustermesh_tunnel");
+pub const TABLE: TableId = TableId::netdev("clustermesh_tunnel");
 
 /// Changes the source address of all packets that leave by the tunnel's device. The rule may end with the device.
-///
-/// # Errors
-/// There is no such device, or the kernel does not know such rules. They need Linux 5.16.
-pub(super) async fn write() -> anyhow::Result<()> {
+pub fn table() -> Table {
     let leaving = Chain::filter("leaving", Hook::Egress(HOST_DEVICE), priority::FILTER);
-    let table = Table {
+    Table {
         id: TABLE,
         sets: Vec::new(),
         chains: vec![leaving.with([Rule::new().set_ether_source(TUNNEL_MAC_SOURCE)])],
-    };
-    Ok(netlink::commit(Batch::replace(&table)).await?)
-}
-
-/// Writes the table again if somebody has removed it.
-///
-/// # Errors
-/// As [`write`].
-pub(super) async fn put_back() -> anyhow::Result<()> {
-    if netlink::has_table(TABLE)? {
-        return Ok(());
     }
-    write().await
-}
-
-/// Removes the table, if it is there.
-///
-/// # Errors
-/// The kernel refused it.
-pub(super) async fn remove() -> anyhow::Result<()> {
-    Ok(netlink::delete_table(TABLE).await?)
 }
 
 #[cfg(test)]
@@ -49,7 +25,8 @@ mod tests {
     use clustermesh_ebpf::Features;
 
     use super::*;
-    use crate::kernel::host::ensure_tunnel_device;
+    use crate::kernel::host::{TunnelTables, ensure_tunnel_device, remove_tunnel_guard};
+    use crate::netlink;
     use crate::netlink::test_support::{in_own_namespace, nft, ruleset};
 
     /// Number of rules that change the source address.
@@ -73,11 +50,12 @@ mod tests {
                 assert_eq!(rules_found(), 1);
             }
             nft("flush ruleset");
+            let mut tables = TunnelTables::default();
             for _ in 0..2 {
-                put_back().await.unwrap();
+                tables.keep_sender().await.unwrap();
                 assert_eq!(rules_found(), 1);
             }
-            remove().await.unwrap();
+            remove_tunnel_guard().await.unwrap();
             assert!(!netlink::has_table(TABLE).unwrap());
         });
     }

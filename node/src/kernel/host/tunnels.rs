@@ -16,8 +16,7 @@ use rtnetlink::Handle;
 use tracing::warn;
 
 use super::pair::{HOST_DEVICE, HostPair, PAIR_MTU_BYTES, ensure_forwarding};
-use super::tunnel_guard::TunnelGuard;
-use super::tunnel_sender;
+use super::tunnel_guard::TunnelTables;
 use super::underlay::Underlay;
 use crate::netlink::{self, NetlinkError, Route, Table, Tunnel};
 
@@ -75,7 +74,8 @@ impl Tunnels {
 /// Another program's VXLAN device has the port, or the kernel refused something.
 pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<HostPair> {
     // The device must not take packets from anybody before the records are known.
-    TunnelGuard::keep(None, port, &mut None).await?;
+    let mut tables = TunnelTables::default();
+    tables.keep(None, port).await?;
     let devices = netlink::vxlan_devices(handle).await?;
     let is_ready = devices
         .iter()
@@ -93,9 +93,9 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
     if !link.up || !link.noarp || link.mtu != PAIR_MTU_BYTES {
         netlink::set_link(handle, link.index, PAIR_MTU_BYTES, false).await?;
     }
-    if let Err(error) = tunnel_sender::write().await {
+    if let Err(error) = tables.keep_sender().await {
         warn!(
-            error = format!("{error:#}"),
+            %error,
             "this machine does not reach other machines whose kernels take no programs; for that, both need Linux 5.16"
         );
     }
