@@ -8,7 +8,6 @@ use clustermesh_node_core::policy::{PolicyRecords, PolicyStep, Subject};
 use tracing::info;
 
 use super::PolicyFeature;
-use crate::base::config::PolicyMode;
 use crate::contract::node::Node;
 use crate::kernel::host::HOST_DEVICE;
 
@@ -16,14 +15,8 @@ impl PolicyFeature {
     /// Lets pods of an earlier run ask for the same names as before. The kernel's maps still have their other rules.
     /// After a removal, these maps are new: then the pods that policies select get and send nothing yet.
     pub(super) fn hold_to_earlier(&self) -> anyhow::Result<()> {
-        let Node {
-            config,
-            maps,
-            files,
-            pods: endpoints,
-            ..
-        } = &self.node;
-        if config.policy_mode == PolicyMode::Audit {
+        let Node { maps, files, .. } = &self.node;
+        if self.is_audit() {
             return Ok(());
         }
         let workloads = files.workloads()?;
@@ -37,7 +30,7 @@ impl PolicyFeature {
             .iter()
             .map(|held| (held.identity, &held.subject))
             .collect();
-        let pods = endpoints.borrow().clone();
+        let pods = self.node.pods.borrow().clone();
         let mut inner = self.lock();
         // A machine that is itself a workload must reach its server first.
         for pod in pods.iter().filter(|pod| pod.host_interface != HOST_DEVICE) {
@@ -92,6 +85,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::base::config::PolicyMode;
     use crate::base::state::{StoredEndpoint, StoredWorkload};
     use crate::fixture::{Fixture, stored_pod};
     use crate::policy::state::{CILIUM_POLICIES_FILE, StoredCiliumPolicy};
@@ -149,7 +143,7 @@ mod tests {
         let ip = IpAddr::from([10, 1, 1, 4]);
         for (mode, expected) in [(PolicyMode::Audit, true), (PolicyMode::Enforce, false)] {
             let keeper = start(&fixture, mode, ip);
-            assert!(keeper.follow(model, &mut Vec::new()));
+            assert!(keeper.enforce(model, &mut Vec::new()));
             assert_eq!(keeper.may_ask(ip, &query("www.example.org")), expected);
         }
     }

@@ -9,11 +9,12 @@ use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
 
-use super::{PolicyFeature, PolicyMetrics, connections, host, judge_outgoing, state};
-use crate::base::config::{Config, PolicyMode};
+use super::{PolicyFeature, PolicyMetrics, conntrack, host, judge_outgoing, state};
+use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+use crate::netlink;
 
 /// Fault of a machine in reduced mode that network policies select.
 const SELECTED: &str = "network policies select this machine, and its kernel takes no programs to enforce them: it \
@@ -27,7 +28,7 @@ impl Lifecycle for PolicyFeature {
     }
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
-        host::remove().await
+        Ok(netlink::delete_table(host::TABLE).await?)
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
@@ -54,14 +55,14 @@ impl Feature for PolicyFeature {
         drain.spawn("host-policy", host::run(node, input, ports, drain.clone()));
         drain.spawn(
             "conntrack-gc",
-            connections::tend_connections(self, drain.clone()),
+            conntrack::tend_connections(self, drain.clone()),
         );
         Ok(())
     }
 
     /// An address may reach other nodes only after its policies are in force.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        round.stage != Stage::BeforeAddresses || self.follow(round.model, round.changed)
+        round.stage != Stage::BeforeAddresses || self.enforce(round.model, round.changed)
     }
 
     /// Egress rules need them: those in the kernel, those in audit mode, and new ones that wait for the pods.
@@ -88,7 +89,7 @@ impl Feature for PolicyFeature {
         let config = &self.node.config;
         report.policies = Some(PolicyReport {
             for_node: config.policies_for_node,
-            on_trial: config.policy_mode == PolicyMode::Audit,
+            on_trial: self.is_audit(),
             level: Capability::LAST_LEVEL,
             capabilities: Capability::all()
                 .iter()

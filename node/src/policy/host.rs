@@ -5,146 +5,114 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clustermesh_nftables::{Batch, Table, TableId};
+use clustermesh_nftables::{Table, TableId};
+use clustermesh_node_core::Model;
 use clustermesh_node_core::policy::{Host, PolicyRef};
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
-use tracing::{info, warn};
+use tracing::warn;
 
-use crate::base::config::{Config, PolicyMode};
+use crate::base::config::PolicyMode;
 use crate::base::ticks;
 use crate::contract::feature::Ports;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
-use crate::contract::reconciler::Reconciler;
-use crate::contract::signals::Signals;
-use crate::netlink;
+use crate::netlink::{Keeper, Wanted};
 
-const TABLE: TableId = TableId::inet("clustermesh_host");
+pub const TABLE: TableId = TableId::inet("clustermesh_host");
 /// Devices by which pods speak to the host.
 const POD_DEVICES: &str = "cm_*";
-/// Interval of checks that the table still exists. Firewalls that reload their rules may remove it.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Shortest interval of checks. Rules that name pods are compiled again for each.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Each change rewrites the whole table. Those that follow within this time are written together.
 const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
-const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Most policies that one line of the log names.
 const NAMED_MAX: usize = 20;
 /// Pods that the rules name by their labels, at most. The rest stays closed.
 const PODS_MAX: usize = 16_384;
 
-/// The wanted state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Wanted {
-    /// The records are not known, or may lack policies: rules of before stay.
-    Unknown,
-    /// No policy is for this node, or it enforces none.
-    Nothing,
-    Table(Table),
-}
-
-/// The wanted state, and what its rules need of the records beside policies.
-struct Found {
-    wanted: Wanted,
+/// The result of a compilation.
+#[derive(Default)]
+struct Compiled {
+    /// `None` if no policy is for this node, or it enforces none.
+    table: Option<Table>,
     /// Rules name pods, whose addresses may change without a policy.
     names_pods: bool,
-    /// Number of such pods without room.
+    /// Number of such pods beyond the limit.
     left_out: usize,
 }
 
-impl From<Wanted> for Found {
-    fn from(wanted: Wanted) -> Self {
-        Self {
-            wanted,
-            names_pods: false,
-            left_out: 0,
-        }
-    }
-}
-
-/// Follows the policies until the drain. `input` is `None` unless this node enforces them.
+/// Reconciles the table until the drain. `input` is `None` unless this node enforces host policies.
 pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drain) {
-    let Node {
-        config,
-        signals,
-        reconciler,
-        inputs,
-        ..
-    } = node;
-    let mut compiled = inputs.subscribe(&[Topic::Policies]);
-    let mut looks = ticks::every(LOOK_EVERY);
-    let mut latest = Found::from(Wanted::Unknown);
+    let mut policies = node.inputs.subscribe(&[Topic::Policies]);
+    let mut checks = ticks::every(CHECK_EVERY);
+    let mut keeper = Keeper::new(TABLE);
+    let mut latest: Option<Compiled> = None;
     let mut has_left_out = false;
-    let mut written = Wanted::Unknown;
-    let mut last_fault = LastFault::default();
     let mut ignored = None;
-    compiled.mark_changed();
+    policies.mark_changed();
     loop {
         tokio::select! {
-            () = looks.tick() => {}
-            Some(()) = OptionFuture::from(input.as_mut().map(Input::changed)), if last_fault.current().is_none() => {}
+            () = checks.tick() => {}
+            Some(()) = OptionFuture::from(input.as_mut().map(Input::changed)), if !keeper.has_fault() => {}
             () = drain.draining() => return,
         }
         let pass = input.as_mut().map(Input::begin);
-        let has_changed = compiled.has_changed().unwrap_or(false);
-        compiled.mark_unchanged();
-        let is_compiled = has_changed || latest.names_pods || latest.wanted == Wanted::Unknown;
-        if is_compiled {
-            latest = wanted(&config, &signals, &reconciler, &ports);
+        let has_changed = policies.has_changed().unwrap_or(false);
+        policies.mark_unchanged();
+        let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.names_pods);
+        if is_due {
+            latest = compile(&node, &ports);
         }
-        if has_left_out != (latest.left_out > 0) {
-            has_left_out = !has_left_out;
-            if has_left_out {
-                warn!(
-                    left_out = latest.left_out,
-                    "network policies for this node name more than {PODS_MAX} pods by their labels; they do not allow the rest; \
-                     name the entity cluster instead"
-                );
-            }
+        let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
+        if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
+            warn!(
+                left_out,
+                "network policies for this node name more than {PODS_MAX} pods by their labels; they do not allow the rest; \
+                 name the entity cluster instead"
+            );
         }
-        if !config.host_firewall && (has_changed || ignored.is_none()) {
-            name_ignored(&config, &reconciler, &mut ignored);
+        if !node.config.host_firewall && (has_changed || ignored.is_none()) {
+            log_ignored(&node, &mut ignored);
         }
-        if let Err(error) = keep(&latest.wanted, &mut written).await {
-            looks.next_as_every(RETRY_AFTER);
-            if last_fault.raise(&error) {
-                warn!(
-                    fault = last_fault.current(),
-                    "cannot write the rules of network policies for this node; those of before stay; retrying"
-                );
-            }
-            continue;
-        }
-        if last_fault.clear() {
-            info!("network policies for this node are in force again");
-        }
+        let wanted = latest.as_ref().map(|latest| latest.table.as_ref().into());
+        let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
+        keeper.report(
+            &outcome,
+            "cannot write the rules of network policies for this node; those of before stay; retrying",
+            "network policies for this node are in force again",
+        );
+        checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
         if let Some((input, pass)) = input.as_ref().zip(pass)
-            && latest.wanted != Wanted::Unknown
+            && outcome.is_ok()
+            && latest.is_some()
         {
             input.finish(pass);
-            if is_compiled {
+            if is_due {
                 tokio::time::sleep(REST_AFTER_CHANGE).await;
             }
         }
     }
 }
 
-fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler, ports: &Ports) -> Found {
+/// False while the records are not listed, or may lack policies.
+fn is_complete(model: &&Model) -> bool {
+    model.is_listed() && !model.is_distrusted()
+}
+
+/// Returns `None` until the records are complete. The present rules then stay.
+fn compile(node: &Node, ports: &Ports) -> Option<Compiled> {
+    let config = &node.config;
     if !config.host_firewall || config.policy_mode == PolicyMode::Audit {
-        return Wanted::Nothing.into();
+        return Some(Compiled::default());
     }
-    let facts = signals.facts.borrow().clone();
-    let model = reconciler.model();
-    let known = model
-        .as_ref()
-        .filter(|model| model.is_listed() && !model.is_distrusted());
-    let (Some(facts), Some(model)) = (facts, known) else {
-        return Wanted::Unknown.into();
-    };
+    let facts = node.signals.facts.borrow().clone()?;
+    let model = node.reconciler.model();
+    let model = model.as_ref().filter(is_complete)?;
     let policies = model.policies();
     if policies.for_node(&config.cluster, &config.node).is_empty() {
-        return Wanted::Nothing.into();
+        return Some(Compiled::default());
     }
     let identities = policies.pods_named_for_node(&config.cluster, &config.node);
     let names_pods = !identities.is_empty();
@@ -165,7 +133,7 @@ fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler, ports: &P
     server_ports.extend(endpoints.filter_map(|url| port_of(url)));
     server_ports.sort_unstable();
     server_ports.dedup();
-    let rules = policies.host_rules(&Host {
+    let table = policies.host_rules(&Host {
         table: TABLE,
         cluster: &config.cluster,
         node: &config.node,
@@ -179,11 +147,11 @@ fn wanted(config: &Config, signals: &Signals, reconciler: &Reconciler, ports: &P
         server_ports: &server_ports,
         dns_port: ports.dns,
     });
-    Found {
-        wanted: rules.map_or(Wanted::Nothing, Wanted::Table),
+    Some(Compiled {
+        table,
         names_pods,
         left_out,
-    }
+    })
 }
 
 /// The port of `https://HOST:PORT`.
@@ -193,12 +161,9 @@ fn port_of(url: &str) -> Option<u16> {
 }
 
 /// Logs the policies for this node that it does not enforce, whenever they are others. `None`: not known yet.
-fn name_ignored(config: &Config, reconciler: &Reconciler, ignored: &mut Option<Vec<PolicyRef>>) {
-    let model = reconciler.model();
-    let known = model
-        .as_ref()
-        .filter(|model| model.is_listed() && !model.is_distrusted());
-    let Some(model) = known else {
+fn log_ignored(node: &Node, ignored: &mut Option<Vec<PolicyRef>>) {
+    let (config, model) = (&node.config, node.reconciler.model());
+    let Some(model) = model.as_ref().filter(is_complete) else {
         return;
     };
     let found = model.policies().for_node(&config.cluster, &config.node);
@@ -217,28 +182,6 @@ fn name_ignored(config: &Config, reconciler: &Reconciler, ignored: &mut Option<V
     *ignored = Some(found);
 }
 
-/// Writes the table if it differs from what was written last, or is gone.
-async fn keep(wanted: &Wanted, written: &mut Wanted) -> anyhow::Result<()> {
-    let exists = netlink::has_table(TABLE)?;
-    match wanted {
-        Wanted::Unknown => return Ok(()),
-        Wanted::Nothing if !exists => {}
-        Wanted::Nothing => remove().await?,
-        Wanted::Table(_) if exists && *written == *wanted => return Ok(()),
-        Wanted::Table(rules) => netlink::commit(Batch::replace(rules)).await?,
-    }
-    written.clone_from(wanted);
-    Ok(())
-}
-
-/// Removes the table, if it is there.
-///
-/// # Errors
-/// The kernel refused it.
-pub async fn remove() -> anyhow::Result<()> {
-    Ok(netlink::delete_table(TABLE).await?)
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -251,7 +194,7 @@ mod tests {
     use clustermesh_node_core::records::NodeRecord;
 
     use super::*;
-    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, nft, ruleset};
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, ruleset};
 
     /// The table of node `e9` for one rule.
     fn rules(rule: &str) -> Option<Table> {
@@ -292,13 +235,16 @@ mod tests {
         })
     }
 
+    async fn write(table: Option<Table>) {
+        let wanted = table.as_ref().into();
+        Keeper::new(TABLE).keep(wanted).await.unwrap();
+    }
+
     /// That table as `nft` lists it, without indentation.
     fn listed(rule: &str) -> String {
         let mut text = String::new();
         in_own_namespace(async {
-            netlink::commit(Batch::replace(&rules(rule).unwrap()))
-                .await
-                .unwrap();
+            write(rules(rule)).await;
             text = ruleset().replace('\t', "");
         });
         text
@@ -314,19 +260,10 @@ mod tests {
             "egress":[{"toEndpoints":[{"matchLabels":{"app":"web"}}],"toPorts":[{"ports":[{"port":"443"}]}]}],
             "egressDeny":[{"toCIDR":["203.0.113.0/24"]}]}"#;
         in_own_namespace(async move {
-            let mut written = Wanted::Unknown;
-            let wanted = Wanted::Table(rules(rule).unwrap());
-            for _ in 0..2 {
-                keep(&wanted, &mut written).await.unwrap();
-                assert_ruleset(include_str!("host/expected.nft"));
-                // Somebody else removes it.
-                nft("flush ruleset");
-            }
-            keep(&wanted, &mut written).await.unwrap();
-            keep(&Wanted::Unknown, &mut written).await.unwrap();
-            assert!(netlink::has_table(TABLE).unwrap());
-            keep(&Wanted::Nothing, &mut written).await.unwrap();
-            assert!(!netlink::has_table(TABLE).unwrap());
+            write(rules(rule)).await;
+            assert_ruleset(include_str!("host/expected.nft"));
+            write(None).await;
+            assert_eq!(ruleset(), "");
         });
     }
 

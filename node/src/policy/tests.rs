@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::policy::PolicyName;
-use clustermesh_node_core::policy::Rules;
+use clustermesh_node_core::policy::{Rules, Subject};
 
 use super::*;
 use crate::contract::feature::Feature as _;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::CiliumName;
 use clustermesh_ebpf::abi::ConnectionKey;
@@ -13,6 +13,7 @@ use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
     API_SERVER_NAME, Answered, KnownAddress, KnownNames, PolicyRecords, answered,
 };
+use clustermesh_process::clock;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -71,8 +72,7 @@ pub(crate) fn may_ask(limits: &[CiliumName], query: &[u8]) -> bool {
 
 /// Seconds since 1970.
 pub(crate) fn now_unix_seconds() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| now.as_secs())
+    clock::unix_ms() / 1_000
 }
 
 impl Names {
@@ -208,14 +208,12 @@ impl PolicyFeature {
     /// Stores new addresses, and removes those that no longer count. If it returns true, a round must remove them from
     /// the kernel.
     pub fn tend_names(&self, may_forget: bool) -> bool {
-        let is_due = {
-            let mut state = self.names.lock();
-            let is_due = state.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY);
-            if is_due {
-                state.looked = Some(Instant::now());
-            }
-            is_due
-        };
+        let mut state = self.names.lock();
+        let is_due = state.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY);
+        if is_due {
+            state.looked = Some(Instant::now());
+        }
+        drop(state);
         self.store_names(is_due);
         is_due && may_forget && self.forget_names()
     }
