@@ -12,14 +12,15 @@ use clustermesh_process::Drain;
 use tracing::debug;
 
 use super::config::Dns;
-use super::metrics::DnsMetrics;
+use super::resolver::{self, DnsMetrics, OfAgent};
 use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
-use super::{NAMES_FILE, OfAgent, away};
+use super::{NAMES_FILE, fallback};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature, Ports};
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+use crate::netlink;
 
 /// Time that CNI ADD waits for the resolver to listen.
 const RESOLVERS_WAIT: Duration = Duration::from_secs(2);
@@ -48,7 +49,7 @@ impl Lifecycle for DnsFeature {
     }
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
-        away::remove().await
+        Ok(netlink::delete_table(fallback::TABLE).await?)
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
@@ -64,7 +65,7 @@ impl Feature for DnsFeature {
         let Some(resolver) = self.resolver.clone() else {
             // An earlier run may have answered.
             drain.spawn_finite("dns", async {
-                if let Err(error) = away::remove().await {
+                if let Err(error) = netlink::delete_table(fallback::TABLE).await {
                     debug!(%error, "the table that sends DNS queries to other nodes stays");
                 }
             });
@@ -74,8 +75,8 @@ impl Feature for DnsFeature {
         let input = node
             .inputs
             .track("dns", &[Topic::Services, Topic::Workloads]);
-        drain.spawn("dns-fallback", away::run(node, policy, drain.clone()));
-        drain.spawn("dns", super::run(resolver, input, drain.clone()));
+        drain.spawn("dns-fallback", fallback::run(node, policy, drain.clone()));
+        drain.spawn("dns", resolver::run(resolver, input, drain.clone()));
         Ok(())
     }
 

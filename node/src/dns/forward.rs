@@ -8,7 +8,7 @@ use std::time::Duration;
 use clustermesh_node_core::dns::is_response_to;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::dns::config::{Dns, PORT_DEFAULT};
 
@@ -28,23 +28,17 @@ const ID_BYTES: usize = 2;
 /// Why no upstream resolver has answered.
 #[derive(Debug, thiserror::Error)]
 pub enum ForwardError {
-    /// There is no resolver to ask.
     #[error(
         "no upstream resolver: {RESOLV_CONF} names none but this agent; set dns.upstreams in the agent's configuration"
     )]
     NoUpstream,
     /// The last resolver that was asked did not answer.
-    #[error("resolver {resolver} does not answer: {source}")]
-    Failed {
-        /// The resolver.
-        resolver: SocketAddr,
-        /// The cause.
-        source: io::Error,
-    },
+    #[error("resolver {0} does not answer: {1}")]
+    Failed(SocketAddr, #[source] io::Error),
 }
 
-/// Returns the resolvers to ask in turn, without those in `own`.
-pub fn upstreams(config: &Dns, resolv_conf: &Path, own: &[SocketAddr]) -> Vec<SocketAddr> {
+/// Returns the resolvers to ask in turn, without the agent itself, which listens on the addresses `own`.
+pub fn upstreams(config: &Dns, resolv_conf: &Path, own: &[IpAddr]) -> Vec<SocketAddr> {
     let mut found: Vec<SocketAddr> = if config.upstreams.is_empty() {
         // Without that file there is no resolver to ask.
         let text = std::fs::read_to_string(resolv_conf).unwrap_or_default();
@@ -52,7 +46,7 @@ pub fn upstreams(config: &Dns, resolv_conf: &Path, own: &[SocketAddr]) -> Vec<So
     } else {
         config.upstreams.iter().map(|at| at.address()).collect()
     };
-    found.retain(|address| !own.contains(address));
+    found.retain(|at| at.port() != config.port || !own.contains(&at.ip()));
     found
 }
 
@@ -79,9 +73,6 @@ fn resolvers_of(text: &str) -> Vec<SocketAddr> {
 }
 
 /// Asks the resolvers in turn and returns the first answer.
-///
-/// # Errors
-/// No resolver has answered in time.
 pub async fn forward(
     upstreams: &[SocketAddr],
     query: &[u8],
@@ -97,16 +88,10 @@ pub async fn forward(
                 ask_by_tcp(*resolver, query).await
             }
         };
-        let answered = match timeout_at(end, timeout(ANSWER_WITHIN, asked)).await {
-            Ok(Ok(answered)) => answered,
-            _ => Err(io::ErrorKind::TimedOut.into()),
-        };
-        match answered {
+        let answered = timeout_at(end.min(Instant::now() + ANSWER_WITHIN), asked).await;
+        match answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(answer) => return Ok(answer),
-            Err(source) => {
-                let resolver = *resolver;
-                last = ForwardError::Failed { resolver, source };
-            }
+            Err(error) => last = ForwardError::Failed(*resolver, error),
         }
     }
     Err(last)
@@ -159,9 +144,6 @@ fn with_id_of(query: &[u8], answer: &[u8]) -> Vec<u8> {
 }
 
 /// Reads one message from a TCP connection. Two bytes with its length come first.
-///
-/// # Errors
-/// The connection ended, or the message is longer than `bytes_max`.
 pub async fn read_message(stream: &mut TcpStream, bytes_max: usize) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
     if length > bytes_max {
@@ -174,9 +156,6 @@ pub async fn read_message(stream: &mut TcpStream, bytes_max: usize) -> io::Resul
 }
 
 /// Writes one message, preceded by its length.
-///
-/// # Errors
-/// The connection ended, or the message is too long for its length.
 pub async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len())
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "message too long"))?;
@@ -197,7 +176,7 @@ mod tests {
         let text = "# nameserver 9.9.9.9\nsearch a.example\nnameserver 10.1.0.1\nnameserver\tfd00::1 # x\nnameserver fe80::1%eth0\nnameserver nonsense\n";
         std::fs::write(&path, text).unwrap();
         let own: SocketAddr = "10.1.0.1:53".parse().unwrap();
-        let found = upstreams(&Dns::default(), &path, &[own]);
+        let found = upstreams(&Dns::default(), &path, &[own.ip()]);
         assert_eq!(found, ["[fd00::1]:53".parse().unwrap()]);
         assert!(has_others(&path, &[own.ip()]));
         assert!(!has_others(&path, &[[192, 0, 2, 1].into()]));
@@ -209,7 +188,7 @@ mod tests {
             ],
             ..Dns::default()
         };
-        let found = upstreams(&config, &path, &[own]);
+        let found = upstreams(&config, &path, &[own.ip()]);
         assert_eq!(found, ["192.0.2.1:53".parse().unwrap()]);
     }
 

@@ -1,12 +1,14 @@
 //! The sockets that take queries.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_node_core::dns::QUERY_BYTES_MAX;
+use clustermesh_process::Listener;
 use clustermesh_process::permits::Permit;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -42,11 +44,15 @@ pub(super) trait Resolver: Send + Sync + 'static {
     fn told(&self, _client: IpAddr, _answer: &[u8]) {}
 }
 
-/// The sockets for each address: one for UDP and one for TCP.
+/// The sockets for each address. Those whose port is taken are missing.
 #[derive(Default)]
-pub(super) struct Listeners {
-    /// `None` if the port is taken.
-    by_address: BTreeMap<SocketAddr, Option<JoinSet<()>>>,
+pub(super) struct Listeners(BTreeMap<SocketAddr, Sockets>);
+
+/// A UDP and a TCP socket, which close when this is dropped.
+struct Sockets {
+    /// Not supervised: a task that ends has lost its socket, which is then opened again.
+    tasks: JoinSet<()>,
+    tcp: Socket,
 }
 
 impl Listeners {
@@ -58,22 +64,17 @@ impl Listeners {
         addresses: &[IpAddr],
         port: u16,
     ) -> Option<String> {
-        self.by_address
-            .retain(|held, _| held.port() == port && addresses.contains(&held.ip()));
+        self.0.retain(|at, Sockets { tasks, tcp }| {
+            let works = tasks.try_join_next().is_none() && tcp.is_listener().unwrap_or(true);
+            works && at.port() == port && addresses.contains(&at.ip())
+        });
         let mut fault = None;
         for address in addresses {
-            let at = SocketAddr::new(*address, port);
-            let tasks = self.by_address.entry(at).or_default();
-            if tasks
-                .as_mut()
-                .is_some_and(|tasks| tasks.try_join_next().is_none())
-            {
-                continue;
-            }
-            *tasks = None;
-            match start(resolver, at) {
-                Ok(started) => *tasks = Some(started),
-                Err(error) => fault = Some(format!("{address} port {port}: {error}")),
+            if let Entry::Vacant(entry) = self.0.entry(SocketAddr::new(*address, port)) {
+                match start(resolver, *entry.key()) {
+                    Ok(sockets) => _ = entry.insert(sockets),
+                    Err(error) => fault = Some(format!("{address} port {port}: {error}")),
+                }
             }
         }
         fault
@@ -81,31 +82,26 @@ impl Listeners {
 
     /// The addresses that have their sockets.
     pub fn served(&self) -> Vec<IpAddr> {
-        let served = self.by_address.iter().filter(|(_, tasks)| tasks.is_some());
-        served.map(|(address, _)| address.ip()).collect()
+        self.0.keys().map(SocketAddr::ip).collect()
     }
 
     /// Lets the sockets answer until the process ends.
     pub fn detach(self) {
-        for mut tasks in self.by_address.into_values().flatten() {
-            tasks.detach_all();
+        for mut sockets in self.0.into_values() {
+            sockets.tasks.detach_all();
         }
     }
 }
 
-/// Listens on UDP and TCP. The tasks end when the set is dropped. A task that ends by itself has lost its socket.
-///
-/// # Errors
-/// The port is taken, or the process is not allowed to use it.
-fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<JoinSet<()>> {
+fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sockets> {
     let udp = UdpSocket::from_std(bind(address, Type::DGRAM, R::SHARES_PORT)?.into())?;
     let tcp = bind(address, Type::STREAM, R::SHARES_PORT)?;
     tcp.listen(BACKLOG)?;
-    let tcp = TcpListener::from_std(tcp.into())?;
+    let listener = TcpListener::from_std(tcp.try_clone()?.into())?;
     let mut tasks = JoinSet::new();
     tasks.spawn(serve_udp(Arc::new(udp), Arc::clone(resolver)));
-    tasks.spawn(serve_tcp(tcp, Arc::clone(resolver)));
-    Ok(tasks)
+    tasks.spawn(serve_tcp(listener, Arc::clone(resolver)));
+    Ok(Sockets { tasks, tcp })
 }
 
 fn bind(address: SocketAddr, kind: Type, is_shared: bool) -> io::Result<Socket> {
@@ -166,30 +162,18 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<impl Resolver>) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, resolver: Arc<impl Resolver>) {
-    loop {
-        let (stream, client) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            // The client has already closed the connection.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
-            Err(error) => {
-                warn!(%error, "DNS listener failed; opening it again");
-                return;
-            }
-        };
-        if !resolver.serves(client.ip()) {
-            continue;
-        }
-        let Some(permit) = resolver.permit(client.ip()) else {
-            continue;
-        };
+async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {
+    let admitting = Arc::clone(&resolver);
+    let listener = Listener::refusing("the DNS port", socket, move |client: &SocketAddr| {
+        let client = Some(client.ip()).filter(|client| admitting.serves(*client))?;
+        admitting.permit(client)
+    });
+    let serve = move |stream, client: SocketAddr| {
         let resolver = Arc::clone(&resolver);
-        tokio::spawn(async move {
-            // The result is ignored: the client notices when the connection ends.
-            drop(serve_connection(stream, client.ip(), &*resolver).await);
-            drop(permit);
-        });
-    }
+        // The result is ignored: the client notices when the connection ends.
+        async move { drop(serve_connection(stream, client.ip(), &*resolver).await) }
+    };
+    listener.serve_until_dropped(serve).await;
 }
 
 async fn serve_connection(
@@ -208,5 +192,56 @@ async fn serve_connection(
         };
         resolver.told(client, &answer);
         timeout(IDLE_MAX, write_message(&mut stream, &answer)).await??;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Echo(clustermesh_process::permits::Permits);
+
+    impl Resolver for Echo {
+        const SHARES_PORT: bool = true;
+
+        fn serves(&self, _: IpAddr) -> bool {
+            true
+        }
+
+        fn permit(&self, _: IpAddr) -> Option<Permit> {
+            self.0.take(None).ok()
+        }
+
+        fn answer(&self, _: IpAddr, query: &[u8], _: bool) -> Result<Option<Vec<u8>>, ()> {
+            Ok(Some(query.to_vec()))
+        }
+
+        async fn forward(&self, _: &[u8], _: bool) -> Option<Vec<u8>> {
+            None
+        }
+    }
+
+    #[test]
+    fn a_tcp_socket_that_no_longer_listens_is_opened_again() {
+        crate::netlink::test_support::in_own_namespace(async {
+            let handle = crate::netlink::connect().unwrap();
+            crate::netlink::set_link(&handle, 1, 65_536, true)
+                .await
+                .unwrap();
+            let resolver = Arc::new(Echo(clustermesh_process::permits::Permits::new(8, 8)));
+            let at = SocketAddr::from(([127, 0, 0, 1], 53));
+            let mut listeners = Listeners::default();
+            for _ in 0..2 {
+                assert_eq!(listeners.follow(&resolver, &[at.ip()], at.port()), None);
+                let mut stream = TcpStream::connect(at).await.unwrap();
+                write_message(&mut stream, b"query").await.unwrap();
+                assert_eq!(read_message(&mut stream, 8).await.unwrap(), b"query");
+                // As `ss --kill` does.
+                listeners.0[&at]
+                    .tcp
+                    .shutdown(std::net::Shutdown::Both)
+                    .unwrap();
+            }
+        });
     }
 }

@@ -14,6 +14,7 @@ use clustermesh_node_core::dns::{
     NamedService, Names, Reply, answer, answer_known, failure, hidden,
 };
 use clustermesh_node_core::policy::{Answered, KnownAddress, KnownNames, answered};
+use clustermesh_process::files;
 use clustermesh_process::permits::{Permit, Permits};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -166,9 +167,8 @@ impl Standby {
         heard.drain(..heard.len().saturating_sub(HEARD_MAX - 1));
         heard.push(answer);
         // Not synced: after a boot, no pod waits for these addresses.
-        let new = path.with_extension("new");
-        std::fs::write(&new, serde_json::to_vec(&heard)?)?;
-        Ok(std::fs::rename(&new, &*path)?)
+        let bytes = serde_json::to_vec(&heard)?;
+        Ok(files::write_unsynced(&path, &bytes, files::PRIVATE)?)
     }
 }
 

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
-use clustermesh_nftables::{Batch, Chain, Hook, Ip, Rule, Set, Table, TableId};
+use clustermesh_nftables::{Chain, Hook, Ip, Rule, Set, Table, TableId};
 use clustermesh_process::Drain;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::forward::{RESOLV_CONF, forward, upstreams};
 use super::router_addresses;
@@ -26,17 +26,14 @@ use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::dns::config::Dns;
 use crate::kernel::host::HOST_DEVICE;
-use crate::netlink;
+use crate::netlink::Keeper;
 use crate::policy::{Askers, PolicyFeature};
 
-const TABLE: TableId = TableId::inet("clustermesh_names");
+pub const TABLE: TableId = TableId::inet("clustermesh_names");
 /// Number of other nodes that are asked whether they answer. All that do get a share of the queries.
 const OTHERS_MAX: usize = 4;
 /// Interval at which they are asked.
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// Interval of checks that the table still exists. Firewalls that reload their rules may remove it.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Zone of connection tracking for queries that nobody here took. Programs repeat a query from the same port. In the usual
 /// zone, the kernel would remember the first attempt and send the second one the same way.
 const ZONE: u16 = 53;
@@ -52,16 +49,16 @@ const OUTCOME: (usize, u8) = (3, 0x0f);
 /// Keeps the table until the drain. It stays while no agent runs.
 pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
     let mut compiled = node.inputs.subscribe(&[Topic::Policies]);
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut keeper = Keeper::new(TABLE);
+    let mut checks = ticks::every(keeper.next_check());
     let mut asking = JoinSet::new();
     let mut ask_from = Instant::now();
     // Rules of an earlier run stay until it is known who answers.
     let mut others = None;
-    let mut kept = Kept::default();
-    let mut last_fault = String::new();
+    let mut fallback = Fallback::default();
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            () = checks.tick() => {}
             // A pod may have got limits.
             Ok(()) = compiled.changed() => {}
             Some(Ok(found)) = asking.join_next() => others = Some(found),
@@ -81,44 +78,35 @@ pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
             asking.spawn(answering(standby.chain(of_nodes).collect()));
         }
         let Some(others) = &others else { continue };
-        let followed = kept.follow(&node, policy.askers(), own, others).await;
-        let fault = followed.err().map(|error| format!("{error:#}"));
-        let fault = fault.unwrap_or_default();
-        if !fault.is_empty() {
-            looks.next_as_every(RETRY_AFTER);
-        }
-        if fault != last_fault {
-            if fault.is_empty() {
-                info!("pods can resolve names again while no agent runs here");
-            } else {
-                warn!(
-                    fault,
-                    "cannot send DNS queries to another resolver; pods resolve no names while this agent restarts; retrying"
-                );
-            }
-            last_fault = fault;
-        }
+        let (table, stored) = fallback.plan(&node, policy.askers(), own, others);
+        let kept = keeper.keep(table.as_ref().into()).await;
+        keeper.report(
+            &kept.map_err(anyhow::Error::from).and(stored),
+            "cannot send DNS queries to another resolver; pods resolve no names while this agent restarts; retrying",
+            "pods can resolve names again while no agent runs here",
+        );
+        checks.next_as_every(keeper.next_check());
     }
 }
 
-/// The last orders for the stand-by resolver, and the last rules for the kernel.
 #[derive(Default)]
-struct Kept {
+struct Fallback {
+    /// The orders that were stored last.
     orders: Orders,
-    rules: Option<Table>,
     /// Some pods would get no answers.
     leaves_some_out: bool,
 }
 
-impl Kept {
-    /// `own`: this node's resolvers. `others`: those that answer.
-    async fn follow(
+impl Fallback {
+    /// Stores the stand-by resolver's orders. Returns the table, and the outcome of that write. `own`: this node's
+    /// resolvers. `others`: those that answer.
+    fn plan(
         &mut self,
         node: &Node,
         askers: Askers,
         own: Vec<IpAddr>,
         others: &BTreeSet<SocketAddr>,
-    ) -> anyhow::Result<()> {
+    ) -> (Option<Table>, anyhow::Result<()>) {
         let dns = &node.config.section::<Dns>();
         let (standby, of_nodes): (BTreeSet<SocketAddr>, _) =
             others.iter().partition(|at| own.contains(&at.ip()));
@@ -130,16 +118,10 @@ impl Kept {
             );
         }
         self.leaves_some_out = leaves_some_out;
-        let (mut pods, limited) = (
-            askers.unlimited.clone(),
-            askers.limited.keys().copied().collect::<Vec<_>>(),
-        );
-        let of_agent: Vec<SocketAddr> = own
-            .iter()
-            .map(|ip| SocketAddr::new(*ip, dns.port))
-            .collect();
+        let mut pods = askers.unlimited.clone();
+        let limited: Vec<IpAddr> = askers.limited.keys().copied().collect();
         let orders = Orders {
-            upstreams: upstreams(dns, Path::new(RESOLV_CONF), &of_agent),
+            upstreams: upstreams(dns, Path::new(RESOLV_CONF), &own),
             addresses: own.clone(),
             port: dns.standby_port,
             // Without a stand-by resolver, the file need not follow the pods.
@@ -163,8 +145,8 @@ impl Kept {
             pods.extend(limited);
             standby
         };
-        keep(rules(dns.port, &own, &pods, &resolvers), &mut self.rules).await?;
-        Ok(stored?)
+        let table = rules(dns.port, &own, &pods, &resolvers);
+        (table, stored.map_err(Into::into))
     }
 }
 
@@ -228,31 +210,12 @@ fn rules(
     })
 }
 
-/// Writes the table if it differs from what was written last, or is gone. `None`: there is to be none.
-async fn keep(wanted: Option<Table>, written: &mut Option<Table>) -> anyhow::Result<()> {
-    match &wanted {
-        None => remove().await?,
-        Some(_) if wanted == *written && netlink::has_table(TABLE)? => return Ok(()),
-        Some(rules) => netlink::commit(Batch::replace(rules)).await?,
-    }
-    *written = wanted;
-    Ok(())
-}
-
-/// Removes the table, if it is there.
-///
-/// # Errors
-/// The kernel refused it.
-pub async fn remove() -> anyhow::Result<()> {
-    Ok(netlink::delete_table(TABLE).await?)
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::net::UdpSocket;
 
     use super::*;
-    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, nft};
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, ruleset};
 
     const EXPECTED: &str = r#"table inet clustermesh_names {
         set pods_ip { type ipv4_addr; elements = { 10.1.0.5 }; }
@@ -292,22 +255,15 @@ mod tests {
             let pods = addresses(["10.1.0.5", "fd0c:1::5"]);
             let others = addresses(["10.1.1.1", "10.1.2.1", "fd0c:1:1::1"]);
             let others = others.iter().map(|ip| SocketAddr::new(*ip, 53)).collect();
-            let mut written = None;
-            for _ in 0..2 {
-                let wanted = rules(53, &own, &pods, &others);
-                keep(wanted, &mut written).await.unwrap();
-                assert_ruleset(EXPECTED);
-                // Somebody else removes it.
-                nft("flush ruleset");
-            }
-            keep(rules(53, &own, &pods, &others), &mut written)
-                .await
-                .unwrap();
+            let mut keeper = Keeper::new(TABLE);
+            let table = rules(53, &own, &pods, &others);
+            keeper.keep(table.as_ref().into()).await.unwrap();
+            assert_ruleset(EXPECTED);
             for (pods, others) in [(&pods, &BTreeSet::new()), (&BTreeSet::new(), &others)] {
                 assert_eq!(rules(53, &own, pods, others), None);
             }
-            keep(None, &mut written).await.unwrap();
-            assert!(!netlink::has_table(TABLE).unwrap());
+            keeper.keep(None.into()).await.unwrap();
+            assert_eq!(ruleset(), "");
         });
     }
 

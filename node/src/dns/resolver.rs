@@ -1,0 +1,284 @@
+//! The agent's own resolver.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Instant;
+
+use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
+use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
+use clustermesh_process::permits::{Permit, Permits};
+use clustermesh_process::{Drain, LastFault};
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use tokio::sync::watch;
+use tracing::{debug, info, warn};
+
+use super::config::Dns;
+use super::listen::{Listeners, Resolver};
+use super::{
+    LOOK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward, router_addresses, standby,
+};
+use crate::base::metrics::{Counters, label, metrics};
+use crate::base::ticks;
+use crate::contract::inputs::Input;
+use crate::contract::node::Node;
+use crate::flows::FlowsFeature;
+use crate::flows::hubble::Outside;
+use crate::policy::PolicyFeature;
+
+metrics! {
+    /// Metrics of the DNS resolver.
+    pub struct DnsMetrics in "clustermesh_node_dns" {
+        /// DNS queries, by outcome
+        queries: Counters,
+        /// Time until an upstream resolver has answered
+        forward_seconds: Histogram = Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
+        /// 1 while this node answers no names, because it cannot listen; see the log
+        fault: Gauge,
+    }
+}
+
+/// The state that all listeners share.
+pub struct OfAgent {
+    pub node: Node,
+    pub policy: Arc<PolicyFeature>,
+    metrics: DnsMetrics,
+    /// Addresses on which this node answers; `None` until it has tried to listen.
+    pub resolvers: watch::Sender<Option<Vec<IpAddr>>>,
+    /// Learns the names of addresses outside the mesh from the answers.
+    outside: Option<Outside>,
+    names: RwLock<Option<Arc<Names>>>,
+    permits: Permits,
+}
+
+/// Answers until the drain.
+pub async fn run(resolver: Arc<OfAgent>, mut input: Input, drain: Drain) {
+    let mut facts = resolver.node.signals.facts.subscribe();
+    facts.mark_changed();
+    let (mut listeners, mut fault) = (Listeners::default(), LastFault::default());
+    let mut looks = ticks::every(LOOK_EVERY);
+    let mut is_stored = true;
+    let is_reduced = resolver.node.signals.reduced.borrow().is_some();
+    loop {
+        tokio::select! {
+            () = input.changed() => {
+                let pass = input.begin();
+                if let Some(has_changed) = resolver.refresh() {
+                    is_stored &= !has_changed;
+                    input.finish(pass);
+                }
+            }
+            Ok(()) = facts.changed() => resolver.listen(&mut listeners, &mut fault),
+            () = looks.tick() => {
+                resolver.listen(&mut listeners, &mut fault);
+                // Names lead to backends there, whose changes are no changes of services.
+                if is_reduced {
+                    is_stored &= resolver.refresh() != Some(true);
+                }
+                if !is_stored {
+                    is_stored = resolver.store();
+                }
+                let reconciler = &resolver.node.reconciler;
+                let has_news = resolver.policy.hear_of(|| standby::take_heard(&resolver.node.files));
+                // Until the switch to a new layout, the connections are in maps that nobody reads here.
+                let may_forget = !*resolver.node.signals.is_taking_over.borrow();
+                if resolver.policy.tend_names(may_forget) || has_news {
+                    reconciler.round();
+                }
+            }
+            () = drain.draining() => break,
+        }
+    }
+    // Pods get answers until the process ends.
+    listeners.detach();
+    if !is_stored {
+        resolver.store();
+    }
+}
+
+/// The service as if it had no virtual addresses. On a machine without kernel programs these lead nowhere.
+fn led_to_backends(
+    (name, declaration): (&ServiceName, &ServiceDeclaration),
+) -> (ServiceName, ServiceDeclaration) {
+    let led = ServiceDeclaration {
+        addresses: Vec::new(),
+        is_headless: true,
+        ..declaration.clone()
+    };
+    (name.clone(), led)
+}
+
+impl OfAgent {
+    pub fn new(node: Node, metrics: DnsMetrics) -> anyhow::Result<Self> {
+        let names = match node.files.read::<Vec<_>>(NAMES_FILE) {
+            Ok(names) => names.map(|services| Arc::new(Names::new(services))),
+            Err(error) => {
+                warn!(%error, "names of services are not known until the server has been reached");
+                None
+            }
+        };
+        Ok(Self {
+            policy: node.features.get()?,
+            outside: node.features.get::<FlowsFeature>()?.outside.clone(),
+            node,
+            metrics,
+            resolvers: watch::Sender::new(None),
+            names: RwLock::new(names),
+            permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
+        })
+    }
+
+    /// Keeps a socket on each router address.
+    fn listen(self: &Arc<Self>, listeners: &mut Listeners, fault: &mut LastFault) {
+        let addresses = self
+            .node
+            .signals
+            .facts
+            .borrow()
+            .as_ref()
+            .map(router_addresses);
+        let addresses = addresses.unwrap_or_default();
+        let port = self.node.config.section::<Dns>().port;
+        let found = listeners.follow(self, &addresses, port);
+        if addresses.is_empty() {
+            return;
+        }
+        self.metrics.fault.set(found.is_some().into());
+        match found {
+            Some(found) if fault.raise(&found) => warn!(
+                fault = found,
+                "cannot listen for DNS; pods resolve no names of the mesh by this node; free the port or set dns.port; retrying"
+            ),
+            None if fault.clear() => info!("DNS queries are answered again"),
+            _ => {}
+        }
+        self.resolvers.send_replace(Some(listeners.served()));
+    }
+
+    fn names(&self) -> Option<Arc<Names>> {
+        let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
+        names.clone()
+    }
+
+    /// Takes the names from the records; true if they differ from the previous ones, `None` during a listing.
+    fn refresh(&self) -> Option<bool> {
+        let names = {
+            let model = self.node.reconciler.model();
+            let model = model.as_ref().filter(|model| model.is_listed())?;
+            let backends = |name: &_, declaration: &_| model.named_backends(name, declaration);
+            if self.node.signals.reduced.borrow().is_some() {
+                let led = model.declared_services().map(led_to_backends);
+                let led: Vec<(ServiceName, ServiceDeclaration)> = led.collect();
+                Names::of_declared(led.iter().map(|(name, service)| (name, service)), backends)
+            } else {
+                Names::of_declared(model.declared_services(), backends)
+            }
+        };
+        let mut held = self.names.write().unwrap_or_else(PoisonError::into_inner);
+        if held.as_deref() == Some(&names) {
+            return Some(false);
+        }
+        *held = Some(Arc::new(names));
+        Some(true)
+    }
+
+    /// Stores the names for a start without a server; false if that failed.
+    fn store(&self) -> bool {
+        let Some(names) = self.names() else {
+            return true;
+        };
+        let services: Vec<_> = names.services().collect();
+        let stored = self.node.files.write(NAMES_FILE, &services);
+        if let Err(error) = &stored {
+            debug!(%error, "cannot store the names of services; a start without the server would answer from an older list");
+        }
+        stored.is_ok()
+    }
+
+    fn count(&self, outcome: &str) {
+        let queries = &self.metrics.queries;
+        queries.get_or_create(&label("outcome", outcome)).inc();
+    }
+}
+
+impl Resolver for OfAgent {
+    const SHARES_PORT: bool = false;
+
+    /// Only pods and nodes of this cluster are.
+    fn serves(&self, client: IpAddr) -> bool {
+        // This machine's own queries come from loopback, because the masquerade rules translate their source.
+        if client.is_loopback() {
+            return true;
+        }
+        let facts = self.node.signals.facts.borrow();
+        let is_served = facts.as_ref().is_some_and(|facts| {
+            let own = facts.pod_cidr_v4.iter().chain(&facts.pod_cidr_v6);
+            own.chain(&facts.cluster_pod_cidrs)
+                .any(|range| range.contains(client))
+        });
+        if !is_served {
+            self.count("stranger");
+        }
+        is_served
+    }
+
+    fn told(&self, client: IpAddr, answer: &[u8]) {
+        if let Some(outside) = &self.outside {
+            outside.count(&self.node.reconciler, client, answer);
+        }
+    }
+
+    fn permit(&self, client: IpAddr) -> Option<Permit> {
+        let permit = self.permits.take(Some(client.to_string())).ok();
+        if permit.is_none() {
+            self.count("too_many");
+        }
+        permit
+    }
+
+    fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()> {
+        if !self.policy.may_ask(client, query) {
+            self.count("policy_denied");
+            return Ok(hidden(query));
+        }
+        match answer(self.names().as_deref(), query, by_udp) {
+            Reply::Answer { bytes, outcome } => {
+                self.count(outcome);
+                Ok(Some(bytes))
+            }
+            Reply::Ignore => {
+                self.count("ignored");
+                Ok(None)
+            }
+            Reply::Forward => Err(()),
+        }
+    }
+
+    async fn forward(&self, query: &[u8], by_udp: bool) -> Option<Vec<u8>> {
+        let own = self.resolvers.borrow().clone().unwrap_or_default();
+        let config = &self.node.config.section::<Dns>();
+        let upstreams = forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own);
+        let started = Instant::now();
+        match forward::forward(&upstreams, query, by_udp).await {
+            Ok(answer) => {
+                let took = started.elapsed().as_secs_f64();
+                self.metrics.forward_seconds.observe(took);
+                self.count("forwarded");
+                if let Some(outside) = &self.outside {
+                    outside.learn(&answer);
+                }
+                let reconciler = &self.node.reconciler;
+                if self.policy.hear(&answer) {
+                    tokio::task::block_in_place(|| reconciler.round());
+                }
+                Some(answer)
+            }
+            Err(error) => {
+                debug!(%error, "query not answered");
+                self.count("forward_failed");
+                failure(query)
+            }
+        }
+    }
+}
