@@ -2,8 +2,32 @@
 
 mod external;
 mod feature;
-mod metrics;
 mod outliers;
 mod udp_sockets;
 
-pub use feature::LbFeature;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+
+use crate::base::metrics::metrics;
+use crate::contract::node::Node;
+use crate::health::Liveness;
+
+metrics! {
+    /// Metrics of load balancing.
+    pub struct LbMetrics in "clustermesh_node" {
+        /// Backends that refuse connections though they are said to be ready; they get no new ones from this node
+        refusing_backends: Gauge,
+        /// Connected UDP sockets that the agent has ended because their backend was gone
+        ended_sockets: Counter,
+    }
+}
+
+/// The kube-proxy replacement, outlier detection, and the end of stale UDP sockets.
+pub struct LbFeature {
+    node: Node,
+    liveness: Liveness,
+    /// True while the maps of external frontends are those of trusted records.
+    is_filled: watch::Sender<bool>,
+    metrics: LbMetrics,
+}

@@ -1,32 +1,35 @@
 //! Node ports, external and virtual addresses of services, and ports of this node that lead to pods
 //! (`kube_proxy_replacement`). The kernel programs forward such packets to backends.
 //!
-//! The programs use the backend lists that [`crate::records`] keeps. This task adds the addresses and ports to which
+//! The programs use the backend lists that the reconciler keeps. This task adds the addresses and ports to which
 //! clients connect, and a Maglev table for each list. It follows the records on its own. Until a new list has its
 //! table, the programs choose a backend by the connection's hash and the number of backends.
 
 mod health_check;
 mod host_ports;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue};
 use clustermesh_ebpf::{Error, Maps};
-use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_node_core::lb::external::{
     Entrance, LocalBackends, MAGLEV_WANTED_MAX, OUTSIDE_WANTED_MAX, Outside, health_ports,
     is_of_pod, outside,
 };
 use clustermesh_node_core::lb::maglev;
 use clustermesh_process::Drain;
-use tokio::sync::watch;
 use tracing::{error, info, warn};
 
+use super::LbFeature;
 use crate::base::metrics::label;
 use crate::base::state::StoredEndpoint;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
+use crate::kernel::host::ipam_of;
+use crate::kernel::maps::write;
 use health_check::HealthPorts;
 
 /// Pause after each pass, so that further changes are handled together.
@@ -48,7 +51,7 @@ struct Wanted {
 /// The entries that the maps hold.
 #[derive(Default)]
 struct Held {
-    frontends: BTreeMap<FrontendKey, OutsideValue>,
+    frontends: HashMap<FrontendKey, OutsideValue>,
     tables: BTreeSet<u32>,
     /// True if the tables are of an earlier run. A list can have the number of one that is gone, whose table is still there.
     are_tables_old: bool,
@@ -70,43 +73,33 @@ impl Held {
     }
 }
 
-/// Makes the kernel's entries those that the services need.
-struct Task(Node);
-
-/// Follows services and pods until the drain. `is_filled` is true while the maps are those of trusted records.
-pub async fn run(node: Node, mut input: Input, is_filled: watch::Sender<bool>, drain: Drain) {
+/// Reconciles the maps with services and pods until the drain.
+pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
+    let node = &lb.node;
     let mut pods = node.pods.clone();
     let mut underlay = node.signals.underlay.subscribe();
     let mut facts = node.signals.facts.subscribe();
-    let task = Task(node);
     let mut held = None;
     let mut left_out = 0;
     let mut health = HealthPorts::default();
     loop {
         let pass = input.begin();
         // Read first: it then holds for the records that are read next.
-        let is_trusted = *task.0.reconciler.trusted.borrow();
+        let is_trusted = *node.reconciler.trusted.borrow();
         let present = pods.borrow_and_update().clone();
-        if let Some(wanted) = task.wanted(&present) {
-            let is_listed = wanted.health.is_some();
-            if let Some(ports) = wanted.health {
-                health.follow(ports).await;
+        if let Some(wanted) = wanted(node, &present) {
+            if let Some(ports) = &wanted.health {
+                health.follow(ports, &drain).await;
                 if left_out != wanted.outside.left_out {
                     left_out = wanted.outside.left_out;
                     tell_left_out(left_out);
                 }
             }
-            match task.follow(&mut held, wanted.outside, wanted.keeps_all, is_listed) {
-                Ok(()) if is_listed => {
-                    is_filled.send_replace(is_trusted);
-                    input.finish(pass);
-                }
-                Ok(()) => {}
-                Err(error) => {
-                    task.count(&error);
-                    // It is unknown which entries the kernel accepted.
-                    held = None;
-                }
+            let is_listed = wanted.health.is_some();
+            held = reconcile(node, held, wanted);
+            if held.is_some() && is_listed {
+                lb.is_filled.send_replace(is_trusted);
+                input.finish(pass);
             }
         }
         tokio::time::sleep(REST).await;
@@ -122,10 +115,8 @@ pub async fn run(node: Node, mut input: Input, is_filled: watch::Sender<bool>, d
 }
 
 /// Removes the entries of an earlier run that replaced kube-proxy.
-pub async fn clear(node: Node) {
-    let task = Task(node);
-    while let Err(error) = task.follow(&mut None, Outside::default(), false, false) {
-        task.count(&error);
+pub async fn clear(lb: Arc<LbFeature>) {
+    while reconcile(&lb.node, None, Wanted::default()).is_none() {
         tokio::time::sleep(COMPARED_EVERY).await;
     }
 }
@@ -141,133 +132,96 @@ fn tell_left_out(count: usize) {
     }
 }
 
-impl Task {
-    /// Returns `None` until the server's facts about this node are known.
-    fn wanted(&self, pods: &[StoredEndpoint]) -> Option<Wanted> {
-        let entrance = self.entrance()?;
-        let model = self.0.reconciler.model();
-        let listed = model.as_ref().filter(|model| model.is_listed());
-        let mut wanted = match listed {
-            Some(model) => Wanted {
-                outside: outside(model.declared_services(), model.actual(), &entrance),
-                health: Some(health_ports(model.declared_services(), model.actual())),
-                keeps_all: model.is_distrusted(),
-            },
-            None => Wanted {
-                keeps_all: true,
-                ..Wanted::default()
-            },
-        };
-        let pods = pods.iter().map(|pod| (&*pod.addresses, &*pod.host_ports));
-        wanted.outside.add_host_ports(pods, &entrance);
-        Some(wanted)
-    }
+/// Returns `None` until the server's facts about this node are known.
+fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
+    // The host sends only echo requests from these addresses, nothing that has ports.
+    let sources = ipam_of(node.signals.facts.borrow().as_ref()?).health();
+    let addresses = node.signals.underlay.borrow().addresses.clone();
+    let entrance = Entrance { addresses, sources };
+    let model = node.reconciler.model();
+    let mut wanted = match model.as_ref().filter(|model| model.is_listed()) {
+        Some(model) => Wanted {
+            outside: outside(model.declared_services(), model.actual(), &entrance),
+            health: Some(health_ports(model.declared_services(), model.actual())),
+            keeps_all: model.is_distrusted(),
+        },
+        None => Wanted {
+            keeps_all: true,
+            ..Wanted::default()
+        },
+    };
+    let pods = pods.iter().map(|pod| (&*pod.addresses, &*pod.host_ports));
+    wanted.outside.add_host_ports(pods, &entrance);
+    Some(wanted)
+}
 
-    fn entrance(&self) -> Option<Entrance> {
-        let mut ipam = Ipam::default();
-        {
-            let facts = self.0.signals.facts.borrow();
-            let facts = facts.as_ref()?;
-            ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
-        }
-        Some(Entrance {
-            addresses: self.0.signals.underlay.borrow().addresses.clone(),
-            // The host sends only echo requests from these addresses, nothing that has ports.
-            sources: ipam.health(),
-        })
-    }
-
-    /// Adds tables before the frontends that use them, and deletes them afterwards.
-    fn follow(
-        &self,
-        held: &mut Option<Held>,
-        mut wanted: Outside,
-        keeps_all: bool,
-        is_listed: bool,
-    ) -> Result<(), Error> {
-        let is_read_anew = held.is_none();
-        if is_read_anew {
-            *held = Some(Held::read(&self.0.maps)?);
-        }
-        let Some(held) = held else {
-            return Ok(());
-        };
-        if keeps_all {
-            // If there is no room for both, wanted entries go first.
-            let of_services = held.frontends.iter();
-            for (key, value) in of_services.filter(|(_, value)| !is_of_pod(&value.service)) {
-                if wanted.frontends.len() >= OUTSIDE_WANTED_MAX {
-                    break;
-                }
-                let way = wanted.frontends.entry(*key).or_insert(*value);
-                if is_of_pod(&way.service) {
-                    *way = *value;
-                }
-            }
-            let room = MAGLEV_WANTED_MAX.saturating_sub(wanted.lists.len());
-            wanted.lists.extend(held.tables.iter().rev().take(room));
-        }
-        let right = if is_listed && std::mem::take(&mut held.are_tables_old) {
-            BTreeSet::new()
-        } else {
-            held.tables.clone()
-        };
-        let had = host_ports::behind(&held.frontends);
-        let wants = host_ports::behind(&wanted.frontends);
-        host_ports::remove(&self.0.maps, had.difference(&wants))?;
-        let new_tables = self.tables(wanted.lists.difference(&right));
-        self.0.maps.maglev.upsert(&new_tables)?;
-        // Before new ones, which need the room.
-        let is_old = |key: &&FrontendKey| !wanted.frontends.contains_key(*key);
-        let old: Vec<FrontendKey> = held.frontends.keys().filter(is_old).copied().collect();
-        self.0.maps.outside.delete(&old)?;
-        let is_new =
-            |(key, value): &(&FrontendKey, &OutsideValue)| held.frontends.get(*key) != Some(*value);
-        let upserts: Vec<(FrontendKey, OutsideValue)> = wanted
-            .frontends
-            .iter()
-            .filter(is_new)
-            .map(|(key, value)| (*key, *value))
-            .collect();
-        self.0.maps.outside.upsert(&upserts)?;
-        let known = if is_read_anew { BTreeSet::new() } else { had };
-        host_ports::add(&self.0.maps, wants.difference(&known))?;
-        let old: Vec<u32> = held.tables.difference(&wanted.lists).copied().collect();
-        self.0.maps.maglev.delete(&old)?;
-        held.tables.retain(|id| wanted.lists.contains(id));
-        held.tables.extend(new_tables.iter().map(|(id, _)| *id));
-        held.frontends = wanted.frontends;
-        Ok(())
-    }
-
-    /// Computes the tables of these lists. A list that has just been deleted gets none.
-    fn tables<'a>(&self, lists: impl Iterator<Item = &'a u32>) -> Vec<(u32, MaglevValue)> {
-        let lists: Vec<_> = {
-            let model = self.0.reconciler.model();
-            let Some(model) = model.as_ref() else {
-                return Vec::new();
-            };
-            let known = &model.actual().lists;
-            lists
-                .filter_map(|id| Some((*id, known.get(id)?.clone())))
-                .collect()
-        };
-        // Computed without the model's lock, because other tasks wait for it.
-        let tables = lists.iter().map(|(id, list)| (*id, maglev::table(list)));
-        tables.collect()
-    }
-
-    fn count(&self, cause: &Error) {
-        error!(error = %cause, "cannot write all node ports and external addresses to the kernel; retrying");
-        let failures = &self.0.metrics.map_failures;
+/// Returns the new entries of the maps; `None` after a failure, when it is unknown which ones the kernel has accepted.
+fn reconcile(node: &Node, held: Option<Held>, wanted: Wanted) -> Option<Held> {
+    let written = write_all(node, held, wanted);
+    if let Err(error) = &written {
+        error!(%error, "cannot write all node ports and external addresses to the kernel; retrying");
+        let failures = &node.metrics.map_failures;
         failures.get_or_create(&label("map", "outside")).inc();
     }
+    written.ok()
+}
+
+/// Adds Maglev tables before the frontends that use them, and deletes them afterwards.
+fn write_all(node: &Node, held: Option<Held>, wanted: Wanted) -> Result<Held, Error> {
+    let maps = &node.maps;
+    let is_read_anew = held.is_none();
+    let mut held = held.map_or_else(|| Held::read(maps), Ok)?;
+    let mut frontends = HashMap::from_iter(wanted.outside.frontends);
+    let mut lists = wanted.outside.lists;
+    if wanted.keeps_all {
+        // If the maps cannot hold both, wanted entries go first.
+        let of_services = held.frontends.iter();
+        for (key, value) in of_services.filter(|(_, value)| !is_of_pod(&value.service)) {
+            if frontends.len() >= OUTSIDE_WANTED_MAX {
+                break;
+            }
+            let frontend = frontends.entry(*key).or_insert(*value);
+            if is_of_pod(&frontend.service) {
+                *frontend = *value;
+            }
+        }
+        let free = MAGLEV_WANTED_MAX.saturating_sub(lists.len());
+        lists.extend(held.tables.iter().rev().take(free));
+    }
+    let rewrites_all = wanted.health.is_some() && std::mem::take(&mut held.are_tables_old);
+    let missing = lists
+        .iter()
+        .filter(|id| rewrites_all || !held.tables.contains(id));
+    let new_tables = maglev_tables(node, missing);
+    let [upserts, deletes] = changes(&frontends, &held.frontends);
+    let [had, wants] = [&held.frontends, &frontends].map(host_ports::behind);
+    host_ports::remove(maps, had.difference(&wants))?;
+    maps.maglev.upsert(&new_tables)?;
+    // Deletions come first, because new entries need the capacity.
+    write(&maps.outside, &deletes)?;
+    write(&maps.outside, &upserts)?;
+    let known = if is_read_anew { BTreeSet::new() } else { had };
+    host_ports::add(maps, wants.difference(&known))?;
+    let old: Vec<u32> = held.tables.difference(&lists).copied().collect();
+    maps.maglev.delete(&old)?;
+    held.tables.retain(|id| lists.contains(id));
+    held.tables.extend(new_tables.iter().map(|(id, _)| *id));
+    Ok(Held { frontends, ..held })
+}
+
+/// Computes the tables of these lists. A list that has just been deleted gets none.
+fn maglev_tables<'a>(node: &Node, ids: impl Iterator<Item = &'a u32>) -> Vec<(u32, MaglevValue)> {
+    let model = node.reconciler.model();
+    let list = |id: &u32| Some((*id, model.as_ref()?.actual().lists.get(id)?.clone()));
+    let lists: Vec<_> = ids.filter_map(list).collect();
+    // Other tasks wait for the lock.
+    drop(model);
+    let tables = lists.iter().map(|(id, list)| (*id, maglev::table(list)));
+    tables.collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use clustermesh_ebpf::abi::{MAGLEV_ROOM, OUTSIDE_MAX, v4_mapped};
     use clustermesh_node_core::change::Change;
     use clustermesh_node_core::lb::external::HostPort;
@@ -276,6 +230,7 @@ mod tests {
         ServiceName, ServicePort, SliceRecord, Zone,
     };
     use clustermesh_process::drain;
+    use tokio::sync::watch;
 
     use super::*;
     use crate::fixture::{Fixture, stored_pod};
@@ -330,9 +285,15 @@ mod tests {
         ]
     }
 
-    fn start(node: Node, drain: Drain) -> tokio::task::JoinHandle<()> {
+    fn start(fixture: &Fixture, node: Node, drain: Drain) -> tokio::task::JoinHandle<()> {
         let input = node.inputs.track("lb", &[]);
-        tokio::spawn(run(node, input, watch::Sender::default(), drain))
+        let lb = LbFeature {
+            node,
+            liveness: fixture.lb.liveness.clone(),
+            is_filled: watch::Sender::default(),
+            metrics: fixture.lb.metrics.clone(),
+        };
+        tokio::spawn(run(Arc::new(lb), input, drain))
     }
 
     /// To a service that is gone.
@@ -370,7 +331,7 @@ mod tests {
         let ways: Vec<_> = (0..OUTSIDE_MAX).map(left_way).collect();
         fixture.maps.outside.upsert(&ways).unwrap();
         let (trigger, ending) = drain();
-        let task = start(fixture.node.clone(), ending);
+        let task = start(&fixture, fixture.node.clone(), ending);
         let mut applied = fixture.inputs.applied();
         let applied = applied.wait_for(|applied| applied.vector.get("a").is_some());
         drop(
@@ -392,7 +353,7 @@ mod tests {
         task.await.unwrap();
 
         // The next run has the feature switched off.
-        clear(fixture.node.clone()).await;
+        clear(Arc::clone(&fixture.lb)).await;
         assert!(fixture.maps.outside.is_empty().unwrap());
         assert!(fixture.maps.maglev.is_empty().unwrap());
     }
@@ -415,6 +376,7 @@ mod tests {
         let pods = watch::Sender::new(Arc::new(vec![pod]));
         let (_trigger, ending) = drain();
         start(
+            &fixture,
             Node {
                 pods: pods.subscribe(),
                 ..fixture.node.clone()

@@ -7,27 +7,17 @@ use clustermesh_ebpf::abi::CONFIG_BALANCE;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
 use tokio::sync::watch;
+use tracing::warn;
 
-use super::metrics::LbMetrics;
-use super::{external, outliers, udp_sockets};
+use super::{LbFeature, LbMetrics, external, outliers, udp_sockets};
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
-use crate::contract::node::Node;
-use crate::endpoints::Endpoints;
-use crate::health::{HealthFeature, Liveness};
+use crate::health::HealthFeature;
+use crate::kernel::sockets::Visitor;
 
 /// Number of refusing backends that the status names.
 const REFUSING_NAMED_MAX: usize = 10;
-
-/// The kube-proxy replacement, outlier detection, and the end of stale UDP sockets.
-pub struct LbFeature {
-    node: Node,
-    endpoints: Arc<Endpoints>,
-    liveness: Liveness,
-    is_filled: watch::Sender<bool>,
-    pub(super) metrics: LbMetrics,
-}
 
 #[tonic::async_trait(?Send)]
 impl Lifecycle for LbFeature {
@@ -37,7 +27,6 @@ impl Lifecycle for LbFeature {
         node.settings
             .set_flag(CONFIG_BALANCE, replaces_kube_proxy)?;
         Ok(Self {
-            endpoints: Arc::clone(setup.endpoints),
             liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
             is_filled: watch::Sender::new(!replaces_kube_proxy),
             metrics: LbMetrics::register(setup.registry),
@@ -49,30 +38,22 @@ impl Lifecycle for LbFeature {
 #[tonic::async_trait]
 impl Feature for LbFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
-        let (node, metrics) = (&self.node, &self.metrics);
-        drain.spawn(
-            "lb-outliers",
-            outliers::run(node.clone(), metrics.clone(), drain.clone()),
-        );
-        let (endpoints, liveness) = (Arc::clone(&self.endpoints), self.liveness.clone());
-        drain.spawn_finite(
-            "lb-udp-sockets",
-            udp_sockets::run(
-                node.clone(),
-                endpoints,
-                liveness,
-                metrics.clone(),
-                drain.clone(),
-            ),
-        );
-        if node.config.kube_proxy_replacement {
-            let input = node.inputs.track("lb", &[Topic::Services, Topic::Maps]);
-            drain.spawn(
-                "lb",
-                external::run(node.clone(), input, self.is_filled.clone(), drain.clone()),
-            );
+        drain.spawn("lb-outliers", outliers::run(self.clone(), drain.clone()));
+        match Visitor::start() {
+            Ok(visitor) => {
+                let task = udp_sockets::run(self.clone(), visitor, drain.clone());
+                drain.spawn("lb-udp-sockets", task);
+            }
+            Err(error) => {
+                warn!(%error, "cannot look at sockets; connected UDP sockets keep backends that are gone");
+            }
+        }
+        if self.node.config.kube_proxy_replacement {
+            let topics = &[Topic::Services, Topic::Maps];
+            let input = self.node.inputs.track("lb", topics);
+            drain.spawn("lb", external::run(self, input, drain.clone()));
         } else {
-            drain.spawn_finite("lb", external::clear(node.clone()));
+            drain.spawn_finite("lb", external::clear(self));
         }
         Ok(())
     }

@@ -6,17 +6,17 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_node_core::lb::outliers::{Refusals, SUSPECTS_MAX};
-use clustermesh_process::Drain;
-use tokio::sync::mpsc;
+use clustermesh_node_core::lb::outliers::Refusals;
+use clustermesh_process::{Drain, LastFault, Stopwatch};
+use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::metrics::LbMetrics;
+use super::LbFeature;
 use crate::base::ticks;
-use crate::contract::node::Node;
 use crate::kernel::mesh_echo::leads_into_the_mesh;
 use crate::kernel::sockets::half_open;
 
@@ -31,37 +31,30 @@ const LOOK_WAIT: Duration = Duration::from_secs(1);
 /// Number of backends that one log line names.
 const NAMED_MAX: usize = 10;
 
-/// Result of a test connection: whether the backend has refused. `None` if it did not answer or could not be tried.
-type Outcome = (SocketAddr, Option<bool>);
-
-struct Task {
-    node: Node,
-    metrics: LbMetrics,
+struct Detector {
+    lb: Arc<LbFeature>,
     core: Refusals,
-    started: Instant,
-    looked: mpsc::Sender<Outcome>,
+    clock: Stopwatch,
+    /// At most one for each suspect. Each returns whether its backend has refused; `None` if it did not answer or could
+    /// not be probed.
+    probes: JoinSet<(SocketAddr, Option<bool>)>,
 }
 
-/// Follows failed connections until the drain.
-pub async fn run(node: Node, metrics: LbMetrics, drain: Drain) {
-    // Each suspect has at most one test connection at a time.
-    let (looked, mut outcomes) = mpsc::channel(SUSPECTS_MAX);
-    let mut task = Task {
-        node,
-        metrics,
-        core: Refusals::default(),
-        started: Instant::now(),
-        looked,
-    };
+/// Watches failed connections until the drain.
+pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
+    let mut task = Detector::new(lb);
     let [mut reads, mut keeps] = [READ_EVERY, KEEP_EVERY].map(ticks::every);
-    let mut is_told = false;
+    let mut fault = LastFault::default();
     loop {
         tokio::select! {
             () = drain.draining() => return,
-            Some((backend, refused)) = outcomes.recv() => task.note(backend, refused),
+            Some(probed) = task.probes.join_next() => match probed {
+                Ok((backend, refused)) => task.note(backend, refused),
+                Err(error) => warn!(%error, "a probe of a backend has failed; this is a bug, please report it"),
+            },
             () = keeps.tick() => task.keep(),
             () = reads.tick() => {
-                if let Err(error) = task.read() && !std::mem::replace(&mut is_told, true) {
+                if let Err(error) = task.read() && fault.raise(&error) {
                     warn!(
                         %error,
                         "cannot read failed connections from the kernel; a backend that refuses connections stays in \
@@ -77,51 +70,45 @@ pub async fn run(node: Node, metrics: LbMetrics, drain: Drain) {
     }
 }
 
-impl Task {
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+impl Detector {
+    fn new(lb: Arc<LbFeature>) -> Self {
+        Self {
+            lb,
+            core: Refusals::default(),
+            clock: Stopwatch::start(),
+            probes: JoinSet::new(),
+        }
     }
 
     /// Reads the programs' notes.
     fn read(&mut self) -> Result<(), clustermesh_ebpf::Error> {
-        let noted = &self.node.maps.suspects;
+        let noted = &self.lb.node.maps.suspects;
         if noted.is_empty()? {
             return Ok(());
         }
         let noted_keys: Vec<_> = noted.entries()?.into_iter().map(|(key, _)| key).collect();
         noted.delete(&noted_keys)?;
-        let now_ms = self.now_ms();
         for key in noted_keys {
             let backend = SocketAddr::new(ip(&key.address), u16::from_be_bytes(key.port_be));
-            self.core.suspect(backend, now_ms);
+            self.core.suspect(backend, self.clock.now_ms());
         }
         Ok(())
     }
 
     fn look(&mut self) {
-        let now_ms = self.now_ms();
-        let due = self.core.take_due(now_ms);
-        if due.is_empty() {
-            return;
-        }
-        let own = self.node.signals.own_pod_cidrs();
-        for backend in due {
-            let looked = self.looked.clone();
-            tokio::spawn(async move {
-                let refused = if leads_into_the_mesh(backend.ip(), own) {
-                    refuses(backend).await
-                } else {
-                    None
-                };
-                // The receiving task may have ended.
-                let _ = looked.send((backend, refused)).await;
+        for backend in self.core.take_due(self.clock.now_ms()) {
+            let own = self.lb.node.signals.own_pod_cidrs();
+            self.probes.spawn(async move {
+                match leads_into_the_mesh(backend.ip(), own) {
+                    true => (backend, refuses(backend).await),
+                    false => (backend, None),
+                }
             });
         }
     }
 
     fn note(&mut self, backend: SocketAddr, refused: Option<bool>) {
-        let now_ms = self.now_ms();
-        if self.core.looked(backend, refused, now_ms) {
+        if self.core.looked(backend, refused, self.clock.now_ms()) {
             if refused == Some(true) {
                 warn!(
                     %backend,
@@ -139,7 +126,7 @@ impl Task {
         if suspects.is_empty() {
             return;
         }
-        let serving = match self.node.reconciler.model().as_ref() {
+        let serving = match self.lb.node.reconciler.model().as_ref() {
             Some(model) if model.is_listed() => model.serving_among(&suspects),
             _ => return,
         };
@@ -156,14 +143,14 @@ impl Task {
     fn publish(&self) {
         let refusing: BTreeSet<SocketAddr> = self.core.refusing();
         let count = i64::try_from(refusing.len()).unwrap_or(i64::MAX);
-        self.metrics.refusing_backends.set(count);
-        let is_news = match self.node.reconciler.model().as_mut() {
+        self.lb.metrics.refusing_backends.set(count);
+        let is_news = match self.lb.node.reconciler.model().as_mut() {
             Some(model) => model.set_refusing(&refusing),
             None => false,
         };
         if is_news {
             // The task that follows the records retries what fails.
-            tokio::task::block_in_place(|| self.node.reconciler.round());
+            tokio::task::block_in_place(|| self.lb.node.reconciler.round());
         }
     }
 }
@@ -199,14 +186,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn what_the_programs_note_is_taken_once_and_forgotten_where_nothing_serves() {
         let fixture = Fixture::new("");
-        let (looked, _outcomes) = mpsc::channel(1);
-        let mut task = Task {
-            node: fixture.node.clone(),
-            metrics: fixture.lb.metrics.clone(),
-            core: Refusals::default(),
-            started: Instant::now(),
-            looked,
-        };
+        let mut task = Detector::new(Arc::clone(&fixture.lb));
         let backend: SocketAddr = "10.1.2.4:8080".parse().unwrap();
         let key = FrontendKey {
             address: address(backend.ip()),

@@ -11,14 +11,11 @@ use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{Address, TCP_CHOICES_MAX};
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, LastFault};
 use tracing::{debug, info, warn};
 
-use super::metrics::LbMetrics;
+use super::LbFeature;
 use crate::contract::inputs::Topic;
-use crate::contract::node::Node;
-use crate::endpoints::Endpoints;
-use crate::health::Liveness;
 use crate::kernel::sockets::Visitor;
 use crate::kernel::sockets::table::ConnectedSocket;
 
@@ -32,41 +29,13 @@ const LOOKED_AT_EVERY: Duration = Duration::from_secs(60);
 /// Number of entries above which those of closed sockets are searched. Sockets of Multipath TCP leave theirs behind.
 const REMEMBERED_MAX: usize = TCP_CHOICES_MAX as usize / 2;
 
-/// The parts of the agent that a look at the sockets needs.
-struct Task {
-    node: Node,
-    liveness: Liveness,
-    metrics: LbMetrics,
-    /// The pods whose sockets are looked at.
-    endpoints: Arc<Endpoints>,
-}
-
-/// Follows the backends of UDP services until the drain. `endpoints` are the pods whose sockets it looks at.
-pub async fn run(
-    node: Node,
-    endpoints: Arc<Endpoints>,
-    liveness: Liveness,
-    metrics: LbMetrics,
-    drain: Drain,
-) {
-    let task = Task {
-        node,
-        liveness,
-        metrics,
-        endpoints,
-    };
-    let visitor = match Visitor::start() {
-        Ok(visitor) => visitor,
-        Err(error) => {
-            warn!(%error, "cannot look at sockets; connected UDP sockets keep backends that are gone");
-            return;
-        }
-    };
-    let mut lists = task.node.inputs.subscribe(&[Topic::UdpBackends]);
-    let mut nodes = task.liveness.gone_nodes.subscribe();
+/// Watches the backends of UDP services until the drain.
+pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
+    let mut lists = lb.node.inputs.subscribe(&[Topic::UdpBackends]);
+    let mut nodes = lb.liveness.gone_nodes.subscribe();
     // Backends may have gone while no agent ran.
     lists.mark_changed();
-    let mut is_told = false;
+    let mut fault = LastFault::default();
     let mut looked_for_closed = Instant::now();
     loop {
         tokio::select! {
@@ -78,7 +47,7 @@ pub async fn run(
         // Also where something changes all the time.
         if looked_for_closed.elapsed() >= LOOKED_AT_EVERY {
             looked_for_closed = Instant::now();
-            if let Err(error) = task.forget_closed(&visitor, REMEMBERED_MAX).await {
+            if let Err(error) = lb.forget_closed(&visitor, REMEMBERED_MAX).await {
                 debug!(
                     %error,
                     "cannot find closed sockets to forget them; once the kernel map of sockets is full, TCP programs \
@@ -91,8 +60,8 @@ pub async fn run(
                 () = drain.draining() => return,
                 () = tokio::time::sleep(wait) => {}
             }
-            if let Err(error) = task.look(&visitor).await
-                && !std::mem::replace(&mut is_told, true)
+            if let Err(error) = lb.look(&visitor).await
+                && fault.raise(&error)
             {
                 warn!(%error, "the kernel ends no sockets; connected UDP sockets keep backends that are gone");
             }
@@ -100,7 +69,7 @@ pub async fn run(
     }
 }
 
-impl Task {
+impl LbFeature {
     /// Looks at the sockets of all namespaces. Returns the last error of the kernel.
     async fn look(&self, visitor: &Visitor) -> io::Result<()> {
         let mut outcome = Ok(());
@@ -116,15 +85,13 @@ impl Task {
             if lost.is_empty() {
                 continue;
             }
-            let count = lost.len();
+            let count = lost.len() as u64;
             let ended = visitor.visit(&namespace, move |table| {
                 lost.iter().try_for_each(|socket| table.end(socket))
             });
             match ended.await {
                 Ok(()) => {
-                    self.metrics
-                        .ended_sockets
-                        .inc_by(u64::try_from(count).unwrap_or(u64::MAX));
+                    self.metrics.ended_sockets.inc_by(count);
                     info!(
                         count,
                         namespace, "ended connected UDP sockets whose backend is gone"
@@ -140,7 +107,7 @@ impl Task {
     fn namespaces(&self) -> BTreeSet<String> {
         // Programs of the machine itself use services, too.
         let mut namespaces = BTreeSet::from([String::new()]);
-        let endpoints = self.endpoints.watch().borrow().clone();
+        let endpoints = self.node.pods.borrow();
         namespaces.extend(endpoints.iter().map(|endpoint| endpoint.netns.clone()));
         namespaces
     }
@@ -152,11 +119,7 @@ impl Task {
             return Ok(());
         }
         // Entries are listed before sockets, so that a socket opened meanwhile is not taken for a closed one.
-        let held: Vec<u64> = remembered
-            .entries()?
-            .into_iter()
-            .map(|(key, _)| key)
-            .collect();
+        let held = remembered.entries()?.into_iter().map(|(key, _)| key);
         let mut open = HashSet::new();
         for namespace in self.namespaces() {
             match visitor.visit(&namespace, |table| table.cookies()).await {
@@ -166,7 +129,7 @@ impl Task {
                 Err(error) => return Err(error.into()),
             }
         }
-        let closed: Vec<u64> = held.into_iter().filter(|key| !open.contains(key)).collect();
+        let closed: Vec<u64> = held.filter(|key| !open.contains(key)).collect();
         remembered.delete(&closed)?;
         info!(
             count = closed.len(),
@@ -204,18 +167,12 @@ mod tests {
     use socket2::SockRef;
 
     use super::*;
-    use crate::base::state::StoredEndpoints;
     use crate::fixture::Fixture;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn what_closed_sockets_have_left_is_deleted_where_it_is_much() {
         let fixture = Fixture::new("");
-        let task = Task {
-            node: fixture.node.clone(),
-            liveness: fixture.health.liveness.clone(),
-            metrics: fixture.lb.metrics.clone(),
-            endpoints: fixture.endpoints(&StoredEndpoints::default()),
-        };
+        let lb = &fixture.lb;
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let open = SockRef::from(&client).cookie().unwrap();
@@ -229,9 +186,9 @@ mod tests {
         let entries = [open, u64::MAX].map(|cookie| (cookie, choice));
         held.upsert(&entries).unwrap();
         let visitor = Visitor::start().unwrap();
-        task.forget_closed(&visitor, 2).await.unwrap();
+        lb.forget_closed(&visitor, 2).await.unwrap();
         assert_eq!(held.len().unwrap(), 2, "there is room");
-        task.forget_closed(&visitor, 1).await.unwrap();
+        lb.forget_closed(&visitor, 1).await.unwrap();
         assert_eq!(held.entries().unwrap(), entries[..1]);
     }
 }

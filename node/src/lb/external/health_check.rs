@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use clustermesh_node_core::lb::external::LocalBackends;
+use clustermesh_process::{Listener, TaskGroup, Tasks};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::warn;
 
 /// Requests that one port answers at a time; more wait in the kernel's backlog.
@@ -19,8 +19,6 @@ const QUESTIONS_MAX: usize = 32;
 /// Longest request head that is read, bytes.
 const HEAD_BYTES_MAX: usize = 4_096;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
-/// Pause after an accept that failed because no file descriptor was free.
-const ACCEPTS_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// The open ports. They close when this is dropped.
 #[derive(Default)]
@@ -29,33 +27,25 @@ pub struct HealthPorts(BTreeMap<u16, Port>);
 struct Port {
     state: watch::Sender<LocalBackends>,
     /// Aborts the server task when it is dropped.
-    _server: JoinSet<()>,
+    _server: TaskGroup,
 }
 
 impl HealthPorts {
     /// Opens and closes ports, and updates the answers of those that stay open. A port that another process holds is
     /// tried again at the next call.
-    pub async fn follow(&mut self, wanted: BTreeMap<u16, LocalBackends>) {
+    pub async fn follow(&mut self, wanted: &BTreeMap<u16, LocalBackends>, tasks: &Tasks) {
         self.0.retain(|port, _| wanted.contains_key(port));
-        for (port, backends) in wanted {
+        for (&port, backends) in wanted {
             if let Some(open) = self.0.get(&port) {
-                open.state.send_if_modified(|state| {
-                    let is_new = *state != backends;
-                    *state = backends;
-                    is_new
-                });
+                open.state.send_replace(backends.clone());
                 continue;
             }
             match listen(port).await {
-                Ok(listener) => {
-                    let (state, seen) = watch::channel(backends);
-                    let mut server = JoinSet::new();
-                    server.spawn(serve(listener, seen));
-                    let open = Port {
-                        state,
-                        _server: server,
-                    };
-                    self.0.insert(port, open);
+                Ok(socket) => {
+                    let (state, seen) = watch::channel(backends.clone());
+                    let mut _server = tasks.group();
+                    _server.spawn("lb-health-check", serve(socket, seen));
+                    self.0.insert(port, Port { state, _server });
                 }
                 Err(error) => warn!(
                     port, %error, service = %backends.service,
@@ -76,24 +66,14 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-async fn serve(listener: TcpListener, state: watch::Receiver<LocalBackends>) {
-    let mut questions = JoinSet::new();
-    loop {
-        while questions.len() >= QUESTIONS_MAX {
-            questions.join_next().await;
-        }
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let text = answer(&state.borrow());
-                questions.spawn(async move {
-                    // A client that does not read its answer is dropped.
-                    let _ = timeout(ANSWERED_WITHIN, talk(stream, &text)).await;
-                });
-            }
-            Err(_) => sleep(ACCEPTS_AGAIN_AFTER).await,
-        }
-        while questions.try_join_next().is_some() {}
-    }
+async fn serve(socket: TcpListener, state: watch::Receiver<LocalBackends>) {
+    let listener = Listener::queueing("a health-check port", socket, QUESTIONS_MAX);
+    let respond = move |stream, _| {
+        let text = answer(&state.borrow());
+        // A client that does not read its answer is dropped.
+        async move { drop(timeout(ANSWERED_WITHIN, talk(stream, &text)).await) }
+    };
+    listener.serve_until_dropped(respond).await;
 }
 
 /// Gives the same answer to every request, then closes the connection.
@@ -160,21 +140,23 @@ mod tests {
             BTreeMap::from([(port, LocalBackends { service, count })])
         };
         let mut ports = HealthPorts::default();
-        ports.follow(backends(0)).await;
+        let (_trigger, drain) = clustermesh_process::drain();
+        ports.follow(&backends(0), &drain).await;
         assert!(ask(port).await.starts_with("HTTP/1.1 503 "));
-        ports.follow(backends(2)).await;
+        ports.follow(&backends(2), &drain).await;
         let text = ask(port).await;
         assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
         assert!(text.contains(r#""localEndpoints":2"#), "{text}");
-        ports.follow(BTreeMap::new()).await;
+        ports.follow(&BTreeMap::new(), &drain).await;
         let closed = async {
             while TcpStream::connect((Ipv4Addr::LOCALHOST, port))
                 .await
                 .is_ok()
             {
-                sleep(ACCEPTS_AGAIN_AFTER).await;
+                tokio::task::yield_now().await;
             }
         };
         timeout(Duration::from_secs(60), closed).await.unwrap();
+        assert_eq!(drain.failure(), None);
     }
 }

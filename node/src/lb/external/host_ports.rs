@@ -3,7 +3,7 @@
 //! An entry among the node ports leads to each list, from before it is made until after it is gone. So the next start finds all
 //! of them. Meanwhile the host's stack refuses connections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use clustermesh_ebpf::abi::{BackendKey, FrontendKey, FrontendValue, OutsideValue};
 use clustermesh_ebpf::{Error, Maps};
@@ -13,7 +13,7 @@ use clustermesh_node_core::lb::external::{is_of_pod, pod_behind};
 const FIRST_LIST: u32 = 1 << 31;
 
 /// Returns the pods' frontends to which these ports lead.
-pub(super) fn behind(ways: &BTreeMap<FrontendKey, OutsideValue>) -> BTreeSet<FrontendKey> {
+pub(super) fn behind(ways: &HashMap<FrontendKey, OutsideValue>) -> BTreeSet<FrontendKey> {
     let services = ways.values().map(|way| way.service);
     services.filter(is_of_pod).collect()
 }
