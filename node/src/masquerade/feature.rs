@@ -1,16 +1,31 @@
-//! Masquerading as a feature of the agent.
+//! Reconciles the masquerade table with the node's pod CIDRs and the records of other nodes.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
+use clustermesh_ebpf::abi::OUTWARDS_PORT_END;
+use clustermesh_node_core::lb::external::{SOURCE_PORTS, UNPRIVILEGED_FIRST, source_ports};
 use clustermesh_process::Drain;
+use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
+use tokio::time::{Instant, sleep_until};
 
+use super::rules::{TABLE, members_of, rules};
 use crate::base::metrics::metrics;
+use crate::base::ticks;
 use crate::contract::feature::Feature;
+use crate::contract::inputs::{Input, Topic};
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
+use crate::dns::config::Dns;
 use crate::egress::EgressFeature;
-use crate::netlink;
+use crate::netlink::{self, Keeper, Wanted};
+
+/// Pause after an update of the sets, for each of their members. An update rewrites them all, and many nodes may appear
+/// one after the other.
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(250);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 metrics! {
     /// Metrics of masquerading.
@@ -22,9 +37,9 @@ metrics! {
 
 /// SNAT of pods' packets to the node's address.
 pub struct MasqueradeFeature {
-    pub(super) node: Node,
-    pub(super) egress: Arc<EgressFeature>,
-    pub(super) metrics: MasqueradeMetrics,
+    node: Node,
+    egress: Arc<EgressFeature>,
+    metrics: MasqueradeMetrics,
 }
 
 #[tonic::async_trait(?Send)]
@@ -38,13 +53,154 @@ impl Lifecycle for MasqueradeFeature {
     }
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
-        Ok(netlink::delete_table(super::TABLE).await?)
+        Ok(netlink::delete_table(TABLE).await?)
     }
 }
 
 impl Feature for MasqueradeFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
-        drain.spawn("masquerade", super::run(self, drain.clone()));
+        let input = self.node.inputs.track("masquerade", &[Topic::Mesh]);
+        drain.spawn("masquerade", self.run(input, drain.clone()));
         Ok(())
+    }
+}
+
+impl MasqueradeFeature {
+    async fn run(self: Arc<Self>, mut input: Input, drain: Drain) {
+        let (node, config) = (&self.node, &self.node.config);
+        let routed = config
+            .translates_pods()
+            .then_some(&*config.masquerade_except);
+        let dns = config.section::<Dns>();
+        let dns_port = dns.enabled.then_some(dns.port);
+        let mut facts = node.signals.facts.subscribe();
+        let mut services = node.inputs.subscribe(&[Topic::Services, Topic::Workloads]);
+        let mut gateway = self.egress.is_fast_gateway.subscribe();
+        gateway.mark_changed();
+        let (mut ports, mut least_port) = (None, UNPRIVILEGED_FIRST);
+        let mut keeper = Keeper::new(TABLE);
+        let mut checks = ticks::every(keeper.next_check());
+        // The members that are not written yet. Those of an earlier run stay until the nodes have been listed.
+        let (mut members, mut pass) = (None, None);
+        let mut paused_until = Instant::now();
+        loop {
+            let mesh_changed = async {
+                sleep_until(paused_until).await;
+                input.changed().await;
+            };
+            tokio::select! {
+                () = checks.tick() => {}
+                () = mesh_changed => {
+                    let begun = input.begin();
+                    // The end of a listing counts as another change.
+                    if let Some(mesh) = self.other_nodes() {
+                        let count = u32::try_from(mesh.len()).unwrap_or(u32::MAX);
+                        paused_until = Instant::now() + PAUSE_MAX.min(PAUSE_PER_MEMBER * count);
+                        (members, pass) = (Some(members_of(&mesh)), Some(begun));
+                    }
+                }
+                Ok(()) = facts.changed() => {}
+                Ok(()) = gateway.changed() => {
+                    // The eBPF programs of an egress gateway use the ports below that.
+                    let is_gateway = *gateway.borrow_and_update();
+                    least_port = if is_gateway { OUTWARDS_PORT_END } else { UNPRIVILEGED_FIRST };
+                    ports = (is_gateway || config.kube_proxy_replacement).then_some(SOURCE_PORTS);
+                    services.mark_changed();
+                }
+                () = drain.draining() => return,
+            }
+            if gateway.has_changed().unwrap_or(false) {
+                // The rules depend on it, and its branch is ready.
+                continue;
+            }
+            if ports.is_some() && services.has_changed().unwrap_or(false) {
+                services.mark_unchanged();
+                ports = self.free_ports(least_port).or(ports);
+            }
+            if *self.egress.source_ports.borrow() != ports {
+                self.egress.source_ports.send_replace(ports.clone());
+            }
+            let Some(facts) = facts.borrow_and_update().clone() else {
+                continue;
+            };
+            let devices = node.signals.underlay.borrow().device_names();
+            let wanted = Wanted::Split {
+                rules: &rules(&facts, routed, &devices, dns_port, ports.as_ref()),
+                elements: members.as_ref().map(<[_; 2]>::as_slice),
+            };
+            let outcome = keeper.keep(wanted).await;
+            keeper.report(
+                &outcome,
+                "cannot install masquerade rules; pods may not reach outside networks or kube-proxy services; retrying",
+                "masquerade rules are installed again",
+            );
+            self.metrics.masquerade_fault.set(keeper.has_fault().into());
+            checks.next_as_every(keeper.next_check());
+            if outcome.is_ok() {
+                members = None;
+            }
+            // Also after a fault: the mesh works on a kernel without nftables, so its revision must advance.
+            if let Some(pass) = pass.take() {
+                input.finish(pass);
+            }
+        }
+    }
+
+    /// Returns the addresses of other nodes and their pods; `None` until they have been listed.
+    fn other_nodes(&self) -> Option<Vec<IpNetwork>> {
+        let model = self.node.reconciler.model();
+        let model = model.as_ref().filter(|model| model.is_listed())?;
+        Some(model.mesh_prefixes().iter().map(|of| of.prefix).collect())
+    }
+
+    /// Returns ports of this node that no service has; `None` until services have been listed.
+    fn free_ports(&self, least: u16) -> Option<RangeInclusive<u16>> {
+        let addresses = self.node.signals.underlay.borrow().addresses.clone();
+        let model = self.node.reconciler.model();
+        let model = model.as_ref().filter(|model| model.is_listed())?;
+        let services = model.declared_services().map(|(_, service)| service);
+        Some(source_ports(services, &addresses, least))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_process::drain;
+
+    use super::*;
+    use crate::fixture::Fixture;
+    use crate::netlink::test_support::{in_own_namespace, nft, ruleset};
+
+    #[test]
+    fn the_revision_waits_for_the_members_but_not_for_a_kernel_that_refuses_them() {
+        in_own_namespace(async {
+            let fixture = Fixture::new("");
+            fixture.signals.facts.send_replace(Some(Fixture::facts()));
+            let feature = fixture.features.get::<MasqueradeFeature>().unwrap();
+            let (_trigger, drain) = drain();
+            Arc::clone(&feature).start(&drain).unwrap();
+            let add_node = async |number: u8| {
+                fixture.add_node(number);
+                fixture.know_up_to(number.into());
+                assert!(fixture.reconciler.round());
+                let mut applied = fixture.inputs.applied();
+                let applied = applied.wait_for(|applied| {
+                    applied
+                        .vector
+                        .get("a")
+                        .is_some_and(|at| at.revision == i64::from(number))
+                });
+                let applied = tokio::time::timeout(Duration::from_secs(60), applied);
+                drop(applied.await.unwrap());
+            };
+            for number in [2, 4] {
+                add_node(number).await;
+                assert!(ruleset().contains(&format!("10.1.{number}.0/24")));
+            }
+            // The kernel refuses addresses for such a set.
+            nft("flush ruleset; table inet clustermesh { set mesh_ip { type inet_service; }; }");
+            add_node(6).await;
+            assert_eq!(feature.metrics.masquerade_fault.get(), 1);
+        });
     }
 }
