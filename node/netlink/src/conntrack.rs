@@ -6,11 +6,12 @@ mod put;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{Socket, SocketAddr as NetlinkAddress};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::NetlinkError;
+use super::raw::{self, ACK, DUMP, find, number};
 
 pub use put::put_translations;
 
@@ -21,23 +22,15 @@ const MESSAGE_GET: u16 = SUBSYSTEM | 1;
 const MESSAGE_DELETE: u16 = SUBSYSTEM | 2;
 const GROUP_NEW: u32 = 1;
 const GROUP_DESTROY: u32 = 3;
-const REQUEST: u16 = 1;
-const ACKNOWLEDGE: u16 = 4;
-const DUMP: u16 = 0x300;
-/// Types of answers to a request.
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
-const HEADER_BYTES: usize = 16;
 /// Family, version and resource id.
 const NETFILTER_BYTES: usize = 4;
 /// State of a TCP connection (`linux/netfilter/nf_conntrack_tcp.h`). Higher numbers are later states.
 const TCP_LAST_ACK: u8 = 6;
-/// Mask that removes the flags from an attribute's type.
-const TYPE_MASK: u16 = 0x3fff;
-const NESTED: u16 = 0x8000;
-/// Attributes that name a connection: who speaks with whom as it began, its number, and its zone.
+/// Attributes with the original and the reply direction.
 const TUPLE: u16 = 1;
-const NAMES: [u16; 3] = [TUPLE, 12, 18];
+const REPLY_TUPLE: u16 = 2;
+/// Attributes that name a connection beside its tuple: its number and its zone.
+const NAMES: [u16; 2] = [12, 18];
 /// Attributes with a connection's status and mark, and the bit of the status that says that it was answered.
 const STATUS: u16 = 3;
 const MARK: u16 = 8;
@@ -119,8 +112,8 @@ impl Translations {
             notice.clear();
             match self.0.recv(&mut notice, 0) {
                 Ok(_) => {
-                    read_all(&notice, &mut |message, is_over| {
-                        found.extend(translation(message, is_over));
+                    raw::read(&notice, |kind, message| {
+                        found.extend(translation(message, kind == MESSAGE_DELETE));
                     })?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -138,14 +131,8 @@ impl Translations {
 /// The kernel does not list them.
 pub fn translations() -> Result<Vec<Translation>, NetlinkError> {
     let mut found = Vec::new();
-    let asked = open().and_then(|socket| {
-        // Any family.
-        let question = request(MESSAGE_GET, DUMP, &[0; NETFILTER_BYTES]);
-        ask(&socket, &question, &mut |message, is_over| {
-            found.extend(translation(message, is_over));
-        })
-    });
-    asked.map_err(|error| NetlinkError::other("list tracked connections", error))?;
+    let listed = list(|message| found.extend(translation(message, false)));
+    listed.map_err(|error| NetlinkError::other("list tracked connections", error))?;
     Ok(found)
 }
 
@@ -155,16 +142,14 @@ pub fn translations() -> Result<Vec<Translation>, NetlinkError> {
 /// The kernel refused it.
 pub fn forget_connections(is_over: impl Fn(&Tracked) -> bool) -> Result<(), NetlinkError> {
     let forget = || -> io::Result<()> {
-        let socket = open()?;
-        let mut requests = Vec::new();
-        let question = request(MESSAGE_GET, DUMP, &[0; NETFILTER_BYTES]);
-        ask(&socket, &question, &mut |message, _| {
+        let mut names = Vec::new();
+        let socket = list(|message| {
             if tracked(message).is_some_and(|found| is_over(&found)) {
-                requests.push(request(MESSAGE_DELETE, ACKNOWLEDGE, &name(message)));
+                names.extend(name(message));
             }
         })?;
-        for request in requests {
-            match ask(&socket, &request, &mut |_, _| {}) {
+        for name in names {
+            match raw::ask(&socket, MESSAGE_DELETE, ACK, &name, |_| {}) {
                 // It has ended meanwhile.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
                 done => done?,
@@ -175,117 +160,27 @@ pub fn forget_connections(is_over: impl Fn(&Tracked) -> bool) -> Result<(), Netl
     forget().map_err(|error| NetlinkError::other("forget tracked connections", error))
 }
 
-fn open() -> io::Result<Socket> {
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.connect(&NetlinkAddress::new(0, 0))?;
+/// Gives `note` the connections of all families. Returns the socket for further requests.
+fn list(note: impl FnMut(&[u8])) -> io::Result<Socket> {
+    let socket = raw::open(NETLINK_NETFILTER)?;
+    raw::ask(&socket, MESSAGE_GET, DUMP, &[0; NETFILTER_BYTES], note)?;
     Ok(socket)
 }
 
-/// `body` begins with family and version.
-fn request(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER_BYTES + body.len()).unwrap_or(u32::MAX);
-    let mut request = Vec::new();
-    request.extend(length.to_ne_bytes());
-    request.extend(kind.to_ne_bytes());
-    request.extend((REQUEST | flags).to_ne_bytes());
-    // Sequence and port.
-    request.extend([0; 8]);
-    request.extend(body);
-    request
-}
-
-/// Sends a request, and reads until the kernel has said all.
-fn ask(socket: &Socket, request: &[u8], note: &mut dyn FnMut(&[u8], bool)) -> io::Result<()> {
-    socket.send(request, 0)?;
-    loop {
-        let (bytes, _) = socket.recv_from_full()?;
-        if read_all(&bytes, note)? {
-            return Ok(());
-        }
-    }
-}
-
 /// Returns a message with only those attributes of `message` that name its connection.
-fn name(message: &[u8]) -> Vec<u8> {
-    let (header, rest) = message.split_at(NETFILTER_BYTES.min(message.len()));
-    let all = Attributes(rest);
-    let mut name = header.to_vec();
-    for kind in NAMES {
-        let Some(value) = all.get(kind) else {
-            continue;
-        };
-        let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-        let flags = if kind == TUPLE { NESTED } else { 0 };
-        name.extend(length.to_ne_bytes());
-        name.extend((kind | flags).to_ne_bytes());
-        name.extend(value);
-        name.resize(name.len().next_multiple_of(4), 0);
-    }
-    name
-}
-
-/// Reads the messages of one packet, each of which `note` gets, and whether its connection is over; true after the last one of a
-/// list.
-fn read_all(mut bytes: &[u8], note: &mut dyn FnMut(&[u8], bool)) -> io::Result<bool> {
-    while let Some(length) = number(bytes.get(..4), u32::from_ne_bytes) {
-        let length = usize::try_from(length).unwrap_or(usize::MAX);
-        let Some(message) = bytes.get(..length).filter(|_| length >= HEADER_BYTES) else {
-            break;
-        };
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        match number(message.get(4..6), u16::from_ne_bytes) {
-            Some(DONE) => return Ok(true),
-            Some(ERROR) => {
-                let code = number(
-                    message.get(HEADER_BYTES..HEADER_BYTES + 4),
-                    i32::from_ne_bytes,
-                );
-                match code.unwrap_or(-libc::EBADMSG) {
-                    0 => return Ok(true),
-                    code => return Err(io::Error::from_raw_os_error(-code)),
-                }
-            }
-            Some(kind @ (MESSAGE_NEW | MESSAGE_DELETE)) => {
-                note(
-                    message.get(HEADER_BYTES..).unwrap_or_default(),
-                    kind == MESSAGE_DELETE,
-                );
-            }
-            _ => {}
-        }
-    }
-    Ok(false)
-}
-
-fn number<const BYTES: usize, T>(bytes: Option<&[u8]>, read: fn([u8; BYTES]) -> T) -> Option<T> {
-    bytes?.try_into().ok().map(read)
-}
-
-/// The attributes of a message. Only a few are wanted of each, so they are looked for and not collected.
-#[derive(Clone, Copy)]
-struct Attributes<'a>(&'a [u8]);
-
-impl<'a> Attributes<'a> {
-    /// Returns the value of the first one of that type.
-    fn get(self, kind: u16) -> Option<&'a [u8]> {
-        let mut rest = self.0;
-        loop {
-            let length = usize::from(number(rest.get(..2), u16::from_ne_bytes)?);
-            let found = number(rest.get(2..4), u16::from_ne_bytes)?;
-            let value = rest.get(4..length)?;
-            if found & TYPE_MASK == kind {
-                return Some(value);
-            }
-            rest = rest.get(length.next_multiple_of(4)..)?;
-        }
-    }
+fn name(message: &[u8]) -> Option<Vec<u8>> {
+    let (header, all) = message.split_at_checked(NETFILTER_BYTES)?;
+    let mut name = [header, &raw::nested(TUPLE, &[find(all, TUPLE)?.to_vec()])].concat();
+    let others = NAMES.map(|kind| Some(raw::attribute(kind, find(all, kind)?)));
+    name.extend(others.into_iter().flatten().flatten());
+    Some(name)
 }
 
 fn tracked(message: &[u8]) -> Option<Tracked> {
-    let all = Attributes(message.get(NETFILTER_BYTES..)?);
-    let (from, to, protocol) = tuple(all.get(TUPLE)?)?;
-    let (_, seen_as, _) = tuple(all.get(2)?)?;
-    let word = |kind| number(all.get(kind), u32::from_be_bytes).unwrap_or_default();
+    let all = message.get(NETFILTER_BYTES..)?;
+    let (from, to, protocol) = tuple(find(all, TUPLE)?)?;
+    let (_, seen_as, _) = tuple(find(all, REPLY_TUPLE)?)?;
+    let word = |kind| number(find(all, kind), u32::from_be_bytes).unwrap_or_default();
     Some(Tracked {
         protocol,
         to,
@@ -297,17 +192,11 @@ fn tracked(message: &[u8]) -> Option<Tracked> {
 
 /// Returns `None` for a connection that leaves without translation.
 fn translation(message: &[u8], is_over: bool) -> Option<Translation> {
-    let all = Attributes(message.get(NETFILTER_BYTES..)?);
-    let (from, to, protocol) = tuple(all.get(TUPLE)?)?;
-    let (_, seen_as, _) = tuple(all.get(2)?)?;
-    let bytes = |direction: u16| {
-        let counters = Attributes(all.get(direction)?);
-        number(counters.get(2), u64::from_be_bytes)
-    };
-    let tcp_state = || {
-        let details = Attributes(all.get(4)?);
-        Attributes(details.get(1)?).get(1)?.first().copied()
-    };
+    let all = message.get(NETFILTER_BYTES..)?;
+    let (from, to, protocol) = tuple(find(all, TUPLE)?)?;
+    let (_, seen_as, _) = tuple(find(all, REPLY_TUPLE)?)?;
+    let bytes = |direction| number(find(find(all, direction)?, 2), u64::from_be_bytes);
+    let tcp_state = || find(find(find(all, 4)?, 1)?, 1)?.first().copied();
     (seen_as.ip() != from.ip()).then(|| Translation {
         is_over,
         is_closing: tcp_state().is_some_and(|state| state >= TCP_LAST_ACK),
@@ -321,21 +210,20 @@ fn translation(message: &[u8], is_over: bool) -> Option<Translation> {
 
 /// Returns source, destination and protocol. ICMP has an identifier in place of ports.
 fn tuple(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
-    let parts = Attributes(bytes);
-    let (addresses, transport) = (Attributes(parts.get(1)?), Attributes(parts.get(2)?));
+    let (addresses, transport) = (find(bytes, 1)?, find(bytes, 2)?);
     let address = |v4: u16, v6: u16| {
-        let v4 = number::<4, _>(addresses.get(v4), IpAddr::from);
-        v4.or_else(|| number::<16, _>(addresses.get(v6), IpAddr::from))
+        let v4 = number::<4, _>(find(addresses, v4), IpAddr::from);
+        v4.or_else(|| number::<16, _>(find(addresses, v6), IpAddr::from))
     };
     let port = |kinds: [u16; 3]| {
-        let mut found = kinds.into_iter().filter_map(|kind| transport.get(kind));
+        let mut found = kinds.into_iter().filter_map(|kind| find(transport, kind));
         number(found.next(), u16::from_be_bytes).unwrap_or_default()
     };
     // 4 and 7: the identifiers of ICMP and ICMPv6.
     Some((
         (address(1, 3)?, port([2, 4, 7])).into(),
         (address(2, 4)?, port([3, 4, 7])).into(),
-        *transport.get(1)?.first()?,
+        *find(transport, 1)?.first()?,
     ))
 }
 
@@ -351,7 +239,7 @@ mod tests {
     fn anything_may_come() {
         for length in 0..64_u8 {
             let bytes: Vec<u8> = (0..length).map(|byte| byte.wrapping_mul(37)).collect();
-            let _ = read_all(&bytes, &mut |_, _| {});
+            let _ = raw::read(&bytes, |_, _| {});
             let _ = (translation(&bytes, false), tracked(&bytes), name(&bytes));
         }
     }

@@ -12,9 +12,11 @@ mod namespace;
 mod nftables;
 mod offloads;
 mod rate;
+mod raw;
 mod route;
 mod rule;
 mod sizes;
+pub mod sock_diag;
 mod sysctl;
 #[cfg(any(test, feature = "test-support"))]
 pub mod test_support;

@@ -6,12 +6,12 @@ use std::io;
 use std::time::Duration;
 
 use clustermesh_nftables::{Batch, TableId, table_query};
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Mutex;
 
-use super::NetlinkError;
+use super::{NetlinkError, raw};
 
 /// The kernel commits one batch at a time, and other programs may write many rules.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,7 +19,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SEND_BUFFER_SPARE_BYTES: usize = 4_096;
 /// Enough for the start of an answer. The rest is not needed.
 const ANSWER_BYTES: usize = 64;
-const NLMSG_ERROR: u16 = 2;
 
 /// Held until the kernel returns, even after a timeout. So a late batch never overwrites a newer one, and at most one thread
 /// is blocked.
@@ -99,10 +98,9 @@ fn look_up(table: TableId) -> io::Result<Option<bool>> {
 }
 
 fn open() -> io::Result<Socket> {
-    let socket = Socket::new(NETLINK_NETFILTER)?;
+    let socket = raw::open(NETLINK_NETFILTER)?;
     // Errors would otherwise quote the whole request.
     socket.set_cap_ack(true)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
 }
 
@@ -156,7 +154,7 @@ fn receive(socket: &Socket) -> io::Result<Answer> {
         return Err(io::Error::from_raw_os_error(libc::EBADMSG));
     };
     let outcome = match (u16::from_ne_bytes([*low, *high]), i32::from_ne_bytes(*code)) {
-        (NLMSG_ERROR, code @ ..0) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+        (raw::ERROR, code @ ..0) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
         _ => Ok(()),
     };
     let sequence = u32::from_ne_bytes(*sequence);

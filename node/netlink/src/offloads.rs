@@ -3,9 +3,9 @@
 use std::io;
 
 use netlink_sys::protocols::NETLINK_GENERIC;
-use netlink_sys::{Socket, SocketAddr};
 
 use super::NetlinkError;
+use super::raw::{self, ACK, attribute, nested};
 
 /// Offloads for packets of tunnel devices. With them, the kernel passes such packets on unsegmented.
 const TUNNEL_SEGMENTATION: [&str; 6] = [
@@ -16,14 +16,6 @@ const TUNNEL_SEGMENTATION: [&str; 6] = [
     "tx-ipxip4-segmentation",
     "tx-ipxip6-segmentation",
 ];
-
-const REQUEST: u16 = 1;
-const WITH_ANSWER: u16 = 4;
-const NESTED: u16 = 1 << 15;
-/// Type of an answer with a status code: 0 or an error.
-const ERROR: u16 = 2;
-/// Headers of netlink(7) and of the generic family.
-const HEADER_BYTES: usize = 20;
 
 /// The family that returns the ids of the others (`linux/genetlink.h`).
 const CONTROLLER: u16 = 0x10;
@@ -55,88 +47,31 @@ pub fn segment_tunnels_before(index: u32) -> Result<(), NetlinkError> {
 }
 
 fn set(index: u32) -> io::Result<()> {
-    let socket = Socket::new(NETLINK_GENERIC)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    let name = attribute(FAMILY_NAME, b"ethtool\0")?;
-    let answer = ask(&socket, CONTROLLER, GET_FAMILY, &name)?;
-    let family = find(&answer, FAMILY_ID)
-        .and_then(|value| value.try_into().ok())
-        .map(u16::from_ne_bytes)
-        .ok_or_else(|| io::Error::other("the kernel names no family `ethtool`"))?;
+    let socket = raw::open(NETLINK_GENERIC)?;
+    // A body begins with command, version and two reserved bytes.
+    let question = [
+        vec![GET_FAMILY, 1, 0, 0],
+        attribute(FAMILY_NAME, b"ethtool\0"),
+    ];
+    let mut family = None;
+    raw::ask(&socket, CONTROLLER, ACK, &question.concat(), |body| {
+        let id = raw::find(body.get(4..).unwrap_or_default(), FAMILY_ID);
+        family = raw::number(id, u16::from_ne_bytes);
+    })?;
+    let family = family.ok_or_else(|| io::Error::other("the kernel names no family `ethtool`"))?;
     let header = [
-        attribute(HEADER_DEVICE_INDEX, &index.to_ne_bytes())?,
-        attribute(HEADER_FLAGS, &OMIT_REPLY.to_ne_bytes())?,
+        attribute(HEADER_DEVICE_INDEX, &index.to_ne_bytes()),
+        attribute(HEADER_FLAGS, &OMIT_REPLY.to_ne_bytes()),
     ];
     // A bit without a value is turned off.
-    let mut bits = Vec::new();
-    for name in TUNNEL_SEGMENTATION {
-        let name = attribute(BIT_NAME, format!("{name}\0").as_bytes())?;
-        bits.extend(attribute(BITS_BIT | NESTED, &name)?);
-    }
-    let bits = attribute(BITSET_BITS | NESTED, &bits)?;
-    let message = [
-        attribute(FEATURES_HEADER | NESTED, &header.concat())?,
-        attribute(FEATURES_WANTED | NESTED, &bits)?,
+    let names = TUNNEL_SEGMENTATION.map(|name| attribute(BIT_NAME, format!("{name}\0").as_bytes()));
+    let bits = names.map(|name| nested(BITS_BIT, &[name]));
+    let request = [
+        vec![SET_FEATURES, 1, 0, 0],
+        nested(FEATURES_HEADER, &header),
+        nested(FEATURES_WANTED, &[nested(BITSET_BITS, &bits)]),
     ];
-    ask(&socket, family, SET_FEATURES, &message.concat()).map(drop)
-}
-
-/// Sends a request. Returns its answer without headers, or an empty one if that is only a status code.
-fn ask(socket: &Socket, family: u16, command: u8, attributes: &[u8]) -> io::Result<Vec<u8>> {
-    let length = u32::try_from(HEADER_BYTES + attributes.len()).map_err(io::Error::other)?;
-    let mut message = Vec::new();
-    message.extend(length.to_ne_bytes());
-    message.extend(family.to_ne_bytes());
-    message.extend((REQUEST | WITH_ANSWER).to_ne_bytes());
-    message.extend([0; 8]);
-    message.extend([command, 1, 0, 0]);
-    message.extend(attributes);
-    socket.send(&message, 0)?;
-    let mut answer = Vec::new();
-    loop {
-        let (received, _) = socket.recv_from_full()?;
-        let kind = received
-            .get(4..6)
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(u16::from_ne_bytes);
-        if kind != Some(ERROR) {
-            answer = received.get(HEADER_BYTES..).unwrap_or_default().to_vec();
-            continue;
-        }
-        // The status code ends the answer to each request.
-        let code = received
-            .get(16..20)
-            .and_then(|bytes| bytes.try_into().ok())
-            .map_or(-libc::EBADMSG, i32::from_ne_bytes);
-        return match code {
-            0 => Ok(answer),
-            code => Err(io::Error::from_raw_os_error(-code)),
-        };
-    }
-}
-
-/// Builds an attribute with its header, padded to whole words.
-fn attribute(kind: u16, value: &[u8]) -> io::Result<Vec<u8>> {
-    let length = u16::try_from(4 + value.len()).map_err(io::Error::other)?;
-    let mut bytes = Vec::new();
-    bytes.extend(length.to_ne_bytes());
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    Ok(bytes)
-}
-
-/// Returns the value of the first attribute of that kind.
-fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let length = usize::from(u16::from_ne_bytes(attributes.get(..2)?.try_into().ok()?));
-        let kind = u16::from_ne_bytes(attributes.get(2..4)?.try_into().ok()?);
-        let value = attributes.get(4..length)?;
-        if kind == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+    raw::ask(&socket, family, ACK, &request.concat(), |_| {})
 }
 
 #[cfg(test)]
@@ -164,15 +99,5 @@ mod tests {
             let error = segment_tunnels_before(9_999).unwrap_err();
             assert_eq!(error.errno(), Some(libc::ENODEV), "{error}");
         });
-    }
-
-    #[test]
-    fn attributes_that_end_too_early_are_not_read() {
-        let bytes = [attribute(7, b"abc").unwrap(), attribute(9, b"x").unwrap()].concat();
-        assert_eq!(find(&bytes, 9), Some(&b"x"[..]));
-        for end in 0..bytes.len() - 3 {
-            assert_eq!(find(&bytes[..end], 9), None);
-        }
-        assert_eq!(find(&[0; 8], 9), None);
     }
 }

@@ -7,6 +7,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
 use super::VethPair;
+use super::raw::attribute;
 
 /// A pair of devices whose ends are both in the namespace of the test.
 pub const ENDS: VethPair<'static> = VethPair {
@@ -93,12 +94,6 @@ pub fn assert_ruleset(text: &str) {
 /// # Panics
 /// The kernel refused it.
 pub fn add_set_of_newer_nft() {
-    let attribute = |kind: u16, value: &[u8]| {
-        let length = u16::try_from(4 + value.len()).unwrap_or_default();
-        let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
-        bytes
-    };
     let message = |kind: u16, flags: u16, body: &[u8]| {
         let length = u32::try_from(20 + body.len()).unwrap_or_default();
         let (kind, flags) = (kind.to_ne_bytes(), flags.to_ne_bytes());

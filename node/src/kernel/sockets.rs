@@ -4,8 +4,6 @@
 //! One thread visits the namespaces of pods in turn. It leaves each at once and keeps nothing open there, so that a
 //! namespace ends with its pod.
 
-pub mod table;
-
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +18,7 @@ use tokio::sync::oneshot;
 use tracing::error;
 
 use crate::netlink;
-use table::SocketTable;
+use crate::netlink::sock_diag::SocketTable;
 
 /// Limit of visits that wait; further ones fail.
 const VISITS_WAITING_MAX: usize = 4_096;

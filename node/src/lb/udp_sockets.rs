@@ -17,7 +17,7 @@ use tracing::{debug, info, warn};
 use super::LbFeature;
 use crate::contract::inputs::Topic;
 use crate::kernel::sockets::Visitor;
-use crate::kernel::sockets::table::ConnectedSocket;
+use crate::netlink::sock_diag::ConnectedSocket;
 
 /// Pauses before the two looks that follow a change. The first collects further changes, the second finds sockets that
 /// were connected meanwhile.

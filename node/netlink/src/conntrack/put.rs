@@ -3,8 +3,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use super::{ACKNOWLEDGE, MESSAGE_NEW, NESTED, TUPLE, Translation, ask, open, request};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use super::{MESSAGE_NEW, REPLY_TUPLE, STATUS, TUPLE, Translation};
 use crate::NetlinkError;
+use crate::raw::{self, ACK, attribute, nested};
 
 /// Flags of a request: make a new connection, and change none that is there.
 const CREATE: u16 = 0x400;
@@ -13,8 +16,6 @@ const FAMILY_V4: u8 = 2;
 const FAMILY_V6: u8 = 10;
 const PROTOCOL_TCP: u8 = 6;
 /// Types of a connection's attributes.
-const REPLY_TUPLE: u16 = 2;
-const STATUS: u16 = 3;
 const DETAILS: u16 = 4;
 const SOURCE: u16 = 6;
 const TIMEOUT: u16 = 7;
@@ -34,12 +35,11 @@ const UDP_WAIT_SECONDS: u32 = 120;
 /// The kernel refused all new ones.
 pub fn put_translations(wanted: &[Translation]) -> Result<u64, NetlinkError> {
     let put = || -> io::Result<u64> {
-        let socket = open()?;
+        let socket = raw::open(NETLINK_NETFILTER)?;
         let (mut count, mut refusal) = (0, None);
         for connection in wanted {
-            let flags = CREATE | EXCLUSIVE | ACKNOWLEDGE;
-            let order = request(MESSAGE_NEW, flags, &message(connection));
-            match ask(&socket, &order, &mut |_, _| {}) {
+            let flags = CREATE | EXCLUSIVE | ACK;
+            match raw::ask(&socket, MESSAGE_NEW, flags, &message(connection), |_| {}) {
                 Ok(()) => count += 1,
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
                 Err(error) => refusal = Some(error),
@@ -73,47 +73,36 @@ fn message(connection: &Translation) -> Vec<u8> {
     } else {
         UDP_WAIT_SECONDS
     };
-    // Version and resource id are 0.
-    let mut message = vec![family, 0, 0, 0];
-    nest(&mut message, TUPLE, &tuple(from, to, protocol));
-    // The kernel itself makes the answers go to the translated source.
-    nest(&mut message, REPLY_TUPLE, &tuple(to, from, protocol));
-    put(&mut message, STATUS, &IN_USE.to_be_bytes());
-    put(&mut message, TIMEOUT, &wait_seconds.to_be_bytes());
-    let (mut ports, mut source) = (Vec::new(), Vec::new());
-    for kind in [1, 2] {
-        put(&mut ports, kind, &seen_as.port().to_be_bytes());
-    }
-    for kind in [first, last] {
-        put(&mut source, kind, &octets(seen_as.ip()));
-    }
-    nest(&mut source, 3, &ports);
-    nest(&mut message, SOURCE, &source);
+    let ports = [1, 2].map(|kind| attribute(kind, &seen_as.port().to_be_bytes()));
+    let [first, last] = [first, last].map(|kind| attribute(kind, &octets(seen_as.ip())));
+    let mut message = vec![
+        // Version and resource id are 0.
+        vec![family, 0, 0, 0],
+        nested(TUPLE, &tuple(from, to, protocol)),
+        // The kernel itself makes the replies go to the SNAT address.
+        nested(REPLY_TUPLE, &tuple(to, from, protocol)),
+        attribute(STATUS, &IN_USE.to_be_bytes()),
+        attribute(TIMEOUT, &wait_seconds.to_be_bytes()),
+        nested(SOURCE, &[first, last, nested(3, &ports)]),
+    ];
     if is_tcp {
-        let (mut tcp, mut details) = (Vec::new(), Vec::new());
-        put(&mut tcp, 1, &[TCP_ESTABLISHED]);
-        for kind in [4, 5] {
-            // Flags, and which of them to change.
-            put(&mut tcp, kind, &[TCP_FLAGS; 2]);
-        }
-        nest(&mut details, 1, &tcp);
-        nest(&mut message, DETAILS, &details);
+        // Flags, and which of them to change.
+        let [original, reply] = [4, 5].map(|kind| attribute(kind, &[TCP_FLAGS; 2]));
+        let tcp = nested(1, &[attribute(1, &[TCP_ESTABLISHED]), original, reply]);
+        message.push(nested(DETAILS, &[tcp]));
     }
-    message
+    message.concat()
 }
 
 /// Returns the attributes that name one direction, as [`super::tuple`] reads them.
-fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> Vec<u8> {
-    let kinds = if from.is_ipv4() { [1, 2] } else { [3, 4] };
-    let (mut addresses, mut transport, mut tuple) = (Vec::new(), Vec::new(), Vec::new());
-    put(&mut transport, 1, &[protocol]);
-    for ((end, address), port) in [from, to].iter().zip(kinds).zip([2, 3]) {
-        put(&mut addresses, address, &octets(end.ip()));
-        put(&mut transport, port, &end.port().to_be_bytes());
-    }
-    nest(&mut tuple, 1, &addresses);
-    nest(&mut tuple, 2, &transport);
-    tuple
+fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> [Vec<u8>; 2] {
+    let first = if from.is_ipv4() { 1 } else { 3 };
+    let address = |kind, end: SocketAddr| attribute(kind, &octets(end.ip()));
+    let port = |kind, end: SocketAddr| attribute(kind, &end.port().to_be_bytes());
+    [
+        nested(1, &[address(first, from), address(first + 1, to)]),
+        nested(2, &[attribute(1, &[protocol]), port(2, from), port(3, to)]),
+    ]
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {
@@ -121,20 +110,6 @@ fn octets(ip: IpAddr) -> Vec<u8> {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     }
-}
-
-/// Appends an attribute that consists of others.
-fn nest(message: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    put(message, kind | NESTED, value);
-}
-
-/// Appends an attribute.
-fn put(message: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-    message.extend(length.to_ne_bytes());
-    message.extend(kind.to_ne_bytes());
-    message.extend(value);
-    message.resize(message.len().next_multiple_of(4), 0);
 }
 
 #[cfg(test)]

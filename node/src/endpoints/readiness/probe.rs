@@ -15,8 +15,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::kernel::sockets::table::SocketTable;
 use crate::kernel::sockets::{Visitor, half_open};
+use crate::netlink::sock_diag::SocketTable;
 
 /// Longest first line of an answer that is read, bytes.
 const STATUS_LINE_BYTES_MAX: u64 = 512;

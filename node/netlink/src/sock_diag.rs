@@ -5,12 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
 
-// linux/netlink.h
-const REQUEST: u16 = 0x1;
-const ACK: u16 = 0x4;
-const DUMP: u16 = 0x300;
-const MESSAGE_ERROR: u16 = 2;
-const MESSAGE_DONE: u16 = 3;
+use super::raw::{self, ACK, DUMP, too_short};
+
 // linux/sock_diag.h
 const BY_FAMILY: u16 = 20;
 const DESTROY: u16 = 21;
@@ -28,7 +24,6 @@ pub const UDP: u8 = 17;
 const FAMILY_V4: u8 = 2;
 const FAMILY_V6: u8 = 10;
 
-const HEADER_BYTES: usize = 16;
 const ID_BYTES: usize = 48;
 /// Offsets in the id.
 const OWN_ADDRESS_AT: usize = 4;
@@ -37,8 +32,6 @@ const DEVICE_AT: usize = 36;
 const COOKIE_AT: usize = 40;
 /// Offset in an answer: after family and state, the id and the expiry.
 const RECEIVE_QUEUE_AT: usize = 4 + ID_BYTES + 4;
-/// Largest datagram that the kernel sends.
-const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// Stands for any cookie.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
@@ -65,7 +58,7 @@ impl SocketTable {
     /// # Errors
     /// The kernel gives no such socket.
     pub fn open() -> io::Result<Self> {
-        let socket = Socket::new(NETLINK_SOCK_DIAG)?;
+        let socket = raw::open(NETLINK_SOCK_DIAG)?;
         // The kernel answers before a request returns, so reading never has to wait.
         socket.set_non_blocking(true)?;
         Ok(Self { socket })
@@ -83,7 +76,7 @@ impl SocketTable {
             u32::MAX,
             &receiver(protocol, address),
         );
-        match self.ask(BY_FAMILY, REQUEST, &body) {
+        match self.ask(BY_FAMILY, 0, &body) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Err(_) if protocol == UDP => self.waiting_at_device(address),
             Err(_) => Ok(None),
@@ -109,7 +102,7 @@ impl SocketTable {
             *port = own.0;
         }
         let body = request(*family, TCP, 1 << STATE_LISTENS, &id);
-        for answer in self.ask(BY_FAMILY, REQUEST | DUMP, &body)? {
+        for answer in self.ask(BY_FAMILY, DUMP, &body)? {
             if own_end(&answer) == Some(own) {
                 longest = longest.max(queue(&answer)?);
             }
@@ -122,16 +115,9 @@ impl SocketTable {
     /// # Errors
     /// The kernel gives no answer.
     pub fn cookies(&self) -> io::Result<Vec<u64>> {
-        let mut found = Vec::new();
-        for family in [FAMILY_V4, FAMILY_V6] {
-            for protocol in [TCP, UDP] {
-                let body = request(family, protocol, !(1 << STATE_LISTENS), &[0; ID_BYTES]);
-                let answers = self.ask(BY_FAMILY, REQUEST | DUMP, &body)?;
-                let sockets = answers.iter().filter_map(|answer| connected(answer));
-                found.extend(sockets.map(|socket| socket.cookie));
-            }
-        }
-        Ok(found)
+        let states = !(1 << STATE_LISTENS);
+        let all = [self.list(TCP, states)?, self.list(UDP, states)?];
+        Ok(all.iter().flatten().map(|socket| socket.cookie).collect())
     }
 
     /// Like [`Self::waiting`], for UDP sockets that are bound to a device. The kernel finds them only in its list. If
@@ -141,7 +127,7 @@ impl SocketTable {
         // In the list a socket's own end comes first, as for TCP.
         let wanted = receiver(TCP, address);
         let body = request(family(address.ip()), UDP, u32::MAX, &wanted);
-        let answers = self.ask(BY_FAMILY, REQUEST | DUMP, &body)?;
+        let answers = self.ask(BY_FAMILY, DUMP, &body)?;
         let is_any = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
         let takes = |answer: &&Vec<u8>| {
             let id = answer.get(4..).unwrap_or_default();
@@ -159,10 +145,14 @@ impl SocketTable {
     /// # Errors
     /// The kernel gives no answer.
     pub fn connected_udp(&self) -> io::Result<Vec<ConnectedSocket>> {
+        self.list(UDP, 1 << STATE_ESTABLISHED)
+    }
+
+    fn list(&self, protocol: u8, states: u32) -> io::Result<Vec<ConnectedSocket>> {
         let mut found = Vec::new();
         for family in [FAMILY_V4, FAMILY_V6] {
-            let body = request(family, UDP, 1 << STATE_ESTABLISHED, &[0; ID_BYTES]);
-            let answers = self.ask(BY_FAMILY, REQUEST | DUMP, &body)?;
+            let body = request(family, protocol, states, &[0; ID_BYTES]);
+            let answers = self.ask(BY_FAMILY, DUMP, &body)?;
             found.extend(answers.iter().filter_map(|answer| connected(answer)));
         }
         Ok(found)
@@ -175,7 +165,7 @@ impl SocketTable {
     /// The kernel cannot do that (`CONFIG_INET_DIAG_DESTROY`).
     pub fn end(&self, socket: &ConnectedSocket) -> io::Result<()> {
         let body = request(socket.family, UDP, u32::MAX, &socket.id);
-        match self.ask(DESTROY, REQUEST | ACK, &body) {
+        match self.ask(DESTROY, ACK, &body) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -183,57 +173,11 @@ impl SocketTable {
 
     /// Sends a request. Returns the answers without their headers.
     fn ask(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-        let length = u32::try_from(HEADER_BYTES + body.len()).map_err(io::Error::other)?;
-        let mut message = Vec::with_capacity(HEADER_BYTES + body.len());
-        message.extend(length.to_ne_bytes());
-        message.extend(kind.to_ne_bytes());
-        message.extend(flags.to_ne_bytes());
-        message.extend([0; 8]);
-        message.extend(body);
-        self.socket.send(&message, 0)?;
         let mut answers = Vec::new();
-        loop {
-            let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
-            self.socket.recv(&mut datagram, 0)?;
-            let is_last = take(&datagram, &mut answers)?;
-            if is_last || flags & DUMP == 0 {
-                return Ok(answers);
-            }
-        }
+        let note = |answer: &[u8]| answers.push(answer.to_vec());
+        raw::ask(&self.socket, kind, flags, body, note)?;
+        Ok(answers)
     }
-}
-
-/// Reads the messages of one datagram. Returns true if the last one is among them.
-fn take(mut datagram: &[u8], answers: &mut Vec<Vec<u8>>) -> io::Result<bool> {
-    while !datagram.is_empty() {
-        let [l0, l1, l2, l3, k0, k1, ..] = *datagram
-            .first_chunk::<HEADER_BYTES>()
-            .ok_or_else(too_short)?;
-        let length = usize::try_from(u32::from_ne_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
-        let body = datagram.get(HEADER_BYTES..length).ok_or_else(too_short)?;
-        match u16::from_ne_bytes([k0, k1]) {
-            MESSAGE_DONE => {
-                // If the kernel cannot make the list, its last message contains the error.
-                let code = body.first_chunk().map(|code| i32::from_ne_bytes(*code));
-                return match code {
-                    Some(code) if code < 0 => Err(io::Error::from_raw_os_error(-code)),
-                    _ => Ok(true),
-                };
-            }
-            MESSAGE_ERROR => {
-                let code = i32::from_ne_bytes(*body.first_chunk().ok_or_else(too_short)?);
-                return match code {
-                    0 => Ok(true),
-                    code => Err(io::Error::from_raw_os_error(-code)),
-                };
-            }
-            _ => answers.push(body.to_vec()),
-        }
-        datagram = datagram
-            .get(length.next_multiple_of(4)..)
-            .unwrap_or_default();
-    }
-    Ok(false)
 }
 
 /// Returns the length of the queue in an answer.
@@ -248,13 +192,6 @@ fn own_end(answer: &[u8]) -> Option<([u8; 2], [u8; 16])> {
     let id = answer.get(4..)?;
     let address = id.get(OWN_ADDRESS_AT..)?.first_chunk()?;
     Some((*id.first_chunk()?, *address))
-}
-
-fn too_short() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        "an answer of the kernel is too short",
-    )
 }
 
 const fn family(address: IpAddr) -> u8 {
@@ -397,17 +334,6 @@ mod tests {
         if bound.is_ok() {
             assert_eq!(table.waiting(UDP, address).unwrap(), Some(0));
         }
-    }
-
-    #[test]
-    fn a_list_that_the_kernel_cannot_make_is_an_error_and_not_empty() {
-        let mut end = 20_u32.to_ne_bytes().to_vec();
-        end.extend(MESSAGE_DONE.to_ne_bytes());
-        end.extend([0; 10]);
-        let with = |code: i32| [end.as_slice(), &code.to_ne_bytes()].concat();
-        assert!(take(&with(0), &mut Vec::new()).unwrap());
-        let error = take(&with(-2), &mut Vec::new()).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
