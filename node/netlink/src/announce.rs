@@ -1,14 +1,12 @@
 //! Asks which neighbour has an address (ARP, RFC 5227), and announces an address that has moved here (also RFC 4861,
 //! 7.2.6).
-#![expect(unsafe_code, reason = "packet sockets have no safe wrapper")]
+#![expect(unsafe_code, reason = "link-layer addresses have no safe constructor")]
 
-use std::io;
+use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::time::Duration;
 
-use nix::sys::socket::{MsgFlags, recv};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
 use super::Link;
 
@@ -26,45 +24,25 @@ const TARGET_LINK_ADDRESS: u8 = 2;
 /// Receivers drop messages with any other hop limit, because these may have come through a router.
 const HOPS: u32 = 255;
 
-fn ethertype() -> u16 {
-    u16::try_from(libc::ETH_P_ARP).unwrap_or_default().to_be()
-}
-
-/// Returns the link-layer address of all machines on the link.
-fn everybody(index: u32) -> libc::sockaddr_ll {
-    libc::sockaddr_ll {
-        sll_family: u16::try_from(libc::AF_PACKET).unwrap_or_default(),
-        sll_protocol: ethertype(),
-        sll_ifindex: i32::try_from(index).unwrap_or_default(),
-        sll_hatype: 0,
-        sll_pkttype: 0,
-        sll_halen: 6,
-        sll_addr: BROADCAST,
-    }
-}
-
-fn address_bytes() -> libc::socklen_t {
-    libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).unwrap_or_default()
+/// Returns the address for ARP to all machines on a link.
+fn everybody(index: u32) -> SockAddr {
+    let mut storage = SockAddrStorage::zeroed();
+    // SAFETY: the storage is large enough for every kind of address, and zeros are a valid one.
+    let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
+    address.sll_family = u16::try_from(libc::AF_PACKET).unwrap_or_default();
+    address.sll_protocol = u16::try_from(libc::ETH_P_ARP).unwrap_or_default().to_be();
+    address.sll_ifindex = index.cast_signed();
+    (address.sll_halen, address.sll_addr) = (6, BROADCAST);
+    let length = storage.size_of();
+    // SAFETY: the storage is initialised, and holds an address of the family that it names.
+    unsafe { SockAddr::new(storage, length) }
 }
 
 /// Opens a socket for ARP on one device.
-fn arp_socket(index: u32) -> io::Result<OwnedFd> {
-    let kind = libc::SOCK_DGRAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
-    // SAFETY: the call takes only numbers and returns a new descriptor.
-    let fd = unsafe { libc::socket(libc::AF_PACKET, kind, i32::from(ethertype())) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor is new and has no other owner.
-    let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-    let address = everybody(index);
-    // SAFETY: the length is that of the address.
-    let status =
-        unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), address_bytes()) };
-    if status < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(fd)
+fn arp_socket(index: u32) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
+    socket.bind(&everybody(index))?;
+    Ok(socket)
 }
 
 /// Builds a request for the holder of `ip`. If `ip` is also the sender, the request announces it to all neighbours.
@@ -78,39 +56,17 @@ fn arp_request(mac: [u8; 6], sender: Ipv4Addr, ip: Ipv4Addr) -> Vec<u8> {
     message
 }
 
-fn send(fd: &OwnedFd, index: u32, message: &[u8]) -> io::Result<()> {
-    let address = everybody(index);
-    // SAFETY: the lengths are those of the buffers.
-    let sent = unsafe {
-        libc::sendto(
-            fd.as_raw_fd(),
-            message.as_ptr().cast(),
-            message.len(),
-            0,
-            (&raw const address).cast(),
-            address_bytes(),
-        )
-    };
-    if sent < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(())
-}
-
 /// Returns the hardware address of the machine that answers for an address on a device's network. Answers with our own
 /// hardware address are ignored.
-///
-/// # Errors
-/// The kernel refused the question.
 pub async fn holder(link: &Link, ip: Ipv4Addr) -> io::Result<Option<[u8; 6]>> {
-    let fd = arp_socket(link.index)?;
+    let mut socket = arp_socket(link.index)?;
     let question = arp_request(link.mac, Ipv4Addr::UNSPECIFIED, ip);
     for _ in 0..QUESTIONS {
-        send(&fd, link.index, &question)?;
+        socket.send_to(&question, &everybody(link.index))?;
         for _ in 0..LOOKS_PER_QUESTION {
             tokio::time::sleep(LOOK_EVERY).await;
             let mut room = [0; ARP_BYTES];
-            while recv(fd.as_raw_fd(), &mut room, MsgFlags::empty()).is_ok() {
+            while socket.read(&mut room).is_ok() {
                 let found = sender(&room).filter(|(mac, from)| *from == ip && *mac != link.mac);
                 if let Some((mac, _)) = found {
                     return Ok(Some(mac));
@@ -129,14 +85,11 @@ fn sender(message: &[u8; ARP_BYTES]) -> Option<([u8; 6], Ipv4Addr)> {
 }
 
 /// Tells all neighbours that this machine now has the address. Another one may have had it before.
-///
-/// # Errors
-/// The kernel refused it.
 pub fn announce(link: &Link, ip: IpAddr) -> io::Result<()> {
     match ip {
         IpAddr::V4(ip) => {
-            let fd = arp_socket(link.index)?;
-            send(&fd, link.index, &arp_request(link.mac, ip, ip))
+            let request = arp_request(link.mac, ip, ip);
+            arp_socket(link.index)?.send_to(&request, &everybody(link.index))?;
         }
         IpAddr::V6(ip) => {
             let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
@@ -144,9 +97,9 @@ pub fn announce(link: &Link, ip: IpAddr) -> io::Result<()> {
             let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
             let to = SocketAddrV6::new(all_nodes, 0, 0, link.index);
             socket.send_to(&advertisement(link.mac, ip), &to.into())?;
-            Ok(())
         }
     }
+    Ok(())
 }
 
 /// Builds a neighbour advertisement. The kernel adds the checksum.
@@ -185,11 +138,11 @@ mod tests {
             let [taken, free] = [9, 7].map(|number| Ipv4Addr::new(198, 51, 100, number));
             assert_eq!(holder(&near, taken).await.unwrap(), Some(far.mac));
             assert_eq!(holder(&near, free).await.unwrap(), None);
-            let neighbour = arp_socket(far.index).unwrap();
+            let mut neighbour = arp_socket(far.index).unwrap();
             announce(&near, free.into()).unwrap();
             let mut heard = [0; ARP_BYTES];
             for _ in 0..100 {
-                if recv(neighbour.as_raw_fd(), &mut heard, MsgFlags::empty()).is_ok() {
+                if neighbour.read(&mut heard).is_ok() {
                     break;
                 }
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -204,7 +157,7 @@ mod tests {
             take_floating(&handle, moved.into(), &held).await.unwrap();
             let mut count = 0;
             for _ in 0..200 {
-                while recv(neighbour.as_raw_fd(), &mut heard, MsgFlags::empty()).is_ok() {
+                while neighbour.read(&mut heard).is_ok() {
                     count += u32::from(sender(&heard) == Some((near.mac, moved)));
                 }
                 if count > 1 {

@@ -1,5 +1,6 @@
 //! Floating addresses. The machine answers for them, but never chooses them as the source of its own packets.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -13,8 +14,7 @@ use tracing::warn;
 use super::NetlinkError;
 use super::Table;
 use super::announce::{announce, holder};
-use super::link::{Link, link_by_index};
-use super::list::list;
+use super::link::{Link, address_of, all_addresses, link_by_index};
 use super::route::default_devices;
 
 /// An unlimited lifetime.
@@ -57,45 +57,22 @@ pub async fn held_addresses(handle: &Handle) -> Result<Vec<HeldAddress>, Netlink
             index: message.header.index,
         })
     };
-    Ok(all(handle).await?.into_iter().filter_map(held).collect())
-}
-
-async fn all(handle: &Handle) -> Result<Vec<AddressMessage>, NetlinkError> {
-    list("addresses", || handle.address().get().execute()).await
-}
-
-/// Returns the address in a message. On point-to-point links, that is the local one, not the other end's.
-fn address_of(message: &AddressMessage) -> Option<IpAddr> {
-    let named = |is_local: bool| {
-        message
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                AddressAttribute::Local(ip) if is_local => Some(*ip),
-                AddressAttribute::Address(ip) if !is_local => Some(*ip),
-                _ => None,
-            })
-    };
-    named(true).or_else(|| named(false))
+    let all = all_addresses(handle).await?;
+    Ok(all.into_iter().filter_map(held).collect())
 }
 
 /// Returns the device for an address: the one whose network contains it, or else that of the default route. `held` are
 /// the present addresses.
 async fn device(handle: &Handle, ip: IpAddr, held: &[HeldAddress]) -> Result<u32, NetlinkError> {
-    let action = || format!("take the address {ip}");
-    let near = held.iter().find(|held| held.is_near(ip));
-    Ok(match near {
-        Some(near) => near.index,
-        None => {
-            let devices = default_devices(handle, ip.is_ipv4()).await?;
-            let none = || {
-                std::io::Error::other("no device is in its network, and no default route leads out")
-            };
-            // The route of that table leads into the mesh.
-            let leads_out = |(_, table): &&(u32, u8)| *table != Table::Egress.number();
-            let first = devices.iter().find(leads_out).map(|(index, _)| *index);
-            first.ok_or_else(|| NetlinkError::other(action(), none()))?
-        }
+    if let Some(near) = held.iter().find(|held| held.is_near(ip)) {
+        return Ok(near.index);
+    }
+    let mut devices = default_devices(handle, ip.is_ipv4()).await?.into_iter();
+    // The route of that table leads into the mesh.
+    let first = devices.find(|(_, table)| *table != Table::Egress.number());
+    first.map(|(index, _)| index).ok_or_else(|| {
+        let cause = "no device is in its network, and no default route leads out";
+        NetlinkError::other(format!("take the address {ip}"), io::Error::other(cause))
     })
 }
 
@@ -204,7 +181,7 @@ async fn delete(
     ip: IpAddr,
     is_meant: impl Fn(&AddressMessage) -> bool,
 ) -> Result<(), NetlinkError> {
-    for message in all(handle).await? {
+    for message in all_addresses(handle).await? {
         if address_of(&message) == Some(ip) && is_meant(&message) {
             let deleted = handle.address().del(message).execute().await;
             deleted

@@ -83,9 +83,9 @@ impl Keeper {
                     true => unchanged,
                     false => Batch::replace_rules(rules),
                 };
-                match elements.unwrap_or(&self.elements) {
-                    same if is_intact && same == self.elements => batch,
-                    sets => batch.refill(sets),
+                match is_intact && elements.is_none_or(|sets| sets == self.elements) {
+                    true => batch,
+                    false => batch.refill(elements.unwrap_or(&self.elements)),
                 }
             }
         };

@@ -33,11 +33,10 @@ pub use floating::{
 pub use ipsec::has_ipsec_policies;
 pub use keeper::{Keeper, Wanted};
 pub use link::{
-    Link, LinkAddress, VethPair, VxlanDevice, add_address, add_dummy_address, addressed, addresses,
+    Link, LinkAddress, VethPair, add_address, add_dummy_address, addressed, addresses,
     create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,
-    interfaces, link_addresses, link_by_name, set_down, set_link, vxlan_devices,
+    interface_name, interfaces, link_addresses, link_by_name, links, set_down, set_link,
 };
-pub use list::list;
 pub use namespace::{inside, open as open_namespace};
 pub use nftables::{commit, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
@@ -73,10 +72,12 @@ impl NetlinkError {
             rtnetlink::Error::NetlinkError(message) => message.to_io(),
             other => io::Error::other(other.to_string()),
         };
-        Self {
-            action: action.into(),
-            source,
-        }
+        Self::other(action, source)
+    }
+
+    /// Succeeds if the error is `errno`, which means that nothing was left to do.
+    fn unless(self, errno: i32) -> Result<(), Self> {
+        (self.errno() == Some(errno)).then_some(()).ok_or(self)
     }
 
     /// Wraps an error that netlink did not report itself.

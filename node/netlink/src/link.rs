@@ -11,7 +11,8 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use rtnetlink::packet_route::link::{
-    InfoData, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
+    LinkMessage,
 };
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
@@ -19,8 +20,10 @@ use super::NetlinkError;
 use super::list::list;
 
 /// A link, with the properties that we use.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
+    /// Name.
+    pub name: String,
     /// Index.
     pub index: u32,
     /// Hardware address; zeros for devices without one.
@@ -31,6 +34,18 @@ pub struct Link {
     pub up: bool,
     /// True if the link does not resolve neighbours.
     pub noarp: bool,
+    /// True if the eBPF programs can read its packets.
+    pub has_ethernet_header: bool,
+    /// True for loopback devices.
+    pub is_loopback: bool,
+    /// True for bridges.
+    pub is_bridge: bool,
+    /// True for a network card, VLAN, bond or team. Routes may use it even without an address.
+    pub is_card: bool,
+    /// The UDP port of a VXLAN device.
+    pub vxlan_port: Option<u16>,
+    /// True if a VXLAN device takes packets of all networks. It then shares its socket with no other kind of device.
+    pub is_external: bool,
 }
 
 /// Parameters of a pair.
@@ -56,51 +71,71 @@ pub async fn link_by_name(handle: &Handle, name: &str) -> Result<Option<Link>, N
     let mut links = handle.link().get().match_name(name).execute();
     match links.try_next().await {
         Ok(message) => Ok(message.as_ref().map(read)),
-        Err(error) => {
-            let error = NetlinkError::new(format!("look up interface {name}"), error);
-            match error.errno() {
-                Some(nix::libc::ENODEV) => Ok(None),
-                _ => Err(error),
-            }
-        }
+        Err(error) => NetlinkError::new(format!("look up interface {name}"), error)
+            .unless(libc::ENODEV)
+            .map(|()| None),
     }
 }
 
-/// Returns the interface with that index.
-///
-/// # Errors
-/// There is none, or the kernel refused the question.
-pub async fn link_by_index(handle: &Handle, index: u32) -> Result<Link, NetlinkError> {
+pub(crate) async fn link_by_index(handle: &Handle, index: u32) -> Result<Link, NetlinkError> {
     let action = || format!("look up interface {index}");
     let mut links = handle.link().get().match_index(index).execute();
-    match links.try_next().await {
-        Ok(Some(message)) => Ok(read(&message)),
-        Ok(None) => Err(NetlinkError::other(
-            action(),
-            io::ErrorKind::NotFound.into(),
-        )),
-        Err(error) => Err(NetlinkError::new(action(), error)),
-    }
+    let found = links.try_next().await;
+    let found = found.map_err(|error| NetlinkError::new(action(), error))?;
+    let missing = || NetlinkError::other(action(), io::ErrorKind::NotFound.into());
+    found.as_ref().map(read).ok_or_else(missing)
+}
+
+/// Returns the name of an interface; `None` if it is gone.
+#[must_use]
+pub fn interface_name(index: u32) -> Option<String> {
+    // `nix` overlooks that error, and returns an empty name.
+    let name = nix::net::if_::if_indextoname(index).ok()?;
+    (!name.is_empty()).then(|| name.to_string_lossy().into_owned())
 }
 
 fn read(message: &LinkMessage) -> Link {
+    let (header, layer) = (&message.header, message.header.link_layer_type);
     let mut link = Link {
-        index: message.header.index,
-        mac: [0; 6],
-        mtu: 0,
-        up: message.header.flags.contains(LinkFlags::Up),
-        noarp: message.header.flags.contains(LinkFlags::Noarp),
+        index: header.index,
+        up: header.flags.contains(LinkFlags::Up),
+        noarp: header.flags.contains(LinkFlags::Noarp),
+        has_ethernet_header: matches!(layer, LinkLayerType::Ether | LinkLayerType::Loopback),
+        is_loopback: layer == LinkLayerType::Loopback,
+        is_card: true,
+        ..Link::default()
     };
     for attribute in &message.attributes {
         match attribute {
-            LinkAttribute::Address(mac) => {
-                link.mac = mac.as_slice().try_into().unwrap_or_default();
-            }
+            LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::Address(mac) => link.mac = mac[..].try_into().unwrap_or_default(),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            // This is part of a bond or bridge, which counts instead.
+            LinkAttribute::Controller(_) => link.is_card = false,
+            LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| link.read_info(info)),
             _ => {}
         }
     }
     link
+}
+
+impl Link {
+    fn read_info(&mut self, info: &LinkInfo) {
+        match info {
+            LinkInfo::Kind(kind) => {
+                self.is_bridge = *kind == InfoKind::Bridge;
+                self.is_card &= matches!(kind, InfoKind::Vlan | InfoKind::Bond | InfoKind::Team);
+            }
+            LinkInfo::Data(InfoData::Vxlan(data)) => {
+                self.is_external = data.contains(&InfoVxlan::CollectMetadata(true));
+                self.vxlan_port = data.iter().find_map(|part| match part {
+                    InfoVxlan::Port(port) => Some(*port),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Returns a random, locally administered hardware address.
@@ -132,12 +167,13 @@ pub async fn create_veth(handle: &Handle, pair: VethPair<'_>) -> Result<(), Netl
         .mtu(pair.mtu)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
         .build();
-    handle.link().add(message).execute().await.map_err(|error| {
-        NetlinkError::new(
-            format!("create the veth pair {} and {}", pair.name, pair.peer),
-            error,
-        )
-    })
+    let what = format!("the veth pair {} and {}", pair.name, pair.peer);
+    create(handle, message, &what).await
+}
+
+async fn create(handle: &Handle, message: LinkMessage, what: &str) -> Result<(), NetlinkError> {
+    let created = handle.link().add(message).execute().await;
+    created.map_err(|error| NetlinkError::new(format!("create {what}"), error))
 }
 
 /// Makes a VXLAN device, up, that receives no packets. Only its socket, of one family, is needed. No tunnel uses its
@@ -159,8 +195,7 @@ pub async fn create_quiet_vxlan(
     if v6 {
         builder = builder.local6(Ipv6Addr::LOCALHOST);
     }
-    let created = handle.link().add(builder.build()).execute().await;
-    created.map_err(|error| NetlinkError::new(format!("create the VXLAN device {name}"), error))?;
+    create(handle, builder.build(), &format!("the VXLAN device {name}")).await?;
     // On a device without an address, every packet fails the check of the reverse path.
     super::write_sysctl(&format!("net/ipv4/conf/{name}/rp_filter"), "1")?;
     if super::has_ipv6() {
@@ -177,19 +212,16 @@ pub async fn create_quiet_vxlan(
 /// # Errors
 /// The kernel refused the question.
 pub async fn interfaces(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> {
-    let links = list("interfaces", || handle.link().get().execute()).await?;
-    Ok(links.iter().map(|link| link.header.index).collect())
+    Ok(links(handle).await?.iter().map(|link| link.index).collect())
 }
 
-/// A VXLAN device.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VxlanDevice {
-    /// Its name.
-    pub name: String,
-    /// Its UDP port.
-    pub port: u16,
-    /// True if the device takes packets of all networks. It then shares its socket with no other kind of device.
-    pub is_external: bool,
+/// Returns all links.
+///
+/// # Errors
+/// The kernel refused the question.
+pub async fn links(handle: &Handle) -> Result<Vec<Link>, NetlinkError> {
+    let messages = list("interfaces", || handle.link().get().execute()).await?;
+    Ok(messages.iter().map(read).collect())
 }
 
 /// Makes a VXLAN device for all networks, down. It has the hardware address to which other nodes send tunnel packets.
@@ -210,48 +242,7 @@ pub async fn create_external_vxlan(
         .udp_zero_csum6_rx(true)
         .address(TUNNEL_MAC_DESTINATION.to_vec())
         .build();
-    handle
-        .link()
-        .add(message)
-        .execute()
-        .await
-        .map_err(|error| NetlinkError::new(format!("create the VXLAN device {name}"), error))
-}
-
-/// Returns all VXLAN devices.
-///
-/// # Errors
-/// The kernel refused the question.
-pub async fn vxlan_devices(handle: &Handle) -> Result<Vec<VxlanDevice>, NetlinkError> {
-    let mut found = Vec::new();
-    for message in list("interfaces", || handle.link().get().execute()).await? {
-        let mut name = String::new();
-        let mut used = None;
-        for attribute in message.attributes {
-            match attribute {
-                LinkAttribute::IfName(text) => name = text,
-                LinkAttribute::LinkInfo(infos) => {
-                    used = infos.iter().find_map(|info| match info {
-                        LinkInfo::Data(InfoData::Vxlan(data)) => {
-                            let port = data.iter().find_map(|a| match a {
-                                InfoVxlan::Port(port) => Some(*port),
-                                _ => None,
-                            })?;
-                            Some((port, data.contains(&InfoVxlan::CollectMetadata(true))))
-                        }
-                        _ => None,
-                    });
-                }
-                _ => {}
-            }
-        }
-        found.extend(used.map(|(port, is_external)| VxlanDevice {
-            name,
-            port,
-            is_external,
-        }));
-    }
-    Ok(found)
+    create(handle, message, &format!("the VXLAN device {name}")).await
 }
 
 /// Sets a link up, with this MTU. If `arp` is false, it sends without resolving neighbours.
@@ -264,17 +255,9 @@ pub async fn set_link(
     mtu: u32,
     arp: bool,
 ) -> Result<(), NetlinkError> {
-    let message = LinkUnspec::new_with_index(index)
-        .mtu(mtu)
-        .arp(arp)
-        .up()
-        .build();
-    handle
-        .link()
-        .set(message)
-        .execute()
-        .await
-        .map_err(|error| NetlinkError::new(format!("set interface {index} up"), error))
+    let link = LinkUnspec::new_with_index(index).mtu(mtu).arp(arp).up();
+    let set = handle.link().set(link.build()).execute().await;
+    set.map_err(|error| NetlinkError::new(format!("set interface {index} up"), error))
 }
 
 /// Sets a link down. It is no error if the link is gone.
@@ -298,16 +281,9 @@ pub async fn delete_link(handle: &Handle, name: &str) -> Result<(), NetlinkError
     let Some(link) = link_by_name(handle, name).await? else {
         return Ok(());
     };
-    match handle.link().del(link.index).execute().await {
-        Ok(()) => Ok(()),
-        Err(error) => {
-            let error = NetlinkError::new(format!("delete interface {name}"), error);
-            match error.errno() {
-                Some(nix::libc::ENODEV) => Ok(()),
-                _ => Err(error),
-            }
-        }
-    }
+    let deleted = handle.link().del(link.index).execute().await;
+    deleted
+        .or_else(|e| NetlinkError::new(format!("delete interface {name}"), e).unless(libc::ENODEV))
 }
 
 /// An address of a link.
@@ -337,49 +313,49 @@ pub async fn addresses(handle: &Handle, index: u32) -> Result<Vec<IpAddr>, Netli
 pub async fn link_addresses(handle: &Handle, index: u32) -> Result<Vec<LinkAddress>, NetlinkError> {
     let mut found = Vec::new();
     for message in addresses_of(handle, index).await? {
-        let temporary = message.header.flags.contains(AddressHeaderFlags::Secondary)
-            && message
-                .attributes
-                .iter()
-                .any(|a| matches!(a, AddressAttribute::Address(IpAddr::V6(_))));
-        if message.header.index != index
-            || message.header.scope != AddressScope::Universe
-            || temporary
-            // Floating addresses have this flag, so that the kernel does not choose them as a source.
-            || message.header.flags.contains(AddressHeaderFlags::Deprecated)
-        {
+        let header = &message.header;
+        let ip = address_of(&message);
+        let is_temporary = ip.is_some_and(|ip| ip.is_ipv6())
+            && header.flags.contains(AddressHeaderFlags::Secondary);
+        // Floating addresses have this flag, so that the kernel does not choose them as a source.
+        let is_deprecated = header.flags.contains(AddressHeaderFlags::Deprecated);
+        if header.scope != AddressScope::Universe || is_temporary || is_deprecated {
             continue;
         }
-        let local = message.attributes.iter().find_map(|a| match a {
-            AddressAttribute::Local(ip) => Some(*ip),
-            _ => None,
-        });
-        let plain = message.attributes.iter().find_map(|a| match a {
-            AddressAttribute::Address(ip) => Some(*ip),
-            _ => None,
-        });
         let created = message.attributes.iter().find_map(|a| match a {
             AddressAttribute::CacheInfo(info) => Some(info.cstamp),
             _ => None,
         });
-        found.extend(local.or(plain).map(|ip| LinkAddress {
+        found.extend(ip.map(|ip| LinkAddress {
             ip,
-            prefix_bits: message.header.prefix_len,
+            prefix_bits: header.prefix_len,
             created: created.unwrap_or(0),
         }));
     }
     Ok(found)
 }
 
+pub(crate) async fn all_addresses(handle: &Handle) -> Result<Vec<AddressMessage>, NetlinkError> {
+    list("addresses", || handle.address().get().execute()).await
+}
+
 async fn addresses_of(handle: &Handle, index: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
-    let request = || {
-        handle
-            .address()
-            .get()
-            .set_link_index_filter(index)
-            .execute()
-    };
-    list(&format!("addresses of interface {index}"), request).await
+    let mut found = all_addresses(handle).await?;
+    found.retain(|message| message.header.index == index);
+    Ok(found)
+}
+
+/// Returns the address in a message. On point-to-point links, that is the local one, not the other end's.
+pub(crate) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+    let mut found = None;
+    for attribute in &message.attributes {
+        match attribute {
+            AddressAttribute::Local(ip) => return Some(*ip),
+            AddressAttribute::Address(ip) => found = Some(*ip),
+            _ => {}
+        }
+    }
+    found
 }
 
 /// Returns the indexes of links with a global address.
@@ -387,13 +363,9 @@ async fn addresses_of(handle: &Handle, index: u32) -> Result<Vec<AddressMessage>
 /// # Errors
 /// The kernel refused the question.
 pub async fn addressed(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> {
-    let mut found = BTreeSet::new();
-    for message in list("addresses", || handle.address().get().execute()).await? {
-        if message.header.scope == AddressScope::Universe {
-            found.insert(message.header.index);
-        }
-    }
-    Ok(found)
+    let all = all_addresses(handle).await?.into_iter();
+    let global = all.filter(|message| message.header.scope == AddressScope::Universe);
+    Ok(global.map(|message| message.header.index).collect())
 }
 
 /// Gives a link a single address. IPv6 skips duplicate detection, which would delay its use.
@@ -420,10 +392,7 @@ const DUMMY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
 /// # Errors
 /// The kernel refused the question.
 pub async fn has_dummy_address(handle: &Handle, index: u32) -> Result<bool, NetlinkError> {
-    let is_dummy = |message: &AddressMessage| {
-        message.header.index == index
-            && message.attributes.contains(&AddressAttribute::Local(DUMMY))
-    };
+    let is_dummy = |message: &AddressMessage| address_of(message) == Some(DUMMY);
     Ok(addresses_of(handle, index).await?.iter().any(is_dummy))
 }
 
@@ -480,6 +449,14 @@ mod tests {
                 one.await.unwrap().unwrap().mac,
                 other.await.unwrap().unwrap().mac
             );
+        });
+    }
+
+    #[test]
+    fn an_interface_that_is_gone_has_no_name() {
+        in_own_namespace(async {
+            assert_eq!(interface_name(1).as_deref(), Some("lo"));
+            assert_eq!(interface_name(9_999), None);
         });
     }
 

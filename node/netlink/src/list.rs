@@ -15,9 +15,6 @@ const BUSY_PAUSES_MAX: u32 = 5_000;
 ///
 /// The kernel writes one list at a time to a connection, and refuses a second one. So this waits for the lists of other tasks,
 /// and for those that their reader has abandoned.
-///
-/// # Errors
-/// The kernel refused the question, or the connection stays busy.
 pub async fn list<T, S>(what: &str, request: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
 where
     S: Stream<Item = Result<T, rtnetlink::Error>>,

@@ -1,6 +1,8 @@
 //! Routes and neighbours.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clustermesh_ebpf_abi::{
@@ -8,7 +10,6 @@ use clustermesh_ebpf_abi::{
     ROUTE_TABLE_INTERFACES_COUNT, ROUTE_TABLE_SEALED, ROUTE_TABLE_SIZES,
 };
 use ipnetwork::IpNetwork;
-use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteIp6Tunnel, RouteIpTunnel, RouteMessage,
@@ -17,7 +18,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::list::list;
-use super::{NetlinkError, sysctl};
+use super::{NetlinkError, interface_name, sysctl};
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range). We never change those with another number.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
@@ -37,6 +38,21 @@ pub struct Route {
     pub table: Table,
     /// The tunnel that a VXLAN device for all networks puts the packets into.
     pub tunnel: Option<Tunnel>,
+}
+
+impl Route {
+    /// A route without next hop, source, MTU or tunnel.
+    #[must_use]
+    pub const fn on_link(table: Table, destination: IpNetwork) -> Self {
+        Self {
+            destination,
+            gateway: None,
+            source: None,
+            mtu: 0,
+            table,
+            tunnel: None,
+        }
+    }
 }
 
 /// A tunnel to another node.
@@ -93,20 +109,23 @@ impl Table {
     }
 }
 
+fn invalid(destination: IpNetwork, cause: &dyn Display) -> NetlinkError {
+    let cause = io::Error::new(io::ErrorKind::InvalidInput, cause.to_string());
+    NetlinkError::other(format!("make a route to {destination}"), cause)
+}
+
+/// Begins a route of ours.
+fn own_route(table: Table, to: IpNetwork) -> Result<RouteMessageBuilder, NetlinkError> {
+    let builder = RouteMessageBuilder::<IpAddr>::new().protocol(PROTOCOL);
+    let builder = builder.table_id(table.number().into());
+    let builder = builder.destination_prefix(to.network(), to.prefix());
+    builder.map_err(|error| invalid(to, &error))
+}
+
 fn message(index: u32, route: &Route) -> Result<RouteMessage, NetlinkError> {
-    let bad = |error: &dyn std::fmt::Display| {
-        NetlinkError::other(
-            format!("make a route to {}", route.destination),
-            std::io::Error::new(std::io::ErrorKind::InvalidInput, error.to_string()),
-        )
-    };
     let destination = route.destination;
-    let mut builder = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(destination.network(), destination.prefix())
-        .map_err(|error| bad(&error))?
-        .output_interface(index)
-        .table_id(route.table.number().into())
-        .protocol(PROTOCOL);
+    let bad = |cause: &dyn Display| invalid(destination, cause);
+    let mut builder = own_route(route.table, destination)?.output_interface(index);
     if let Some(gateway) = route.gateway {
         builder = builder
             .gateway(gateway)
@@ -148,36 +167,19 @@ fn message(index: u32, route: &Route) -> Result<RouteMessage, NetlinkError> {
 /// # Errors
 /// The kernel refused it.
 pub async fn put_route(handle: &Handle, index: u32, route: &Route) -> Result<(), NetlinkError> {
-    let message = message(index, route)?;
-    handle
-        .route()
-        .add(message)
-        .replace()
-        .execute()
-        .await
-        .map_err(|error| {
-            NetlinkError::new(
-                format!(
-                    "add a route to {} through interface {index}",
-                    route.destination
-                ),
-                error,
-            )
-        })
+    let request = handle.route().add(message(index, route)?).replace();
+    request.execute().await.map_err(|error| {
+        let to = route.destination;
+        NetlinkError::new(
+            format!("add a route to {to} through interface {index}"),
+            error,
+        )
+    })
 }
 
 fn refusal(table: Table, destination: IpNetwork) -> Result<RouteMessage, NetlinkError> {
-    let message = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(destination.network(), destination.prefix())
-        .map_err(|error| {
-            let cause = std::io::Error::other(error.to_string());
-            NetlinkError::other(format!("refuse packets to {destination}"), cause)
-        })?
-        .table_id(table.number().into())
-        .protocol(PROTOCOL)
-        .priority(REFUSAL_METRIC)
-        .kind(RouteType::Unreachable);
-    Ok(message.build())
+    let builder = own_route(table, destination)?.priority(REFUSAL_METRIC);
+    Ok(builder.kind(RouteType::Unreachable).build())
 }
 
 /// Makes a table refuse packets to these destinations whenever it has no other route to them. Earlier refusals go if the
@@ -202,11 +204,8 @@ pub async fn refuse_without_route(
         }
     }
     for missing in wanted.difference(&held) {
-        let added = handle
-            .route()
-            .add(refusal(table, *missing)?)
-            .execute()
-            .await;
+        let request = handle.route().add(refusal(table, *missing)?);
+        let added = request.execute().await;
         added.map_err(|e| NetlinkError::new(format!("refuse packets to {missing}"), e))?;
     }
     for gone in held.difference(wanted).filter(|_| complete) {
@@ -226,25 +225,15 @@ pub async fn delete_route(
     table: Table,
     destination: IpNetwork,
 ) -> Result<(), NetlinkError> {
-    let route = Route {
-        destination,
-        gateway: None,
-        source: None,
-        mtu: 0,
-        table,
-        tunnel: None,
-    };
-    let message = message(index, &route)?;
-    match handle.route().del(message).execute().await {
-        Ok(()) => Ok(()),
-        Err(error) => {
-            let error = NetlinkError::new(format!("delete the route to {destination}"), error);
-            match error.errno() {
-                Some(nix::libc::ESRCH) => Ok(()),
-                _ => Err(error),
-            }
-        }
-    }
+    delete(handle, message(index, &Route::on_link(table, destination))?).await
+}
+
+/// The route may be gone already, for example together with its device.
+pub(super) async fn delete(handle: &Handle, route: RouteMessage) -> Result<(), NetlinkError> {
+    let to = destination(&route).map_or("default".to_owned(), |to| to.to_string());
+    let deleted = handle.route().del(route).execute().await;
+    deleted
+        .or_else(|e| NetlinkError::new(format!("delete the route to {to}"), e).unless(libc::ESRCH))
 }
 
 /// Returns our own routes through a device, each as its table and destination.
@@ -257,10 +246,7 @@ pub async fn routes_of(
 ) -> Result<BTreeSet<(Table, IpNetwork)>, NetlinkError> {
     let mut found = BTreeSet::new();
     for message in dump(handle).await? {
-        let through = message
-            .attributes
-            .iter()
-            .any(|a| matches!(a, RouteAttribute::Oif(oif) if *oif == index));
+        let through = message.attributes.contains(&RouteAttribute::Oif(index));
         let table = [Table::Main, Table::First, Table::Sealed]
             .into_iter()
             .find(|table| table.number() == message.header.table);
@@ -285,7 +271,7 @@ pub struct DefaultRoute {
 /// # Errors
 /// The kernel refused the question.
 pub async fn default_route(handle: &Handle) -> Result<DefaultRoute, NetlinkError> {
-    let mut best: Option<(bool, u32, Vec<u32>)> = None;
+    let mut found = Vec::new();
     let mut sources = Vec::new();
     for message in dump(handle).await? {
         if !is_default(&message) || message.header.table != RouteHeader::RT_TABLE_MAIN {
@@ -305,17 +291,11 @@ pub async fn default_route(handle: &Handle) -> Result<DefaultRoute, NetlinkError
         let v6 = message.header.address_family != rtnetlink::packet_route::AddressFamily::Inet;
         let devices = next_devices(&message);
         if !devices.is_empty() {
-            let this = (v6, metric, devices);
-            best = Some(match best {
-                Some(best) => best.min(this),
-                None => this,
-            });
+            found.push((v6, metric, devices));
         }
     }
-    Ok(DefaultRoute {
-        devices: best.map(|(_, _, devices)| devices).unwrap_or_default(),
-        sources,
-    })
+    let (_, _, devices) = found.into_iter().min().unwrap_or_default();
+    Ok(DefaultRoute { devices, sources })
 }
 
 /// Returns the devices of one family's default routes, each with the number of the route's table.
@@ -368,7 +348,7 @@ pub async fn keep_advertised_routes(handle: &Handle) -> Result<(), NetlinkError>
             continue;
         }
         let device = message.attributes.iter().find_map(|a| match a {
-            RouteAttribute::Oif(oif) => if_indextoname(*oif).ok()?.into_string().ok(),
+            RouteAttribute::Oif(oif) => interface_name(*oif),
             _ => None,
         });
         let Some(device) = device else { continue };

@@ -7,7 +7,7 @@ use clustermesh_ebpf_abi::{RULE_PRIORITY, RULE_PRIORITY_SIZES};
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::{Handle, IpVersion};
+use rtnetlink::{Handle, IpVersion, RuleAddRequest};
 
 use super::NetlinkError;
 use super::list::list;
@@ -68,15 +68,11 @@ pub async fn set_sealed_table(
     let selector = selector.as_ref().map(<[_; 2]>::as_slice);
     if let Some(selector) = selector {
         // With a rule for an earlier port, packets to the present one would leave in clear.
-        for version in versions() {
-            for rule in ours(handle, version).await? {
-                let is_wanted = selector.iter().all(|part| rule.attributes.contains(part));
-                if rule.header.table == Table::Sealed.number() && !is_wanted {
-                    let deleted = handle.rule().del(rule).execute().await;
-                    deleted.map_err(|e| NetlinkError::new("delete a routing rule", e))?;
-                }
-            }
-        }
+        let is_stale = |rule: &RuleMessage| {
+            let is_wanted = selector.iter().all(|part| rule.attributes.contains(part));
+            rule.header.table == Table::Sealed.number() && !is_wanted
+        };
+        delete_where(handle, versions(), is_stale).await?;
     }
     set_table(handle, Table::Sealed, RULE_PRIORITY, selector).await
 }
@@ -88,40 +84,75 @@ async fn set_table(
     priority: u32,
     selector: Option<&[RuleAttribute]>,
 ) -> Result<(), NetlinkError> {
+    let number = table.number();
+    let is_for_table = |rule: &RuleMessage| {
+        rule.header.action == RuleAction::ToTable && rule.header.table == number
+    };
+    let Some(selector) = selector else {
+        return delete_where(handle, versions(), is_for_table).await;
+    };
     for version in versions() {
-        let family = match version {
-            IpVersion::V4 => AddressFamily::Inet,
-            IpVersion::V6 => AddressFamily::Inet6,
-        };
-        let rules = ours(handle, version).await?;
-        let present = rules.into_iter().find(|rule| {
-            rule.header.action == RuleAction::ToTable && rule.header.table == table.number()
-        });
-        match (present, selector) {
-            (Some(rule), None) => {
+        if !ours(handle, version.clone())
+            .await?
+            .iter()
+            .any(is_for_table)
+        {
+            let mut request =
+                new_rule(handle, version == IpVersion::V4, Some(table)).priority(priority);
+            request.message_mut().attributes.extend_from_slice(selector);
+            let added = request.execute().await;
+            added.map_err(|e| {
+                NetlinkError::new(format!("add the rule for routing table {number}"), e)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Begins a rule of ours. Without a `table`, its packets are unreachable.
+fn new_rule(handle: &Handle, v4: bool, table: Option<Table>) -> RuleAddRequest {
+    let mut request = handle.rule().add().action(RuleAction::Unreachable);
+    if let Some(table) = table {
+        request = request
+            .table_id(table.number().into())
+            .action(RuleAction::ToTable);
+    }
+    let message = request.message_mut();
+    message.header.family = match v4 {
+        true => AddressFamily::Inet,
+        false => AddressFamily::Inet6,
+    };
+    message.attributes.push(RuleAttribute::Protocol(PROTOCOL));
+    request
+}
+
+async fn add_for_source(
+    handle: &Handle,
+    source: IpAddr,
+    table: Option<Table>,
+) -> Result<(), NetlinkError> {
+    let mut request = new_rule(handle, source.is_ipv4(), table).priority(RULE_PRIORITY);
+    let message = request.message_mut();
+    message.header.src_len = IpNetwork::from(source).prefix();
+    message.attributes.push(RuleAttribute::Source(source));
+    let added = request.execute().await;
+    added.map_err(|e| {
+        NetlinkError::new(format!("add the routing rule for packets from {source}"), e)
+    })
+}
+
+/// Deletes those of our rules that `is_stale` chooses.
+async fn delete_where(
+    handle: &Handle,
+    versions: impl IntoIterator<Item = IpVersion>,
+    mut is_stale: impl FnMut(&RuleMessage) -> bool,
+) -> Result<(), NetlinkError> {
+    for version in versions {
+        for rule in ours(handle, version).await? {
+            if is_stale(&rule) {
                 let deleted = handle.rule().del(rule).execute().await;
                 deleted.map_err(|e| NetlinkError::new("delete a routing rule", e))?;
             }
-            (None, Some(selector)) => {
-                let mut request = handle
-                    .rule()
-                    .add()
-                    .table_id(table.number().into())
-                    .priority(priority)
-                    .action(RuleAction::ToTable);
-                let message = request.message_mut();
-                message.header.family = family;
-                message.attributes.push(RuleAttribute::Protocol(PROTOCOL));
-                message.attributes.extend_from_slice(selector);
-                let added = request.execute().await;
-                added.map_err(|e| {
-                    NetlinkError::new(
-                        format!("add the rule for routing table {}", table.number()),
-                        e,
-                    )
-                })?;
-            }
-            (Some(_), Some(_)) | (None, None) => {}
         }
     }
     Ok(())
@@ -136,33 +167,13 @@ pub async fn choose_by_source(
     source: IpAddr,
     table: Table,
 ) -> Result<(), NetlinkError> {
-    let (version, family, bits) = match source {
-        IpAddr::V4(_) => (IpVersion::V4, AddressFamily::Inet, 32),
-        IpAddr::V6(_) => (IpVersion::V6, AddressFamily::Inet6, 128),
+    let version = match source {
+        IpAddr::V4(_) => IpVersion::V4,
+        IpAddr::V6(_) => IpVersion::V6,
     };
-    for rule in ours(handle, version).await? {
-        if rule.header.table == table.number() {
-            let deleted = handle.rule().del(rule).execute().await;
-            deleted.map_err(|e| NetlinkError::new("delete a routing rule", e))?;
-        }
-    }
-    let mut request = handle
-        .rule()
-        .add()
-        .table_id(table.number().into())
-        .priority(RULE_PRIORITY)
-        .action(RuleAction::ToTable);
-    let message = request.message_mut();
-    message.header.family = family;
-    message.header.src_len = bits;
-    message.attributes.extend([
-        RuleAttribute::Source(source),
-        RuleAttribute::Protocol(PROTOCOL),
-    ]);
-    let added = request.execute().await;
-    added.map_err(|e| {
-        NetlinkError::new(format!("add the routing rule for packets from {source}"), e)
-    })
+    let is_stale = |rule: &RuleMessage| rule.header.table == table.number();
+    delete_where(handle, [version], is_stale).await?;
+    add_for_source(handle, source, Some(table)).await
 }
 
 fn versions() -> impl Iterator<Item = IpVersion> {
@@ -182,35 +193,17 @@ pub async fn set_unreachable(
 ) -> Result<(), NetlinkError> {
     let mut missing: BTreeSet<IpNetwork> = prefixes.iter().copied().collect();
     let device = RuleAttribute::Iifname(interface.to_owned());
-    for version in versions() {
-        let rules = ours(handle, version).await?;
-        for rule in rules
-            .into_iter()
-            .filter(|rule| rule.attributes.contains(&device))
-        {
-            if !destination(&rule).is_some_and(|prefix| missing.remove(&prefix)) {
-                let deleted = handle.rule().del(rule).execute().await;
-                deleted.map_err(|e| NetlinkError::new("delete a routing rule", e))?;
-            }
-        }
-    }
+    let is_stale = |rule: &RuleMessage| {
+        rule.attributes.contains(&device)
+            && !destination(rule).is_some_and(|prefix| missing.remove(&prefix))
+    };
+    delete_where(handle, versions(), is_stale).await?;
     for prefix in missing {
-        let mut request = handle
-            .rule()
-            .add()
-            .input_interface(interface)
-            .priority(RULE_PRIORITY)
-            .action(RuleAction::Unreachable);
+        let mut request = new_rule(handle, prefix.is_ipv4(), None).priority(RULE_PRIORITY);
         let message = request.message_mut();
-        message.header.family = match prefix {
-            IpNetwork::V4(_) => AddressFamily::Inet,
-            IpNetwork::V6(_) => AddressFamily::Inet6,
-        };
         message.header.dst_len = prefix.prefix();
-        message.attributes.extend([
-            RuleAttribute::Destination(prefix.network()),
-            RuleAttribute::Protocol(PROTOCOL),
-        ]);
+        let to = RuleAttribute::Destination(prefix.network());
+        message.attributes.extend([device.clone(), to]);
         let added = request.execute().await;
         added.map_err(|e| NetlinkError::new(format!("make {prefix} unreachable"), e))?;
     }
@@ -223,63 +216,33 @@ pub async fn set_unreachable(
 /// The kernel refused it, or has no rules (`EOPNOTSUPP`).
 pub async fn set_silent(handle: &Handle, sources: &[IpAddr]) -> Result<(), NetlinkError> {
     let mut missing: BTreeSet<IpAddr> = sources.iter().copied().collect();
-    for version in versions() {
-        for rule in ours(handle, version).await? {
-            let silent = rule
-                .attributes
-                .iter()
-                .find_map(|attribute| match attribute {
-                    RuleAttribute::Source(ip) => Some(*ip),
-                    _ => None,
-                });
-            let silent = silent.filter(|_| rule.header.action == RuleAction::Unreachable);
-            if silent.is_some_and(|ip| !missing.remove(&ip)) {
-                let deleted = handle.rule().del(rule).execute().await;
-                deleted.map_err(|e| NetlinkError::new("delete a routing rule", e))?;
-            }
-        }
-    }
+    let is_stale = |rule: &RuleMessage| {
+        let source = rule.attributes.iter().find_map(|a| match a {
+            RuleAttribute::Source(ip) => Some(ip),
+            _ => None,
+        });
+        rule.header.action == RuleAction::Unreachable
+            && source.is_some_and(|ip| !missing.remove(ip))
+    };
+    delete_where(handle, versions(), is_stale).await?;
     for source in missing {
-        let rule = handle.rule().add().priority(RULE_PRIORITY);
-        let mut request = rule.action(RuleAction::Unreachable);
-        let message = request.message_mut();
-        (message.header.family, message.header.src_len) = match source {
-            IpAddr::V4(_) => (AddressFamily::Inet, 32),
-            IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-        };
-        message.attributes.extend([
-            RuleAttribute::Source(source),
-            RuleAttribute::Protocol(PROTOCOL),
-        ]);
-        let added = request.execute().await;
-        added.map_err(|e| NetlinkError::new(format!("let {source} send nothing"), e))?;
+        add_for_source(handle, source, None).await?;
     }
     Ok(())
 }
 
 async fn ours(handle: &Handle, version: IpVersion) -> Result<Vec<RuleMessage>, NetlinkError> {
-    let mut found = Vec::new();
     let request = || handle.rule().get(version.clone()).execute();
-    for message in list("routing rules", request).await? {
-        if message
-            .attributes
-            .contains(&RuleAttribute::Protocol(PROTOCOL))
-        {
-            found.push(message);
-        }
-    }
-    Ok(found)
+    let mut rules = list("routing rules", request).await?;
+    rules.retain(|rule| rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL)));
+    Ok(rules)
 }
 
 fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
-    let ip = rule
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RuleAttribute::Destination(ip) => Some(*ip),
-            _ => None,
-        })?;
-    IpNetwork::new(ip, rule.header.dst_len).ok()
+    rule.attributes.iter().find_map(|a| match a {
+        RuleAttribute::Destination(ip) => IpNetwork::new(*ip, rule.header.dst_len).ok(),
+        _ => None,
+    })
 }
 
 #[cfg(test)]

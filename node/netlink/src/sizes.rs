@@ -5,17 +5,18 @@
 //! packets skip it, because a size that the kernel learns for a route applies to all packets on it.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHopFlags,
     RouteType,
 };
 
 use super::NetlinkError;
-use super::route::{PROTOCOL, Table, destination, dump};
+use super::route::{PROTOCOL, Table, delete, destination, dump};
 
 /// Limits the machine's own packets to these addresses to the given sizes, bytes. All other addresses lose their limit.
 ///
@@ -54,14 +55,8 @@ pub async fn limit_sizes(
             })?;
         }
     }
-    for (address, route) in held {
-        if let Err(error) = handle.route().del(route).execute().await {
-            let error = NetlinkError::new(format!("delete the route to {address}"), error);
-            // The kernel deleted the route together with its device.
-            if error.errno() != Some(nix::libc::ESRCH) {
-                return Err(error);
-            }
-        }
+    for route in held.into_values() {
+        delete(handle, route).await?;
     }
     Ok(())
 }
@@ -85,15 +80,13 @@ pub async fn follow_routes(handle: &Handle) -> Result<(), NetlinkError> {
 
 /// Returns the prefix of a default route, because its message contains none.
 fn everything(route: &RouteMessage) -> Option<IpNetwork> {
-    use rtnetlink::packet_route::AddressFamily;
-    let text = match route.header.address_family {
-        AddressFamily::Inet => "0.0.0.0/0",
-        AddressFamily::Inet6 => "::/0",
+    let any: IpAddr = match route.header.address_family {
+        AddressFamily::Inet => Ipv4Addr::UNSPECIFIED.into(),
+        AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
-    (route.header.destination_prefix_length == 0)
-        .then(|| text.parse().ok())
-        .flatten()
+    let everything = IpNetwork::new(any, 0).ok();
+    everything.filter(|_| route.header.destination_prefix_length == 0)
 }
 
 /// Returns whether a route works at present and does not depend on a packet's source.

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clustermesh_ebpf::Features;
 use rtnetlink::Handle;
 use tracing::warn;
 
 use super::tunnel_guard::remove_tunnel_guard;
 use super::tunnels::unseal;
-use crate::netlink::{self, NetlinkError, VethPair, VxlanDevice};
+use crate::netlink::{self, Link, NetlinkError, VethPair};
 
 /// The host's end. It has the router and health addresses, and the routes to pods.
 pub const HOST_DEVICE: &str = "cm_host";
@@ -20,7 +20,7 @@ pub(super) const LOOPBACK_DEVICE: &str = "lo";
 /// The other end. Kernel programs there take what the host sends to pods.
 pub const NET_DEVICE: &str = "cm_net";
 /// MTU of the pair itself. The routes carry the real ones.
-pub(super) const PAIR_MTU_BYTES: u32 = 65_535;
+const PAIR_MTU_BYTES: u32 = 65_535;
 
 /// The pair between host and pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,29 +75,28 @@ pub async fn ensure_pair(handle: &Handle, has_pods: bool) -> anyhow::Result<Host
         };
         netlink::create_veth(handle, pair).await?;
     }
-    let mut found = Vec::with_capacity(2);
+    let net = set_up(handle, NET_DEVICE, true).await?;
     // Packets of the host to pods all go to one place, whatever their MAC address, so this end needs no ARP.
-    for (name, arp) in [(NET_DEVICE, true), (HOST_DEVICE, false)] {
-        let link = netlink::link_by_name(handle, name)
-            .await?
-            .with_context(|| format!("interface {name} vanished"))?;
-        if !link.up || link.noarp == arp || link.mtu != PAIR_MTU_BYTES {
-            netlink::set_link(handle, link.index, PAIR_MTU_BYTES, arp).await?;
-        }
-        found.push(link);
-    }
+    let host = set_up(handle, HOST_DEVICE, false).await?;
     ensure_forwarding(handle, has_pods).await?;
     if !has_pods {
         end_reduced_mode(handle).await?;
     }
-    match found.as_slice() {
-        [net, host] => Ok(HostPair {
-            host_ifindex: host.index,
-            host_mac: host.mac,
-            net_ifindex: net.index,
-        }),
-        _ => bail!("interfaces {HOST_DEVICE} and {NET_DEVICE} vanished"),
+    Ok(HostPair {
+        host_ifindex: host.index,
+        host_mac: host.mac,
+        net_ifindex: net.index,
+    })
+}
+
+/// Sets one end of the pair up, with or without ARP.
+pub(super) async fn set_up(handle: &Handle, name: &str, arp: bool) -> anyhow::Result<Link> {
+    let link = netlink::link_by_name(handle, name).await?;
+    let link = link.with_context(|| format!("interface {name} vanished"))?;
+    if !link.up || link.noarp == arp || link.mtu != PAIR_MTU_BYTES {
+        netlink::set_link(handle, link.index, PAIR_MTU_BYTES, arp).await?;
     }
+    Ok(link)
 }
 
 /// Removes the rules by which a machine worked before its kernel took programs. They may drop everything that now comes
@@ -123,15 +122,15 @@ pub async fn keep_receive_offload(
     handle: &Handle,
     port: Option<u16>,
 ) -> anyhow::Result<Option<String>> {
-    let devices = netlink::vxlan_devices(handle).await?;
-    let is_ours =
-        |device: &VxlanDevice| OFFLOAD_DEVICES.iter().any(|(name, _)| device.name == *name);
+    let mut devices = netlink::links(handle).await?;
+    devices.retain(|device| device.vxlan_port.is_some());
+    let is_ours = |device: &Link| OFFLOAD_DEVICES.iter().any(|(name, _)| device.name == *name);
     let (ours, others): (Vec<_>, Vec<_>) = devices.into_iter().partition(is_ours);
     let mut missing = Vec::new();
     for (name, v6) in OFFLOAD_DEVICES {
         let held = ours.iter().find(|device| device.name == name);
         // An earlier release made a device that kept flannel from using the port.
-        if held.is_some_and(|held| Some(held.port) == port && !held.is_external) {
+        if held.is_some_and(|held| held.vxlan_port == port && !held.is_external) {
             continue;
         }
         if held.is_some() {
@@ -148,7 +147,10 @@ pub async fn keep_receive_offload(
         Features::probe().closed_vxlan,
         "receive offload for the tunnel needs Linux 5.18 or newer"
     );
-    if let Some(other) = others.into_iter().find(|device| device.port == port) {
+    if let Some(other) = others
+        .into_iter()
+        .find(|device| device.vxlan_port == Some(port))
+    {
         return Ok(Some(other.name));
     }
     for (name, v6) in missing {
@@ -202,8 +204,10 @@ mod tests {
         in_own_namespace(async {
             let handle = netlink::connect().unwrap();
             let held = async || -> Vec<(String, u16)> {
-                let devices = netlink::vxlan_devices(&handle).await.unwrap();
-                let mut held: Vec<_> = devices.into_iter().map(|d| (d.name, d.port)).collect();
+                let devices = netlink::links(&handle).await.unwrap().into_iter();
+                let mut held: Vec<_> = devices
+                    .filter_map(|d| Some((d.name, d.vxlan_port?)))
+                    .collect();
                 held.sort();
                 held
             };

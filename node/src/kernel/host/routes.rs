@@ -64,25 +64,17 @@ pub async fn ensure_addresses_and_routes(
     }
     let own = [facts.pod_cidr_v4, facts.pod_cidr_v6];
     let pod_mtu = |destination: &IpNetwork, path_bytes: u16| {
-        let of_family = if destination.is_ipv4() {
-            underlay.pod_mtu
-        } else {
-            underlay.pod_mtu_v6
+        let (of_family, least) = match destination.is_ipv4() {
+            true => (underlay.pod_mtu, 0),
+            false => (underlay.pod_mtu_v6, IPV6_LINK_BYTES),
         };
-        match u32::from(path_bytes) {
-            0 => of_family,
-            // The difference between the families' MTUs also applies on a narrow path. IPv6 allows no link below its
-            // smallest MTU.
-            bytes => {
-                let narrower = underlay.pod_mtu.saturating_sub(bytes);
-                let least = if destination.is_ipv4() {
-                    0
-                } else {
-                    IPV6_LINK_BYTES
-                };
-                of_family.saturating_sub(narrower).max(least.min(of_family))
-            }
-        }
+        // The difference between the families' MTUs also applies on a narrow path. IPv6 allows no link below its
+        // smallest MTU.
+        let narrower = match path_bytes {
+            0 => 0,
+            bytes => underlay.pod_mtu.saturating_sub(bytes.into()),
+        };
+        of_family.saturating_sub(narrower).max(least.min(of_family))
     };
     let mut wanted: BTreeMap<(Table, IpNetwork), u32> = BTreeMap::new();
     let ranges = facts.cluster_pod_cidrs.iter().map(|cidr| (*cidr, 0));
@@ -106,13 +98,11 @@ pub async fn ensure_addresses_and_routes(
             continue;
         };
         let route = Route {
-            destination,
-            gateway: None,
             source: Some(*source),
             mtu: *mtu,
-            table,
             // A packet without one is dropped by the device.
             tunnel: tunnels.and_then(|tunnels| tunnels.to(&destination)),
+            ..Route::on_link(table, destination)
         };
         if held.contains(place) && written.get(place) == Some(&route) {
             continue;

@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::warn;
 
-use super::pair::{HOST_DEVICE, HostPair, PAIR_MTU_BYTES, ensure_forwarding};
+use super::pair::{HOST_DEVICE, HostPair, ensure_forwarding, set_up};
 use super::tunnel_guard::TunnelTables;
 use super::underlay::Underlay;
 use crate::netlink::{self, NetlinkError, Route, Table, Tunnel};
@@ -76,11 +76,8 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
     // The device must not take packets from anybody before the records are known.
     let mut tables = TunnelTables::default();
     tables.keep(None, port).await?;
-    let devices = netlink::vxlan_devices(handle).await?;
-    let is_ready = devices
-        .iter()
-        .any(|device| device.name == HOST_DEVICE && device.is_external && device.port == port);
-    if !is_ready {
+    let device = netlink::link_by_name(handle, HOST_DEVICE).await?;
+    if !device.is_some_and(|device| device.is_external && device.vxlan_port == Some(port)) {
         netlink::delete_link(handle, HOST_DEVICE).await?;
         netlink::create_external_vxlan(handle, HOST_DEVICE, port)
             .await
@@ -88,11 +85,7 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
                 format!("UDP port {port} must be free, and the kernel needs its module vxlan")
             })?;
     }
-    let link = netlink::link_by_name(handle, HOST_DEVICE).await?;
-    let link = link.with_context(|| format!("interface {HOST_DEVICE} vanished"))?;
-    if !link.up || !link.noarp || link.mtu != PAIR_MTU_BYTES {
-        netlink::set_link(handle, link.index, PAIR_MTU_BYTES, false).await?;
-    }
+    let link = set_up(handle, HOST_DEVICE, false).await?;
     if let Err(error) = tables.keep_sender().await {
         warn!(
             %error,
@@ -137,15 +130,7 @@ pub async fn seal(
         if held.remove(end) == Some(*device) {
             continue;
         }
-        let route = Route {
-            destination: *end,
-            gateway: None,
-            source: None,
-            mtu: 0,
-            table: Table::Sealed,
-            tunnel: None,
-        };
-        netlink::put_route(handle, *device, &route).await?;
+        netlink::put_route(handle, *device, &Route::on_link(Table::Sealed, *end)).await?;
     }
     // The ways come first. Without one, a packet would leave in clear.
     netlink::set_sealed_table(handle, Some(port)).await?;
@@ -291,11 +276,9 @@ mod tests {
                 clustermesh_ebpf::abi::TUNNEL_MAC_DESTINATION
             );
             ensure_tunnel_device(&handle, 8_473).await.unwrap();
-            let devices = netlink::vxlan_devices(&handle).await.unwrap();
-            assert!(
-                devices.len() == 1 && devices[0].port == 8_473,
-                "{devices:?}"
-            );
+            let devices = netlink::links(&handle).await.unwrap();
+            let ports: Vec<u16> = devices.iter().filter_map(|of| of.vxlan_port).collect();
+            assert_eq!(ports, [8_473]);
         });
     }
 }

@@ -184,7 +184,7 @@ impl Underlay {
         let addressed = netlink::addressed(handle).await?;
         let mut devices = self.devices.clone();
         devices.retain(|device| addressed.contains(device));
-        for device in device_facts(handle).await? {
+        for device in netlink::links(handle).await? {
             let index = device.index;
             if addressed.contains(&index) && !device.is_loopback && !devices.contains(&index) {
                 let addresses = netlink::link_addresses(handle, index).await?;
@@ -227,10 +227,10 @@ impl Underlay {
     /// A device that is down keeps its IPv4 addresses, but carries nothing.
     async fn if_up(self, handle: &Handle) -> anyhow::Result<Self> {
         let paths = [self.path_v4, self.path_v6];
-        for device in device_facts(handle).await? {
+        for device in netlink::links(handle).await? {
             let mut paths = paths.iter().flatten();
             ensure!(
-                device.is_up || !paths.any(|path| path.egress_ifindex == device.index),
+                device.up || !paths.any(|path| path.egress_ifindex == device.index),
                 "the underlay device {} is down",
                 device.name
             );
@@ -246,7 +246,7 @@ impl Underlay {
         held: &[IpAddr],
         default_sources: &[IpAddr],
     ) -> anyhow::Result<Self> {
-        let facts = device_facts(handle).await?;
+        let facts = netlink::links(handle).await?;
         let of = |device: u32| facts.iter().find(|facts| facts.index == device);
         if let Some(bare) = devices
             .iter()
@@ -337,7 +337,7 @@ impl Underlay {
         let mut found = Vec::new();
         // The setting does not exist without the module br_netfilter.
         if netlink::read_sysctl("net/bridge/bridge-nf-call-iptables").is_ok_and(|on| on == "1") {
-            for device in device_facts(handle).await? {
+            for device in netlink::links(handle).await? {
                 if device.is_bridge
                     && self.devices.contains(&device.index)
                     && !netlink::accepts_other_paths(&device.name)?
@@ -366,68 +366,6 @@ impl Underlay {
     pub fn of_family(&self, v4: bool) -> Option<IpAddr> {
         self.addresses.iter().copied().find(|ip| ip.is_ipv4() == v4)
     }
-}
-
-/// Properties of a device.
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct DeviceFacts {
-    /// Interface index.
-    pub index: u32,
-    name: String,
-    /// Largest packet, bytes.
-    mtu: u32,
-    /// True if it is administratively up, with or without a carrier.
-    is_up: bool,
-    is_bridge: bool,
-    /// True if the kernel programs can read its packets.
-    pub has_ethernet_header: bool,
-    /// True for loopback devices.
-    pub is_loopback: bool,
-    /// True for a network card, VLAN, bond or team. Routes may use it even without an address.
-    pub is_card: bool,
-}
-
-pub(super) async fn device_facts(handle: &Handle) -> anyhow::Result<Vec<DeviceFacts>> {
-    use rtnetlink::packet_route::link::{
-        InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
-    };
-
-    let messages = netlink::list("interfaces", || handle.link().get().execute()).await?;
-    Ok(messages
-        .into_iter()
-        .map(|message| {
-            let mut facts = DeviceFacts {
-                index: message.header.index,
-                name: String::new(),
-                mtu: 1500,
-                is_up: message.header.flags.contains(LinkFlags::Up),
-                is_bridge: false,
-                has_ethernet_header: matches!(
-                    message.header.link_layer_type,
-                    LinkLayerType::Ether | LinkLayerType::Loopback
-                ),
-                is_loopback: message.header.link_layer_type == LinkLayerType::Loopback,
-                is_card: true,
-            };
-            for attribute in message.attributes {
-                match attribute {
-                    LinkAttribute::IfName(name) => facts.name = name,
-                    LinkAttribute::Mtu(mtu) => facts.mtu = mtu,
-                    // This is part of a bond or bridge, which is checked instead.
-                    LinkAttribute::Controller(_) => facts.is_card = false,
-                    LinkAttribute::LinkInfo(infos) => {
-                        facts.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
-                        facts.is_card &= !infos.iter().any(|info| {
-                            matches!(info, LinkInfo::Kind(kind)
-                                if !matches!(kind, InfoKind::Vlan | InfoKind::Bond | InfoKind::Team))
-                        });
-                    }
-                    _ => {}
-                }
-            }
-            facts
-        })
-        .collect())
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use rtnetlink::Handle;
 
 use super::pair::HostPair;
-use super::underlay::device_facts;
 use crate::netlink;
 
 /// Returns the network cards, and all other devices with a global address except the host's own link to its pods,
@@ -13,7 +12,7 @@ use crate::netlink;
 /// The kernel refused the question.
 pub async fn ways_out(handle: &Handle, pair: HostPair) -> anyhow::Result<Vec<u32>> {
     let addressed = netlink::addressed(handle).await?;
-    let mut found: Vec<u32> = device_facts(handle)
+    let mut found: Vec<u32> = netlink::links(handle)
         .await?
         .into_iter()
         .filter(|device| device.has_ethernet_header && !device.is_loopback)

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use clustermesh_ebpf::Overtaken;
-use nix::net::if_::if_indextoname;
+
+use crate::netlink::interface_name;
 
 /// Subject of warnings. Each subject has one task, which always sets the complete list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,17 +45,10 @@ impl Warnings {
 pub fn programs_before_ours(overtaken: &[Overtaken]) -> Vec<String> {
     let mut texts = Vec::new();
     for device in overtaken {
-        let interface = if_indextoname(device.ifindex);
-        let interface = interface.map_or_else(
-            |_| format!("interface {}", device.ifindex),
-            |name| name.to_string_lossy().into_owned(),
-        );
-        texts.extend(
-            device
-                .by
-                .iter()
-                .map(|program| before_ours(&interface, program)),
-        );
+        let index = device.ifindex;
+        let interface = interface_name(index).unwrap_or_else(|| format!("interface {index}"));
+        let programs = device.by.iter();
+        texts.extend(programs.map(|program| before_ours(&interface, program)));
     }
     texts.sort_unstable();
     texts.dedup();
@@ -149,6 +143,11 @@ mod tests {
             by,
             is_gone: false,
         };
+        let gone = Overtaken {
+            ifindex: 9_999_999,
+            ..lo.clone()
+        };
+        assert!(programs_before_ours(&[gone])[0].starts_with("interface 9999999: "));
         let texts = programs_before_ours(&[lo.clone(), lo]);
         let [cilium, other] = texts.as_slice() else {
             panic!("{texts:?}");
