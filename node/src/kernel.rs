@@ -1,10 +1,10 @@
 //! The host's network and the datapath's maps, as all features use them.
 
-pub mod counters;
-pub mod echo;
+pub(crate) mod counters;
+pub(crate) mod echo;
 pub mod host;
-pub mod maps;
-pub mod mesh_echo;
+pub(crate) mod maps;
+pub(crate) mod mesh_echo;
 pub mod reduced;
-pub mod settings;
-pub mod sockets;
+pub(crate) mod settings;
+pub(crate) mod sockets;

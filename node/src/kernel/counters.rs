@@ -9,18 +9,18 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use crate::base::metrics::{Counters, label};
 
 /// Returns the numbers of packets and bytes by name.
-fn traffic(
-    key: &'static str,
-    values: impl Iterator<Item = (&'static str, TrafficValue)>,
-) -> (Counters, Counters) {
-    let packets = Counters::default();
-    let bytes = Counters::default();
-    for (name, value) in values {
-        let labels = label(key, name);
+fn traffic<T>(
+    key: &str,
+    name: fn(T) -> &'static str,
+    values: Vec<(T, TrafficValue)>,
+) -> [Counters; 2] {
+    let [packets, bytes] = <[Counters; 2]>::default();
+    for (of, value) in values {
+        let labels = label(key, name(of));
         packets.get_or_create(&labels).inc_by(value.packets);
         bytes.get_or_create(&labels).inc_by(value.bytes);
     }
-    (packets, bytes)
+    [packets, bytes]
 }
 
 /// Reads the kernel's counters when the metrics are requested.
@@ -29,59 +29,28 @@ pub struct DatapathCounters(pub Maps);
 
 impl Collector for DatapathCounters {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let maps = &self.0;
         let drops = Counters::default();
-        for (reason, count) in self.0.drops().unwrap_or_default() {
-            drops
-                .get_or_create(&label("reason", reason.name()))
-                .inc_by(count);
+        for (reason, count) in maps.drops().unwrap_or_default() {
+            let labels = label("reason", reason.name());
+            drops.get_or_create(&labels).inc_by(count);
         }
-        let descriptor = encoder.encode_descriptor(
-            "dropped_packets",
-            "Packets that the eBPF programs dropped, by reason",
-            None,
-            prometheus_client::metrics::MetricType::Counter,
-        )?;
-        drops.encode(descriptor)?;
-        let paths = self.0.traffic().unwrap_or_default();
-        let paths = paths.into_iter().map(|(path, value)| (path.name(), value));
-        let (packets, bytes) = traffic("path", paths);
-        let ways = self.0.wire_traffic().unwrap_or_default();
-        let ways = ways.into_iter().map(|(way, value)| (way.name(), value));
-        let (wire_packets, wire_bytes) = traffic("way", ways);
-        for (name, help, family) in [
-            ("packets", "Packets by path", packets),
-            ("bytes", "Bytes by path", bytes),
-            (
-                "wire_packets",
-                "Packets to and from other nodes, encrypted and in clear",
-                wire_packets,
-            ),
-            (
-                "wire_bytes",
-                "Bytes to and from other nodes, encrypted and in clear",
-                wire_bytes,
-            ),
-        ] {
-            let descriptor = encoder.encode_descriptor(
-                name,
-                help,
-                None,
-                prometheus_client::metrics::MetricType::Counter,
-            )?;
-            family.encode(descriptor)?;
-        }
-        let entries = ConstGauge::new(
-            self.0
-                .ipcache
-                .len()
-                .map_or(0, |n| i64::try_from(n).unwrap_or(i64::MAX)),
-        );
-        let descriptor = encoder.encode_descriptor(
-            "ipcache_entries",
-            "Entries of the ipcache",
-            None,
-            entries.metric_type(),
-        )?;
-        entries.encode(descriptor)
+        let paths = maps.traffic().unwrap_or_default();
+        let [packets, bytes] = traffic("path", |path| path.name(), paths);
+        let wire = maps.wire_traffic().unwrap_or_default();
+        let [wire_packets, wire_bytes] = traffic("way", |way| way.name(), wire);
+        let entries = maps.ipcache.len().unwrap_or(0);
+        let entries = ConstGauge::new(i64::try_from(entries).unwrap_or(i64::MAX));
+        let mut encode = |name: &str, help: &str, metric: &dyn EncodeMetric| {
+            metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
+        };
+        let help = "Packets that the eBPF programs dropped, by reason";
+        encode("dropped_packets", help, &drops)?;
+        encode("packets", "Packets by path", &packets)?;
+        encode("bytes", "Bytes by path", &bytes)?;
+        let help = "to and from other nodes, encrypted and in clear";
+        encode("wire_packets", &format!("Packets {help}"), &wire_packets)?;
+        encode("wire_bytes", &format!("Bytes {help}"), &wire_bytes)?;
+        encode("ipcache_entries", "Entries of the ipcache", &entries)
     }
 }

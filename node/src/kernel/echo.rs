@@ -5,14 +5,11 @@ pub mod ask;
 mod hear;
 
 use std::io;
-use std::net::{IpAddr, SocketAddrV4, SocketAddrV6};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
 
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, SockaddrIn6, recv,
-    sendto, setsockopt, socket, sockopt,
-};
-use tokio::io::unix::AsyncFd;
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tokio::net::UdpSocket;
 
 pub use hear::Heard;
 
@@ -24,8 +21,6 @@ const IPV4_BYTES: usize = 20;
 const IPV6_BYTES: usize = 40;
 /// Type, code, checksum, identifier and sequence number, followed by the token.
 const HEADER_BYTES: usize = 16;
-/// Buffer for the beginning of an answer.
-const ROOM_BYTES: usize = 128;
 // linux/icmp.h and linux/icmpv6.h
 const ICMP_FILTER: libc::c_int = 1;
 const ICMPV6_FILTER: libc::c_int = 1;
@@ -54,43 +49,28 @@ impl Asker {
 /// A raw socket for echo requests of one family.
 #[derive(Debug)]
 pub struct EchoSocket {
-    fd: AsyncFd<OwnedFd>,
+    /// A raw one. Its datagrams are sent and received like those of UDP.
+    socket: UdpSocket,
     v6: bool,
 }
 
-fn set_option<T>(fd: &OwnedFd, level: libc::c_int, name: libc::c_int, value: &T) -> io::Result<()> {
+fn set_option<T>(fd: &impl AsRawFd, level: i32, name: i32, value: &T) -> io::Result<()> {
     let length = libc::socklen_t::try_from(size_of::<T>()).map_err(io::Error::other)?;
+    let value = std::ptr::from_ref(value).cast();
     // SAFETY: the descriptor is open, and the length is that of the value.
-    let status = unsafe {
-        libc::setsockopt(
-            fd.as_raw_fd(),
-            level,
-            name,
-            std::ptr::from_ref(value).cast(),
-            length,
-        )
-    };
-    if status == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    let status = unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, value, length) };
+    nix::errno::Errno::result(status)?;
+    Ok(())
 }
 
 impl EchoSocket {
     /// Opens the socket. Its packets carry `mark`, are never fragmented, and ignore the MTUs of routes.
-    ///
-    /// # Errors
-    /// The kernel refused it.
     pub fn open(v6: bool, mark: u32) -> io::Result<Self> {
         let answer = if v6 { ECHO_REPLY_V6 } else { ECHO_REPLY };
         Self::open_for(v6, mark, &[answer])
     }
 
     /// Opens a socket like [`Self::open`] that also hears refusals.
-    ///
-    /// # Errors
-    /// The kernel refused it.
     pub fn open_for_pods(v6: bool, mark: u32) -> io::Result<Self> {
         let kinds = if v6 {
             [ECHO_REPLY_V6, hear::UNREACHABLE_V6]
@@ -102,14 +82,12 @@ impl EchoSocket {
 
     /// Opens a socket that receives only messages of the types `kinds`.
     fn open_for(v6: bool, mark: u32, kinds: &[u8]) -> io::Result<Self> {
-        let (family, protocol) = if v6 {
-            (AddressFamily::Inet6, SockProtocol::IcmpV6)
-        } else {
-            (AddressFamily::Inet, SockProtocol::Icmp)
+        let fd = match v6 {
+            true => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?,
+            false => Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?,
         };
-        let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
-        let fd = socket(family, SockType::Raw, flags, protocol)?;
-        setsockopt(&fd, sockopt::Mark, &mark)?;
+        fd.set_nonblocking(true)?;
+        fd.set_mark(mark)?;
         // Each bit that is set blocks a message type.
         if v6 {
             let probe = libc::IPV6_PMTUDISC_PROBE;
@@ -127,65 +105,29 @@ impl EchoSocket {
             let wanted = kinds.iter().fold(0, |bits, kind| bits | (1_u32 << kind));
             set_option(&fd, SOL_RAW, ICMP_FILTER, &!wanted)?;
         }
-        // SAFETY: the `AsyncFd` owns the socket, and neither closes nor replaces it while it is registered.
-        let fd = unsafe { AsyncFd::register(fd) }?;
-        Ok(Self { fd, v6 })
+        let socket = UdpSocket::from_std(fd.into())?;
+        Ok(Self { socket, v6 })
     }
 
     /// Makes all further requests leave by one device, whatever the routes say. Answers may come by any.
-    ///
-    /// # Errors
-    /// There is no such device.
     pub fn leave_by(&self, device: u32) -> io::Result<()> {
         let (level, name) = match self.v6 {
             true => (libc::IPPROTO_IPV6, libc::IPV6_UNICAST_IF),
             false => (libc::IPPROTO_IP, libc::IP_UNICAST_IF),
         };
-        set_option(self.fd.get_ref(), level, name, &device.to_be())
+        set_option(&self.socket, level, name, &device.to_be())
     }
 
     /// Sends a request of `size_bytes`, IP header included.
-    ///
-    /// # Errors
-    /// The kernel refused it.
     pub fn send(&self, to: IpAddr, size_bytes: u16, asker: Asker, sequence: u16) -> io::Result<()> {
         let message = request(self.v6, size_bytes, asker, sequence);
-        let fd = self.fd.get_ref().as_raw_fd();
-        match to {
-            IpAddr::V4(ip) => {
-                let to = SockaddrIn::from(SocketAddrV4::new(ip, 0));
-                sendto(fd, &message, &to, MsgFlags::empty())?;
-            }
-            IpAddr::V6(ip) => {
-                let to = SockaddrIn6::from(SocketAddrV6::new(ip, 0, 0, 0));
-                sendto(fd, &message, &to, MsgFlags::empty())?;
-            }
-        }
+        SockRef::from(&self.socket).send_to(&message, &SocketAddr::new(to, 0).into())?;
         Ok(())
     }
 
     /// Waits for an answer to one of our requests. Returns its sequence number.
-    ///
-    /// # Errors
-    /// The socket is unusable.
     pub async fn answer(&self, asker: Asker) -> io::Result<u16> {
-        let mut room = [0; ROOM_BYTES];
-        loop {
-            let mut ready = self.fd.readable().await?;
-            let read = ready.try_io(|fd| {
-                recv(fd.get_ref().as_raw_fd(), &mut room, MsgFlags::empty()).map_err(Into::into)
-            });
-            match read {
-                Ok(Ok(length)) => {
-                    let packet = room.get(..length.min(ROOM_BYTES)).unwrap_or_default();
-                    if let Some(sequence) = answered(self.v6, packet, asker) {
-                        return Ok(sequence);
-                    }
-                }
-                Ok(Err(error)) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-                Ok(Err(_)) | Err(_) => {}
-            }
-        }
+        Ok(self.hear(asker).await?.sequence)
     }
 }
 
@@ -223,14 +165,15 @@ fn checksum(bytes: &[u8]) -> u16 {
     !u16::try_from(sum).unwrap_or_default()
 }
 
-/// Returns the sequence number if the packet answers `asker`. IPv4 packets include their header, IPv6 packets do not.
+/// IPv4 packets include their header, IPv6 packets do not.
+fn icmp_message(v6: bool, packet: &[u8]) -> Option<&[u8]> {
+    let header_words = if v6 { 0 } else { packet.first()? & 0xf };
+    packet.get(usize::from(header_words) * 4..)
+}
+
+/// Returns the sequence number if the packet answers `asker`.
 fn answered(v6: bool, packet: &[u8], asker: Asker) -> Option<u16> {
-    let message = if v6 {
-        packet
-    } else {
-        let header_bytes = usize::from(packet.first()? & 0xf) * 4;
-        packet.get(header_bytes..)?
-    };
+    let message = icmp_message(v6, packet)?;
     let wanted = if v6 { ECHO_REPLY_V6 } else { ECHO_REPLY };
     let head: &[u8; HEADER_BYTES] = message.first_chunk()?;
     let [kind, code, _, _, id0, id1, s0, s1, token @ ..] = *head;

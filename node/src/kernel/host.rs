@@ -14,16 +14,18 @@ mod warnings;
 
 pub use last_session::{last_session, remember_session};
 pub use own_addresses::{device_with, is_behind_nat, own_addresses};
-pub use pair::{
-    HOST_DEVICE, HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, keep_receive_offload, remove,
+pub use pair::HOST_DEVICE;
+pub(crate) use pair::{
+    HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, keep_receive_offload, remove,
 };
-pub use routes::{RemoteCidrs, ensure_addresses_and_routes, ipam_of, put_back};
-pub use tunnel_address::{ensure_tunnel_address, remove_tunnel_address};
-pub use tunnel_guard::{TunnelGuard, TunnelTables, remove_tunnel_guard};
-pub use tunnels::{Tunnels, ensure_tunnel_device, seal};
+pub(crate) use routes::{RemoteCidrs, ensure_addresses_and_routes, ipam_of, put_back};
+pub(crate) use tunnel_address::ensure_tunnel_address;
+pub use tunnel_address::remove_tunnel_address;
+pub(crate) use tunnel_guard::{TunnelGuard, TunnelTables, remove_tunnel_guard};
+pub(crate) use tunnels::{Tunnels, ensure_tunnel_device, seal};
 pub use underlay::Underlay;
-pub use uplinks::ways_out;
-pub use warnings::{
+pub(crate) use uplinks::ways_out;
+pub(crate) use warnings::{
     Topic, Warnings, nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes,
     tunnel_port,
 };

@@ -7,9 +7,6 @@ use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::lb::external::{is_of_pod, is_pod_behind};
 
 /// Reads the present entries, without those of `hostPort` mappings, which do not come from records.
-///
-/// # Errors
-/// A map cannot be read.
 pub fn read_tables(maps: &Maps) -> Result<Tables, Error> {
     let nodes = maps.nodes.entries()?.into_iter();
     let frontends = maps.frontends.entries()?.into_iter();
@@ -38,9 +35,6 @@ pub fn write<K: Plain, V: Plain>(map: &Table<K, V>, entries: &Entries<K, V>) -> 
 }
 
 /// Carries out one step.
-///
-/// # Errors
-/// As [`write()`].
 pub fn take(maps: &Maps, step: &Step) -> Result<(), Error> {
     match step {
         Step::Nodes(Entries::Upsert(entries)) => maps.nodes.upsert(entries),

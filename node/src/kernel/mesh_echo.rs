@@ -47,8 +47,7 @@ impl MeshEcho {
         Self {
             v4: open(false),
             v6: open(true),
-            asker: Asker::random(),
-            routed: Mutex::default(),
+            ..Self::closed()
         }
     }
 
@@ -64,11 +63,7 @@ impl MeshEcho {
     }
 
     fn socket(&self, to: IpAddr) -> Option<&EchoSocket> {
-        if to.is_ipv4() {
-            self.v4.as_ref()
-        } else {
-            self.v6.as_ref()
-        }
+        if to.is_ipv4() { &self.v4 } else { &self.v6 }.as_ref()
     }
 
     /// Waits for an answer. Returns the sequence number of its request, or `None` if neither socket works now.

@@ -31,9 +31,6 @@ impl SettingsMap {
     }
 
     /// Replaces the node's properties. The flags of features stay.
-    ///
-    /// # Errors
-    /// The map cannot be written.
     pub fn set_node(&self, node: NodeConfig) -> Result<(), Error> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.node = Some(node);

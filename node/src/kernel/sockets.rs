@@ -97,9 +97,6 @@ fn enter(path: &Path) -> io::Result<()> {
 
 /// Opens a connection and resets it before the last packet of the handshake, so that the program never sees it. Some
 /// servers count connections without a login and block the machine that they come from.
-///
-/// # Errors
-/// The kernel's error, for example `ConnectionRefused`.
 pub async fn half_open(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?

@@ -4,6 +4,8 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
+
 use super::{Asker, EchoSocket};
 
 /// Limit of addresses that are asked at once.
@@ -20,9 +22,6 @@ const NO_MARK: u32 = 0;
 
 /// Asks each address up to [`REQUESTS_MAX`] times. Returns the time to each answer, or `None` without one. Only the
 /// first [`AT_ONCE_MAX`] addresses are asked.
-///
-/// # Errors
-/// The machine does not allow raw sockets.
 pub async fn ask_all(addresses: &[IpAddr]) -> io::Result<Vec<Option<Duration>>> {
     let addresses = addresses.get(..AT_ONCE_MAX).unwrap_or(addresses);
     let asker = Asker::random();
@@ -35,11 +34,7 @@ pub async fn ask_all(addresses: &[IpAddr]) -> io::Result<Vec<Option<Duration>>> 
         for (sequence, ((address, asked), answer)) in
             (0..).zip(addresses.iter().zip(&mut asked).zip(&answers))
         {
-            let socket = if address.is_ipv4() {
-                Some(&v4)
-            } else {
-                v6.as_ref()
-            };
+            let socket = address.is_ipv4().then_some(&v4).or(v6.as_ref());
             if let (Some(socket), None) = (socket, answer) {
                 *asked = Instant::now();
                 // A failed send counts as a missing answer.
@@ -50,7 +45,7 @@ pub async fn ask_all(addresses: &[IpAddr]) -> io::Result<Vec<Option<Duration>>> 
         while answers.iter().any(Option::is_none) {
             let sequence = tokio::select! {
                 sequence = v4.answer(asker) => sequence?,
-                sequence = answer(v6.as_ref(), asker) => sequence?,
+                Some(sequence) = OptionFuture::from(v6.as_ref().map(|v6| v6.answer(asker))) => sequence?,
                 () = tokio::time::sleep_until(deadline) => break,
             };
             let place = usize::from(sequence);
@@ -60,13 +55,6 @@ pub async fn ask_all(addresses: &[IpAddr]) -> io::Result<Vec<Option<Duration>>> 
         }
     }
     Ok(answers)
-}
-
-async fn answer(socket: Option<&EchoSocket>, asker: Asker) -> io::Result<u16> {
-    match socket {
-        Some(socket) => socket.answer(asker).await,
-        None => std::future::pending().await,
-    }
 }
 
 #[cfg(test)]

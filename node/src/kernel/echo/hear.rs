@@ -2,12 +2,10 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsRawFd as _;
-
-use nix::sys::socket::{SockaddrIn, SockaddrIn6, recvfrom};
 
 use super::{
-    Asker, ECHO_REQUEST, ECHO_REQUEST_V6, EchoSocket, IPV4_BYTES, IPV6_BYTES, ROOM_BYTES, answered,
+    Asker, ECHO_REQUEST, ECHO_REQUEST_V6, EchoSocket, IPV4_BYTES, IPV6_BYTES, answered,
+    icmp_message,
 };
 
 /// Type "destination unreachable", and its codes for a missing host (RFC 792, RFC 4443).
@@ -17,6 +15,8 @@ pub(super) const UNREACHABLE_V6: u8 = 1;
 const ADDRESS_UNREACHABLE: u8 = 3;
 /// Type, code, checksum and four unused bytes. The quoted packet follows.
 const ERROR_BYTES: usize = 8;
+/// The beginning of a reply is enough.
+const BUFFER_BYTES: usize = 128;
 
 /// A reply to an echo request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,42 +30,21 @@ pub struct Heard {
 }
 
 impl EchoSocket {
-    /// Waits for an answer to one of our requests, or for a refusal. The socket must [hear
-    /// refusals](EchoSocket::open_for_pods).
-    ///
-    /// # Errors
-    /// The socket is unusable.
+    /// Waits for an answer to one of our requests, or for a refusal if the socket
+    /// [hears those](EchoSocket::open_for_pods).
     pub async fn hear(&self, asker: Asker) -> io::Result<Heard> {
-        let mut room = [0; ROOM_BYTES];
+        let mut buffer = [0; BUFFER_BYTES];
         loop {
-            let mut ready = self.fd.readable().await?;
-            let read = ready.try_io(|fd| {
-                let fd = fd.get_ref().as_raw_fd();
-                Ok(if self.v6 {
-                    let (length, from) = recvfrom::<SockaddrIn6>(fd, &mut room)?;
-                    (length, from.map(|from| IpAddr::from(from.ip())))
-                } else {
-                    let (length, from) = recvfrom::<SockaddrIn>(fd, &mut room)?;
-                    (length, from.map(|from| IpAddr::from(from.ip())))
-                })
-            });
-            match read {
-                Ok(Ok((length, Some(from)))) => {
-                    let packet = room.get(..length.min(ROOM_BYTES)).unwrap_or_default();
-                    let answer = answered(self.v6, packet, asker).map(|sequence| (sequence, false));
-                    let heard = answer.or_else(|| {
-                        refused(self.v6, packet, from, asker).map(|sequence| (sequence, true))
-                    });
-                    if let Some((sequence, is_refusal)) = heard {
-                        return Ok(Heard {
-                            sequence,
-                            from,
-                            is_refusal,
-                        });
-                    }
-                }
-                Ok(Err(error)) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-                _ => {}
+            let (length, from) = self.socket.recv_from(&mut buffer).await?;
+            let (packet, from) = (buffer.get(..length).unwrap_or_default(), from.ip());
+            let answer = answered(self.v6, packet, asker);
+            if let Some(sequence) = answer.or_else(|| refused(self.v6, packet, from, asker)) {
+                let is_refusal = answer.is_none();
+                return Ok(Heard {
+                    sequence,
+                    from,
+                    is_refusal,
+                });
             }
         }
     }
@@ -74,15 +53,15 @@ impl EchoSocket {
 /// Returns the sequence number of our request if the packet is a refusal with the destination as its sender. The quoted
 /// part is too short to contain the token.
 fn refused(v6: bool, packet: &[u8], from: IpAddr, asker: Asker) -> Option<u16> {
-    let (message, wanted, ip_bytes, request) = if v6 {
-        let wanted = [UNREACHABLE_V6, ADDRESS_UNREACHABLE];
-        (packet, wanted, IPV6_BYTES, ECHO_REQUEST_V6)
-    } else {
-        let header_bytes = usize::from(packet.first()? & 0xf) * 4;
-        let message = packet.get(header_bytes..)?;
-        let wanted = [UNREACHABLE, HOST_UNREACHABLE];
-        (message, wanted, IPV4_BYTES, ECHO_REQUEST)
+    let (wanted, ip_bytes, request) = match v6 {
+        true => (
+            [UNREACHABLE_V6, ADDRESS_UNREACHABLE],
+            IPV6_BYTES,
+            ECHO_REQUEST_V6,
+        ),
+        false => ([UNREACHABLE, HOST_UNREACHABLE], IPV4_BYTES, ECHO_REQUEST),
     };
+    let message = icmp_message(v6, packet)?;
     let quoted = message.get(ERROR_BYTES..)?;
     let destination: IpAddr = if v6 {
         <[u8; 16]>::try_from(quoted.get(24..40)?).ok()?.into()

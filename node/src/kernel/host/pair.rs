@@ -35,9 +35,6 @@ pub struct HostPair {
 
 /// Lets the host communicate with pods. If it `has_pods`, the host also forwards packets between them and outside
 /// networks. A program that applies the machine's settings again may turn that off.
-///
-/// # Errors
-/// A setting cannot be written.
 pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), NetlinkError> {
     if has_pods {
         netlink::write_sysctl("net/ipv4/ip_forward", "1")?;
@@ -55,9 +52,6 @@ pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), Ne
 }
 
 /// Makes the pair if it is missing, and leaves an existing one as it is. `has_pods`: see [`ensure_forwarding`].
-///
-/// # Errors
-/// The kernel refused something.
 pub async fn ensure_pair(handle: &Handle, has_pods: bool) -> anyhow::Result<HostPair> {
     let ends = (
         netlink::link_by_name(handle, HOST_DEVICE).await?,
@@ -160,9 +154,6 @@ pub async fn keep_receive_offload(
 }
 
 /// Removes the pair, and with it its addresses, routes and rules.
-///
-/// # Errors
-/// The kernel refused it.
 pub async fn remove(handle: &Handle) -> anyhow::Result<()> {
     for (name, _) in OFFLOAD_DEVICES {
         netlink::delete_link(handle, name).await?;

@@ -36,9 +36,6 @@ pub fn ipam_of(facts: &NodeFacts) -> Ipam {
 /// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds routes
 /// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the ways to other
 /// nodes where routes carry the packets; `None` = kernel programs do.
-///
-/// # Errors
-/// The kernel refused something.
 pub async fn ensure_addresses_and_routes(
     handle: &Handle,
     pair: HostPair,

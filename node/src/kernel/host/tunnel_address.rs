@@ -12,9 +12,6 @@ use crate::netlink;
 const DEVICE: &str = "lo";
 
 /// Gives the machine its `machine.tunnel_address`, if it has one.
-///
-/// # Errors
-/// The kernel refused it.
 pub async fn ensure_tunnel_address(handle: &Handle, config: &Config) -> anyhow::Result<()> {
     if let Some(ip) = wanted(config) {
         let device = netlink::link_by_name(handle, DEVICE).await?;

@@ -69,9 +69,6 @@ impl Tunnels {
 }
 
 /// Makes `cm_host` a VXLAN device that takes tunnel packets of all nodes. It stands for both ends of the pair.
-///
-/// # Errors
-/// Another program's VXLAN device has the port, or the kernel refused something.
 pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<HostPair> {
     // The device must not take packets from anybody before the records are known.
     let mut tables = TunnelTables::default();
@@ -105,9 +102,6 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
 
 /// Leads tunnel packets for encrypted nodes into these WireGuard devices; `None` = nothing is encrypted. While a device is
 /// away, its nodes are sent nothing. Until the records are `complete`, earlier ways stay.
-///
-/// # Errors
-/// The kernel refused something.
 pub async fn seal(
     handle: &Handle,
     port: u16,
@@ -141,9 +135,6 @@ pub async fn seal(
 }
 
 /// Undoes [`seal`]. Routes into devices go with these.
-///
-/// # Errors
-/// The kernel refused something.
 pub async fn unseal(handle: &Handle) -> Result<(), NetlinkError> {
     netlink::set_sealed_table(handle, None).await?;
     netlink::refuse_without_route(handle, Table::Sealed, &BTreeSet::new(), true).await

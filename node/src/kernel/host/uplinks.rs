@@ -7,9 +7,6 @@ use crate::netlink;
 
 /// Returns the network cards, and all other devices with a global address except the host's own link to its pods,
 /// sorted. The kernel programs cannot check packets without an Ethernet header, such as those of VPN tunnels.
-///
-/// # Errors
-/// The kernel refused the question.
 pub async fn ways_out(handle: &Handle, pair: HostPair) -> anyhow::Result<Vec<u32>> {
     let addressed = netlink::addressed(handle).await?;
     let mut found: Vec<u32> = netlink::links(handle)
