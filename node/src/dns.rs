@@ -1,8 +1,8 @@
 //! Answers DNS queries of pods and of this machine. Names of the mesh are answered from memory, all others by upstream
 //! resolvers.
 //!
-//! The names come from the records. A copy in the state folder keeps them known on a node that starts while its server
-//! is away.
+//! The names come from the records. A copy in the state directory keeps them known on a node that starts while its server
+//! is down.
 
 pub mod config;
 mod fallback;
@@ -28,7 +28,7 @@ const PENDING_MAX: usize = 1_024;
 /// The same limit for one client.
 const PENDING_OF_ONE_MAX: usize = 128;
 /// Interval at which a taken port is tried again. New names are stored at most this often.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The resolvers that `systemd-resolved` asks.
 const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";

@@ -1,4 +1,4 @@
-//! Brings network policies into the kernel. They are compiled for the identities of this node's pods, and apply before
+//! Enforces network policies in the datapath. They are compiled for the identities of this node's pods, and apply before
 //! a pod's first packet.
 
 mod conntrack;
@@ -42,7 +42,7 @@ pub struct PolicyFeature {
     metrics: PolicyMetrics,
     inner: Mutex<Inner>,
     names: Names,
-    /// Rules that would apply if the policies on trial were in force, too. Empty if there are none.
+    /// Rules that would apply if the policies in audit mode were in force, too. Empty if there are none.
     audited: RwLock<PolicyTables>,
 }
 
@@ -63,7 +63,7 @@ struct Inner {
     /// True if the last compilation removed no entries.
     keeps_all: bool,
     too_large: Vec<TooLarge>,
-    /// Policies from the state folder, until the records have been read.
+    /// Policies from the state directory, until the records have been read.
     stored: PolicyRecords,
 }
 
@@ -130,7 +130,7 @@ impl PolicyFeature {
         self.audited.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks the record of a packet that policies on trial would have dropped. `is_reply` tells whether the packet goes
+    /// Marks the record of a packet that policies in audit mode would have dropped. `is_reply` tells whether the packet goes
     /// to the side that opened the connection.
     pub fn audit(&self, record: &mut FlowRecord, is_reply: Option<bool>) {
         self.audited().audit(record, is_reply);
@@ -151,7 +151,7 @@ impl PolicyFeature {
 }
 
 /// Returns whether policies decide about what any pod sends.
-fn judge_outgoing(tables: &PolicyTables) -> bool {
+fn enforce_egress(tables: &PolicyTables) -> bool {
     let mut policed = tables.policed.values();
     policed.any(|value| value.flags & POLICED_EGRESS != 0)
 }

@@ -12,8 +12,8 @@ use super::Link;
 
 /// Number of questions for the holder of an address, and how long to wait for answers.
 const QUESTIONS: u32 = 2;
-const LOOKS_PER_QUESTION: u32 = 3;
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLLS_PER_QUESTION: u32 = 3;
+const POLL_EVERY: Duration = Duration::from_millis(50);
 const BROADCAST: [u8; 8] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0];
 const ARP_BYTES: usize = 28;
 const ARP_REQUEST: u8 = 1;
@@ -63,11 +63,11 @@ pub async fn holder(link: &Link, ip: Ipv4Addr) -> io::Result<Option<[u8; 6]>> {
     let question = arp_request(link.mac, Ipv4Addr::UNSPECIFIED, ip);
     for _ in 0..QUESTIONS {
         socket.send_to(&question, &everybody(link.index))?;
-        for _ in 0..LOOKS_PER_QUESTION {
-            tokio::time::sleep(LOOK_EVERY).await;
-            let mut room = [0; ARP_BYTES];
-            while socket.read(&mut room).is_ok() {
-                let found = sender(&room).filter(|(mac, from)| *from == ip && *mac != link.mac);
+        for _ in 0..POLLS_PER_QUESTION {
+            tokio::time::sleep(POLL_EVERY).await;
+            let mut buffer = [0; ARP_BYTES];
+            while socket.read(&mut buffer).is_ok() {
+                let found = sender(&buffer).filter(|(mac, from)| *from == ip && *mac != link.mac);
                 if let Some((mac, _)) = found {
                     return Ok(Some(mac));
                 }
@@ -145,7 +145,7 @@ mod tests {
                 if neighbour.read(&mut heard).is_ok() {
                     break;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_EVERY).await;
             }
             assert_eq!(sender(&heard), Some((near.mac, free)));
             // They hear of one that is taken more than once.
@@ -163,7 +163,7 @@ mod tests {
                 if count > 1 {
                     break;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_EVERY).await;
             }
             assert!(count > 1);
             drop_floating(&handle, moved.into()).await.unwrap();
@@ -173,7 +173,7 @@ mod tests {
                     Ok(()) => break,
                     Err(error) => assert!(attempt < 100, "{error}"),
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_EVERY).await;
             }
         });
     }

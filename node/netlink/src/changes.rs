@@ -1,4 +1,4 @@
-//! Notices of changes of the machine's network.
+//! Events of changes of the machine's network.
 
 use futures_util::StreamExt as _;
 use rtnetlink::MulticastGroup;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::NetlinkError;
 
-/// Subjects of the notices: links, addresses, routes and routing rules.
+/// Subjects of the events: links, addresses, routes and routing rules.
 const GROUPS: [MulticastGroup; 7] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
@@ -20,7 +20,7 @@ const GROUPS: [MulticastGroup; 7] = [
 ];
 
 /// Returns a receiver that is notified when the calling thread's network namespace has changed. Of routes, only default
-/// ones count. The kernel may drop notices when many changes happen at once, so callers must also check periodically.
+/// ones count. The kernel may drop events when many changes happen at once, so callers must also check periodically.
 ///
 /// # Errors
 /// No netlink socket.

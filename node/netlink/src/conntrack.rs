@@ -1,4 +1,4 @@
-//! Connections whose source the kernel has translated: notices of their beginning and end, and a list of all
+//! Conntrack entries with SNAT: events of their beginning and end, and a list of all
 //! (`linux/netfilter/nfnetlink_conntrack.h`).
 
 mod put;
@@ -40,8 +40,8 @@ const EVENTS_SETTING: &str = "/proc/sys/net/netfilter/nf_conntrack_events";
 const QUEUE_BYTES: usize = 4 << 20;
 /// Limit of messages that one call reads.
 const READS_MAX: usize = 10_000;
-/// Room for a notice. The kernel's have a few hundred bytes.
-const NOTICE_BYTES_MAX: usize = 1 << 14;
+/// Buffer for an event. The kernel's have a few hundred bytes.
+const EVENT_BYTES_MAX: usize = 1 << 14;
 
 /// A connection that leaves this machine with another source address than its sender's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Translation {
     pub bytes: u64,
 }
 
-/// A connection that the kernel tracks, translated or not.
+/// A connection that the kernel tracks, with or without NAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tracked {
     /// IP protocol number.
@@ -77,7 +77,7 @@ pub struct Tracked {
     pub is_answered: bool,
 }
 
-/// The kernel's notices of connections that begin and end from now on.
+/// The kernel's events of connections that begin and end from now on.
 pub struct Translations(Socket);
 
 impl Translations {
@@ -100,19 +100,19 @@ impl Translations {
         open().map_err(|error| NetlinkError::other("follow tracked connections", error))
     }
 
-    /// Returns the notices since the last call, and whether the kernel has dropped some.
+    /// Returns the events since the last call, and whether the kernel has dropped some.
     ///
     /// # Errors
     /// The socket is unusable.
     pub fn read(&self) -> io::Result<(Vec<Translation>, bool)> {
         let (mut found, mut is_incomplete) = (Vec::new(), false);
         // A busy gateway gets thousands a second. To ask for the length of each first would take a second call.
-        let mut notice = Vec::with_capacity(NOTICE_BYTES_MAX);
+        let mut event = Vec::with_capacity(EVENT_BYTES_MAX);
         for _ in 0..READS_MAX {
-            notice.clear();
-            match self.0.recv(&mut notice, 0) {
+            event.clear();
+            match self.0.recv(&mut event, 0) {
                 Ok(_) => {
-                    raw::read(&notice, |kind, message| {
+                    raw::read(&event, |kind, message| {
                         found.extend(translation(message, kind == MESSAGE_DELETE));
                     })?;
                 }
@@ -136,7 +136,7 @@ pub fn translations() -> Result<Vec<Translation>, NetlinkError> {
     Ok(found)
 }
 
-/// Makes the kernel forget the connections that `is_over` chooses. It translates their next packets anew.
+/// Makes the kernel forget the connections that `is_over` chooses. Their next packets pass the NAT rules again.
 ///
 /// # Errors
 /// The kernel refused it.
@@ -190,7 +190,7 @@ fn tracked(message: &[u8]) -> Option<Tracked> {
     })
 }
 
-/// Returns `None` for a connection that leaves without translation.
+/// Returns `None` for a connection that leaves without SNAT.
 fn translation(message: &[u8], is_over: bool) -> Option<Translation> {
     let all = message.get(NETFILTER_BYTES..)?;
     let (from, to, protocol) = tuple(find(all, TUPLE)?)?;
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn translated_connections_are_told_when_they_begin_listed_and_forgotten() {
+    fn snat_connections_are_reported_listed_and_deleted() {
         in_own_namespace(async {
             let run = |program: &str, line: &str| {
                 let mut command = std::process::Command::new(program);
@@ -262,15 +262,15 @@ mod tests {
             for to in ["127.0.0.8:53", "127.0.0.9:53"] {
                 socket.send_to(b"hello", to).unwrap();
             }
-            let mut told = Vec::new();
+            let mut events = Vec::new();
             for _ in 0..100 {
-                told.extend(listener.read().unwrap().0);
-                if !told.is_empty() {
+                events.extend(listener.read().unwrap().0);
+                if !events.is_empty() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            for found in [told, translations().unwrap()] {
+            for found in [events, translations().unwrap()] {
                 let [one] = found[..] else {
                     panic!("{found:?}");
                 };

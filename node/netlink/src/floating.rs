@@ -19,7 +19,7 @@ use super::route::default_devices;
 
 /// An unlimited lifetime.
 const FOREVER: u32 = u32::MAX;
-/// Neighbours are told again so often and so far apart: a switch that learns the way loses packets.
+/// Number and interval of repeated announcements: a switch that learns the path loses packets.
 const ANNOUNCED_AGAIN: u32 = 3;
 const ANNOUNCED_EVERY: Duration = Duration::from_secs(1);
 

@@ -75,9 +75,9 @@ pub enum Table {
     First,
     /// Routes of the machine's own packets to some addresses, with a size limit. It directly precedes the main table.
     Sizes,
-    /// Ways into WireGuard for tunnel packets, on machines without kernel programs.
+    /// Routes into WireGuard for tunnel packets, on machines without eBPF programs.
     Sealed,
-    /// The way of a machine's own packets to their egress gateway.
+    /// The route of a machine's own packets to their egress gateway.
     Egress,
     /// Table of a pod's further interface, beside the one with the default route: [`Table::of_interface`].
     Interface(u8),

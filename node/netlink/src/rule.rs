@@ -182,7 +182,7 @@ fn versions() -> impl Iterator<Item = IpVersion> {
 }
 
 /// Makes the host answer "unreachable" to packets that arrive by the interface for these prefixes. All our other such
-/// rules are removed. Programs that translate destinations do so earlier, so only untranslated packets get this answer.
+/// rules are removed. DNAT happens earlier, so only packets without it get this answer.
 ///
 /// # Errors
 /// The kernel refused it, or has no rules (`EOPNOTSUPP`).

@@ -47,7 +47,7 @@ pub async fn limit_sizes(
         let wanted = limited(route, *address, *most_bytes);
         let is_held = held
             .remove(address)
-            .is_some_and(|held| way(&held) == way(&wanted));
+            .is_some_and(|held| path(&held) == path(&wanted));
         if !is_held {
             let added = handle.route().add(wanted).replace().execute().await;
             added.map_err(|error| {
@@ -134,7 +134,7 @@ fn limited(route: &RouteMessage, address: IpAddr, most_bytes: u32) -> RouteMessa
     limited.header.table = Table::Sizes.number();
     limited.header.protocol = PROTOCOL;
     limited.header.flags &= RouteFlags::Onlink;
-    limited.attributes = way(route)
+    limited.attributes = path(route)
         .into_iter()
         .filter(|attribute| !matches!(attribute, RouteAttribute::Metrics(_)))
         .collect();
@@ -146,30 +146,30 @@ fn limited(route: &RouteMessage, address: IpAddr, most_bytes: u32) -> RouteMessa
 }
 
 /// Returns the attributes that define a path: next hops, source address and MTU.
-fn way(route: &RouteMessage) -> Vec<RouteAttribute> {
-    let mut way = Vec::new();
+fn path(route: &RouteMessage) -> Vec<RouteAttribute> {
+    let mut path = Vec::new();
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(_)
             | RouteAttribute::Gateway(_)
             | RouteAttribute::Via(_)
-            | RouteAttribute::PrefSource(_) => way.push(attribute.clone()),
+            | RouteAttribute::PrefSource(_) => path.push(attribute.clone()),
             RouteAttribute::MultiPath(hops) => {
                 let mut hops = hops.clone();
                 for hop in &mut hops {
                     hop.flags &= RouteNextHopFlags::Onlink;
                 }
-                way.push(RouteAttribute::MultiPath(hops));
+                path.push(RouteAttribute::MultiPath(hops));
             }
             RouteAttribute::Metrics(metrics) => {
                 let sizes = metrics.iter().filter(|m| matches!(m, RouteMetric::Mtu(_)));
-                way.push(RouteAttribute::Metrics(sizes.cloned().collect()));
+                path.push(RouteAttribute::Metrics(sizes.cloned().collect()));
             }
             _ => {}
         }
     }
     // The kernel returns the attributes in an order of its own.
-    way.sort_by_key(|attribute| match attribute {
+    path.sort_by_key(|attribute| match attribute {
         RouteAttribute::Oif(_) => 0,
         RouteAttribute::Gateway(_) => 1,
         RouteAttribute::Via(_) => 2,
@@ -177,7 +177,7 @@ fn way(route: &RouteMessage) -> Vec<RouteAttribute> {
         RouteAttribute::MultiPath(_) => 4,
         _ => 5,
     });
-    way
+    path
 }
 
 #[cfg(test)]

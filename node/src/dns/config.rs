@@ -22,7 +22,7 @@ pub struct Dns {
     pub enabled: bool,
     /// UDP and TCP port on the router addresses.
     pub port: u16,
-    /// The same for `clustermesh-node resolver`, which answers while the agent is away.
+    /// The same for `clustermesh-node resolver`, which answers while the agent is down.
     pub standby_port: u16,
     /// Resolvers for names outside the mesh; empty = those of the machine's `resolv.conf`.
     pub upstreams: Vec<Upstream>,

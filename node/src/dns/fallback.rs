@@ -1,7 +1,7 @@
-//! Keeps names working for pods while no agent runs here: a netfilter table sends their queries to another resolver. That is the
+//! Keeps DNS working for pods while no agent runs here: a nftables table sends their queries to another resolver. That is the
 //! [stand-by resolver](super::standby) where one runs, otherwise those of other nodes.
 //!
-//! The kernel looks whether somebody listens here, query by query. So it also helps after the agent was killed. Other nodes get
+//! The kernel checks whether somebody listens here, query by query. So it also helps after the agent was killed. Other nodes get
 //! no queries of pods that may ask for certain names only, because they cannot tell which pod asks.
 
 use std::collections::BTreeSet;
@@ -33,12 +33,12 @@ pub const TABLE: TableId = TableId::inet("clustermesh_names");
 /// Number of other nodes that are asked whether they answer. All that do get a share of the queries.
 const OTHERS_MAX: usize = 4;
 /// Interval at which they are asked.
-const ASK_EVERY: Duration = Duration::from_secs(10);
-/// Zone of connection tracking for queries that nobody here took. Programs repeat a query from the same port. In the usual
+const PROBE_EVERY: Duration = Duration::from_secs(10);
+/// Zone of conntrack for queries that nobody here took. Programs repeat a query from the same port. In the usual
 /// zone, the kernel would remember the first attempt and send the second one the same way.
 const ZONE: u16 = 53;
-/// Before connection tracking (-200).
-const BEFORE_TRACKING: i32 = -310;
+/// Before conntrack (-200).
+const BEFORE_CONNTRACK: i32 = -310;
 /// Before the rules of other programs, such as kube-proxy's (-100).
 const BEFORE_OTHERS: i32 = -110;
 /// Asks for the start of authority of `clusterset.local`, which a resolver of the mesh knows by itself.
@@ -51,8 +51,8 @@ pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
     let mut compiled = node.inputs.subscribe(&[Topic::Policies]);
     let mut keeper = Keeper::new(TABLE);
     let mut checks = ticks::every(keeper.next_check());
-    let mut asking = JoinSet::new();
-    let mut ask_from = Instant::now();
+    let mut probes = JoinSet::new();
+    let mut probe_from = Instant::now();
     // Rules of an earlier run stay until it is known who answers.
     let mut others = None;
     let mut fallback = Fallback::default();
@@ -61,21 +61,21 @@ pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
             () = checks.tick() => {}
             // A pod may have got limits.
             Ok(()) = compiled.changed() => {}
-            Some(Ok(found)) = asking.join_next() => others = Some(found),
+            Some(Ok(found)) = probes.join_next() => others = Some(found),
             () = drain.draining() => return,
         }
         let Some(own) = node.signals.facts.borrow().as_ref().map(router_addresses) else {
             continue;
         };
-        if asking.is_empty()
-            && Instant::now() >= ask_from
+        if probes.is_empty()
+            && Instant::now() >= probe_from
             && let Some(routers) = next_routers(&node)
         {
-            ask_from = Instant::now() + ASK_EVERY;
+            probe_from = Instant::now() + PROBE_EVERY;
             let dns = &node.config.section::<Dns>();
             let standby = own.iter().map(|ip| SocketAddr::new(*ip, dns.standby_port));
             let of_nodes = routers.iter().map(|ip| SocketAddr::new(*ip, dns.port));
-            asking.spawn(answering(standby.chain(of_nodes).collect()));
+            probes.spawn(answering(standby.chain(of_nodes).collect()));
         }
         let Some(others) = &others else { continue };
         let (table, stored) = fallback.plan(&node, policy.askers(), own, others);
@@ -178,7 +178,7 @@ fn rules(
 ) -> Option<Table> {
     let their_port = others.first()?.port();
     let others: Vec<IpAddr> = others.iter().map(SocketAddr::ip).collect();
-    let mut apart = Chain::filter("apart", Hook::Prerouting, BEFORE_TRACKING);
+    let mut apart = Chain::filter("apart", Hook::Prerouting, BEFORE_CONNTRACK);
     let mut elsewhere = Chain::nat("elsewhere", Hook::Prerouting, BEFORE_OTHERS);
     let mut sets = Vec::new();
     for &router in own {

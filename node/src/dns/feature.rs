@@ -12,7 +12,7 @@ use clustermesh_process::Drain;
 use tracing::debug;
 
 use super::config::Dns;
-use super::resolver::{self, DnsMetrics, OfAgent};
+use super::resolver::{self, AgentResolver, DnsMetrics};
 use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
 use super::{NAMES_FILE, fallback};
 use crate::base::config::Config;
@@ -29,7 +29,7 @@ const RESOLVERS_WAIT: Duration = Duration::from_secs(2);
 pub struct DnsFeature {
     port: u16,
     /// `None` while it is off.
-    resolver: Option<Arc<OfAgent>>,
+    resolver: Option<Arc<AgentResolver>>,
 }
 
 #[tonic::async_trait(?Send)]
@@ -41,7 +41,7 @@ impl Lifecycle for DnsFeature {
         let metrics = DnsMetrics::register(setup.registry);
         let resolver = settings
             .enabled
-            .then(|| OfAgent::new(setup.node.clone(), metrics));
+            .then(|| AgentResolver::new(setup.node.clone(), metrics));
         Ok(Self {
             port: settings.port,
             resolver: resolver.transpose()?.map(Arc::new),

@@ -41,7 +41,7 @@ pub(super) trait Resolver: Send + Sync + 'static {
     fn forward(&self, query: &[u8], by_udp: bool) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
     /// Learns of an answer that is on its way to a client.
-    fn told(&self, _client: IpAddr, _answer: &[u8]) {}
+    fn observe(&self, _client: IpAddr, _answer: &[u8]) {}
 }
 
 /// The sockets for each address. Those whose port is taken are missing.
@@ -58,7 +58,7 @@ struct Sockets {
 impl Listeners {
     /// Listens on these addresses and closes the sockets of all others. Tries again where that has failed, and where a socket has
     /// broken. Returns why it does not listen on all.
-    pub fn follow(
+    pub fn reconcile(
         &mut self,
         resolver: &Arc<impl Resolver>,
         addresses: &[IpAddr],
@@ -140,7 +140,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<impl Resolver>) {
         match resolver.answer(client.ip(), query, true) {
             // If the client is gone, a failed send does not matter.
             Ok(Some(answer)) => {
-                resolver.told(client.ip(), &answer);
+                resolver.observe(client.ip(), &answer);
                 drop(socket.send_to(&answer, client).await);
             }
             Ok(None) => {}
@@ -152,7 +152,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<impl Resolver>) {
                 let query = query.to_vec();
                 tokio::spawn(async move {
                     if let Some(answer) = resolver.forward(&query, true).await {
-                        resolver.told(client.ip(), &answer);
+                        resolver.observe(client.ip(), &answer);
                         drop(socket.send_to(&answer, client).await);
                     }
                     drop(permit);
@@ -170,7 +170,7 @@ async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {
     });
     let serve = move |stream, client: SocketAddr| {
         let resolver = Arc::clone(&resolver);
-        // The result is ignored: the client notices when the connection ends.
+        // The result is ignored: the client events when the connection ends.
         async move { drop(serve_connection(stream, client.ip(), &*resolver).await) }
     };
     listener.serve_until_dropped(serve).await;
@@ -190,7 +190,7 @@ async fn serve_connection(
         let Some(answer) = answer else {
             return Ok(());
         };
-        resolver.told(client, &answer);
+        resolver.observe(client, &answer);
         timeout(IDLE_MAX, write_message(&mut stream, &answer)).await??;
     }
 }
@@ -232,7 +232,7 @@ mod tests {
             let at = SocketAddr::from(([127, 0, 0, 1], 53));
             let mut listeners = Listeners::default();
             for _ in 0..2 {
-                assert_eq!(listeners.follow(&resolver, &[at.ip()], at.port()), None);
+                assert_eq!(listeners.reconcile(&resolver, &[at.ip()], at.port()), None);
                 let mut stream = TcpStream::connect(at).await.unwrap();
                 write_message(&mut stream, b"query").await.unwrap();
                 assert_eq!(read_message(&mut stream, 8).await.unwrap(), b"query");

@@ -17,7 +17,7 @@ use tracing::{debug, info, warn};
 use super::config::Dns;
 use super::listen::{Listeners, Resolver};
 use super::{
-    LOOK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward, router_addresses, standby,
+    CHECK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward, router_addresses, standby,
 };
 use crate::base::metrics::{Counters, label, metrics};
 use crate::base::ticks;
@@ -40,7 +40,7 @@ metrics! {
 }
 
 /// The state that all listeners share.
-pub struct OfAgent {
+pub struct AgentResolver {
     pub node: Node,
     pub policy: Arc<PolicyFeature>,
     metrics: DnsMetrics,
@@ -53,11 +53,11 @@ pub struct OfAgent {
 }
 
 /// Answers until the drain.
-pub async fn run(resolver: Arc<OfAgent>, mut input: Input, drain: Drain) {
+pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
     let mut facts = resolver.node.signals.facts.subscribe();
     facts.mark_changed();
     let (mut listeners, mut fault) = (Listeners::default(), LastFault::default());
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut checks = ticks::every(CHECK_EVERY);
     let mut is_stored = true;
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
     loop {
@@ -70,7 +70,7 @@ pub async fn run(resolver: Arc<OfAgent>, mut input: Input, drain: Drain) {
                 }
             }
             Ok(()) = facts.changed() => resolver.listen(&mut listeners, &mut fault),
-            () = looks.tick() => {
+            () = checks.tick() => {
                 resolver.listen(&mut listeners, &mut fault);
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {
@@ -80,10 +80,10 @@ pub async fn run(resolver: Arc<OfAgent>, mut input: Input, drain: Drain) {
                     is_stored = resolver.store();
                 }
                 let reconciler = &resolver.node.reconciler;
-                let has_news = resolver.policy.hear_of(|| standby::take_heard(&resolver.node.files));
+                let has_new_addresses = resolver.policy.hear_of(|| standby::take_heard(&resolver.node.files));
                 // Until the switch to a new layout, the connections are in maps that nobody reads here.
                 let may_forget = !*resolver.node.signals.is_taking_over.borrow();
-                if resolver.policy.tend_names(may_forget) || has_news {
+                if resolver.policy.expire_names(may_forget) || has_new_addresses {
                     reconciler.round();
                 }
             }
@@ -97,7 +97,7 @@ pub async fn run(resolver: Arc<OfAgent>, mut input: Input, drain: Drain) {
     }
 }
 
-/// The service as if it had no virtual addresses. On a machine without kernel programs these lead nowhere.
+/// The service as if it had no VIPs. On a machine without eBPF programs these lead nowhere.
 fn led_to_backends(
     (name, declaration): (&ServiceName, &ServiceDeclaration),
 ) -> (ServiceName, ServiceDeclaration) {
@@ -109,7 +109,7 @@ fn led_to_backends(
     (name.clone(), led)
 }
 
-impl OfAgent {
+impl AgentResolver {
     pub fn new(node: Node, metrics: DnsMetrics) -> anyhow::Result<Self> {
         let names = match node.files.read::<Vec<_>>(NAMES_FILE) {
             Ok(names) => names.map(|services| Arc::new(Names::new(services))),
@@ -140,7 +140,7 @@ impl OfAgent {
             .map(router_addresses);
         let addresses = addresses.unwrap_or_default();
         let port = self.node.config.section::<Dns>().port;
-        let found = listeners.follow(self, &addresses, port);
+        let found = listeners.reconcile(self, &addresses, port);
         if addresses.is_empty() {
             return;
         }
@@ -202,12 +202,12 @@ impl OfAgent {
     }
 }
 
-impl Resolver for OfAgent {
+impl Resolver for AgentResolver {
     const SHARES_PORT: bool = false;
 
     /// Only pods and nodes of this cluster are.
     fn serves(&self, client: IpAddr) -> bool {
-        // This machine's own queries come from loopback, because the masquerade rules translate their source.
+        // This machine's own queries come from loopback, because the masquerade rules apply SNAT to them.
         if client.is_loopback() {
             return true;
         }
@@ -223,7 +223,7 @@ impl Resolver for OfAgent {
         is_served
     }
 
-    fn told(&self, client: IpAddr, answer: &[u8]) {
+    fn observe(&self, client: IpAddr, answer: &[u8]) {
         if let Some(outside) = &self.outside {
             outside.count(&self.node.reconciler, client, answer);
         }

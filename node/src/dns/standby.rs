@@ -1,6 +1,6 @@
-//! `clustermesh-node resolver`: a process of its own that answers this node's pods while the agent is away.
+//! `clustermesh-node resolver`: a process of its own that answers this node's pods while the agent is down.
 //!
-//! It knows only what the agent has left in the state folder, and touches no kernel map. So it cannot allow a new address of a name
+//! It knows only what the agent has left in the state directory, and touches no kernel map. So it cannot allow a new address of a name
 //! that policies allow. It answers with the addresses that the kernel has instead. If there are none, it asks upstream and leaves
 //! the answer for the agent. The pod's connection then gets through when the agent is back.
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
 
 use super::listen::{Listeners, Resolver};
-use super::{LOOK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
+use super::{CHECK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
 use crate::base::state::{self, StateFiles};
 use crate::base::ticks;
 use crate::policy::{Askers, POLICY_NAMES_FILE, is_among, may_ask, now_unix_seconds};
@@ -30,7 +30,7 @@ use crate::policy::{Askers, POLICY_NAMES_FILE, is_among, may_ask, now_unix_secon
 pub(super) const STANDBY_FILE: &str = "standby.json";
 /// Answers with new addresses that the stand-by resolver has passed on. It writes this file itself.
 pub(super) const STANDBY_HEARD_FILE: &str = "standby-heard.json";
-/// Answers that are kept for the agent; the oldest make room.
+/// Answers that are kept for the agent; the oldest are dropped.
 const HEARD_MAX: usize = 256;
 /// Addresses that are kept of each; programs try the first ones.
 const HEARD_ADDRESSES_MAX: usize = 16;
@@ -58,7 +58,7 @@ pub(super) fn take_heard(files: &StateFiles) -> Vec<Answered> {
 }
 
 /// The contents of one of the agent's files. It is read when somebody asks and the agent has replaced it.
-struct Followed<T> {
+struct WatchedFile<T> {
     path: PathBuf,
     held: Mutex<(Option<Version>, Arc<T>)>,
 }
@@ -66,7 +66,7 @@ struct Followed<T> {
 /// Inode, and time of the last change.
 type Version = (u64, Option<SystemTime>);
 
-impl<T: Default> Followed<T> {
+impl<T: Default> WatchedFile<T> {
     fn new(path: PathBuf) -> Self {
         let held = Mutex::default();
         Self { path, held }
@@ -91,9 +91,9 @@ impl<T: Default> Followed<T> {
 }
 
 struct Standby {
-    orders: Followed<Orders>,
-    names: Followed<Option<Names>>,
-    known: Followed<KnownNames>,
+    orders: WatchedFile<Orders>,
+    names: WatchedFile<Option<Names>>,
+    known: WatchedFile<KnownNames>,
     heard_file: Mutex<PathBuf>,
     permits: Permits,
 }
@@ -104,9 +104,9 @@ struct Standby {
 /// The process cannot wait for signals.
 pub async fn run(state_dir: &Path) -> anyhow::Result<()> {
     let standby = Arc::new(Standby {
-        orders: Followed::new(state_dir.join(STANDBY_FILE)),
-        names: Followed::new(state_dir.join(NAMES_FILE)),
-        known: Followed::new(state_dir.join(POLICY_NAMES_FILE)),
+        orders: WatchedFile::new(state_dir.join(STANDBY_FILE)),
+        names: WatchedFile::new(state_dir.join(NAMES_FILE)),
+        known: WatchedFile::new(state_dir.join(POLICY_NAMES_FILE)),
         heard_file: Mutex::new(state_dir.join(STANDBY_HEARD_FILE)),
         permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
     });
@@ -119,11 +119,11 @@ pub async fn run(state_dir: &Path) -> anyhow::Result<()> {
 /// Keeps the sockets where the agent wants them. Does not end.
 async fn listen(standby: &Arc<Standby>, state_dir: &Path) {
     let mut listeners = Listeners::default();
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut checks = ticks::every(CHECK_EVERY);
     let mut said = None;
     loop {
         let orders = standby.orders();
-        let fault = listeners.follow(standby, &orders.addresses, orders.port);
+        let fault = listeners.reconcile(standby, &orders.addresses, orders.port);
         let state = Some((fault.clone(), listeners.served()));
         if said != state {
             match fault {
@@ -132,7 +132,7 @@ async fn listen(standby: &Arc<Standby>, state_dir: &Path) {
                     "cannot listen for DNS; free the port or set dns.standby_port for the agent; retrying"
                 ),
                 None if orders.addresses.is_empty() => {
-                    info!(state_dir = %state_dir.display(), "waiting for the first start of an agent with this state folder")
+                    info!(state_dir = %state_dir.display(), "waiting for the first start of an agent with this state directory")
                 }
                 None => {
                     info!(addresses = ?orders.addresses, port = orders.port, "pods get answers here while the agent is away")
@@ -140,7 +140,7 @@ async fn listen(standby: &Arc<Standby>, state_dir: &Path) {
             }
             said = state;
         }
-        looks.tick().await;
+        checks.tick().await;
     }
 }
 

@@ -116,7 +116,7 @@ async fn answer(socket: Option<&EchoSocket>, asker: Asker) -> Option<u16> {
     socket?.answer(asker).await.ok()
 }
 
-/// Returns whether the host's routes lead to an address through the kernel programs, that is, from the router's
+/// Returns whether the host's routes lead to an address through the eBPF programs, that is, from the router's
 /// address. After a boot these routes appear one by one. A request sent before them would leave in clear.
 #[must_use]
 pub fn leads_into_the_mesh(address: IpAddr, own: [Option<IpNetwork>; 2]) -> bool {

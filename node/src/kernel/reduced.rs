@@ -1,4 +1,4 @@
-//! Reduced mode: a machine whose kernel takes no programs from the agent, as in most containers, and on old or
+//! Reduced mode: a machine whose kernel takes no eBPF programs from the agent, as in most containers, and on old or
 //! locked-down kernels.
 //!
 //! The kernel's maps are tables of this process there ([`Datapath::without_programs`]), so all tasks work as on a node.
@@ -16,7 +16,7 @@ use crate::base::privileges;
 use crate::kernel::host;
 use crate::netlink;
 
-/// Everything that a machine cannot do in this mode, each with a way round it if there is one.
+/// Everything that a machine cannot do in this mode, each with a workaround if there is one.
 pub const MISSING: [&str; 5] = [
     "virtual addresses of services: use their names, with the ports of the backends",
     "network policies on this machine: while one selects it, it exchanges nothing with pods",
@@ -25,11 +25,11 @@ pub const MISSING: [&str; 5] = [
     "connections with other machines in reduced mode, if one of the two has a kernel older than Linux 5.16",
 ];
 
-/// The reason for the mode if rights are missing.
+/// The reason for the mode if capabilities are missing.
 const NO_RIGHTS: &str = "this process lacks CAP_SYS_ADMIN";
 
-/// The reason against the mode if an earlier agent had these rights.
-const LEFT_OVER: &str = "but kernel programs of an earlier agent still carry this machine's traffic. Grant the right \
+/// The reason against the mode if an earlier agent had these capabilities.
+const LEFT_OVER: &str = "but eBPF programs of an earlier agent still carry this machine's traffic. Grant the right \
      again, or restart the machine";
 
 /// Attempts to load the programs before the mode is reduced. Right after a boot the kernel may be short of memory.

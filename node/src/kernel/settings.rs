@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use clustermesh_ebpf::abi::NodeConfig;
 use clustermesh_ebpf::{Error, Maps};
 
-/// The kernel programs' settings. Clones share them.
+/// The eBPF programs' settings. Clones share them.
 #[derive(Clone)]
 pub struct SettingsMap {
     maps: Maps,

@@ -1,4 +1,4 @@
-//! Looks at the sockets of programs on this node: the length of their queues, and connected sockets that lead to a
+//! Scans the sockets of programs on this node: the length of their queues, and connected sockets that lead to a
 //! backend.
 //!
 //! One thread visits the namespaces of pods in turn. It leaves each at once and keeps nothing open there, so that a

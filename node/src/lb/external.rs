@@ -1,8 +1,8 @@
-//! Node ports, external and virtual addresses of services, and ports of this node that lead to pods
-//! (`kube_proxy_replacement`). The kernel programs forward such packets to backends.
+//! Node ports, external and VIPs of services, and ports of this node that lead to pods
+//! (`kube_proxy_replacement`). The eBPF programs forward such packets to backends.
 //!
 //! The programs use the backend lists that the reconciler keeps. This task adds the addresses and ports to which
-//! clients connect, and a Maglev table for each list. It follows the records on its own. Until a new list has its
+//! clients connect, and a Maglev table for each list. It watches the records on its own. Until a new list has its
 //! table, the programs choose a backend by the connection's hash and the number of backends.
 
 mod health_check;
@@ -89,10 +89,10 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
         let present = pods.borrow_and_update().clone();
         if let Some(wanted) = wanted(node, &present) {
             if let Some(ports) = &wanted.health {
-                health.follow(ports, &drain).await;
+                health.reconcile(ports, &drain).await;
                 if left_out != wanted.outside.left_out {
                     left_out = wanted.outside.left_out;
-                    tell_left_out(left_out);
+                    log_left_out(left_out);
                 }
             }
             let is_listed = wanted.health.is_some();
@@ -121,13 +121,13 @@ pub async fn clear(lb: Arc<LbFeature>) {
     }
 }
 
-fn tell_left_out(count: usize) {
+fn log_left_out(count: usize) {
     if count == 0 {
         info!("all node ports and external addresses of services fit into the kernel map again");
     } else {
         warn!(
             count,
-            "more than {OUTSIDE_WANTED_MAX} node ports and external addresses: the kernel programs do not serve the rest"
+            "more than {OUTSIDE_WANTED_MAX} node ports and external addresses: the eBPF programs do not serve the rest"
         );
     }
 }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     /// To a service that is gone.
-    fn left_way(number: u32) -> (FrontendKey, OutsideValue) {
+    fn stale_frontend(number: u32) -> (FrontendKey, OutsideValue) {
         let [a, b, c, d] = number.to_be_bytes();
         let key = FrontendKey {
             address: v4_mapped([100 + a, b, c, d]),
@@ -327,9 +327,9 @@ mod tests {
         let slots = [7; MAGLEV_ROOM];
         let left: Vec<_> = (1..9).map(|id| (id, MaglevValue { slots })).collect();
         fixture.maps.maglev.upsert(&left).unwrap();
-        // And as many ways as there is room for.
-        let ways: Vec<_> = (0..OUTSIDE_MAX).map(left_way).collect();
-        fixture.maps.outside.upsert(&ways).unwrap();
+        // And as many frontends as fit.
+        let external: Vec<_> = (0..OUTSIDE_MAX).map(stale_frontend).collect();
+        fixture.maps.outside.upsert(&external).unwrap();
         let (trigger, ending) = drain();
         let task = start(&fixture, fixture.node.clone(), ending);
         let mut applied = fixture.inputs.applied();
@@ -339,13 +339,16 @@ mod tests {
                 .await
                 .unwrap(),
         );
-        // The node port, and the virtual address.
+        // The node port, and the VIP.
         assert_eq!(fixture.maps.outside.len().unwrap(), 2);
         let frontends = fixture.maps.frontends.entries().unwrap();
         let (service, list) = frontends.first().unwrap();
-        let ways = fixture.maps.outside.entries().unwrap();
+        let external = fixture.maps.outside.entries().unwrap();
         let port = 30_080_u16.to_be_bytes();
-        let (_, value) = ways.iter().find(|(way, _)| way.port_be == port).unwrap();
+        let (_, value) = external
+            .iter()
+            .find(|(key, _)| key.port_be == port)
+            .unwrap();
         assert_eq!(value.service, *service);
         let table = fixture.maps.maglev.get(&list.list_id).unwrap();
         assert_eq!(table.map(|table| table.slots), Some([0; MAGLEV_ROOM]));
@@ -394,13 +397,14 @@ mod tests {
             held.await.unwrap();
         };
         held(1).await;
-        // Before it all ways to it are there.
-        let ways = maps.outside.entries().unwrap();
+        // Before it all frontends for it are there.
+        let external = maps.outside.entries().unwrap();
         assert!(
-            ways.iter()
-                .all(|(way, _)| way.port_be == 8_080_u16.to_be_bytes())
+            external
+                .iter()
+                .all(|(key, _)| key.port_be == 8_080_u16.to_be_bytes())
         );
-        assert!(!ways.is_empty());
+        assert!(!external.is_empty());
         let tables = read_tables(maps).unwrap();
         assert!(tables.frontends.is_empty() && tables.lists.is_empty());
         pods.send_replace(Arc::default());

@@ -1,7 +1,7 @@
 //! Checks backends to which connections of this node have failed, and stops using those that refuse.
 //!
-//! The kernel programs note where a connection to a service ended before its program closed it. It may have been refused, or
-//! reset, or ended in an ordinary way; one look at the backend tells. Nothing is sent to others.
+//! The eBPF programs note where a connection to a service ended before its program closed it. It may have been refused, or
+//! reset, or ended in an ordinary way; a TCP probe of the backend decides. Nothing is sent to others.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -26,8 +26,8 @@ const READ_EVERY: Duration = Duration::from_millis(100);
 const IDLE_READ_EVERY: Duration = Duration::from_millis(250);
 /// Interval at which backends that no longer serve are forgotten.
 const KEEP_EVERY: Duration = Duration::from_secs(2);
-/// Time limit for a test connection. Without an answer nothing is concluded.
-const LOOK_WAIT: Duration = Duration::from_secs(1);
+/// Time limit for a probe. Without an answer nothing is concluded.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of backends that one log line names.
 const NAMED_MAX: usize = 10;
 
@@ -61,7 +61,7 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
                          use until its own agent reports it"
                     );
                 }
-                task.look();
+                task.probe();
                 if task.core.suspects().is_empty() {
                     reads.next_as_every(IDLE_READ_EVERY);
                 }
@@ -95,7 +95,7 @@ impl Detector {
         Ok(())
     }
 
-    fn look(&mut self) {
+    fn probe(&mut self) {
         for backend in self.core.take_due(self.clock.now_ms()) {
             let own = self.lb.node.signals.own_pod_cidrs();
             self.probes.spawn(async move {
@@ -149,14 +149,14 @@ impl Detector {
             None => false,
         };
         if is_news {
-            // The task that follows the records retries what fails.
+            // The task that watches the records retries what fails.
             tokio::task::block_in_place(|| self.lb.node.reconciler.round());
         }
     }
 }
 
 async fn refuses(backend: SocketAddr) -> Option<bool> {
-    match tokio::time::timeout(LOOK_WAIT, half_open(backend)).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, half_open(backend)).await {
         Ok(Ok(())) => Some(false),
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Some(true),
         _ => None,

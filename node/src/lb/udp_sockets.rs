@@ -19,12 +19,12 @@ use crate::contract::inputs::Topic;
 use crate::kernel::sockets::Visitor;
 use crate::netlink::sock_diag::ConnectedSocket;
 
-/// Pauses before the two looks that follow a change. The first collects further changes, the second finds sockets that
+/// Pauses before the two scans that follow a change. The first collects further changes, the second finds sockets that
 /// were connected meanwhile.
-const LOOKS_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+const SCANS_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
-/// Interval of looks without a change. One is needed after a start: while records are missing, no socket is ended.
-const LOOKED_AT_EVERY: Duration = Duration::from_secs(60);
+/// Interval of scans without a change. One is needed after a start: while records are missing, no socket is ended.
+const SCAN_EVERY: Duration = Duration::from_secs(60);
 
 /// Number of entries above which those of closed sockets are searched. Sockets of Multipath TCP leave theirs behind.
 const REMEMBERED_MAX: usize = TCP_CHOICES_MAX as usize / 2;
@@ -36,17 +36,17 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
     // Backends may have gone while no agent ran.
     lists.mark_changed();
     let mut fault = LastFault::default();
-    let mut looked_for_closed = Instant::now();
+    let mut scanned_for_closed = Instant::now();
     loop {
         tokio::select! {
             () = drain.draining() => return,
             Ok(()) = lists.changed() => {}
             Ok(()) = nodes.changed() => {}
-            () = tokio::time::sleep(LOOKED_AT_EVERY) => {}
+            () = tokio::time::sleep(SCAN_EVERY) => {}
         }
         // Also where something changes all the time.
-        if looked_for_closed.elapsed() >= LOOKED_AT_EVERY {
-            looked_for_closed = Instant::now();
+        if scanned_for_closed.elapsed() >= SCAN_EVERY {
+            scanned_for_closed = Instant::now();
             if let Err(error) = lb.forget_closed(&visitor, REMEMBERED_MAX).await {
                 debug!(
                     %error,
@@ -55,12 +55,12 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
                 );
             }
         }
-        for wait in LOOKS_AFTER {
+        for wait in SCANS_AFTER {
             tokio::select! {
                 () = drain.draining() => return,
                 () = tokio::time::sleep(wait) => {}
             }
-            if let Err(error) = lb.look(&visitor).await
+            if let Err(error) = lb.scan(&visitor).await
                 && fault.raise(&error)
             {
                 warn!(%error, "the kernel ends no sockets; connected UDP sockets keep backends that are gone");
@@ -70,8 +70,8 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
 }
 
 impl LbFeature {
-    /// Looks at the sockets of all namespaces. Returns the last error of the kernel.
-    async fn look(&self, visitor: &Visitor) -> io::Result<()> {
+    /// Scans the sockets of all namespaces. Returns the last error of the kernel.
+    async fn scan(&self, visitor: &Visitor) -> io::Result<()> {
         let mut outcome = Ok(());
         for namespace in self.namespaces() {
             let found = visitor.visit(&namespace, |table| table.connected_udp());

@@ -15,10 +15,10 @@ use crate::dns;
 use crate::kernel::host::{HOST_DEVICE, ipam_of};
 
 pub const TABLE: TableId = TableId::inet("clustermesh");
-/// After the rules of other programs, such as kube-proxy's (100). Packets that they translate are not translated again.
+/// After the rules of other programs, such as kube-proxy's (100). Packets get no second SNAT after theirs.
 const PRIORITY: i32 = 110;
-/// Before connection tracking puts fragments together (-400).
-const BEFORE_TRACKING: i32 = -450;
+/// Before conntrack puts fragments together (-400).
+const BEFORE_CONNTRACK: i32 = -450;
 /// After DNAT (-100), which also reverses masquerading.
 const AFTER_DNAT: i32 = -90;
 /// Sets of the addresses of other nodes and their pods.
@@ -26,7 +26,7 @@ const MESH: &str = "mesh";
 /// The agent's devices.
 const OWN_DEVICES: &str = "cm_*";
 
-/// Returns the table with empty sets. Connections that are translated already stay so when the rules change.
+/// Returns the table with empty sets. Existing connections keep their SNAT when the rules change.
 /// `routed`: what of the world has routes to pods; `None`: all of it. `underlay`: devices by which the mesh comes in.
 /// `dns_port`: where this node answers names. `ports`: which ones connections may get; `None`: any.
 pub fn rules(
@@ -36,7 +36,7 @@ pub fn rules(
     dns_port: Option<u16>,
     ports: Option<&RangeInclusive<u16>>,
 ) -> Table {
-    // Ports are random: two connections that are translated at once must not choose the same one.
+    // Ports are random: two connections that are masqueraded at once must not choose the same one.
     let masquerade = |rule: Rule| match ports {
         Some(_) => rule.goto("chosen"),
         None => rule.masquerade(None),
@@ -55,7 +55,7 @@ pub fn rules(
     for pods in [facts.pod_cidr_v4, facts.pod_cidr_v6].into_iter().flatten() {
         let from_pods = || Rule::new().address(Source, pods);
         for services in &facts.service_cidrs {
-            // With IPVS, the connection's state does not show the translation.
+            // With IPVS, the connection's state does not show the DNAT.
             rules.push(masquerade(from_pods().original_destination(*services)));
         }
         if let Some(routed) = routed {
@@ -70,7 +70,7 @@ pub fn rules(
         }
     }
     // Packets that the programs leave to the host on the way to a pod must be cut or refused there one by one.
-    // Connection tracking would first put fragments together. It would wait for the short ones, which have already gone
+    // Conntrack would first put fragments together. It would wait for the short ones, which have already gone
     // straight to the pod. Packets that leave by this node as an egress gateway never lead to a pod. Their mark spares them
     // the search for a route.
     let to_pod = Rule::new()
@@ -80,7 +80,7 @@ pub fn rules(
     let silence = dns_port.map(|port| silence(facts, port));
     let mut chains = Vec::from_iter(ports.map(from_ports));
     chains.extend([
-        Chain::filter("pieces", Hook::Prerouting, BEFORE_TRACKING).with([to_pod.notrack()]),
+        Chain::filter("pieces", Hook::Prerouting, BEFORE_CONNTRACK).with([to_pod.notrack()]),
         Chain::nat("postrouting", Hook::Postrouting, PRIORITY).with(rules),
         Chain::filter("resolver", Hook::Output, priority::FILTER).with(silence.unwrap_or_default()),
     ]);

@@ -1,7 +1,7 @@
 //! Removes open TCP connections that have ended unnoticed: the pod is gone, or nobody has sent anything for days. The kernel
 //! programs remove those that end in order.
 //!
-//! Clients outside may vanish without a word. Their connections must not take all room, so those that are idle give it up when it is
+//! Clients outside may vanish without a word. Their connections must not fill the table, so idle ones yield when capacity is
 //! scarce.
 
 use std::collections::HashSet;
@@ -18,19 +18,19 @@ use tracing::{debug, warn};
 use super::PolicyFeature;
 use crate::base::ticks;
 
-/// Interval of looks at all connections.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// Seconds without a packet until an entry is removed whose pod is gone, or the other entry of its translated connection.
+/// Interval of scans of all connections.
+const SCAN_EVERY: Duration = Duration::from_secs(60);
+/// Seconds without a packet until an entry is removed whose pod is gone, or the other entry of its NAT connection.
 const GONE_SECONDS: u32 = 120;
-/// Entries of open connections above which idle translated ones move among those that may give way.
+/// Established entries above which idle NAT entries move to the table that evicts.
 const ENTRIES_CALM_MAX: usize = KEPT_MAX as usize / 2;
 
 /// Removes ended connections until the drain.
-pub async fn tend_connections(policy: Arc<PolicyFeature>, drain: Drain) {
-    let mut looks = ticks::every(LOOK_EVERY);
+pub async fn run(policy: Arc<PolicyFeature>, drain: Drain) {
+    let mut scans = ticks::every(SCAN_EVERY);
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            () = scans.tick() => {}
             () = drain.draining() => return,
         }
         let keeper = Arc::clone(&policy);
@@ -74,7 +74,7 @@ impl PolicyFeature {
     }
 }
 
-/// Returns the translated entries that must go so that `entries_max` are left, as far as they are idle, without the flag of open ones.
+/// Returns the NAT entries that must go so that `entries_max` are left, as far as they are idle, without the flag of established ones.
 fn idlest(
     mut open: Vec<(ConnectionKey, ConnectionValue)>,
     entries_max: usize,
@@ -108,12 +108,12 @@ fn ended(
     let seen = connections.iter().map(|(_, value)| value.seen_seconds);
     let now_seconds = seen.max().unwrap_or(0);
     let keys = connections.iter().map(|(key, _)| key);
-    let translated: HashSet<&ConnectionKey> = keys.filter(|key| !key.is_pods()).collect();
+    let of_nat: HashSet<&ConnectionKey> = keys.filter(|key| !key.is_pods()).collect();
     let has_ended = |(key, value): &&(ConnectionKey, ConnectionValue)| {
         let idle_seconds = connection_idle_seconds(key.protocol, key.kind, value.flags);
         let may_live = match key.is_pods() {
             true => own.contains(&key.source),
-            false => translated.contains(&key.of_other_side(value)),
+            false => of_nat.contains(&key.of_other_side(value)),
         };
         let idle_seconds = match may_live {
             true => idle_seconds,

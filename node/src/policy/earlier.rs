@@ -46,7 +46,7 @@ impl PolicyFeature {
         }
         let stored = &inner.stored;
         let own = stored.subjects.keys().copied();
-        self.names.follow(stored, &PolicyRecords::default(), own);
+        self.names.update(stored, &PolicyRecords::default(), own);
         if !maps.endpoints.is_empty()? {
             return Ok(());
         }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn pods_ask_for_all_names_where_policies_are_on_trial() {
+    async fn pods_ask_for_all_names_where_policies_are_in_audit_mode() {
         let fixture = Fixture::new("");
         let rule: CiliumRule = serde_json::from_str(RULE).unwrap();
         let policy = Change::CiliumPolicy {

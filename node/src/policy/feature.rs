@@ -9,7 +9,7 @@ use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
 
-use super::{PolicyFeature, PolicyMetrics, conntrack, host, judge_outgoing, state};
+use super::{PolicyFeature, PolicyMetrics, conntrack, enforce_egress, host, state};
 use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::inputs::Topic;
@@ -53,10 +53,7 @@ impl Feature for PolicyFeature {
             .host_firewall
             .then(|| node.inputs.track("host-policy", topics));
         drain.spawn("host-policy", host::run(node, input, ports, drain.clone()));
-        drain.spawn(
-            "conntrack-gc",
-            conntrack::tend_connections(self, drain.clone()),
-        );
+        drain.spawn("conntrack-gc", conntrack::run(self, drain.clone()));
         Ok(())
     }
 
@@ -68,7 +65,7 @@ impl Feature for PolicyFeature {
     /// Egress rules need them: those in the kernel, those in audit mode, and new ones that wait for the pods.
     fn needs_remote_pods(&self) -> bool {
         let inner = self.lock();
-        inner.lacks_pods || judge_outgoing(&inner.tables) || judge_outgoing(&self.audited())
+        inner.lacks_pods || enforce_egress(&inner.tables) || enforce_egress(&self.audited())
     }
 
     /// The pod's policies apply from its first packet on.

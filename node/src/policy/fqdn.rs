@@ -1,4 +1,4 @@
-//! Names in policies: the addresses that the node's resolver learns for them, and the names that a pod may ask for.
+//! FQDNs in policies: the addresses that the node's resolver learns for them, and the names that a pod may ask for.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,7 @@ use crate::base::state::{StateError, StateFiles};
 use crate::kernel::host::HOST_DEVICE;
 
 /// Interval at which expired addresses are removed.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const EXPIRE_EVERY: Duration = Duration::from_secs(60);
 /// Time without a packet after which a connection counts as ended. Linux sends keepalives every two hours.
 const QUIET_SECONDS_MAX: u32 = 7_500;
 
@@ -46,7 +46,7 @@ struct State {
     is_unstored: bool,
     /// Addresses count for longer than the file says.
     has_new_times: bool,
-    looked: Option<Instant>,
+    expired: Option<Instant>,
 }
 
 /// This node's pods, and what policies say of names.
@@ -120,11 +120,11 @@ impl Names {
         self.lock().in_force = version;
     }
 
-    /// Takes over what policies say of names, for pods of the identities `own`. Those `on_trial` are judged by addresses, too.
-    pub(super) fn follow(
+    /// Takes over what policies say of names, for pods of the identities `own`. Those in audit mode (`audited`) need addresses, too.
+    pub(super) fn update(
         &self,
         policies: &PolicyRecords,
-        on_trial: &PolicyRecords,
+        audited: &PolicyRecords,
         own: impl Iterator<Item = u32>,
     ) {
         let asked = own.filter_map(|identity| {
@@ -133,7 +133,7 @@ impl Names {
         });
         let asked = asked.collect();
         let mut allowed = policies.allowed_names();
-        allowed.extend(on_trial.allowed_names());
+        allowed.extend(audited.allowed_names());
         let mut state = self.lock();
         state.allowed = allowed;
         state.asked = asked;
@@ -207,11 +207,11 @@ impl PolicyFeature {
 
     /// Stores new addresses, and removes those that no longer count. If it returns true, a round must remove them from
     /// the kernel.
-    pub fn tend_names(&self, may_forget: bool) -> bool {
+    pub fn expire_names(&self, may_forget: bool) -> bool {
         let mut state = self.names.lock();
-        let is_due = state.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY);
+        let is_due = state.expired.is_none_or(|at| at.elapsed() >= EXPIRE_EVERY);
         if is_due {
-            state.looked = Some(Instant::now());
+            state.expired = Some(Instant::now());
         }
         drop(state);
         self.store_names(is_due);

@@ -1,4 +1,4 @@
-//! Keeps network policies for this node itself (`nodeSelector`) in a netfilter table of its own. It stays while no agent runs.
+//! Keeps network policies for this node itself (`nodeSelector`) in a nftables table of its own. It stays while no agent runs.
 //!
 //! Such a policy can lock people out of a node. So none is enforced unless the node's own configuration says so.
 

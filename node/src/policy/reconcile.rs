@@ -14,7 +14,7 @@ use clustermesh_node_core::policy::{
 use clustermesh_node_core::records::WorkloadName;
 use tracing::{error, info, warn};
 
-use super::{Inner, PolicyFeature, judge_outgoing, read, state, text};
+use super::{Inner, PolicyFeature, enforce_egress, read, state, text};
 use crate::base::metrics::label;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -63,14 +63,14 @@ impl PolicyFeature {
         Ok(())
     }
 
-    /// Brings the kernel in step with the records; false if something must be tried again.
+    /// Reconciles the maps with the records; false if something must be tried again.
     pub(super) fn enforce(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
         let mut inner = self.lock();
         let own = self.own_identities(model, &inner);
-        let has_news = model.take_policies_changed();
+        let has_changed = model.take_policies_changed();
         // A new store that lacks policies was not told to delete them.
         let keeps_all = model.is_distrusted() && !self.is_audit();
-        let is_due = has_news
+        let is_due = has_changed
             || inner.has_missed
             || inner.lacks_pods
             || inner.keeps_all != keeps_all
@@ -85,9 +85,14 @@ impl PolicyFeature {
         // The identities of receivers decide about what a pod sends. Such pods stay as they are until the records have
         // all of these identities.
         let may_wait = model.lacks_remote_pods() && !self.is_audit();
-        let is_judged = |subject: &Subject| policies.policed(subject) & POLICED_EGRESS != 0;
-        let waits =
-            |identity: &u32| may_wait && policies.subjects.get(identity).is_some_and(is_judged);
+        let has_egress_rules = |subject: &Subject| policies.policed(subject) & POLICED_EGRESS != 0;
+        let waits = |identity: &u32| {
+            may_wait
+                && policies
+                    .subjects
+                    .get(identity)
+                    .is_some_and(has_egress_rules)
+        };
         let (waiting, ready): (BTreeSet<u32>, BTreeSet<u32>) = own.iter().copied().partition(waits);
         let mut compiled = if self.is_audit() {
             Compiled::default()
@@ -98,10 +103,10 @@ impl PolicyFeature {
         // While nothing is enforced, pods may ask for every name.
         let asking = own.iter().copied().filter(|_| !self.is_audit());
         self.names
-            .follow(policies, model.audited_policies(), asking);
-        self.try_audited(model, &own);
+            .update(policies, model.audited_policies(), asking);
+        self.compile_audited(model, &own);
         let lacks_pods =
-            model.lacks_remote_pods() && (!waiting.is_empty() || judge_outgoing(&self.audited()));
+            model.lacks_remote_pods() && (!waiting.is_empty() || enforce_egress(&self.audited()));
         inner.lacks_pods = lacks_pods;
         self.report(&mut inner, &compiled);
         inner.known = own.difference(&compiled.unknown).copied().collect();
@@ -128,8 +133,8 @@ impl PolicyFeature {
         !lacks_pods
     }
 
-    /// Compiles the policies on trial, with which flows are compared. They do not affect pods that they do not select.
-    fn try_audited(&self, model: &mut Model, own: &BTreeSet<u32>) {
+    /// Compiles the policies in audit mode, with which flows are compared. They do not affect pods that they do not select.
+    fn compile_audited(&self, model: &mut Model, own: &BTreeSet<u32>) {
         let (policies, audited) = (model.policies(), model.audited_policies());
         let is_selected = |identity: &&u32| {
             let subject = policies.subjects.get(*identity);

@@ -1,4 +1,4 @@
-//! Gives the kernel connections that another machine has translated until now.
+//! Adds conntrack entries for connections whose SNAT another machine has done until now.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -29,7 +29,7 @@ const TCP_FLAGS: u8 = 0b1010;
 const TCP_WAIT_SECONDS: u32 = 7_500;
 const UDP_WAIT_SECONDS: u32 = 120;
 
-/// Makes the kernel translate connections as they say. It keeps those that it has already. Returns the number of new ones.
+/// Adds conntrack entries with this SNAT. The kernel keeps those that it has already. Returns the number of new ones.
 ///
 /// # Errors
 /// The kernel refused all new ones.
@@ -165,11 +165,11 @@ mod tests {
             assert_eq!(found.len(), 3);
             assert!(all.iter().all(|one| found.contains(one)), "{found:?}");
             client.send_to(b"question", udp.to).unwrap();
-            let mut room = [0; 16];
-            let (_, seen_as) = server.recv_from(&mut room).unwrap();
+            let mut buffer = [0; 16];
+            let (_, seen_as) = server.recv_from(&mut buffer).unwrap();
             assert_eq!(seen_as, udp.seen_as);
             server.send_to(b"answer", seen_as).unwrap();
-            let (_, answers) = client.recv_from(&mut room).unwrap();
+            let (_, answers) = client.recv_from(&mut buffer).unwrap();
             assert_eq!(answers, udp.to);
         });
     }

@@ -87,7 +87,7 @@ mod tests {
         token: *b"whoasked",
     };
 
-    /// Builds a refusal as the kernel programs do: it quotes 8 bytes of the request.
+    /// Builds a refusal as the eBPF programs do: it quotes 8 bytes of the request.
     fn refusal(pod: IpAddr, code: u8) -> Vec<u8> {
         let v6 = pod.is_ipv6();
         let mut quoted = match pod {

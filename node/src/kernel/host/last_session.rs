@@ -94,8 +94,8 @@ mod tests {
         }
         assert!(!hardware("", &[]).is_of(&hardware("", &[])));
 
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("session");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("session");
         assert_eq!(last_session(&path), None);
         // Loopback has no card, so nothing proves that this is the same machine.
         remember_session(&path, "i1", &["lo".to_owned()]);

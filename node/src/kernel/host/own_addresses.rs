@@ -6,7 +6,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use tracing::warn;
 
 /// Limit of addresses that the server is told. It reads no more.
-const TOLD_MAX: usize = 64;
+const REPORTED_MAX: usize = 64;
 
 /// Returns the addresses of all devices of this machine; none if the kernel does not say.
 #[must_use]
@@ -25,7 +25,7 @@ pub fn own_addresses() -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     for interface in interfaces {
         if let Some(ip) = address_of(&interface)
-            && found.len() < TOLD_MAX
+            && found.len() < REPORTED_MAX
             && !found.contains(&ip)
         {
             found.push(ip);

@@ -17,7 +17,7 @@ pub const HOST_DEVICE: &str = "cm_host";
 const OFFLOAD_DEVICES: [(&str, bool); 2] = [("cm_gro", false), ("cm_gro6", true)];
 /// Device by which the machine's own packets come to routing rules.
 pub(super) const LOOPBACK_DEVICE: &str = "lo";
-/// The other end. Kernel programs there take what the host sends to pods.
+/// The other end. eBPF programs there take what the host sends to pods.
 pub const NET_DEVICE: &str = "cm_net";
 /// MTU of the pair itself. The routes carry the real ones.
 const PAIR_MTU_BYTES: u32 = 65_535;
@@ -99,7 +99,7 @@ async fn end_reduced_mode(handle: &Handle) -> anyhow::Result<()> {
     remove_tunnel_guard().await?;
     let refuses = netlink::set_unreachable(handle, LOOPBACK_DEVICE, &[]).await;
     if let Err(error) = refuses.and(unseal(handle).await) {
-        warn!(%error, "routing rules from the time without kernel programs may be left");
+        warn!(%error, "routing rules from the time without eBPF programs may be left");
     }
     Ok(())
 }

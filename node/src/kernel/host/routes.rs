@@ -34,8 +34,8 @@ pub fn ipam_of(facts: &NodeFacts) -> Ipam {
 }
 
 /// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds routes
-/// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the ways to other
-/// nodes where routes carry the packets; `None` = kernel programs do.
+/// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the paths to other
+/// nodes where routes carry the packets; `None` = eBPF programs do.
 pub async fn ensure_addresses_and_routes(
     handle: &Handle,
     pair: HostPair,
@@ -132,7 +132,7 @@ async fn silence(handle: &Handle, addresses: &[IpAddr]) {
 }
 
 /// Restores forwarding and routing rules that another program may have removed. Returns what cannot be restored and
-/// what that costs. `has_programs`: kernel programs translate the virtual addresses that the machine itself uses.
+/// what that costs. `has_programs`: eBPF programs do DNAT for the VIPs that the machine itself uses.
 pub async fn put_back(
     handle: &Handle,
     facts: &NodeFacts,
@@ -143,7 +143,7 @@ pub async fn put_back(
     // Clouds and machines with several uplinks have rules that choose routes by a packet's source. Without this table
     // the host would answer pods by a network card.
     let first = netlink::set_first_table(handle, true).await;
-    // Without this rule, packets of pods to a virtual address without a service would leave by the host's routes, in
+    // Without this rule, packets of pods to a VIP without a service would leave by the host's routes, in
     // clear.
     let from = if has_programs {
         HOST_DEVICE

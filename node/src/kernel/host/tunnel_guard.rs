@@ -1,4 +1,4 @@
-//! Decides which packets of the tunnel a machine takes where the kernel takes no programs. It does that with a netfilter
+//! Decides which packets of the tunnel a machine takes where the kernel takes no eBPF programs. It does that with a netfilter
 //! table of its own.
 //!
 //! Only nodes may send tunnel packets, and only to this machine: it forwards none. While network policies select the
@@ -58,7 +58,7 @@ impl TunnelGuard {
             id: TABLE,
             sets: Ip::BOTH.into_iter().flat_map(sets).collect(),
             chains: vec![
-                // Before any translation: ports that the machine hands on to its containers stay open, and so do their answers.
+                // Before any NAT: ports that the machine hands on to its containers stay open, and so do their answers.
                 Chain::filter("coming", Hook::Prerouting, priority::RAW).with(to_others),
                 filter("arriving", Hook::Input)
                     .with(from_others)
@@ -101,7 +101,7 @@ impl TunnelTables {
         }
         // Somebody may have removed all tables. The start of the agent has logged whether the kernel knows such rules.
         if has_device && let Err(error) = self.keep_sender().await {
-            debug!(%error, "packets for other machines without kernel programs keep their source address");
+            debug!(%error, "packets for other machines without eBPF programs keep their source address");
         }
         if wanted.is_closed && !wanted.senders.is_empty() && !self.is_closed {
             warn!(

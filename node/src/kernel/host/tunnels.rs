@@ -1,4 +1,4 @@
-//! Carries packets between this machine and the pods of other nodes by routes, where the kernel takes no programs.
+//! Carries packets between this machine and the pods of other nodes by routes, where the kernel takes no eBPF programs.
 //!
 //! `cm_host` is a VXLAN device there. Each route names both ends of the tunnel and this machine's identity, so other nodes
 //! get the same packets as from a machine with programs. A routing rule leads tunnel packets for encrypted nodes into the
@@ -20,7 +20,7 @@ use super::tunnel_guard::TunnelTables;
 use super::underlay::Underlay;
 use crate::netlink::{self, NetlinkError, Route, Table, Tunnel};
 
-/// The ways to other nodes.
+/// The paths to other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tunnels {
     by_pod_cidr: BTreeMap<IpNetwork, Tunnel>,
@@ -41,7 +41,7 @@ impl Tunnels {
         let mut tunnels = Self::default();
         for (pod_cidr, node) in nodes {
             let is_open = node.flags & (NODE_PRESENT | NODE_WITHHELD) == NODE_PRESENT;
-            // Nobody would put this machine's stand-in into the packets. Their receiver may have a pod with the same address.
+            // Nobody would put this machine's mapped address into the packets. Their receiver may have a pod with the same address.
             let is_alike = node.flags & NODE_STAND_IN != 0 && pod_cidr.is_ipv4();
             let has_port = [0, port].contains(&u16::from_be_bytes(node.tunnel_port_be));
             let to = ip(&node.endpoint);
@@ -101,7 +101,7 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
 }
 
 /// Leads tunnel packets for encrypted nodes into these WireGuard devices; `None` = nothing is encrypted. While a device is
-/// away, its nodes are sent nothing. Until the records are `complete`, earlier ways stay.
+/// down, its nodes are sent nothing. Until the records are `complete`, earlier routes stay.
 pub async fn seal(
     handle: &Handle,
     port: u16,
@@ -126,7 +126,7 @@ pub async fn seal(
         }
         netlink::put_route(handle, *device, &Route::on_link(Table::Sealed, *end)).await?;
     }
-    // The ways come first. Without one, a packet would leave in clear.
+    // The routes come first. Without one, a packet would leave in clear.
     netlink::set_sealed_table(handle, Some(port)).await?;
     for (end, device) in held.into_iter().filter(|_| complete) {
         netlink::delete_route(handle, device, Table::Sealed, end).await?;

@@ -51,8 +51,8 @@ const fn inside_wireguard(mtu: u32, v4: bool) -> u32 {
     } else {
         WIREGUARD_V6_BYTES
     };
-    let room = mtu.saturating_sub(overhead);
-    room - room % WIREGUARD_PADDING_BYTES
+    let inner = mtu.saturating_sub(overhead);
+    inner - inner % WIREGUARD_PADDING_BYTES
 }
 
 /// Returns the rank of a device's address as the tunnel's end, the best first. Floating addresses, such as those of
@@ -254,7 +254,7 @@ impl Underlay {
             .find(|facts| !facts.has_ethernet_header)
         {
             bail!(
-                "the underlay device {} has no Ethernet header, which the kernel programs need: name another one in underlay_devices",
+                "the underlay device {} has no Ethernet header, which the eBPF programs need: name another one in underlay_devices",
                 bare.name
             );
         }
@@ -328,7 +328,7 @@ impl Underlay {
         Ok(())
     }
 
-    /// Returns the bridges of the underlay on which netfilter routes translated packets under a strict reverse path
+    /// Returns the bridges of the underlay on which netfilter routes packets after NAT under a strict reverse path
     /// filter. That drops those of directly routed pods before the eBPF programs see them.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use super::pair::HostPair;
 use crate::netlink;
 
 /// Returns the network cards, and all other devices with a global address except the host's own link to its pods,
-/// sorted. The kernel programs cannot check packets without an Ethernet header, such as those of VPN tunnels.
+/// sorted. The eBPF programs cannot check packets without an Ethernet header, such as those of VPN tunnels.
 pub async fn ways_out(handle: &Handle, pair: HostPair) -> anyhow::Result<Vec<u32>> {
     let addressed = netlink::addressed(handle).await?;
     let mut found: Vec<u32> = netlink::links(handle)

@@ -9,7 +9,7 @@ use crate::netlink::interface_name;
 /// Subject of warnings. Each subject has one task, which always sets the complete list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
-    /// Kernel programs of other software.
+    /// eBPF programs of other software.
     Programs,
     /// The tunnel's UDP port.
     TunnelPort,
@@ -62,7 +62,7 @@ fn before_ours(interface: &str, program: &str) -> String {
         "Remove it, or restart this agent, which puts its programs first"
     };
     format!(
-        "{interface}: the kernel program {program} runs before those of clustermesh, which see only what it hands on. {remedy}"
+        "{interface}: the eBPF program {program} runs before those of clustermesh, which see only what it hands on. {remedy}"
     )
 }
 

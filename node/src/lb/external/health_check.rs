@@ -33,7 +33,7 @@ struct Port {
 impl HealthPorts {
     /// Opens and closes ports, and updates the answers of those that stay open. A port that another process holds is
     /// tried again at the next call.
-    pub async fn follow(&mut self, wanted: &BTreeMap<u16, LocalBackends>, tasks: &Tasks) {
+    pub async fn reconcile(&mut self, wanted: &BTreeMap<u16, LocalBackends>, tasks: &Tasks) {
         self.0.retain(|port, _| wanted.contains_key(port));
         for (&port, backends) in wanted {
             if let Some(open) = self.0.get(&port) {
@@ -141,13 +141,13 @@ mod tests {
         };
         let mut ports = HealthPorts::default();
         let (_trigger, drain) = clustermesh_process::drain();
-        ports.follow(&backends(0), &drain).await;
+        ports.reconcile(&backends(0), &drain).await;
         assert!(ask(port).await.starts_with("HTTP/1.1 503 "));
-        ports.follow(&backends(2), &drain).await;
+        ports.reconcile(&backends(2), &drain).await;
         let text = ask(port).await;
         assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
         assert!(text.contains(r#""localEndpoints":2"#), "{text}");
-        ports.follow(&BTreeMap::new(), &drain).await;
+        ports.reconcile(&BTreeMap::new(), &drain).await;
         let closed = async {
             while TcpStream::connect((Ipv4Addr::LOCALHOST, port))
                 .await

@@ -13,8 +13,8 @@ use clustermesh_node_core::lb::external::{is_of_pod, pod_behind};
 const FIRST_LIST: u32 = 1 << 31;
 
 /// Returns the pods' frontends to which these ports lead.
-pub(super) fn behind(ways: &HashMap<FrontendKey, OutsideValue>) -> BTreeSet<FrontendKey> {
-    let services = ways.values().map(|way| way.service);
+pub(super) fn behind(frontends: &HashMap<FrontendKey, OutsideValue>) -> BTreeSet<FrontendKey> {
+    let services = frontends.values().map(|value| value.service);
     services.filter(is_of_pod).collect()
 }
 
