@@ -1,5 +1,6 @@
 //! Configuration, state files, metrics and timers. Nothing here knows a feature or the datapath.
 
+pub(crate) mod channels;
 pub mod config;
 pub mod metrics;
 pub mod privileges;

@@ -72,14 +72,18 @@ metrics! {
     }
 }
 
+/// Builds labels from names and values.
+pub fn labels(pairs: &[(&str, &str)]) -> Labels {
+    let owned = |&(name, value): &(&str, &str)| (name.to_owned(), value.to_owned());
+    pairs.iter().map(owned).collect()
+}
+
 /// Returns a single label.
-#[must_use]
 pub fn label(name: &str, value: &str) -> Labels {
-    vec![(name.to_owned(), value.to_owned())]
+    labels(&[(name, value)])
 }
 
 /// Returns the labels of a node.
-#[must_use]
 pub fn node_labels(cluster: &str, node: &str) -> Labels {
-    [label("cluster", cluster), label("node", node)].concat()
+    labels(&[("cluster", cluster), ("node", node)])
 }

@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::policy::Subject;
+use clustermesh_node_core::records::WorkloadName;
 use clustermesh_process::files::{sync_directory_of, write_durably};
 use ipnetwork::IpNetwork;
 use nix::fcntl::{Flock, FlockArg};
@@ -88,6 +89,16 @@ pub struct StoredEndpoint {
     /// Ports of this node that lead to the pod.
     #[serde(default)]
     pub host_ports: Vec<HostPort>,
+}
+
+impl StoredEndpoint {
+    /// Returns the name of its workload.
+    pub fn workload(&self) -> WorkloadName {
+        WorkloadName {
+            namespace: self.namespace.as_str().into(),
+            name: self.name.as_str().into(),
+        }
+    }
 }
 
 /// Endpoints and allocations. They share one file, so that they agree.

@@ -65,6 +65,22 @@ impl Reconciler {
         self.model.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Reads the model; `None` until the records have been listed.
+    pub fn read<T>(&self, read: impl FnOnce(&Model) -> T) -> Option<T> {
+        let model = self.model();
+        model.as_ref().filter(|model| model.is_listed()).map(read)
+    }
+
+    /// Changes the model, and runs a round if `change` returns true. Returns that result, or false without a model. The
+    /// record stream retries a round that fails.
+    pub fn update(&self, change: impl FnOnce(&mut Model) -> bool) -> bool {
+        let has_changed = self.model().as_mut().is_some_and(change);
+        if has_changed {
+            tokio::task::block_in_place(|| self.round());
+        }
+        has_changed
+    }
+
     /// Returns whether the last round of any task could not complete. The task that follows the records then tries
     /// again.
     #[must_use]

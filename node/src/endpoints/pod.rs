@@ -169,10 +169,7 @@ async fn configure(plan: PodPlan, host_mac: [u8; 6]) -> Result<[u8; 6], NetlinkE
         let default = Route {
             destination: default_of(*router),
             gateway: Some(gateway),
-            source: Some(*own),
-            mtu: 0,
-            table,
-            tunnel: None,
+            ..to_router
         };
         netlink::put_route(&handle, link.index, &default).await?;
     }

@@ -11,9 +11,8 @@ use std::time::Duration;
 use clustermesh_api::v1::PortReadiness;
 use clustermesh_node_core::endpoints::readiness::{Job, Look, PortHealth, Probes, Wanted};
 use clustermesh_node_core::records::PROTOCOL_UDP;
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, Stopwatch};
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::Instant;
 use tracing::warn;
 
 use crate::base::state::StoredEndpoint;
@@ -30,7 +29,7 @@ const PROBE_TIMEOUT_MS_MAX: u64 = 1_000;
 /// The known readiness, and notices of its changes.
 pub struct Prober {
     probes: Mutex<Probes>,
-    started: Instant,
+    clock: Stopwatch,
     timeout: Duration,
     /// Reads sockets in pods' namespaces; `None` if that does not work on this machine.
     visitor: Option<Visitor>,
@@ -55,7 +54,7 @@ impl Prober {
         });
         Self {
             probes: Mutex::new(Probes::new(interval_ms)),
-            started: Instant::now(),
+            clock: Stopwatch::start(),
             timeout: Duration::from_millis(interval_ms.min(PROBE_TIMEOUT_MS_MAX)),
             visitor: visitor.ok(),
             namespaces: Mutex::default(),
@@ -78,10 +77,6 @@ impl Prober {
         self.objection
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Returns the changes since the last call.
@@ -118,7 +113,7 @@ impl Prober {
 
     /// Replaces the ports to probe.
     pub fn set_targets(&self, targets: Wanted) {
-        let now = self.now_ms();
+        let now = self.clock.now_ms();
         self.probes().set_targets(targets, now);
         self.targets_changed.notify_one();
         self.changed.notify_one();
@@ -141,7 +136,7 @@ impl Prober {
             return;
         };
         let outcome = look(job, &self.place_of(job), self.timeout).await;
-        let now = self.now_ms();
+        let now = self.clock.now_ms();
         self.probes().outcome(job, outcome, now);
         self.changed.notify_one();
         self.targets_changed.notify_one();
@@ -170,10 +165,7 @@ pub fn port_readiness(ports: &[PortHealth]) -> Vec<PortReadiness> {
 pub async fn run(prober: Arc<Prober>, drain: Drain) {
     let [ports, declared] = [(); 2].map(|()| Arc::new(Semaphore::new(PROBES_RUNNING_MAX)));
     loop {
-        let due = {
-            let now = prober.now_ms();
-            prober.probes().take_due(now)
-        };
+        let due = prober.probes().take_due(prober.clock.now_ms());
         for job in due {
             let slots = Arc::clone(match job.look {
                 Look::Port { .. } => &ports,
@@ -181,20 +173,14 @@ pub async fn run(prober: Arc<Prober>, drain: Drain) {
             });
             let prober = Arc::clone(&prober);
             // There is at most one task for each check, because a check that waits for its slot is not due.
-            tokio::spawn(async move { prober.carry_out(&job, &slots).await });
+            drain.spawn_finite("readiness-probe", async move {
+                prober.carry_out(&job, &slots).await
+            });
         }
-        let next = {
-            let next = prober.probes().next_due_ms();
-            next.map(|due| prober.started + Duration::from_millis(due))
-        };
-        let until = async {
-            match next {
-                Some(next) => tokio::time::sleep_until(next).await,
-                None => std::future::pending().await,
-            }
-        };
+        let due_ms = prober.probes().next_due_ms();
+        let pause_ms = due_ms.map(|due_ms| due_ms.saturating_sub(prober.clock.now_ms()));
         tokio::select! {
-            () = until => {}
+            () = tokio::time::sleep(pause_ms.map_or(Duration::MAX, Duration::from_millis)) => {}
             () = prober.targets_changed.notified() => {}
             () = drain.draining() => return,
         }

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use clustermesh_ebpf::abi::{
     ENDPOINT_HOST, ENDPOINT_QUEUED, EndpointValue, IDENTITY_HEALTH, IDENTITY_REMOTE_NODE,
@@ -16,12 +15,14 @@ use clustermesh_node_core::endpoints::locations::interface_name;
 use clustermesh_node_core::kernel::tables::address;
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::records::WorkloadName;
+use clustermesh_process::clock::unix_ms;
 use rtnetlink::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::machine::{self, is_machine};
 use super::pod::{self, Limits, PodPlan};
+use crate::base::channels::send_if_new;
 use crate::base::config::MachineWorkload;
 use crate::base::state::{NodeFacts, StateError, StateFiles, StoredEndpoint, StoredEndpoints};
 use crate::kernel::host::HostPair;
@@ -119,6 +120,10 @@ impl Endpoints {
         })
     }
 
+    fn datapath(&self) -> MutexGuard<'_, Datapath> {
+        self.datapath.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns a receiver with the present endpoints, which also notices changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Vec<StoredEndpoint>>> {
@@ -157,11 +162,11 @@ impl Endpoints {
                 Some(link) if link.index == endpoint.ifindex => kept.push(endpoint),
                 _ => {
                     info!(
-                        workload = %format!("{}/{}", endpoint.namespace, endpoint.name),
+                        workload = %endpoint.workload(),
                         interface = endpoint.host_interface,
                         "endpoint is gone: its interface was removed while no agent ran"
                     );
-                    next.ipam.release(&endpoint.attachment, now_ms());
+                    next.ipam.release(&endpoint.attachment, unix_ms());
                 }
             }
         }
@@ -176,15 +181,14 @@ impl Endpoints {
             .collect();
         for attachment in dangling {
             netlink::delete_link(&self.handle, &interface_name(&attachment)).await?;
-            next.ipam.release(&attachment, now_ms());
+            next.ipam.release(&attachment, unix_ms());
         }
         if let Err(error) = self.store(&next).await {
             // The next start removes the same endpoints again.
             warn!(%error, "cannot store the changed endpoints; the next start removes the same ones again");
         }
         self.fill_maps(&next, pair)?;
-        *stored = next;
-        self.publish(&stored);
+        self.commit(&mut stored, next);
         Ok(())
     }
 
@@ -212,7 +216,7 @@ impl Endpoints {
         &self,
         pods: impl Iterator<Item = &'a StoredEndpoint>,
     ) -> Result<HashSet<u32>, EndpointError> {
-        let mut datapath = self.datapath.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut datapath = self.datapath();
         let (mut known, mut attached) = (HashSet::new(), HashSet::new());
         for endpoint in pods {
             known.insert(endpoint.ifindex);
@@ -270,12 +274,7 @@ impl Endpoints {
     /// No address is free, the namespace does not exist, or the kernel or the state folder refused something.
     pub async fn add(&self, request: AddRequest) -> Result<StoredEndpoint, EndpointError> {
         let mut stored = self.stored.lock().await;
-        let held = stored
-            .endpoints
-            .iter()
-            .find(|e| e.attachment == request.attachment)
-            .cloned();
-        if let Some(held) = held {
+        if let Some(held) = find(&stored.endpoints, &request.attachment) {
             let link = netlink::link_by_name(&self.handle, &held.host_interface).await?;
             let same = link.is_some_and(|link| link.index == held.ifindex)
                 && held.netns == request.netns
@@ -291,7 +290,7 @@ impl Endpoints {
         }
         check_ports(&stored.endpoints, &request.host_ports)?;
         let mut next = stored.clone();
-        if let Err(error) = next.ipam.allocate(&request.attachment, now_ms()) {
+        if let Err(error) = next.ipam.allocate(&request.attachment, unix_ms()) {
             // The allocator has learnt how long released addresses must still rest.
             stored.ipam = next.ipam;
             return Err(error.into());
@@ -301,17 +300,15 @@ impl Endpoints {
             Ok(endpoint) => {
                 next.endpoints.push(endpoint.clone());
                 self.store(&next).await?;
-                *stored = next;
-                self.publish(&stored);
+                self.commit(&mut stored, next);
                 Ok(endpoint)
             }
             Err(error) => {
-                next.ipam.release(&request.attachment, now_ms());
+                next.ipam.release(&request.attachment, unix_ms());
                 if let Err(state) = self.store(&next).await {
                     warn!(error = %state, "an address of a failed ADD stays allocated until the next start");
                 }
-                *stored = next;
-                self.publish(&stored);
+                self.commit(&mut stored, next);
                 Err(error)
             }
         }
@@ -384,10 +381,7 @@ impl Endpoints {
             .collect();
         self.maps.endpoints.upsert(&entries)?;
         if !is_machine(endpoint) {
-            self.datapath
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .attach_pod(endpoint.ifindex)?;
+            self.datapath().attach_pod(endpoint.ifindex)?;
         }
         Ok(())
     }
@@ -395,10 +389,7 @@ impl Endpoints {
     fn unmap(&self, endpoint: &StoredEndpoint) -> Result<(), EndpointError> {
         let keys: Vec<_> = endpoint.addresses.iter().map(|ip| address(*ip)).collect();
         self.maps.endpoints.delete(&keys)?;
-        self.datapath
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .detach_pod(endpoint.ifindex)?;
+        self.datapath().detach_pod(endpoint.ifindex)?;
         self.maps.interfaces.delete(&[endpoint.ifindex])?;
         Ok(())
     }
@@ -417,11 +408,7 @@ impl Endpoints {
         stored: &mut StoredEndpoints,
         attachment: &Attachment,
     ) -> Result<(), EndpointError> {
-        let held = stored
-            .endpoints
-            .iter()
-            .find(|e| &e.attachment == attachment)
-            .cloned();
+        let held = find(&stored.endpoints, attachment);
         // The link is deleted before its program. Without the program, the host would route what the pod still sends.
         netlink::delete_link(&self.handle, &interface_name(attachment)).await?;
         if let Some(held) = &held {
@@ -432,10 +419,9 @@ impl Endpoints {
         }
         let mut next = stored.clone();
         next.endpoints.retain(|e| &e.attachment != attachment);
-        next.ipam.release(attachment, now_ms());
+        next.ipam.release(attachment, unix_ms());
         self.store(&next).await?;
-        *stored = next;
-        self.publish(stored);
+        self.commit(stored, next);
         Ok(())
     }
 
@@ -450,12 +436,7 @@ impl Endpoints {
         expected: &[IpAddr],
         mac: Option<[u8; 6]>,
     ) -> Result<(), EndpointError> {
-        let held = self
-            .shown
-            .borrow()
-            .iter()
-            .find(|e| &e.attachment == attachment)
-            .cloned();
+        let held = find(&self.shown.borrow(), attachment);
         let held = held.ok_or_else(|| EndpointError::Unknown(attachment.container_id.clone()))?;
         let mut faults = Vec::new();
         if let Some(other) = expected.iter().find(|ip| !held.addresses.contains(ip)) {
@@ -524,11 +505,7 @@ impl Endpoints {
         let mut next = stored.clone();
         let mut changed = false;
         for endpoint in &mut next.endpoints {
-            let workload = WorkloadName {
-                namespace: endpoint.namespace.as_str().into(),
-                name: endpoint.name.as_str().into(),
-            };
-            if let Some(identity) = identity_of(&workload)
+            if let Some(identity) = identity_of(&endpoint.workload())
                 && identity != endpoint.identity
             {
                 endpoint.identity = identity;
@@ -544,8 +521,7 @@ impl Endpoints {
         }
         if changed {
             self.store(&next).await?;
-            *stored = next;
-            self.publish(&stored);
+            self.commit(&mut stored, next);
         }
         Ok(())
     }
@@ -564,15 +540,15 @@ impl Endpoints {
         }
     }
 
-    fn publish(&self, stored: &StoredEndpoints) {
-        self.shown.send_if_modified(|shown| {
-            let changed = **shown != stored.endpoints;
-            if changed {
-                *shown = Arc::new(stored.endpoints.clone());
-            }
-            changed
-        });
+    fn commit(&self, stored: &mut StoredEndpoints, next: StoredEndpoints) {
+        send_if_new(&self.shown, Arc::new(next.endpoints.clone()));
+        *stored = next;
     }
+}
+
+fn find(endpoints: &[StoredEndpoint], attachment: &Attachment) -> Option<StoredEndpoint> {
+    let held = endpoints.iter().find(|held| held.attachment == *attachment);
+    held.cloned()
 }
 
 /// Refuses ports of the node that another pod has.
@@ -582,7 +558,7 @@ fn check_ports(endpoints: &[StoredEndpoint], wanted: &[HostPort]) -> Result<(), 
         if let Some(port) = wanted.iter().find(is_taken) {
             return Err(EndpointError::PortTaken {
                 port: port.port,
-                holder: format!("{}/{}", held.namespace, held.name),
+                holder: held.workload().to_string(),
             });
         }
     }
@@ -614,11 +590,4 @@ fn interface_value(endpoint: &StoredEndpoint) -> InterfaceValue {
         identity: endpoint.identity,
         reserved: 0,
     }
-}
-
-/// Returns the wall clock, milliseconds since 1970, because the rest times of addresses outlive the process.
-fn now_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clustermesh_ebpf::abi::PROBE_MARK;
 use clustermesh_node_core::health::ended_pods::AbsentPods;
-use clustermesh_process::Drain;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use clustermesh_process::{Drain, Stopwatch};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::contract::node::Node;
@@ -32,15 +32,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// Asks whenever the server is away, until the drain.
 pub async fn run(node: Node, drain: Drain) {
-    let Node {
-        reconciler,
-        signals,
-        ..
-    } = node;
     let work = async {
         loop {
-            until_away(&signals).await;
-            if let Err(error) = ask(&reconciler, &signals).await {
+            until_away(&node.signals).await;
+            if let Err(error) = ask(&node.reconciler, &node.signals).await {
                 warn!(
                     %error,
                     "cannot probe pods on other nodes; services keep pods that have ended until the server is back; \
@@ -75,7 +70,7 @@ async fn ask(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
     let v6 = EchoSocket::open_for_pods(true, PROBE_MARK).ok();
     let asker = Asker::random();
     let mut pods = AbsentPods::default();
-    let begun = Instant::now();
+    let clock = Stopwatch::start();
     let mut ticks = interval(TICK);
     let mut refreshes = interval(REFRESH_EVERY);
     for interval in [&mut ticks, &mut refreshes] {
@@ -91,9 +86,8 @@ async fn ask(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
                 if std::mem::take(&mut has_news) {
                     tell(reconciler, &pods);
                 }
-                let now_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let own = signals.own_pod_cidrs();
-                for probe in pods.poll(now_ms) {
+                for probe in pods.poll(clock.now_ms()) {
                     let socket = if probe.address.is_ipv4() { Some(&v4) } else { v6.as_ref() };
                     if let Some(socket) = socket && leads_into_the_mesh(probe.address, own) {
                         // A request that cannot be sent gets no answer, and silence proves nothing.
@@ -105,8 +99,7 @@ async fn ask(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
             _ = refreshes.tick() => {
                 let is_connected = *signals.connected.borrow();
                 let absent = pods.absent();
-                if let Some(model) = reconciler.model().as_ref().filter(|model| model.is_listed()) {
-                    let mut targets = model.remote_backends();
+                if let Some(mut targets) = reconciler.read(|model| model.remote_backends()) {
                     // The server tells the rest again. Some of its records may be old for long.
                     targets.retain(|address| !is_connected || absent.contains(address));
                     pods.set_targets(&targets);
@@ -136,17 +129,11 @@ fn tell(reconciler: &Reconciler, pods: &AbsentPods) {
     named.sort_unstable();
     named.truncate(NAMED_MAX);
     let count = absent.len();
-    let is_news = match reconciler.model().as_mut() {
-        Some(model) => model.set_absent(absent),
-        None => false,
-    };
-    if is_news {
+    if reconciler.update(|model| model.set_absent(absent)) {
         if count > 0 {
             info!(count, absent = ?named, "pods of other nodes have ended while the server is away; they leave the services of this node");
         } else {
             info!("services of this node name no ended pods of other nodes any more");
         }
-        // Whoever follows the records tries again what fails.
-        tokio::task::block_in_place(|| reconciler.round());
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::PathStatus;
 use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, Stopwatch};
 use tracing::{info, warn};
 
 use super::metrics::HealthMetrics;
@@ -86,7 +86,7 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
         paths,
         next_sequence: rand::random(),
         waiting: HashMap::new(),
-        started: Instant::now(),
+        clock: Stopwatch::start(),
         confirm_every_ms: u64::from(seconds) * 1_000,
     };
     let mut changes = prober.node.inputs.subscribe(&[Topic::Nodes]);
@@ -119,21 +119,17 @@ struct Prober {
     next_sequence: u16,
     /// Paths by the sequence numbers of their probes; at most [`ATTEMPTS_MAX`] for each path.
     waiting: HashMap<u16, Name>,
-    started: Instant,
+    clock: Stopwatch,
     confirm_every_ms: u64,
 }
 
 impl Prober {
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
     /// Returns the time until the next probe is due, within the limits.
     fn pause(&self) -> Duration {
         if !*self.node.signals.connected.borrow() {
             return PAUSE_MAX;
         }
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
         let paths = self.paths.lock();
         let due_ms = paths.values().map(|path| path.mtu.due_ms()).min();
         due_ms.map_or(PAUSE_MAX, |due_ms| {
@@ -143,35 +139,33 @@ impl Prober {
 
     /// Reads the present nodes.
     fn refresh(&mut self) {
-        let targets = match self.node.reconciler.model().as_ref() {
-            Some(model) if model.is_listed() => model.path_targets(),
-            _ => return,
+        let Some(targets) = self.node.reconciler.read(|model| model.path_targets()) else {
+            return;
         };
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
         let mut paths = self.paths.lock();
         let mut gone: BTreeMap<Name, Path> = std::mem::take(&mut *paths);
         for target in targets {
             let name: Name = (Box::from(&*target.cluster), target.node.clone());
-            let path = gone.remove(&name).map_or_else(
-                || {
+            let path = match gone.remove(&name) {
+                Some(mut path) => {
+                    path.mtu.set_most(target.most_bytes, now_ms);
+                    path.address = target.address;
+                    path
+                }
+                None => {
                     let first_ms = now_ms + rand::random_range(0..FIRST_WITHIN_MS);
-                    let every_ms = self.confirm_every_ms;
                     Path {
                         address: target.address,
-                        mtu: PathMtu::new(target.most_bytes, every_ms, first_ms)
+                        mtu: PathMtu::new(target.most_bytes, self.confirm_every_ms, first_ms)
                             .with_usable(target.usable_bytes),
                         sent: Vec::new(),
                         sent_bytes: 0,
                         told_bytes: target.usable_bytes,
                         shown: None,
                     }
-                },
-                |mut path| {
-                    path.mtu.set_most(target.most_bytes, now_ms);
-                    path.address = target.address;
-                    path
-                },
-            );
+                }
+            };
             paths.insert(name, path);
         }
         drop(paths);
@@ -196,7 +190,7 @@ impl Prober {
         if !*self.node.signals.connected.borrow() {
             return;
         }
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
         let mut paths = self.paths.lock();
         let mut due: Vec<(u64, &Name, &mut Path)> = paths
             .iter_mut()
@@ -226,7 +220,7 @@ impl Prober {
     }
 
     fn take(&mut self, sequence: u16) {
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
         let Some(name) = self.waiting.remove(&sequence) else {
             return;
         };
@@ -260,13 +254,12 @@ impl Prober {
         if news.is_empty() {
             return;
         }
-        if let Some(model) = self.node.reconciler.model().as_mut() {
+        self.node.reconciler.update(|model| {
             for (cluster, node, usable) in news {
                 model.set_path_mtu(&cluster, &node, usable);
             }
-        }
-        // The task that follows the records retries what fails.
-        tokio::task::block_in_place(|| self.node.reconciler.round());
+            true
+        });
     }
 
     fn show(&self, cluster: &str, node: &str, path: &Path, was_black_hole: bool) {
@@ -322,7 +315,7 @@ mod tests {
             paths: Arc::default(),
             next_sequence: u16::MAX,
             waiting: HashMap::new(),
-            started: Instant::now(),
+            clock: Stopwatch::start(),
             confirm_every_ms: 15_000,
         }
     }
@@ -442,7 +435,7 @@ mod tests {
                 .paths
                 .lock()
                 .values()
-                .all(|p| p.mtu.due_ms() <= prober.now_ms())
+                .all(|p| p.mtu.due_ms() <= prober.clock.now_ms())
         };
         while !due(&prober) {
             tokio::time::sleep(TICK).await;

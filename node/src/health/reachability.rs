@@ -13,12 +13,14 @@ use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, ReachabilityReport};
 use clustermesh_node_core::health::reachability::knocks::Knock;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, Stopwatch};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ipnetwork::IpNetwork;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::metrics::HealthMetrics;
+use crate::base::channels::send_if_new;
 use crate::base::metrics::node_labels;
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
@@ -46,11 +48,6 @@ const NAMED_MAX: usize = 10;
 const GONE_AFTER_MS: u64 = 5_000;
 /// Time limit for a node that was never heard to refuse a connection.
 const KNOCK_WAIT: Duration = Duration::from_secs(1);
-/// Limit of results that wait to be noted. Each node has one at most.
-const OUTCOMES_WAITING_MAX: usize = 64;
-
-/// A node, and whether it has refused a connection.
-type KnockOutcome = (NodeName, Option<bool>);
 
 /// Nodes that have answered echo requests.
 pub(super) const KNOWN_NODES_FILE: &str = "known-nodes.json";
@@ -79,16 +76,16 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
     });
     let mut changes = node.inputs.subscribe(&[Topic::Nodes]);
     let mut applied = node.inputs.subscribe(&[Topic::Records]);
-    let (knocked, mut outcomes) = mpsc::channel(OUTCOMES_WAITING_MAX);
+    // Each node has one at most.
+    let mut tcp_probes = FuturesUnordered::new();
     let mut task = Task {
         core: Reachability::new(interval_ms, rand::random(), known),
         node,
         liveness,
         metrics,
-        started: Instant::now(),
+        clock: Stopwatch::start(),
         unstored: None,
         refresh_from: Instant::now(),
-        knocked,
     };
     let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut asks = tokio::time::interval(TICK);
@@ -98,11 +95,14 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
             // Answers that have arrived are handled before timeouts.
             biased;
             () = drain.draining() => break,
-            Some(sequence) = echo.answer() => task.take(sequence),
-            Some(outcome) = outcomes.recv() => task.note(&outcome),
+            Some(sequence) = echo.answer() => task.core.answered(sequence, task.clock.now_ms()),
+            Some((name, refused)) = tcp_probes.next() => task.core.knocked(&name, refused, task.clock.now_ms()),
             _ = asks.tick() => {
-                task.ask(&echo);
-                asks.reset_after(task.pause());
+                let own = task.node.signals.own_pod_cidrs();
+                for knock in task.ask(&echo, own) {
+                    tcp_probes.push(tcp_probe(knock, own));
+                }
+                asks.reset_after(Duration::from_millis(task.core.pause_ms(task.clock.now_ms())));
             }
             Ok(()) = changes.changed() => task.refresh(),
             // A change that comes earlier is read after a later tick.
@@ -158,24 +158,14 @@ struct Task {
     liveness: Liveness,
     metrics: HealthMetrics,
     core: Reachability,
-    started: Instant,
+    clock: Stopwatch,
     /// Time since which there is a change that is not stored.
     unstored: Option<Instant>,
     /// From then on, any change makes it read the nodes again.
     refresh_from: Instant,
-    knocked: mpsc::Sender<KnockOutcome>,
 }
 
 impl Task {
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    /// Returns the time until the next action.
-    fn pause(&self) -> Duration {
-        Duration::from_millis(self.core.pause_ms(self.now_ms()))
-    }
-
     /// Reads the present nodes.
     fn refresh(&mut self) {
         let begun = Instant::now();
@@ -185,41 +175,28 @@ impl Task {
     }
 
     fn read_nodes(&mut self) {
-        let targets = match self.node.reconciler.model().as_ref() {
-            Some(model) if model.is_listed() => model.reachability_targets(),
-            _ => return,
+        let Some(targets) = self
+            .node
+            .reconciler
+            .read(|model| model.reachability_targets())
+        else {
+            return;
         };
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
         self.core.set_targets(targets, now_ms);
         // The model may have been replaced.
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
-        self.liveness.gone_nodes.send_if_modified(|held| {
-            let is_news = *held != gone;
-            *held = gone;
-            is_news
-        });
+        send_if_new(&self.liveness.gone_nodes, gone);
     }
 
-    fn note(&mut self, (name, refused): &KnockOutcome) {
-        let now_ms = self.now_ms();
-        self.core.knocked(name, *refused, now_ms);
-    }
-
-    fn take(&mut self, sequence: u16) {
-        let now_ms = self.now_ms();
-        self.core.answered(sequence, now_ms);
-    }
-
-    fn ask(&mut self, echo: &MeshEcho) {
-        let now_ms = self.now_ms();
-        let own = self.node.signals.own_pod_cidrs();
+    /// Sends the due echo requests, and returns the due TCP probes.
+    fn ask(&mut self, echo: &MeshEcho, own: [Option<IpNetwork>; 2]) -> Vec<Knock> {
+        let now_ms = self.clock.now_ms();
         for probe in self.core.poll(now_ms) {
             echo.ask(probe.address, probe.sequence, own);
         }
-        for knock in self.core.take_knocks(now_ms) {
-            tokio::spawn(knock_at(knock, own, self.knocked.clone()));
-        }
+        let due = self.core.take_knocks(now_ms);
         if self.core.take_news() {
             self.unstored.get_or_insert_with(Instant::now);
             self.publish();
@@ -230,19 +207,15 @@ impl Task {
         {
             self.store();
         }
+        due
     }
 
     /// Makes services follow the findings, and logs those that an operator must know.
     fn publish(&self) {
         let dead = self.core.dead();
-        let is_news = match self.node.reconciler.model().as_mut() {
-            Some(model) => model.set_dead_nodes(&dead),
-            None => false,
-        };
-        if is_news {
-            // The task that follows the records retries what fails.
-            tokio::task::block_in_place(|| self.node.reconciler.round());
-        }
+        self.node
+            .reconciler
+            .update(|model| model.set_dead_nodes(&dead));
         let before = self.liveness.dead_nodes.borrow().clone();
         if dead == before {
             return;
@@ -297,8 +270,8 @@ impl Task {
     }
 }
 
-/// Tries a connection that a living node of ours refuses.
-async fn knock_at(knock: Knock, own: [Option<IpNetwork>; 2], outcomes: mpsc::Sender<KnockOutcome>) {
+/// Tries a connection that a living node of ours refuses. Returns the node, and whether it has refused.
+async fn tcp_probe(knock: Knock, own: [Option<IpNetwork>; 2]) -> (NodeName, Option<bool>) {
     let refused = if leads_into_the_mesh(knock.address, own) {
         let connection = half_open(SocketAddr::new(knock.address, DISCARD_PORT));
         // Any answer shows that the node lives. Without a key or a route, pods' connections would fail like this one.
@@ -310,8 +283,7 @@ async fn knock_at(knock: Knock, own: [Option<IpNetwork>; 2], outcomes: mpsc::Sen
     } else {
         None
     };
-    // The receiving task may have ended.
-    let _ = outcomes.send((knock.name, refused)).await;
+    (knock.name, refused)
 }
 
 fn names(nodes: &[(&str, &str)]) -> String {
@@ -335,10 +307,9 @@ mod tests {
             node: fixture.node.clone(),
             liveness: fixture.health.liveness.clone(),
             metrics: fixture.health.metrics.clone(),
-            started: Instant::now(),
+            clock: Stopwatch::start(),
             unstored: None,
             refresh_from: Instant::now(),
-            knocked: mpsc::channel(1).0,
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use clustermesh_node_core::Model;
 use clustermesh_node_core::endpoints::readiness::{LocalEndpoint, Wanted, wanted};
 use clustermesh_node_core::records::{WorkloadDeclaration, WorkloadName};
 use clustermesh_process::Drain;
@@ -21,7 +22,10 @@ pub async fn run(mut node: Node, prober: Arc<Prober>, drain: Drain) {
         let present = node.pods.borrow_and_update().clone();
         prober.set_pods(&present);
         drop_ended(&node.reconciler, &present);
-        if let Some(targets) = wanted_targets(&node.reconciler, &present) {
+        if let Some(targets) = node
+            .reconciler
+            .read(|model| wanted_targets(model, &present))
+        {
             prober.set_targets(targets);
         }
         tokio::select! {
@@ -32,24 +36,18 @@ pub async fn run(mut node: Node, prober: Arc<Prober>, drain: Drain) {
     }
 }
 
-/// Returns the ports to probe, by the present endpoints, workloads and services; `None` until the records have been
-/// listed.
-fn wanted_targets(reconciler: &Reconciler, endpoints: &[StoredEndpoint]) -> Option<Wanted> {
-    let model = reconciler.model();
-    let model = model.as_ref().filter(|model| model.is_listed())?;
+/// Returns the ports to probe, by the present endpoints, workloads and services.
+fn wanted_targets(model: &Model, endpoints: &[StoredEndpoint]) -> Wanted {
     let locals: Vec<(WorkloadName, &WorkloadDeclaration, &[IpAddr])> = endpoints
         .iter()
         .filter_map(|endpoint| {
-            let name = WorkloadName {
-                namespace: endpoint.namespace.as_str().into(),
-                name: endpoint.name.as_str().into(),
-            };
+            let name = endpoint.workload();
             let declaration = model.workload(&name)?;
             Some((name, declaration, endpoint.addresses.as_slice()))
         })
         .collect();
     let services: Vec<_> = model.declared_services().collect();
-    Some(wanted(
+    wanted(
         locals
             .iter()
             .map(|(workload, declaration, addresses)| LocalEndpoint {
@@ -58,21 +56,14 @@ fn wanted_targets(reconciler: &Reconciler, endpoints: &[StoredEndpoint]) -> Opti
                 addresses,
             }),
         services.iter().copied(),
-    ))
+    )
 }
 
 /// Removes pods that have ended from this node's services. The server tells the other nodes, but may be away.
 fn drop_ended(reconciler: &Reconciler, present: &[StoredEndpoint]) {
     let addresses = present.iter().flat_map(|endpoint| &endpoint.addresses);
     let attached: HashSet<IpAddr> = addresses.copied().collect();
-    let is_news = match reconciler.model().as_mut() {
-        Some(model) => model.set_attached(attached),
-        None => false,
-    };
-    if is_news {
-        // The task that follows the records retries what fails.
-        tokio::task::block_in_place(|| reconciler.round());
-    }
+    reconciler.update(|model| model.set_attached(attached));
 }
 
 #[cfg(test)]

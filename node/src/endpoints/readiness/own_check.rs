@@ -88,16 +88,16 @@ pub async fn run(prober: Arc<Prober>, check: MachineCheck, drain: Drain) {
     let mut verdicts = Verdicts::default();
     let interval = Duration::from_secs(check.interval_seconds.max(1).into());
     loop {
-        if let Some(objection) = verdicts.take(execute(&check).await) {
-            let reason = objection.clone();
-            if prober.object(objection) {
-                match reason {
-                    Some(reason) => warn!(
-                        reason,
-                        "this machine's own check fails; services leave it out"
-                    ),
-                    None => info!("this machine's own check passes; services use it again"),
-                }
+        if let Some(reason) = verdicts.take(execute(&check).await)
+            && prober.objection().set(reason.clone())
+        {
+            prober.changed.notify_one();
+            match reason {
+                Some(reason) => warn!(
+                    reason,
+                    "this machine's own check fails; services leave it out"
+                ),
+                None => info!("this machine's own check passes; services use it again"),
             }
         }
         tokio::select! {
@@ -155,17 +155,6 @@ async fn end_of(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
         kept.drain(..surplus);
     }
     Ok(kept)
-}
-
-impl Prober {
-    /// Applies the result of the machine's own check. Returns whether that changes anything.
-    fn object(&self, reason: Option<String>) -> bool {
-        let changes = self.objection().set(reason);
-        if changes {
-            self.changed.notify_one();
-        }
-        changes
-    }
 }
 
 #[cfg(test)]

@@ -56,17 +56,12 @@ pub async fn look(job: &Job, place: &Place, limit: Duration) -> Outcome {
 
 async fn declared(check: &DeclaredCheck, address: SocketAddr, place: &Place) -> Outcome {
     let limit = Duration::from_millis(check.timeout_ms);
-    let answer = async {
-        match &check.question {
-            Question::Tcp => Ok(()),
-            Question::Http { path, statuses } => http(address, path, statuses).await,
-            Question::Grpc { service } => grpc(address, service).await,
-        }
+    let answer = match &check.question {
+        Question::Tcp => return tcp(address, place, limit).await,
+        Question::Http { path, statuses } => timeout(limit, http(address, path, statuses)).await,
+        Question::Grpc { service } => timeout(limit, grpc(address, service)).await,
     };
-    if check.question == Question::Tcp {
-        return tcp(address, place, limit).await;
-    }
-    match timeout(limit, answer).await {
+    match answer {
         Ok(Ok(())) => Outcome::Answers { waiting: None },
         Ok(Err(why)) => Outcome::Fails(why),
         Err(_) => Outcome::Fails(no_answer(limit)),
