@@ -32,11 +32,10 @@ use tracing::{info, warn};
 use crate::agent::local_api::LocalApi;
 use crate::base::config::Config;
 use crate::base::privileges;
-use crate::base::state::StateFiles;
 use crate::egress;
 use crate::kernel::reduced;
 pub use features::{FEATURES, config_help, load_config, parse_config};
-use handles::{Handles, Kernel};
+use handles::Handles;
 use main_loop::MainLoop;
 
 /// A loop that shows no sign of life for this long is stuck.
@@ -58,21 +57,16 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if config.machine.is_some() {
         dial::mark_connections(egress::CONTROL_MARK);
     }
-    let config = Arc::new(config);
-    let files = Arc::new(StateFiles::open(&config.state_dir)?);
-    let kernel = Kernel::open(&config).await?;
     let mut registry = Registry::default();
-    let layout_changed = kernel.layout_changed;
-    let handles = Handles::open(Arc::clone(&config), files, kernel, &mut registry).await?;
+    let handles = Handles::open(config, &mut registry).await?;
+    let config = &handles.node.config;
     let cached_facts = handles.node.files.facts()?;
     let api = LocalApi::bind(&config.socket())?;
     let startup = Startup::new();
     let heartbeats = Heartbeats::new(SILENCE_MAX);
-    let admin = bind_admin(&config, registry, &startup, &heartbeats).await?;
+    let admin = bind_admin(config, registry, &startup, &heartbeats).await?;
     let (trigger, ending) = drain();
-    let pair = handles.ensure_devices().await?;
-    let mut main_loop =
-        MainLoop::new(handles.clone(), pair, heartbeats, &startup, layout_changed).await?;
+    let mut main_loop = MainLoop::new(handles.clone(), heartbeats, &startup).await?;
     if let Some(facts) = cached_facts {
         main_loop.take_facts(facts.clone(), &ending).await?;
         handles.node.signals.facts.send_replace(Some(facts));

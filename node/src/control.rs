@@ -7,3 +7,10 @@ pub mod session;
 pub mod stream;
 pub mod uninstall;
 pub mod workloads;
+
+use std::time::Duration;
+
+use clustermesh_process::Backoff;
+
+/// Pauses before a new connection to the server.
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));

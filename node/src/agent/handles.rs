@@ -15,7 +15,6 @@ use crate::base::config::Config;
 use crate::base::state::StateFiles;
 use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
-use crate::control::stream::Sinks;
 use crate::control::workloads::Workloads;
 use crate::egress::EgressFeature;
 use crate::encryption::EncryptionFeature;
@@ -27,56 +26,6 @@ use crate::kernel::reduced;
 use crate::netlink;
 use crate::policy::PolicyFeature;
 
-/// The kernel's state as the start has found it.
-pub(super) struct Kernel {
-    netlink: Handle,
-    datapath: Datapath,
-    /// True if programs of an earlier build run on other maps.
-    pub(super) layout_changed: bool,
-    attach_mode: &'static str,
-    underlay: Underlay,
-    /// Why the kernel takes no programs; `None` = it does.
-    cause: Option<String>,
-}
-
-impl Kernel {
-    /// Takes over programs and maps of an earlier run, or creates them.
-    ///
-    /// # Errors
-    /// The kernel refused something, or the underlay is unusable.
-    pub(super) async fn open(config: &Config) -> anyhow::Result<Self> {
-        let handle = netlink::connect()?;
-        host::ensure_tunnel_address(&handle, config).await?;
-        let underlay = Underlay::find(&handle, config, &[]).await?;
-        let options = config.datapath();
-        let attach_mode = match options.attach_mode {
-            AttachMode::Tcx => "tcx",
-            AttachMode::Clsact => "clsact",
-        };
-        let reduced::Opened {
-            datapath,
-            takeover,
-            cause,
-        } = reduced::open(config, &options, &handle).await?;
-        let attach_mode = match &cause {
-            Some(cause) => {
-                warn!(cause, missing = ?reduced::MISSING, "this machine works in reduced mode, without kernel programs");
-                "no programs"
-            }
-            None => attach_mode,
-        };
-        info!(?takeover, attach_mode, underlay = ?underlay.addresses, pod_mtu = underlay.pod_mtu, "kernel state opened");
-        Ok(Self {
-            netlink: handle,
-            datapath,
-            layout_changed: matches!(takeover, Takeover::LayoutChanged { .. }),
-            attach_mode,
-            underlay,
-            cause,
-        })
-    }
-}
-
 /// Everything that the main loop needs. Each of the other tasks gets the node, and few of them more. Clones share it.
 #[derive(Clone)]
 pub(super) struct Handles {
@@ -87,6 +36,8 @@ pub(super) struct Handles {
     pub(super) netlink: Handle,
     /// How programs are attached.
     pub(super) attach_mode: &'static str,
+    /// True if the start found programs of an earlier build, which run on other maps.
+    pub(super) layout_changed: bool,
     pub(super) endpoints: Arc<Endpoints>,
     pub(super) workloads: Arc<Workloads>,
     /// Features for whose devices the main loop attaches programs, or whose state it needs in reduced mode.
@@ -99,18 +50,29 @@ pub(super) struct Handles {
 }
 
 impl Handles {
-    /// Reads the state that an earlier run has left, and enters the metrics into `registry`.
-    ///
-    /// # Errors
-    /// The state folder or a kernel map cannot be read or written, or the server's settings are unusable.
-    pub(super) async fn open(
-        config: Arc<Config>,
-        files: Arc<StateFiles>,
-        kernel: Kernel,
-        registry: &mut Registry,
-    ) -> anyhow::Result<Self> {
-        let maps = kernel.datapath.maps().clone();
-        let datapath = Arc::new(Mutex::new(kernel.datapath));
+    /// Takes over the programs, maps and state files of an earlier run, or creates them. Then opens the features.
+    pub(super) async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+        let files = Arc::new(StateFiles::open(&config.state_dir)?);
+        let handle = netlink::connect()?;
+        host::ensure_tunnel_address(&handle, &config).await?;
+        let underlay = Underlay::find(&handle, &config, &[]).await?;
+        let options = config.datapath();
+        let reduced::Opened {
+            datapath,
+            takeover,
+            cause,
+        } = reduced::open(&config, &options, &handle).await?;
+        let attach_mode = match (&cause, options.attach_mode) {
+            (None, AttachMode::Tcx) => "tcx",
+            (None, AttachMode::Clsact) => "clsact",
+            (Some(cause), _) => {
+                warn!(cause, missing = ?reduced::MISSING, "this machine works in reduced mode, without kernel programs");
+                "no programs"
+            }
+        };
+        info!(?takeover, attach_mode, underlay = ?underlay.addresses, pod_mtu = underlay.pod_mtu, "kernel state opened");
+        let maps = datapath.maps().clone();
+        let datapath = Arc::new(Mutex::new(datapath));
         let counters = Box::new(DatapathCounters(maps.clone()));
         registry
             .sub_registry_with_prefix("clustermesh_node")
@@ -123,15 +85,9 @@ impl Handles {
             netlink::connect()?,
             config.machine.clone(),
         )?);
-        let node = Node::new(
-            config,
-            files,
-            maps,
-            kernel.underlay,
-            endpoints.watch(),
-            registry,
-        );
-        node.signals.reduced.send_replace(kernel.cause);
+        let pods = endpoints.watch();
+        let node = Node::new(Arc::new(config), files, maps, underlay, pods, registry);
+        node.signals.reduced.send_replace(cause);
         let prober = Arc::new(Prober::new(node.config.probe_interval_ms));
         let client = Client::new(&node.config.client())?;
         let mut setup = Setup {
@@ -146,8 +102,9 @@ impl Handles {
         }
         Ok(Self {
             datapath,
-            netlink: kernel.netlink,
-            attach_mode: kernel.attach_mode,
+            netlink: handle,
+            attach_mode,
+            layout_changed: matches!(takeover, Takeover::LayoutChanged { .. }),
             endpoints,
             workloads: Arc::new(Workloads::open(&node)?),
             encryption: node.features.get()?,
@@ -184,15 +141,6 @@ impl Handles {
         let segments = self.encryption.segments_max().unwrap_or(u16::MAX.into());
         if let Err(error) = set_segments_max(host::HOST_DEVICE, segments) {
             warn!(%error, "cannot limit the segments of the host's packets; its encrypted connections may be slower");
-        }
-    }
-
-    /// Returns the places where the records go.
-    pub(super) fn sinks(&self) -> Sinks {
-        Sinks {
-            node: self.node.clone(),
-            workloads: Arc::clone(&self.workloads),
-            endpoints: Arc::clone(&self.endpoints),
         }
     }
 }

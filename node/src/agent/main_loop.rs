@@ -15,7 +15,6 @@ use clustermesh_api::IdentitySplit as ApiSplit;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION, NodeConfig};
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
 use clustermesh_process::{Drain, Heartbeats, ReadyToken, Startup, memory, shutdown_signal};
 use ipnetwork::IpNetwork;
@@ -93,24 +92,19 @@ pub(super) struct MainLoop {
 }
 
 impl MainLoop {
-    /// Starts without the server's facts about this node. `layout_changed`: programs of an earlier build run on other
-    /// maps.
-    ///
-    /// # Errors
-    /// The kernel does not list the devices.
+    /// Creates the host's devices. The server's facts about this node come later.
     pub(super) async fn new(
         handles: Handles,
-        pair: HostPair,
         heartbeats: Heartbeats,
         startup: &Startup,
-        layout_changed: bool,
     ) -> anyhow::Result<Self> {
+        let pair = handles.ensure_devices().await?;
         let left_over = match &handles.encryption.devices {
             Some(_) => Vec::new(),
             None => encryption::left_over(&handles.netlink).await?,
         };
         let underlay = handles.node.signals.underlay.borrow().clone();
-        let mut machine = Self {
+        let mut this = Self {
             node: handles.node.clone(),
             handles,
             underlay,
@@ -138,12 +132,12 @@ impl MainLoop {
             routes_written: BTreeMap::new(),
             tunnel_tables: TunnelTables::default(),
         };
-        machine.guard_ways_out().await?;
-        if layout_changed {
-            machine.set_layout_changed(true);
-            machine.takeover_token = Some(startup.token("switch to the new map layout"));
+        this.guard_ways_out().await?;
+        if this.handles.layout_changed {
+            this.set_layout_changed(true);
+            this.takeover_token = Some(startup.token("switch to the new map layout"));
         }
-        Ok(machine)
+        Ok(this)
     }
 
     /// Follows signals, the underlay and the records until SIGTERM or SIGINT.
@@ -300,13 +294,12 @@ impl MainLoop {
         if first {
             // This comes before the plugin gets answers: an ADD must not meet pods that ended while no agent ran.
             self.handles.queue.work_off(&self.handles.endpoints).await;
+            let Handles {
+                queue, endpoints, ..
+            } = self.handles.clone();
             drain.spawn(
                 "cni-del-queue",
-                work_off_queue(
-                    Arc::clone(&self.handles.queue),
-                    Arc::clone(&self.handles.endpoints),
-                    drain.clone(),
-                ),
+                work_off_queue(queue, endpoints, drain.clone()),
             );
             let bits = split.local_bits();
             self.reroute_unlisted_nodes()?;
@@ -320,24 +313,17 @@ impl MainLoop {
             if let Some(guard) = &self.handles.encryption.guard {
                 guard.set_attached();
             }
-            let cluster: ClusterName = self.node.config.cluster.as_str().into();
-            let decoder = Decoder::new(cluster.clone(), split)
+            let decoder = Decoder::new(self.node.config.cluster.as_str().into(), split)
                 .with_pod_names(self.node.config.section::<Hubble>().enabled);
-            // Without kernel programs, only complete knowledge tells whether policies close the machine.
-            let remote_pods_max = match self.is_reduced() {
-                true => 0,
-                false => self.node.config.remote_pods_max(),
-            };
             let follower = Follower::new(
-                self.handles.sinks(),
+                self.node.clone(),
+                Arc::clone(&self.handles.workloads),
+                Arc::clone(&self.handles.endpoints),
                 self.handles.client.clone(),
-                cluster,
                 decoder,
-                self.node.files.store_id()?,
                 over_entries,
                 self.heartbeats.watch("the record stream"),
-            )
-            .with_remote_pods_max(remote_pods_max);
+            )?;
             drain.spawn("records", follower.run(drain.clone()));
             self.server_token = None;
         }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use clustermesh_process::Drain;
-use tracing::warn;
 
 use super::handles::Handles;
 use super::local_api::{AgentService, LocalApi};
@@ -40,51 +39,18 @@ pub(super) fn start(handles: &Handles, api: LocalApi, drain: &Drain) -> anyhow::
     drain.spawn("local-api", api.serve(cni, agent, drain.clone()));
     let prober = || Arc::clone(&handles.prober);
     drain.spawn("readiness", readiness::run(prober(), drain.clone()));
-    if let Some(check) = node
-        .config
-        .machine
-        .as_ref()
-        .and_then(|own| own.check.clone())
+    if let Some(own) = &node.config.machine
+        && let Some(check) = own.check.clone()
     {
-        drain.spawn(
-            "machine-check",
-            readiness::run_own_check(prober(), check, drain.clone()),
-        );
+        let checks = readiness::run_own_check(prober(), check, drain.clone());
+        drain.spawn("machine-check", checks);
     }
     let (config, client) = (Arc::clone(&node.config), handles.client.clone());
     drain.spawn("server-endpoints", async move {
         servers::follow(&config, &client).await
     });
-    start_session(handles, drain);
+    let (endpoints, client) = (Arc::clone(&handles.endpoints), handles.client.clone());
+    let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client);
+    drain.spawn("session", session::run(sessions, drain.clone()));
     Ok(())
-}
-
-fn start_session(handles: &Handles, drain: &Drain) {
-    let identity = session::Identity {
-        boot_id: boot_id(),
-        instance_id: format!("{:016x}", rand::random::<u64>()),
-    };
-    let config = &handles.node.config;
-    if config.machine.is_some()
-        && let Err(error) = std::fs::write(config.instance_file(), &identity.instance_id)
-    {
-        warn!(%error, "a `leave` will not know this machine from a copy that is connected");
-    }
-    let subjects = session::Handles {
-        node: handles.node.clone(),
-        endpoints: Arc::clone(&handles.endpoints),
-        prober: Arc::clone(&handles.prober),
-    };
-    let client = handles.client.clone();
-    drain.spawn(
-        "session",
-        session::run(subjects, client, identity, drain.clone()),
-    );
-}
-
-/// Returns an id of the machine's current boot; empty if the kernel does not say.
-fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .map(|text| text.trim().to_owned())
-        .unwrap_or_default()
 }

@@ -18,6 +18,7 @@ use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 use tracing::{info, warn};
 
+use crate::base::metrics::labels;
 use crate::base::state::{NodeFacts, StoredEndpoint};
 use crate::contract::feature::Admission;
 use crate::contract::inputs::Topic;
@@ -46,16 +47,12 @@ impl CniService {
     fn outcome<T>(
         &self,
         command: &'static str,
-        attachment: &Attachment,
+        container: &str,
         result: Result<T, CniError>,
     ) -> Result<Response<T>, Status> {
         let code = result.as_ref().map_or_else(|error| error.code, |_| 0);
-        let labels = vec![
-            ("command".to_owned(), command.to_owned()),
-            ("code".to_owned(), code.to_string()),
-        ];
+        let labels = labels(&[("command", command), ("code", &code.to_string())]);
         self.node.metrics.cni_calls.get_or_create(&labels).inc();
-        let container = &attachment.container_id;
         result.map(Response::new).map_err(|error| {
             warn!(
                 command,
@@ -70,12 +67,9 @@ impl CniService {
     }
 
     /// Completes a change even if the plugin disconnects meanwhile. Half of one would contradict the state folder.
-    async fn to_its_end<T>(
+    async fn to_its_end<T: Send + 'static>(
         change: impl Future<Output = Result<T, EndpointError>> + Send + 'static,
-    ) -> Result<T, CniError>
-    where
-        T: Send + 'static,
-    {
+    ) -> Result<T, CniError> {
         match tokio::spawn(change).await {
             Ok(result) => result.map_err(|error| cni_error(&error)),
             Err(error) => Err(CniError::new(
@@ -105,18 +99,15 @@ impl CniService {
         };
         let is_connected = *self.node.signals.connected.borrow();
         let Some(known) = self.workloads.find(&workload, is_connected).await else {
+            let note = match is_connected {
+                true => "",
+                false => " (the server cannot be reached at present)",
+            };
+            let seconds = WORKLOAD_WAIT.as_secs();
             return Err(CniError::new(
                 code::TRY_AGAIN_LATER,
                 format!("Workload {workload} is not known"),
-                format!(
-                    "waited {} s; store it with `clustermesh apply`{}",
-                    WORKLOAD_WAIT.as_secs(),
-                    if is_connected {
-                        ""
-                    } else {
-                        " (the server cannot be reached at present)"
-                    }
-                ),
+                format!("waited {seconds} s; store it with `clustermesh apply`{note}"),
             ));
         };
         let Known { identity, labels } = known;
@@ -160,7 +151,7 @@ impl CniService {
             self.node.inputs.notify(Topic::Workloads);
         }
         info!(
-            workload = %format!("{}/{}", endpoint.namespace, endpoint.name),
+            %workload,
             container = endpoint.attachment.container_id,
             addresses = ?endpoint.addresses,
             "endpoint attached"
@@ -280,7 +271,7 @@ impl Cni for CniService {
     async fn add(&self, request: Request<CniRequest>) -> Result<Response<CniAddResponse>, Status> {
         let request = request.into_inner();
         let result = self.attach(&request).await;
-        self.outcome("ADD", &attachment(&request), result)
+        self.outcome("ADD", &request.container_id, result)
     }
 
     async fn del(&self, request: Request<CniRequest>) -> Result<Response<CniDelResponse>, Status> {
@@ -292,7 +283,7 @@ impl Cni for CniService {
             info!(container = attachment.container_id, "endpoint detached");
         }
         let result = result.map(|()| CniDelResponse {});
-        self.outcome("DEL", &attachment, result)
+        self.outcome("DEL", &attachment.container_id, result)
     }
 
     async fn check(
@@ -326,7 +317,7 @@ impl Cni for CniService {
                 format!("{error}: {:?}", request.addresses),
             )),
         };
-        self.outcome("CHECK", &attachment, result)
+        self.outcome("CHECK", &attachment.container_id, result)
     }
 
     async fn gc(&self, request: Request<CniGcRequest>) -> Result<Response<CniGcResponse>, Status> {
@@ -345,14 +336,7 @@ impl Cni for CniService {
         let result = Self::to_its_end(async move { endpoints.gc(&network, &valid).await })
             .await
             .map(|removed| CniGcResponse { removed });
-        self.outcome(
-            "GC",
-            &Attachment {
-                container_id: String::new(),
-                ifname: String::new(),
-            },
-            result,
-        )
+        self.outcome("GC", "", result)
     }
 
     async fn status(
@@ -363,13 +347,6 @@ impl Cni for CniService {
             .facts()
             .map(|_| CniStatusResponse {})
             .map_err(|error| CniError::new(code::NOT_AVAILABLE, error.msg, error.details));
-        self.outcome(
-            "STATUS",
-            &Attachment {
-                container_id: String::new(),
-                ifname: String::new(),
-            },
-            result,
-        )
+        self.outcome("STATUS", "", result)
     }
 }

@@ -10,6 +10,7 @@ use clustermesh_api::v1::{
 };
 use clustermesh_client::local::{answer, connect};
 use serde_json::{Value, json};
+use tonic::transport::Channel;
 
 use crate::base::config::Config;
 
@@ -37,14 +38,17 @@ pub struct DrainArgs {
     wait_seconds: Option<u32>,
 }
 
+async fn agent(config: &Config) -> anyhow::Result<AgentClient<Channel>> {
+    let channel = connect(&config.socket()).await.map_err(|e| anyhow!(e))?;
+    Ok(AgentClient::new(channel))
+}
+
 /// Returns the status of the running agent.
 ///
 /// # Errors
 /// No agent runs, or it cannot read its maps.
 pub async fn ask_status(config: &Config) -> anyhow::Result<AgentStatusResponse> {
-    let socket = config.socket();
-    let channel = connect(&socket).await.map_err(|e| anyhow!(e))?;
-    let mut agent = AgentClient::new(channel);
+    let (socket, mut agent) = (config.socket(), agent(config).await?);
     let asked = agent.status(AgentStatusRequest {});
     answer(&socket, asked).await.map_err(|e| anyhow!(e))
 }
@@ -247,9 +251,7 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
 /// No agent runs, or connections are left after `wait_seconds`.
 pub async fn egress_drain(config: &Config, args: DrainArgs) -> anyhow::Result<()> {
     let DrainArgs { undo, wait_seconds } = args;
-    let socket = config.socket();
-    let channel = connect(&socket).await.map_err(|e| anyhow!(e))?;
-    let mut agent = AgentClient::new(channel);
+    let (socket, mut agent) = (config.socket(), agent(config).await?);
     let wait = Duration::from_secs(wait_seconds.unwrap_or_default().into());
     let started = Instant::now();
     let mut order = if undo { Order::Undo } else { Order::Drain };
@@ -289,11 +291,8 @@ pub async fn egress_drain(config: &Config, args: DrainArgs) -> anyhow::Result<()
 pub async fn flows(config: &Config) -> anyhow::Result<()> {
     use std::io::Write as _;
 
-    let channel = connect(&config.socket()).await.map_err(|e| anyhow!(e))?;
-    let mut stream = AgentClient::new(channel)
-        .flows(FlowsRequest {})
-        .await?
-        .into_inner();
+    let mut agent = agent(config).await?;
+    let mut stream = agent.flows(FlowsRequest {}).await?.into_inner();
     let mut out = std::io::stdout();
     while let Some(flow) = stream.message().await? {
         let line = json!({

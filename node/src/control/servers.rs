@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use clustermesh_client::{Client, ClientConfig};
+use clustermesh_process::LastFault;
 use tracing::{info, warn};
 
 use crate::base::config::Config;
@@ -14,18 +15,18 @@ const READ_EVERY: Duration = Duration::from_secs(10);
 /// Makes the client use the endpoints that the configuration file names at present. Never returns.
 pub async fn follow(config: &Config, client: &Client) {
     let mut known = config.client();
-    let mut last = String::new();
+    let mut last = LastFault::default();
     loop {
         tokio::time::sleep(READ_EVERY).await;
         let read = tokio::task::block_in_place(|| read_again(config, client, &mut known));
-        let fault = read.map_or_else(|error| format!("{error:#}"), |()| String::new());
-        if !fault.is_empty() && fault != last {
-            warn!(
-                fault,
+        match read {
+            Ok(()) => _ = last.clear(),
+            Err(error) if last.raise(&error) => warn!(
+                fault = last.current(),
                 "cannot reload server.endpoints from the configuration; keeping the previous ones"
-            );
+            ),
+            Err(_) => {}
         }
-        last = fault;
     }
 }
 

@@ -15,12 +15,14 @@ use clustermesh_api::v1::{
 };
 use clustermesh_client::{Client, NodeSession};
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, LastFault};
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::RECONNECT;
+use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
@@ -40,33 +42,38 @@ const STATISTICS_EVERY: Duration = Duration::from_secs(10);
 const REPORT_EVERY_PER_CLUSTER: Duration = Duration::from_millis(2);
 /// Time limit for the server's Welcome.
 const WELCOME_WAIT: Duration = Duration::from_secs(10);
-/// Shortest pause before a new session.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Longest pause before a new session.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Interval at which refused claims are made again.
 const CLAIMS_RETRIED_EVERY: Duration = Duration::from_secs(1);
 /// Interval of heartbeats while a feature needs a lease.
 const LEASE_ASKED_EVERY: Duration = Duration::from_secs(1);
 
-/// Identifiers that stay the same in all sessions of this run.
-#[derive(Clone, Debug)]
-pub struct Identity {
-    /// Id of this boot of the machine.
-    pub boot_id: String,
+/// The state that all sessions of this run share.
+pub struct Sessions {
+    node: Node,
+    endpoints: Arc<Endpoints>,
+    prober: Arc<Prober>,
+    client: Client,
     /// Id of this run of the agent.
-    pub instance_id: String,
+    instance_id: String,
 }
 
-/// The sources of the session's reports, and the receivers of the server's messages.
-#[derive(Clone)]
-pub struct Handles {
-    /// This node.
-    pub node: Node,
-    /// The endpoints that the session claims.
-    pub endpoints: Arc<Endpoints>,
-    /// Readiness of their ports.
-    pub prober: Arc<Prober>,
+impl Sessions {
+    /// Chooses the id of this run. A machine leaves it in a file for `clustermesh-vm leave`.
+    pub fn new(node: Node, endpoints: Arc<Endpoints>, prober: Arc<Prober>, client: Client) -> Self {
+        let instance_id = format!("{:016x}", rand::random::<u64>());
+        if node.config.machine.is_some()
+            && let Err(error) = std::fs::write(node.config.instance_file(), &instance_id)
+        {
+            warn!(%error, "a `leave` will not know this machine from a copy that is connected");
+        }
+        Self {
+            node,
+            endpoints,
+            prober,
+            client,
+            instance_id,
+        }
+    }
 }
 
 /// Returns the features' part of the first message.
@@ -87,48 +94,40 @@ fn statistics(node: &Node) -> Vec<Request> {
 }
 
 /// Keeps a session open until the drain.
-pub async fn run(handles: Handles, client: Client, identity: Identity, drain: Drain) {
-    let node = &handles.node;
-    let mut backoff = BACKOFF_MIN;
-    let mut last = String::new();
+pub async fn run(sessions: Sessions, drain: Drain) {
+    let Node {
+        signals, metrics, ..
+    } = &sessions.node;
+    let (mut backoff, mut last) = (RECONNECT, LastFault::default());
     loop {
         let started = Instant::now();
         let ended = tokio::select! {
-            ended = serve(&handles, &client, &identity) => ended,
+            ended = serve(&sessions) => ended,
             () = drain.draining() => return,
         };
-        let was_open = node.signals.connected.send_replace(false);
-        node.metrics
-            .reconnects
-            .get_or_create(&label("stream", "session"))
-            .inc();
+        let was_open = signals.connected.send_replace(false);
+        let stream = label("stream", "session");
+        metrics.reconnects.get_or_create(&stream).inc();
         if let Err(error) = ended {
-            let text = format!("{error:#}");
-            node.signals.server_problem.send_replace(text.clone());
-            // A failure that repeats every second is logged only once.
-            if was_open || text != last {
+            signals.server_problem.send_replace(format!("{error:#}"));
+            if last.raise(&error) || was_open {
                 warn!(
-                    error = text,
+                    error = last.current(),
                     "not connected to the server; connecting; pods keep their network meanwhile"
                 );
             }
-            last = text;
         }
-        if started.elapsed() > BACKOFF_MAX {
-            backoff = BACKOFF_MIN;
-        }
-        // The random part spreads the agents' connections when a cluster's server comes back.
-        let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
+        backoff.reset_if_stable(started.elapsed());
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(backoff.jittered_pause()) => {}
             () = drain.draining() => return,
         }
-        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyhow::Result<()> {
-    let node = &handles.node;
+async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
+    let node = &sessions.node;
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let mut underlay = node.signals.underlay.subscribe();
     let hello_changes = node.signals.hello_changes.subscribe();
     let of_features = hello_of_features(node);
@@ -138,7 +137,7 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
         (underlay.address_texts(), underlay.device_address, devices)
     };
     // Running pods have addresses from the first ranges.
-    let mut pod_cidrs_held = handles.endpoints.cidrs_held().await;
+    let mut pod_cidrs_held = sessions.endpoints.cidrs_held().await;
     pod_cidrs_held.extend(node.config.pod_cidrs.iter().map(ToString::to_string));
     let local_addresses: Vec<String> = match node.config.machine {
         Some(_) => own_addresses().iter().map(ToString::to_string).collect(),
@@ -148,21 +147,21 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
     let reduced = node.signals.reduced.borrow().is_some();
     let hello = Hello {
         node: node.config.node.clone(),
-        boot_id: identity.boot_id.clone(),
+        boot_id: boot_id.trim().to_owned(),
         underlay_addresses,
         labels: node.config.labels.clone().into_iter().collect(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         map_layout_version: LAYOUT_VERSION,
         session_ttl_seconds: node.config.session_ttl_seconds,
         pod_cidrs_held,
-        instance_id: identity.instance_id.clone(),
+        instance_id: sessions.instance_id.clone(),
         tunnel_port: node.config.tunnel_port.into(),
         local_addresses,
         device_address: device_address.map_or_else(String::new, |ip| ip.to_string()),
         reduced,
         ..of_features.clone()
     };
-    let mut session = client.node_session(hello).await?;
+    let mut session = sessions.client.node_session(hello).await?;
     let welcome = tokio::time::timeout(WELCOME_WAIT, welcome(&mut session))
         .await
         .context("the server does not answer the Hello")??;
@@ -178,16 +177,12 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
         ttl_seconds = ttl,
         "session open"
     );
-    node.signals.facts.send_if_modified(|held| {
-        let changed = held.as_ref() != Some(&facts);
-        *held = Some(facts);
-        changed
-    });
+    send_if_new(&node.signals.facts, Some(facts));
     node.signals.server_problem.send_replace(String::new());
     node.signals.connected.send_replace(true);
     if node.config.machine.is_some() {
         let path = node.config.last_session_file();
-        remember_session(&path, &identity.instance_id, &devices);
+        remember_session(&path, &sessions.instance_id, &devices);
     }
     let beat = Duration::from_secs(u64::from(ttl)) / 3;
     let beats = Beats::new(welcome.answers_heartbeats);
@@ -196,7 +191,7 @@ async fn serve(handles: &Handles, client: &Client, identity: &Identity) -> anyho
         hello_changes,
         of_features,
     };
-    talk(handles, session, (beat, beats), news).await
+    talk(sessions, session, (beat, beats), news).await
 }
 
 /// Changes that require another Hello.
@@ -256,7 +251,7 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
 }
 
 async fn talk(
-    handles: &Handles,
+    sessions: &Sessions,
     session: NodeSession,
     (beat, mut sent): (Duration, Beats),
     mut news: News,
@@ -265,14 +260,14 @@ async fn talk(
         sender,
         mut responses,
     } = session;
-    let node = &handles.node;
+    let node = &sessions.node;
     let mut claims = Claims::default();
-    let mut endpoints = handles.endpoints.watch();
+    let mut endpoints = sessions.endpoints.watch();
     let present = endpoints.borrow_and_update().clone();
     sender.send(claims.sync(&present)).await?;
     // A new session starts without the earlier reports.
-    handles.prober.take_changes();
-    if let Some(report) = readiness(&mut claims, handles.prober.all()) {
+    sessions.prober.take_changes();
+    if let Some(report) = readiness(&mut claims, sessions.prober.all()) {
         sender.send(report).await?;
     }
     let mut applied = node.inputs.applied();
@@ -334,7 +329,7 @@ async fn talk(
                     sender.send(request).await?;
                 }
                 // Without it, backends that started while the server was away would never count as ready.
-                for report in missing_readiness(&mut claims, || handles.prober.all()) {
+                for report in missing_readiness(&mut claims, || sessions.prober.all()) {
                     sender.send(report).await?;
                 }
             }
@@ -343,8 +338,8 @@ async fn talk(
                     sender.send(report).await?;
                 }
             }
-            () = handles.prober.changed.notified() => {
-                if let Some(report) = readiness(&mut claims, handles.prober.take_changes()) {
+            () = sessions.prober.changed.notified() => {
+                if let Some(report) = readiness(&mut claims, sessions.prober.take_changes()) {
                     sender.send(report).await?;
                 }
             }

@@ -1,7 +1,7 @@
 //! The agents' stream. It brings records and watermarks into the model, and resumes where it broke off.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clustermesh_api::etcd::mvcc::event::EventType;
@@ -12,11 +12,12 @@ use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, Model};
-use clustermesh_process::{Drain, Heartbeat};
+use clustermesh_process::{Drain, Heartbeat, LastFault, Stopwatch};
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::RECONNECT;
 use super::workloads::Workloads;
 use crate::base::metrics::label;
 use crate::base::ticks;
@@ -27,10 +28,6 @@ use crate::endpoints::Endpoints;
 
 /// Limit of messages that are handled before the maps are written.
 const MESSAGES_PER_ROUND_MAX: usize = 256;
-/// Shortest pause before a new connection.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Longest pause before a new connection.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time limit for the server's first message.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// Interval at which a quiet stream shows that it is alive. It then also checks for incomplete rounds of other tasks.
@@ -38,20 +35,11 @@ const BEAT_EVERY: Duration = Duration::from_secs(5);
 /// Shortest time between two writes of the known workloads to disk.
 const WORKLOADS_STORED_EVERY: Duration = Duration::from_secs(1);
 
-/// Receivers of the records and of everything that follows from them.
-#[derive(Clone)]
-pub struct Sinks {
-    /// This node.
-    pub node: Node,
-    /// The known workloads, which are stored for the next start.
-    pub workloads: Arc<Workloads>,
-    /// The endpoints, whose identities follow their workloads.
-    pub endpoints: Arc<Endpoints>,
-}
-
 /// Follows the server's records.
 pub struct Follower {
-    sinks: Sinks,
+    node: Node,
+    workloads: Arc<Workloads>,
+    endpoints: Arc<Endpoints>,
     client: Client,
     decoder: Decoder,
     cluster: ClusterName,
@@ -64,9 +52,7 @@ pub struct Follower {
     over_entries: bool,
     /// Clusters whose records the server copies, if it reports them.
     peers: Option<Vec<ClusterName>>,
-    /// With more pods in other clusters, the server may leave out their addresses; 0 = it may not.
-    remote_pods_max: u32,
-    /// The records lack such addresses.
+    /// The server has left out addresses of pods in other clusters.
     lacks_remote_pods: bool,
     /// Outlives each stream, so that a change in its last moment is not missed.
     workload_changes: watch::Receiver<()>,
@@ -75,56 +61,45 @@ pub struct Follower {
     /// Time at which changed workloads are stored.
     store_due: Option<tokio::time::Instant>,
     heartbeat: Heartbeat,
-    started: Instant,
+    clock: Stopwatch,
 }
 
 impl Follower {
-    /// Creates a follower that has read nothing yet. With `over_entries`, the kernel has entries, which are from
-    /// `held_store`.
-    #[must_use]
+    /// Creates a follower that has read nothing yet. `over_entries`: the kernel has entries of an earlier run.
     pub fn new(
-        sinks: Sinks,
+        node: Node,
+        workloads: Arc<Workloads>,
+        endpoints: Arc<Endpoints>,
         client: Client,
-        cluster: ClusterName,
         decoder: Decoder,
-        held_store: Option<u64>,
         over_entries: bool,
         heartbeat: Heartbeat,
-    ) -> Self {
-        Self {
-            workload_changes: sinks.node.inputs.subscribe(&[Topic::Workloads]),
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            workload_changes: node.inputs.subscribe(&[Topic::Workloads]),
             has_old_identities: false,
             store_due: None,
-            sinks,
+            cluster: node.config.cluster.as_str().into(),
+            held_store: node.files.store_id()?,
+            node,
+            workloads,
+            endpoints,
             client,
             decoder,
-            cluster,
             store_id: 0,
             revision: 0,
             listing: true,
-            held_store,
             over_entries,
             peers: None,
-            remote_pods_max: 0,
             lacks_remote_pods: false,
             heartbeat,
-            started: Instant::now(),
-        }
-    }
-
-    /// The same. With more pods than `most` in other clusters, it does without addresses that this node does not need.
-    #[must_use]
-    pub fn with_remote_pods_max(self, most: u32) -> Self {
-        Self {
-            remote_pods_max: most,
-            ..self
-        }
+            clock: Stopwatch::start(),
+        })
     }
 
     /// Follows the records until the drain. A broken stream is opened again.
     pub async fn run(mut self, drain: Drain) {
-        let mut backoff = BACKOFF_MIN;
-        let mut last = String::new();
+        let (mut backoff, mut last) = (RECONNECT, LastFault::default());
         loop {
             self.heartbeat.beat();
             let before = self.revision;
@@ -132,53 +107,49 @@ impl Follower {
                 ended = self.follow() => ended,
                 () = drain.draining() => return,
             };
-            if let Err(error) = ended {
-                let text = format!("{error:#}");
-                // A failure that repeats every second is logged only once.
-                if text != last || self.revision > before {
-                    warn!(error = text, "record stream broken, connecting again");
-                }
-                last = text;
+            if self.revision > before {
+                backoff.reset();
+                last.clear();
+            }
+            if let Err(error) = ended
+                && last.raise(&error)
+            {
+                warn!(
+                    error = last.current(),
+                    "record stream broken, connecting again"
+                );
             }
             if self.listing {
                 // After a listing that broke off, nothing is known about the records that were not sent. So it starts
                 // again.
                 self.store_id = 0;
             }
-            self.sinks
-                .node
-                .metrics
-                .reconnects
-                .get_or_create(&label("stream", "records"))
-                .inc();
-            if self.revision > before {
-                backoff = BACKOFF_MIN;
-            }
+            let reconnects = &self.node.metrics.reconnects;
+            reconnects.get_or_create(&label("stream", "records")).inc();
             // Applies the last messages now, because the server may stay away for long.
-            if !self.listing || self.has_missed() {
-                tokio::task::block_in_place(|| self.sinks.node.reconciler.round());
+            if !self.listing || self.node.reconciler.has_missed() {
+                tokio::task::block_in_place(|| self.node.reconciler.round());
             }
             if !self.listing && self.workload_changes.has_changed().unwrap_or_default() {
                 self.workload_changes.mark_unchanged();
                 self.follow_workloads().await;
             }
             self.store_workloads();
-            // The random part spreads the agents' connections when a cluster's server comes back.
-            let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(backoff.jittered_pause()) => {}
                 () = drain.draining() => return,
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Follows the records until the stream breaks, or until everything has to be listed.
     async fn follow(&mut self) -> anyhow::Result<()> {
         let resume = if self.store_id == 0 { 0 } else { self.revision };
-        let remote_pods_max = match self.needs_remote_pods() {
+        // In reduced mode, only complete knowledge shows whether policies close the machine.
+        let is_reduced = self.node.signals.reduced.borrow().is_some();
+        let remote_pods_max = match is_reduced || self.needs_remote_pods() {
             true => 0,
-            false => self.remote_pods_max,
+            false => self.node.config.remote_pods_max(),
         };
         let watch = self.client.watch_records(AgentWatchRequest {
             store_id: self.store_id,
@@ -192,7 +163,7 @@ impl Follower {
             .context("the server does not answer the request for records")??;
         let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
-        let mut policies = self.sinks.node.inputs.subscribe(&[Topic::Policies]);
+        let mut policies = self.node.inputs.subscribe(&[Topic::Policies]);
         loop {
             if self.has_to_list_again() {
                 return Ok(());
@@ -202,7 +173,7 @@ impl Follower {
                 () = tokio::time::sleep(RETRY_AFTER), if retry => None,
                 () = beats.tick(), if !retry => {
                     self.heartbeat.beat();
-                    if !self.has_missed() && !self.has_old_identities {
+                    if !self.node.reconciler.has_missed() && !self.has_old_identities {
                         continue;
                     }
                     None
@@ -241,7 +212,7 @@ impl Follower {
 
     /// Returns whether the node needs all pods of other clusters, by the records and by the policies in the kernel.
     fn needs_remote_pods(&self) -> bool {
-        let features = self.sinks.node.features.all();
+        let features = self.node.features.all();
         features.iter().any(|feature| feature.needs_remote_pods())
     }
 
@@ -260,8 +231,8 @@ impl Follower {
 
     /// Does one round of map calls. Returns false if another round is needed without a new message.
     fn round(&mut self) -> bool {
-        let now_ms = self.now_ms();
-        if let Some(model) = self.sinks.node.reconciler.model().as_mut() {
+        let now_ms = self.clock.now_ms();
+        if let Some(model) = self.node.reconciler.model().as_mut() {
             model.pass_time(now_ms);
             if model.kept_entries() > 0
                 && let Some(peers) = &self.peers
@@ -269,17 +240,13 @@ impl Follower {
                 model.peers_configured(peers);
             }
         }
-        let complete = self.sinks.node.reconciler.round();
-        let (kept, trusted) = match self.sinks.node.reconciler.model().as_ref() {
+        let complete = self.node.reconciler.round();
+        let (kept, trusted) = match self.node.reconciler.model().as_ref() {
             Some(model) => (model.kept_entries(), model.is_trusted()),
             None => (0, false),
         };
-        let kept_before = self
-            .sinks
-            .node
-            .metrics
-            .kept_entries
-            .set(i64::try_from(kept).unwrap_or(i64::MAX));
+        let metric = &self.node.metrics.kept_entries;
+        let kept_before = metric.set(i64::try_from(kept).unwrap_or(i64::MAX));
         if kept > 0 && kept_before == 0 {
             warn!(
                 entries = kept,
@@ -290,7 +257,7 @@ impl Follower {
             );
         }
         if complete && trusted && self.held_store != Some(self.store_id) {
-            match self.sinks.node.files.store_store_id(self.store_id) {
+            match self.node.files.store_store_id(self.store_id) {
                 Ok(()) => {
                     self.held_store = Some(self.store_id);
                     self.over_entries = true;
@@ -303,24 +270,15 @@ impl Follower {
         complete && (trusted || !self.distrusts())
     }
 
-    /// Returns whether the last round of any task could not complete.
-    fn has_missed(&self) -> bool {
-        self.sinks.node.reconciler.has_missed()
-    }
-
     /// Returns whether the kernel's entries are from another store than the server's.
     fn distrusts(&self) -> bool {
         self.over_entries && self.held_store != Some(self.store_id)
     }
 
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
     /// Stores the workloads, if they have changed since the last time.
     fn store_workloads(&mut self) {
         if self.store_due.take().is_some()
-            && let Err(error) = tokio::task::block_in_place(|| self.sinks.workloads.store())
+            && let Err(error) = tokio::task::block_in_place(|| self.workloads.store())
         {
             warn!(
                 %error,
@@ -333,14 +291,8 @@ impl Follower {
     async fn follow_workloads(&mut self) {
         let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
         self.store_due.get_or_insert(due);
-        let Sinks {
-            endpoints,
-            workloads,
-            ..
-        } = &self.sinks;
-        let refreshed = endpoints
-            .refresh_identities(|name| workloads.identity_of(name))
-            .await;
+        let identity_of = |name: &_| self.workloads.identity_of(name);
+        let refreshed = self.endpoints.refresh_identities(identity_of).await;
         let has_failed_before = std::mem::replace(&mut self.has_old_identities, refreshed.is_err());
         if let Err(error) = refreshed
             && !has_failed_before
@@ -350,8 +302,8 @@ impl Follower {
     }
 
     fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
-        let now_ms = self.now_ms();
-        let mut guard = self.sinks.node.reconciler.model();
+        let now_ms = self.clock.now_ms();
+        let mut guard = self.node.reconciler.model();
         let Some(model) = guard.as_mut() else {
             bail!("internal error: records arrived before the agent was ready for them");
         };
@@ -375,13 +327,8 @@ impl Follower {
                     "following records"
                 );
                 self.store_id = start.store_id;
-                self.peers = start.peers_known.then(|| {
-                    start
-                        .peers
-                        .iter()
-                        .map(|peer| peer.as_str().into())
-                        .collect()
-                });
+                let names = start.peers.iter().map(|peer| peer.as_str().into());
+                self.peers = start.peers_known.then(|| names.collect());
                 let peers = self.peers.as_ref();
                 model.set_configured_peers(peers.map(|peers| peers.iter().cloned().collect()));
                 if start.full_listing {

@@ -4,18 +4,15 @@
 mod lookup;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::manifest::WorkloadManifest;
 use clustermesh_node_core::records::WorkloadName;
 use tracing::{info, warn};
 
-use crate::base::state::{StateError, StateFiles, StoredIdentity, StoredWorkload};
-use crate::contract::inputs::Inputs;
+use crate::base::state::{StateError, StoredIdentity, StoredWorkload};
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
-use crate::contract::reconciler::Reconciler;
 
 /// Time that ADD waits for its workload.
 pub const WORKLOAD_WAIT: Duration = Duration::from_secs(5);
@@ -33,9 +30,7 @@ pub struct Known {
 
 /// The workloads and their identities.
 pub struct Workloads {
-    reconciler: Arc<Reconciler>,
-    files: Arc<StateFiles>,
-    inputs: Inputs,
+    node: Node,
     /// Workloads that an earlier run knew, with identities and labels.
     cached: HashMap<WorkloadName, (u32, BTreeMap<String, String>)>,
 }
@@ -54,9 +49,7 @@ impl Workloads {
             (name, (workload.identity, workload.labels))
         });
         Ok(Self {
-            reconciler: Arc::clone(&node.reconciler),
-            files: Arc::clone(&node.files),
-            inputs: node.inputs.clone(),
+            node: node.clone(),
             cached: cached.collect(),
         })
     }
@@ -64,15 +57,16 @@ impl Workloads {
     /// Returns the identity of a workload. Until the records have been listed, it is that of the last run.
     #[must_use]
     pub fn identity_of(&self, workload: &WorkloadName) -> Option<u32> {
-        if let Some(model) = self.reconciler.model().as_ref().filter(|m| m.is_listed()) {
-            return model.workload(workload)?.identity;
-        }
-        self.cached.get(workload).map(|(identity, _)| *identity)
+        let listed = self
+            .node
+            .reconciler
+            .read(|model| model.workload(workload)?.identity);
+        listed.unwrap_or_else(|| self.cached.get(workload).map(|(identity, _)| *identity))
     }
 
     /// Returns the labels of a workload, as far as they are known.
     fn labels_of(&self, workload: &WorkloadName) -> BTreeMap<String, String> {
-        let model = self.reconciler.model();
+        let model = self.node.reconciler.model();
         let known = model.as_ref().and_then(|model| model.workload(workload));
         let cached = || self.cached.get(workload).map(|(_, labels)| labels);
         let labels = known.map(|workload| &workload.labels).or_else(cached);
@@ -100,7 +94,7 @@ impl Workloads {
     }
 
     async fn by_its_labels(&self, workload: &WorkloadName) -> Option<Known> {
-        let told = lookup::ask(self.files.dir(), workload).await?;
+        let told = lookup::ask(self.node.files.dir(), workload).await?;
         let identity = self.identity_of_labels(&told)?;
         info!(
             %workload,
@@ -116,7 +110,7 @@ impl Workloads {
     /// The identity of pods with the same labels, by the records or, until those are listed, by an earlier run's knowledge.
     fn identity_of_labels(&self, told: &WorkloadManifest) -> Option<u32> {
         let subject = {
-            let model = self.reconciler.model();
+            let model = self.node.reconciler.model();
             let model = model.as_ref()?;
             if model.is_listed() {
                 return model.identity_of(told);
@@ -124,7 +118,7 @@ impl Workloads {
             model.subject_of(told)?
         };
         // Seldom needed: it would only take memory.
-        let stored = tokio::task::block_in_place(|| self.files.identities());
+        let stored = tokio::task::block_in_place(|| self.node.files.identities());
         let stored = stored.unwrap_or_else(|error| {
             warn!(%error, "new pods cannot begin until the server is back");
             Vec::new()
@@ -134,7 +128,7 @@ impl Workloads {
     }
 
     async fn wait_for(&self, workload: &WorkloadName, wait: Duration) -> Option<u32> {
-        let mut changes = self.inputs.subscribe(&[Topic::Workloads]);
+        let mut changes = self.node.inputs.subscribe(&[Topic::Workloads]);
         let known = async {
             loop {
                 if let Some(identity) = self.identity_of(workload) {
@@ -152,7 +146,7 @@ impl Workloads {
     /// The state folder cannot be written.
     pub fn store(&self) -> Result<(), StateError> {
         let (mut workloads, mut identities) = {
-            let model = self.reconciler.model();
+            let model = self.node.reconciler.model();
             let Some(model) = model.as_ref().filter(|model| model.is_listed()) else {
                 return Ok(());
             };
@@ -176,8 +170,8 @@ impl Workloads {
         };
         workloads.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
         identities.sort_by_key(|known| known.identity);
-        self.files.store_workloads(&workloads)?;
-        self.files.store_identities(&identities)
+        self.node.files.store_workloads(&workloads)?;
+        self.node.files.store_identities(&identities)
     }
 }
 
