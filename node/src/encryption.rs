@@ -11,22 +11,43 @@
 //! keeps the old key.
 
 mod change;
+mod datapath;
 mod devices;
 mod feature;
-mod handles;
 mod handshakes;
-pub mod keys;
+mod keys;
+mod left_over;
 mod link;
 mod metrics;
 mod peers;
-pub mod relay;
-pub mod report;
-pub mod strict_mode;
+mod relay;
+mod report;
+mod signals;
+mod strict_mode;
 mod task;
-pub mod verify;
+mod verify;
 mod warnings;
 
-pub use clustermesh_ebpf::abi::WIREGUARD_MARK as MARK;
-pub use devices::{DEVICE_NAMES, Encryption, left_over, remove_devices};
-pub use feature::EncryptionFeature;
-pub use report::RelayablePeer;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use tokio::sync::watch;
+
+use crate::contract::node::Node;
+
+/// WireGuard between nodes, its relays, and strict mode.
+pub(crate) struct EncryptionFeature {
+    node: Node,
+    /// `None` if nothing is encrypted.
+    devices: Option<Arc<devices::Encryption>>,
+    /// `None` without strict mode.
+    guard: Option<Arc<strict_mode::MeshGuard>>,
+    pub signals: signals::DeviceSignals,
+    /// Devices of an earlier run that encrypted, if this run does not.
+    left_over: watch::Sender<Vec<u32>>,
+    /// True if the host's packets to some nodes have a size limit, or may have one from an earlier run.
+    has_size_limits: AtomicBool,
+    faults: metrics::FaultMetrics,
+    device_metrics: metrics::DeviceMetrics,
+    relay_metrics: relay::RelayMetrics,
+}

@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 
 use clustermesh_client::Client;
 use clustermesh_ebpf::{AttachMode, Datapath, Takeover};
-use clustermesh_encryption::link::set_segments_max;
 use clustermesh_process::tls::CertificateEnds;
 use prometheus_client::registry::Registry;
 use rtnetlink::Handle;
@@ -131,16 +130,8 @@ impl Handles {
             host::ensure_tunnel_device(&self.netlink, self.node.config.tunnel_port).await
         } else {
             let pair = host::ensure_pair(&self.netlink, self.node.config.machine.is_none()).await?;
-            self.limit_segments();
+            self.encryption.limit_segments();
             Ok(pair)
-        }
-    }
-
-    /// Keeps the host's packets into the mesh as short as the WireGuard device takes them in one piece, as those of pods are.
-    fn limit_segments(&self) {
-        let segments = self.encryption.segments_max().unwrap_or(u16::MAX.into());
-        if let Err(error) = set_segments_max(host::HOST_DEVICE, segments) {
-            warn!(%error, "cannot limit the segments of the host's packets; its encrypted connections may be slower");
         }
     }
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clustermesh_api::IdentitySplit as ApiSplit;
 use clustermesh_ebpf::Datapath;
-use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION, NodeConfig};
+use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
 use clustermesh_process::{Drain, Heartbeats, ReadyToken, Startup, memory, shutdown_signal};
@@ -21,7 +21,7 @@ use ipnetwork::IpNetwork;
 use tracing::{error, info, warn};
 
 use super::handles::Handles;
-use super::program_settings::{Chosen, node_config};
+use super::program_settings::node_config;
 use crate::base::config::Routing;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
@@ -29,7 +29,6 @@ use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::control::stream::Follower;
-use crate::encryption;
 use crate::endpoints::{Vanished, work_off_queue};
 use crate::flows::config::Hubble;
 use crate::kernel::host::{self, HostPair, TunnelTables, Underlay, Warnings};
@@ -44,8 +43,6 @@ const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
 const NETWORK_CHECKED_APART: Duration = Duration::from_millis(500);
 /// Interval at which the main loop shows that it is not stuck.
 const BEAT_EVERY: Duration = Duration::from_secs(1);
-/// After encryption was switched off, packets that other nodes still encrypt are accepted for this long.
-const LEFT_OVER_FOR: Duration = Duration::from_secs(10);
 
 /// The state of the main loop, and what is still missing before the agent is ready.
 pub(super) struct MainLoop {
@@ -66,8 +63,6 @@ pub(super) struct MainLoop {
     faults: Vec<String>,
     /// Pods whose interfaces are gone.
     vanished: Vanished,
-    /// True if the host's packets to some nodes have a size limit, or had one in an earlier run.
-    has_sizes: bool,
     warnings: Warnings,
     heartbeats: Heartbeats,
     pair: HostPair,
@@ -82,9 +77,6 @@ pub(super) struct MainLoop {
     /// Held while detached programs cannot be attached again.
     programs_token: Option<ReadyToken>,
     startup: Startup,
-    /// WireGuard devices of an earlier run that encrypted, if this run does not.
-    left_over: Vec<u32>,
-    left_over_until: Option<Instant>,
     /// Routes to pods as they were last written.
     routes_written: BTreeMap<(Table, IpNetwork), Route>,
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
@@ -99,10 +91,6 @@ impl MainLoop {
         startup: &Startup,
     ) -> anyhow::Result<Self> {
         let pair = handles.ensure_devices().await?;
-        let left_over = match &handles.encryption.devices {
-            Some(_) => Vec::new(),
-            None => encryption::left_over(&handles.netlink).await?,
-        };
         let underlay = handles.node.signals.underlay.borrow().clone();
         let mut this = Self {
             node: handles.node.clone(),
@@ -115,7 +103,6 @@ impl MainLoop {
             has_gateway_programs: false,
             faults: Vec::new(),
             vanished: Vanished::default(),
-            has_sizes: true,
             warnings: Warnings::default(),
             heartbeats,
             pair,
@@ -127,8 +114,6 @@ impl MainLoop {
             underlay_token: None,
             programs_token: None,
             startup: startup.clone(),
-            left_over,
-            left_over_until: None,
             routes_written: BTreeMap::new(),
             tunnel_tables: TunnelTables::default(),
         };
@@ -169,14 +154,7 @@ impl MainLoop {
             tokio::select! {
                 signal = &mut stop => return signal.context("signals"),
                 failed = drain.failed() => return Err(failed.into()),
-                () = beats.tick() => {
-                    heartbeat.beat();
-                    // While maps are being filled, programs of this build would know too little.
-                    let is_due = self.left_over_until.is_some_and(|until| Instant::now() >= until);
-                    if is_due && !self.layout_changed {
-                        self.drop_left_over().await;
-                    }
-                }
+                () = beats.tick() => heartbeat.beat(),
                 () = tokio::time::sleep_until(check_at.into()) => {
                     self.check_network().await;
                     checked = Instant::now();
@@ -226,9 +204,6 @@ impl MainLoop {
                     self.sync_token = None;
                     // The kernel's type information and the first listing took much that is free now.
                     tokio::task::spawn_blocking(memory::give_back);
-                    if !self.left_over.is_empty() {
-                        self.left_over_until = Some(Instant::now() + LEFT_OVER_FOR);
-                    }
                     if self.layout_changed && !*self.node.reconciler.trusted.borrow() {
                         warn!(
                             "still using the previous version's programs and kernel maps: the server has a new store \
@@ -282,10 +257,8 @@ impl MainLoop {
         self.ensure_routes().await?;
         self.put_back().await;
         // This comes before the programs, and before the settings that ask for them.
-        if let Some(guard) = &self.handles.encryption.guard {
-            guard.fill(&facts)?;
-        }
-        self.node.settings.set_node(self.node_config(&facts))?;
+        self.handles.encryption.write_prefixes(&facts)?;
+        self.write_settings(&facts)?;
         self.handles.endpoints.restore(&facts, self.pair).await?;
         let has_kube_proxy = !self.node.config.kube_proxy_replacement;
         if has_kube_proxy && let Some(model) = self.node.reconciler.model().as_mut() {
@@ -310,9 +283,7 @@ impl MainLoop {
                 self.activate().await?;
             }
             // With another map layout, the earlier programs guard the node until the new maps are full.
-            if let Some(guard) = &self.handles.encryption.guard {
-                guard.set_attached();
-            }
+            self.handles.encryption.set_enforced();
             let decoder = Decoder::new(self.node.config.cluster.as_str().into(), split)
                 .with_pod_names(self.node.config.section::<Hubble>().enabled);
             let follower = Follower::new(
@@ -356,64 +327,34 @@ impl MainLoop {
         if !self.node.config.kube_proxy_replacement {
             model.set_service_ranges(&facts.service_cidrs);
         }
-        // This comes before the first listing, so that encrypted traffic stays encrypted.
-        if let Some(encryption) = &self.handles.encryption.devices {
-            model.set_wireguard(encryption.state());
-        }
+        self.handles.encryption.prepare(&mut model);
         Ok(model)
-    }
-
-    /// Removes left-over WireGuard devices. By now all nodes know that this node has no key any more.
-    async fn drop_left_over(&mut self) {
-        self.left_over_until = None;
-        self.left_over.clear();
-        let dropped = async {
-            self.activate().await?;
-            encryption::remove_devices(&self.handles.netlink).await
-        };
-        match dropped.await {
-            Ok(()) => info!("the WireGuard devices of an earlier run are removed"),
-            Err(error) => {
-                let fault = format!("{error:#}");
-                warn!(
-                    fault,
-                    "cannot remove the WireGuard devices of an earlier run; they stay until the next start"
-                );
-            }
-        }
     }
 
     /// Tells the programs the present WireGuard devices.
     async fn follow_wireguard(&mut self) -> anyhow::Result<()> {
-        if let Some(facts) = &self.facts {
-            self.node.settings.set_node(self.node_config(facts))?;
-            if !self.layout_changed {
-                self.activate().await?;
-            }
-        }
+        self.update_programs().await?;
         self.handles.encryption.signals.attached.send_replace(());
         self.node.signals.hello_changes.send_replace(());
         Ok(())
     }
 
-    fn node_config(&self, facts: &NodeFacts) -> NodeConfig {
-        node_config(
-            facts,
-            &self.underlay,
-            self.pair,
-            split_of(facts).local_bits(),
-            Chosen {
-                direct: self.node.config.routing == Routing::Direct,
-                world: self.node.config.is_world_routed(),
-                tunnel_port: self.node.config.tunnel_port,
-                encryption: self
-                    .handles
-                    .encryption
-                    .devices
-                    .as_deref()
-                    .map(|encryption| (&self.node.config.encryption, encryption)),
-            },
-        )
+    /// Gives the programs their present settings and devices, once the server's facts are known.
+    async fn update_programs(&mut self) -> anyhow::Result<()> {
+        if let Some(facts) = &self.facts {
+            self.write_settings(facts)?;
+            if !self.layout_changed {
+                self.activate().await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_settings(&self, facts: &NodeFacts) -> anyhow::Result<()> {
+        let bits = split_of(facts).local_bits();
+        let mut settings = node_config(facts, &self.underlay, self.pair, bits, &self.node.config);
+        self.handles.encryption.add_settings(&mut settings);
+        Ok(self.node.settings.set_node(settings)?)
     }
 
     fn set_layout_changed(&mut self, changed: bool) {

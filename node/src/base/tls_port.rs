@@ -1,17 +1,20 @@
 //! TCP ports for clients with a certificate of the mesh: Hubble's and the relay's.
 
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use clustermesh_process::identity::{is_machine, public_key_sha256};
 use clustermesh_process::permits::{Permit, Permits};
-use clustermesh_process::{CertificateSubject, ServerTls, TlsConnection};
+use clustermesh_process::{CertificateSubject, LastFault, ServerTls, TlsConnection};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 /// Time limit for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between attempts to bind a port.
+const BIND_RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
 
@@ -44,6 +47,22 @@ impl TlsPort {
             };
             return (stream, remote, permit);
         }
+    }
+}
+
+/// Calls `bind` until it succeeds. `log` gets each new error.
+pub async fn bind_when_free<F: Future<Output = io::Result<TcpListener>>>(
+    bind: impl Fn() -> F,
+    log: impl Fn(io::Error),
+) -> TcpListener {
+    let mut last = LastFault::default();
+    loop {
+        match bind().await {
+            Ok(socket) => return socket,
+            Err(error) if last.raise(&error) => log(error),
+            Err(_) => {}
+        }
+        sleep(BIND_RETRY_AFTER).await;
     }
 }
 

@@ -17,13 +17,13 @@ use clustermesh_node_core::encryption::rotation::{
     is_unreached,
 };
 use clustermesh_node_core::records::NodeKey;
-use rtnetlink::Handle;
+use clustermesh_process::clock::millis;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::devices::{Encryption, Leaving, OpenDevice, name_of};
-use super::handles::Handles;
 use super::keys::{self, NEXT_KEY_FILE};
-use crate::kernel::host::Underlay;
+use crate::contract::node::Node;
 use crate::netlink;
 
 /// Times of the change of keys that neither files nor devices record.
@@ -109,10 +109,6 @@ impl Turn {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl Encryption {
     /// Makes the next key and its device. Without a device the key is deleted, because no other node has learnt it.
     async fn open_next(
@@ -120,12 +116,11 @@ impl Encryption {
         state_dir: &Path,
         epoch: u32,
         slot: usize,
-        underlay: &Underlay,
-        handle: &Handle,
+        mtu: u32,
     ) -> anyhow::Result<OpenDevice> {
         let path = state_dir.join(NEXT_KEY_FILE);
         let key = tokio::task::block_in_place(|| keys::make(&path, epoch, slot))?;
-        let opened = self.open_patiently(key, underlay, handle).await;
+        let opened = self.open_patiently(key, mtu).await;
         if opened.is_err() {
             tokio::task::block_in_place(|| keys::remove(&path))?;
         }
@@ -135,7 +130,10 @@ impl Encryption {
 
 /// Changes this node's keys, step by step.
 pub(super) struct KeyChange {
-    handles: Handles,
+    node: Node,
+    encryption: Arc<Encryption>,
+    /// Notifies the main loop of added and removed devices.
+    changed: watch::Sender<()>,
     turn: Turn,
     /// True if devices have changed since the last call of [`Self::take_news`].
     has_news: bool,
@@ -145,9 +143,11 @@ pub(super) struct KeyChange {
 
 impl KeyChange {
     /// State at the start of the agent.
-    pub(super) fn new(handles: Handles) -> Self {
+    pub(super) fn new(node: Node, encryption: Arc<Encryption>, changed: watch::Sender<()>) -> Self {
         Self {
-            handles,
+            node,
+            encryption,
+            changed,
             turn: Turn::new(),
             has_news: false,
             unreached: Vec::new(),
@@ -172,12 +172,12 @@ impl KeyChange {
     ) -> anyhow::Result<()> {
         self.unreached.clear();
         // Programs of an earlier build know only the earlier devices, and their maps say to which of them they send.
-        if *self.handles.node.signals.is_taking_over.borrow() {
+        if *self.node.signals.is_taking_over.borrow() {
             self.turn.since = Some(Instant::now());
             return Ok(());
         }
         self.open_kept().await?;
-        let leaving = self.handles.encryption.lock().leaving;
+        let leaving = self.encryption.lock().leaving;
         if let Some(leaving) = leaving {
             return self.end_change(leaving).await;
         }
@@ -185,13 +185,13 @@ impl KeyChange {
             return Ok(());
         };
         // Other nodes learn keys from the records. So without a session no change begins, and no node counts as silent.
-        if !*self.handles.node.signals.connected.borrow() {
+        if !*self.node.signals.connected.borrow() {
             self.turn.since = Some(Instant::now());
             return Ok(());
         }
-        let state_dir = self.handles.node.config.state_dir.clone();
+        let state_dir = self.node.config.state_dir.clone();
         let (epochs, slot) = {
-            let inner = self.handles.encryption.lock();
+            let inner = self.encryption.lock();
             let epochs: Vec<u32> = inner.devices.iter().map(|d| d.key.epoch).collect();
             (epochs, inner.devices.first().map_or(0, |d| d.key.slot))
         };
@@ -213,13 +213,8 @@ impl KeyChange {
             .filter_map(|(name, peer)| is_unreached(&own, peer).then_some(name))
             .collect();
         self.unreached.sort_unstable();
-        let every_ms =
-            u64::from(self.handles.node.config.encryption.rotate_hours) * 60 * 60 * 1_000;
-        let is_asked = self
-            .handles
-            .encryption
-            .is_change_asked
-            .load(Ordering::Relaxed);
+        let every_ms = u64::from(self.node.config.encryption.rotate_hours) * 60 * 60 * 1_000;
+        let is_asked = self.encryption.is_change_asked.load(Ordering::Relaxed);
         match decide(own, &others, every_ms, is_asked) {
             Decision::Wait => Ok(()),
             Decision::Begin { epoch } => self.begin(&state_dir, epoch, 1 - slot).await,
@@ -237,7 +232,7 @@ impl KeyChange {
         current: u32,
         next: Option<u32>,
     ) -> Vec<(String, PeerKeys)> {
-        let report = self.handles.encryption.report();
+        let report = self.encryption.report();
         let now = Instant::now();
         let heard = &mut self.turn.heard;
         if let Some(device) = report.devices.first() {
@@ -254,7 +249,7 @@ impl KeyChange {
             let node = (&*peer.cluster, &*peer.node);
             by_node.entry(node).or_default().push(peer.key);
         }
-        let own_cluster = &*self.handles.node.config.cluster;
+        let own_cluster = &*self.node.config.cluster;
         by_node
             .iter()
             .filter_map(|((cluster, node), keys)| {
@@ -287,31 +282,25 @@ impl KeyChange {
 
     /// Opens the device of a next key for which an earlier attempt failed. No other step begins before it is open.
     async fn open_kept(&mut self) -> anyhow::Result<()> {
-        let Some(key) = self.handles.encryption.lock().unopened.clone() else {
+        let Some(key) = self.encryption.lock().unopened.clone() else {
             return Ok(());
         };
         let (epoch, slot) = (key.epoch, key.slot);
-        let underlay = self.handles.node.signals.underlay.borrow().clone();
-        let open = self
-            .handles
-            .encryption
-            .open(key, &underlay, &self.handles.netlink)
-            .await;
+        let mtu = self.node.signals.underlay.borrow().wireguard_mtu;
+        let open = self.encryption.open(key, mtu).await;
         let open = open.context("the device of the next key")?;
-        self.handles.encryption.lock().unopened = None;
+        self.encryption.lock().unopened = None;
         self.add_next(open, epoch, slot);
         Ok(())
     }
 
     async fn begin(&mut self, state_dir: &Path, epoch: u32, slot: usize) -> anyhow::Result<()> {
-        let underlay = self.handles.node.signals.underlay.borrow().clone();
+        let mtu = self.node.signals.underlay.borrow().wireguard_mtu;
         let open = self
-            .handles
             .encryption
-            .open_next(state_dir, epoch, slot, &underlay, &self.handles.netlink)
+            .open_next(state_dir, epoch, slot, mtu)
             .await?;
-        self.handles
-            .encryption
+        self.encryption
             .is_change_asked
             .store(false, Ordering::Relaxed);
         self.add_next(open, epoch, slot);
@@ -319,7 +308,7 @@ impl KeyChange {
     }
 
     fn add_next(&mut self, open: OpenDevice, epoch: u32, slot: usize) {
-        self.handles.encryption.lock().devices.push(Arc::new(open));
+        self.encryption.lock().devices.push(Arc::new(open));
         self.turn.since = Some(Instant::now());
         self.has_news = true;
         info!(
@@ -329,7 +318,7 @@ impl KeyChange {
         );
         // The programs learn of the device before the record is written, because other nodes send to it as soon as they
         // read the record.
-        self.handles.signals.changed.send_replace(());
+        self.changed.send_replace(());
     }
 
     /// Makes the next key the present one for this run. [`Self::end_change`] removes what is left of the old one.
@@ -341,7 +330,7 @@ impl KeyChange {
                  not switch within a day. Encrypted packets do not reach them until their agents run again"
             );
         }
-        let mut inner = self.handles.encryption.lock();
+        let mut inner = self.encryption.lock();
         let old = inner.devices.remove(0);
         inner.leaving = Some(Leaving {
             slot: old.key.slot,
@@ -358,15 +347,15 @@ impl KeyChange {
     /// Continues the end of a change as far as possible, even one that an earlier run began. Before the call, a round
     /// has updated the devices and the kernel.
     async fn end_change(&mut self, leaving: Leaving) -> anyhow::Result<()> {
-        let state_dir = self.handles.node.config.state_dir.clone();
-        let Some(present) = self.handles.encryption.devices().first().cloned() else {
+        let state_dir = self.node.config.state_dir.clone();
+        let Some(present) = self.encryption.devices().first().cloned() else {
             return Ok(());
         };
         loop {
             let remains = Remains {
                 is_sent_to: self.is_sent_to(leaving.ifindex),
                 is_stored_as_next: keys::is_next(&state_dir, &present.key)?,
-                has_device: self.handles.encryption.lock().leaving.is_some(),
+                has_device: self.encryption.lock().leaving.is_some(),
             };
             match end_step(remains) {
                 // The next round, or the task that follows the records, redirects packets that still go there.
@@ -376,15 +365,15 @@ impl KeyChange {
                 }
                 Some(EndStep::Remove) => {
                     let device = name_of(leaving.slot);
-                    netlink::delete_link(&self.handles.netlink, device).await?;
-                    self.handles.encryption.lock().leaving = None;
+                    netlink::delete_link(&self.encryption.netlink, device).await?;
+                    self.encryption.lock().leaving = None;
                     self.turn.since = Some(Instant::now());
                     let epoch = present.key.epoch;
                     info!(
                         epoch,
                         device, "key rotation finished; the old key is removed"
                     );
-                    self.handles.signals.changed.send_replace(());
+                    self.changed.send_replace(());
                 }
             }
         }
@@ -392,15 +381,10 @@ impl KeyChange {
 
     /// Returns whether the kernel may send to this device. While that is unknown, it may.
     fn is_sent_to(&self, ifindex: u32) -> bool {
-        self.handles
-            .node
-            .reconciler
-            .model()
-            .as_ref()
-            .is_none_or(|model| {
-                let mut nodes = model.actual().nodes.values();
-                nodes.any(|node| node.flags & NODE_ENCRYPTED != 0 && node.egress_ifindex == ifindex)
-            })
+        self.node.reconciler.model().as_ref().is_none_or(|model| {
+            let mut nodes = model.actual().nodes.values();
+            nodes.any(|node| node.flags & NODE_ENCRYPTED != 0 && node.egress_ifindex == ifindex)
+        })
     }
 }
 

@@ -1,24 +1,25 @@
 //! This node's keys and WireGuard devices. The agent finds or starts the devices, configures them and reads their
 //! state.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use clustermesh_api::v1::{WireguardKey as KeyMessage, WireguardKeys};
 use clustermesh_ebpf::abi::{WIREGUARD_DEVICES_MAX, WIREGUARD_MARK};
 use clustermesh_encryption::kernel::{self, KernelDevice};
 use clustermesh_encryption::process::{ProcessDevice, ProcessOptions, end_silent};
-use clustermesh_encryption::{Backend, Device, DeviceError, DeviceStatus, Origin, Others};
+use clustermesh_encryption::{Backend, Device, DeviceError, Origin, Others};
 use clustermesh_encryption_core::config::{Change, DeviceConfig, PeerChange, PeerConfig};
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::control_client::AnswerError;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::rotation::EPOCH_ANY;
 use clustermesh_node_core::{PeerState, WireguardPeer, WireguardState};
+use clustermesh_process::clock::since_epoch;
 use rtnetlink::Handle;
 use tokio::sync::Semaphore;
 use tracing::{info, warn};
@@ -28,7 +29,6 @@ use super::report::{self, Report};
 use super::{link, peers};
 use crate::base::config::Config;
 use crate::base::config::encryption::{BackendChoice, Encryption as Settings};
-use crate::kernel::host::Underlay;
 use crate::netlink::{self, NetlinkError};
 
 /// Names of the devices. The next key gets the one that is free.
@@ -61,6 +61,8 @@ pub(super) struct Leaving {
 pub struct Encryption {
     settings: Settings,
     backend: Backend,
+    /// For the task that changes the devices.
+    pub(super) netlink: Handle,
     inner: Mutex<Inner>,
     /// Permits one verification at a time.
     pub(super) verifications: Arc<Semaphore>,
@@ -68,7 +70,7 @@ pub struct Encryption {
     pub(super) is_change_asked: AtomicBool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Inner {
     /// The present key's device, and while keys change also the next key's.
     pub(super) devices: Vec<Arc<OpenDevice>>,
@@ -90,11 +92,7 @@ impl Encryption {
     ///
     /// # Errors
     /// The key is unusable, or the device cannot be opened.
-    pub async fn start(
-        config: &Config,
-        underlay: &Underlay,
-        handle: &Handle,
-    ) -> anyhow::Result<Option<Arc<Self>>> {
+    pub async fn start(config: &Config, mtu: u32) -> anyhow::Result<Option<Arc<Self>>> {
         let settings = &config.encryption;
         if !settings.is_on() {
             return Ok(None);
@@ -105,21 +103,18 @@ impl Encryption {
         if next.is_none() {
             // This device is left from a change of keys that was cut off at its end. The kernel may still send to it.
             let slot = 1 - current.slot;
-            let link = netlink::link_by_name(handle, name_of(slot)).await?;
+            let link = netlink::link_by_name(&encryption.netlink, name_of(slot)).await?;
             encryption.lock().leaving = link.map(|link| Leaving {
                 slot,
                 ifindex: link.index,
             });
         }
-        let device = encryption.open_patiently(current, underlay, handle).await;
+        let device = encryption.open_patiently(current, mtu).await;
         let device = device.context("encryption")?;
         encryption.lock().devices.push(Arc::new(device));
         if let Some(next) = next {
             let epoch = next.epoch;
-            match encryption
-                .open_patiently(next.clone(), underlay, handle)
-                .await
-            {
+            match encryption.open_patiently(next.clone(), mtu).await {
                 Ok(device) => encryption.lock().devices.push(Arc::new(device)),
                 // The present key works. Other nodes may know the next key, so it is kept, and its device is tried
                 // again.
@@ -143,13 +138,8 @@ impl Encryption {
         Ok(Self {
             settings: settings.clone(),
             backend: choose(settings)?,
-            inner: Mutex::new(Inner {
-                devices: Vec::new(),
-                leaving: None,
-                unopened: None,
-                told: HashMap::new(),
-                report: Report::default(),
-            }),
+            netlink: netlink::connect()?,
+            inner: Mutex::default(),
             verifications: Arc::new(Semaphore::new(1)),
             is_change_asked: AtomicBool::new(false),
         })
@@ -169,12 +159,11 @@ impl Encryption {
     pub(super) async fn open_patiently(
         &self,
         key: StoredKey,
-        underlay: &Underlay,
-        handle: &Handle,
+        mtu: u32,
     ) -> anyhow::Result<OpenDevice> {
         let begun = Instant::now();
         loop {
-            match self.open(key.clone(), underlay, handle).await {
+            match self.open(key.clone(), mtu).await {
                 Err(error) if is_silent(&error) => {
                     warn!(
                         error = format!("{error:#}"),
@@ -208,14 +197,9 @@ impl Encryption {
     }
 
     /// Finds or starts the device for a key, gives it the key, and sets it up.
-    pub(super) async fn open(
-        &self,
-        key: StoredKey,
-        underlay: &Underlay,
-        handle: &Handle,
-    ) -> anyhow::Result<OpenDevice> {
+    pub(super) async fn open(&self, key: StoredKey, mtu: u32) -> anyhow::Result<OpenDevice> {
         let port = self.port_of(key.slot);
-        let opened = self.find_or_start(key, underlay, handle).await;
+        let opened = self.find_or_start(key, mtu).await;
         opened.map_err(|error| {
             if is_port_taken(&error) {
                 error.context(format!(
@@ -228,21 +212,16 @@ impl Encryption {
         })
     }
 
-    async fn find_or_start(
-        &self,
-        key: StoredKey,
-        underlay: &Underlay,
-        handle: &Handle,
-    ) -> anyhow::Result<OpenDevice> {
+    async fn find_or_start(&self, key: StoredKey, mtu: u32) -> anyhow::Result<OpenDevice> {
         let name = name_of(key.slot);
-        let (port, mtu) = (self.port_of(key.slot), underlay.wireguard_mtu);
+        let port = self.port_of(key.slot);
         let (device, origin) = tokio::task::block_in_place(|| {
             let (device, origin) = open_device(&self.settings, self.backend, key.slot, mtu)?;
             let wanted = device_config(&key, port, Vec::new());
             device.configure(&wanted, Others::Kept)?;
             anyhow::Ok((device, origin))
         })?;
-        let ifindex = link::set_up(handle, name, mtu).await?;
+        let ifindex = link::set_up(&self.netlink, name, mtu).await?;
         info!(device = name, backend = %self.backend, port, mtu, adopted = origin == Origin::Adopted,
             public_key = %key.private.public(), epoch = key.epoch, "WireGuard device is ready");
         Ok(OpenDevice {
@@ -258,12 +237,8 @@ impl Encryption {
     pub fn ifindexes(&self) -> Vec<u32> {
         let inner = self.lock();
         let leaving = inner.leaving.map(|leaving| leaving.ifindex);
-        inner
-            .devices
-            .iter()
-            .map(|d| d.ifindex)
-            .chain(leaving)
-            .collect()
+        let open = inner.devices.iter().map(|open| open.ifindex);
+        open.chain(leaving).collect()
     }
 
     /// Returns the UDP ports of the devices, in the same order.
@@ -271,12 +246,8 @@ impl Encryption {
     pub fn ports(&self) -> Vec<u16> {
         let inner = self.lock();
         let leaving = inner.leaving.map(|leaving| self.port_of(leaving.slot));
-        inner
-            .devices
-            .iter()
-            .map(|d| d.port)
-            .chain(leaving)
-            .collect()
+        let open = inner.devices.iter().map(|open| open.port);
+        open.chain(leaving).collect()
     }
 
     /// Returns the keys that other nodes are told.
@@ -352,7 +323,13 @@ impl Encryption {
         for open in &open_devices {
             let status = open.device.status()?;
             state.own_keys.insert(open.key.private.public().0);
-            state.peers.extend(peer_states(&status, open.ifindex));
+            for (key, peer) in &status.peers {
+                let peer = PeerState {
+                    ifindex: open.ifindex,
+                    has_answered: peer.last_handshake.is_some(),
+                };
+                state.peers.insert(key.0, peer);
+            }
             devices.push(report::DeviceReport {
                 name: open.device.name().to_owned(),
                 backend: open.device.backend(),
@@ -380,9 +357,7 @@ impl Encryption {
             Others::Kept
         };
         // A wrong clock must not keep a peer out.
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
+        let now = since_epoch(SystemTime::now());
         let mut steps = 0;
         let mut told_now = HashMap::new();
         for (place, open) in devices.iter().enumerate() {
@@ -455,23 +430,6 @@ fn device_config(key: &StoredKey, port: u16, peers: Vec<PeerConfig>) -> DeviceCo
     }
 }
 
-fn peer_states(
-    status: &DeviceStatus,
-    ifindex: u32,
-) -> BTreeMap<clustermesh_node_core::records::WireguardKey, PeerState> {
-    status
-        .peers
-        .iter()
-        .map(|(key, peer)| {
-            let state = PeerState {
-                ifindex,
-                has_answered: peer.last_handshake.is_some(),
-            };
-            (key.0, state)
-        })
-        .collect()
-}
-
 /// Selects the kernel or a process of ours to run the devices.
 fn choose(settings: &Settings) -> anyhow::Result<Backend> {
     match (settings.backend, kernel::probe()) {
@@ -506,23 +464,6 @@ fn open_device(
     };
     let (device, origin) = ProcessDevice::open(name, &options)?;
     Ok((Box::new(device), origin))
-}
-
-/// Returns the devices that an earlier run left if this one does not encrypt. They accept what other nodes still send
-/// to them.
-///
-/// # Errors
-/// The kernel does not list the devices.
-pub async fn left_over(handle: &Handle) -> anyhow::Result<Vec<u32>> {
-    let mut found = Vec::new();
-    for name in DEVICE_NAMES {
-        found.extend(
-            netlink::link_by_name(handle, name)
-                .await?
-                .map(|link| link.index),
-        );
-    }
-    Ok(found)
 }
 
 /// Removes all devices, and with them the processes that run them.

@@ -4,20 +4,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{Hello, ReportApplied};
-use clustermesh_encryption::userspace::udp::segments_per_call;
+use clustermesh_api::v1::{EncryptionStatusResponse, Hello, ReportApplied};
+use clustermesh_ebpf::abi::WireTraffic;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
+use prometheus_client::registry::Registry;
+use tokio::sync::watch;
+use tonic::Status;
 
-use super::handles::{DeviceSignals, Handles};
+use super::devices::{Encryption, remove_devices};
 use super::keys::{KEY_FILE, NEXT_KEY_FILE};
 use super::metrics::{DeviceMetrics, FaultMetrics};
 use super::relay::{self, RelayMetrics};
+use super::signals::DeviceSignals;
 use super::strict_mode::{self, MESH_FILE, MeshGuard};
-use super::{Encryption, remove_devices, task};
+use super::{EncryptionFeature, left_over, task, verify};
 use crate::base::config::Config;
 use crate::base::config::encryption::Switch;
 use crate::contract::feature::{Admission, Feature, Ports};
+use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
 use crate::netlink;
@@ -25,27 +30,64 @@ use crate::netlink;
 /// Time that CNI ADD waits for strict mode.
 const GUARD_WAIT: Duration = Duration::from_secs(5);
 
-/// WireGuard between nodes, its relays, and strict mode.
-pub struct EncryptionFeature {
-    node: Node,
-    /// Keys and devices; `None` if nothing is encrypted.
-    pub devices: Option<Arc<Encryption>>,
-    /// `None` without strict mode.
-    pub guard: Option<Arc<MeshGuard>>,
-    /// Channels to and from the main loop.
-    pub signals: DeviceSignals,
-    faults: FaultMetrics,
-    device_metrics: DeviceMetrics,
-    relay_metrics: RelayMetrics,
-}
-
 impl EncryptionFeature {
-    /// Returns the limit of segments in a GSO packet, so that the device in user space takes it in one call.
-    #[must_use]
-    pub fn segments_max(&self) -> Option<u32> {
-        let mtu = self.node.signals.underlay.borrow().wireguard_mtu;
-        let mtu = usize::try_from(mtu).unwrap_or(usize::MAX);
-        self.devices.as_ref().map(|_| segments_per_call(mtu))
+    fn new(
+        node: Node,
+        devices: Option<Arc<Encryption>>,
+        registry: &mut Registry,
+    ) -> anyhow::Result<Self> {
+        let left_over = devices.is_none().then(left_over::find);
+        Ok(Self {
+            devices,
+            guard: MeshGuard::open(node.clone())?,
+            signals: DeviceSignals::default(),
+            left_over: watch::Sender::new(left_over.unwrap_or_default()),
+            has_size_limits: true.into(),
+            faults: FaultMetrics::register(registry),
+            device_metrics: DeviceMetrics::register(registry),
+            relay_metrics: RelayMetrics::register(registry),
+            node,
+        })
+    }
+
+    fn devices(&self) -> Result<&Arc<Encryption>, Status> {
+        self.devices.as_ref().ok_or_else(|| {
+            Status::failed_precondition(
+                "this node encrypts nothing: set encryption.mode in its configuration",
+            )
+        })
+    }
+
+    /// Answers `clustermesh encryption status`.
+    pub fn describe(&self) -> Result<EncryptionStatusResponse, clustermesh_ebpf::Error> {
+        let config = &self.node.config;
+        let report = self.devices.as_ref().map(|devices| devices.report());
+        let mut response = report.unwrap_or_default().to_message(&config.encryption);
+        response.node.clone_from(&config.node);
+        response.cluster.clone_from(&config.cluster);
+        for (traffic, value) in self.node.maps.wire_traffic()? {
+            match traffic {
+                WireTraffic::EncryptedIn | WireTraffic::EncryptedOut => {
+                    response.encrypted_bytes += value.bytes;
+                }
+                WireTraffic::ClearIn | WireTraffic::ClearOut => response.clear_bytes += value.bytes,
+            }
+        }
+        Ok(response)
+    }
+
+    /// Asks for a key rotation, and returns the epoch of the new keys.
+    pub fn rotate_keys(&self) -> Result<u32, Status> {
+        self.devices()?.ask_for_change().ok_or_else(|| {
+            Status::unavailable(
+                "this node has no key yet that could be changed: try again in a moment",
+            )
+        })
+    }
+
+    /// Starts to check that traffic to each node is encrypted.
+    pub fn verify(&self) -> Result<verify::Proofs, Status> {
+        verify::begin(&self.node.reconciler, self.devices()?)
     }
 }
 
@@ -56,16 +98,9 @@ impl Lifecycle for EncryptionFeature {
 
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
-        let underlay = node.signals.underlay.borrow().clone();
-        Ok(Self {
-            devices: Encryption::start(&node.config, &underlay, &netlink::connect()?).await?,
-            guard: MeshGuard::open(node.clone())?,
-            signals: DeviceSignals::default(),
-            faults: FaultMetrics::register(setup.registry),
-            device_metrics: DeviceMetrics::register(setup.registry),
-            relay_metrics: RelayMetrics::register(setup.registry),
-            node,
-        })
+        let mtu = node.signals.underlay.borrow().wireguard_mtu;
+        let devices = Encryption::start(&node.config, mtu).await?;
+        Self::new(node, devices, setup.registry)
     }
 
     async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
@@ -82,26 +117,21 @@ impl Lifecycle for EncryptionFeature {
 #[tonic::async_trait]
 impl Feature for EncryptionFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
-        if let Some(encryption) = self.devices.clone() {
-            let handles = Handles {
-                node: self.node.clone(),
-                encryption,
-                netlink: netlink::connect()?,
-                signals: self.signals.clone(),
-                faults: self.faults.clone(),
-                metrics: self.device_metrics.clone(),
-            };
-            drain.spawn("wireguard", task::run(handles, drain.clone()));
+        let node = &self.node;
+        if let Some(devices) = self.devices.clone() {
+            let input = node.inputs.subscribe(&[Topic::Nodes]);
+            let run = task::run(Arc::clone(&self), devices, input, drain.clone());
+            drain.spawn("wireguard", run);
         }
-        let (node, metrics) = (self.node.clone(), self.relay_metrics.clone());
-        drain.spawn_finite(
-            "relay",
-            relay::run(node, self.devices.clone(), metrics, drain.clone()),
-        );
+        if !self.left_over.borrow().is_empty() {
+            let removal = left_over::remove(Arc::clone(&self), netlink::connect()?, drain.clone());
+            drain.spawn_finite("wireguard-cleanup", removal);
+        }
         if let Some(guard) = self.guard.clone() {
-            drain.spawn("strict-mode", strict_mode::run(guard, drain.clone()));
+            let input = node.inputs.subscribe(&[Topic::Mesh]);
+            drain.spawn("strict-mode", strict_mode::run(guard, input, drain.clone()));
         }
-        Ok(())
+        relay::start(node, self.devices.clone(), &self.relay_metrics, drain)
     }
 
     async fn admit<'a>(&'a self, pod: &mut Admission<'a>) -> Result<(), CniError> {

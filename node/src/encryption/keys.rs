@@ -137,8 +137,6 @@ pub fn make(path: &Path, epoch: u32, slot: usize) -> Result<StoredKey, KeyFileEr
     let private = PrivateKey::from_bytes(*bytes);
     let encoded = Zeroizing::new(STANDARD.encode(private.bytes()));
     let text = Zeroizing::new(format!("{}\n{}\n", *encoded, second_line(epoch, slot)));
-    // A file that a crash left may have another mode.
-    remove(&path.with_extension("new"))?;
     write_durably(path, text.as_bytes()).map_err(failed("write", path))?;
     Ok(StoredKey {
         private,

@@ -24,13 +24,13 @@ use anyhow::Context as _;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::relay::{PeerCounts, PeerWay};
-use clustermesh_process::{ClientTls, Drain, ServerTls};
-use tokio::task::JoinSet;
-use tracing::{error, info, warn};
+use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls};
+use tracing::{info, warn};
 
 use crate::base::ticks;
 use crate::contract::node::Node;
-use crate::encryption::{Encryption, RelayablePeer};
+use crate::encryption::devices::Encryption;
+use crate::encryption::report::RelayablePeer;
 
 use ends::{Ends, Place};
 use link::Link;
@@ -44,55 +44,51 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Memory for datagrams that wait for connections to relays.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
-/// Relays for others and uses relays, as the configuration says, until the drain.
-/// `encryption` has the WireGuard devices; `None` = nothing is encrypted.
-pub async fn run(
-    node: Node,
+/// Starts to relay for others and to use relays, as the configuration says. `encryption` is `None` if nothing is encrypted.
+pub fn start(
+    node: &Node,
     encryption: Option<Arc<Encryption>>,
-    metrics: RelayMetrics,
-    drain: Drain,
-) {
-    let config = Arc::clone(&node.config);
-    let Some(certificates) = config.client().tls else {
-        return;
+    metrics: &RelayMetrics,
+    drain: &Drain,
+) -> anyhow::Result<()> {
+    let Some(certificates) = node.config.client().tls else {
+        return Ok(());
     };
-    if let Some(address) = config.relay.listen() {
-        match ServerTls::load(certificates.clone()) {
-            Ok(tls) => {
-                let served =
-                    server::serve(address, tls, node.clone(), metrics.clone(), drain.clone());
-                drain.spawn_finite("relay-server", served);
-            }
-            Err(error) => error!(%error, "this node does not relay for others"),
-        }
+    if let Some(address) = node.config.relay.listen() {
+        let tls = ServerTls::load(certificates.clone()).context("relay.listen")?;
+        let served = server::serve(address, tls, node.clone(), metrics.clone(), drain.clone());
+        drain.spawn("relay-server", served);
     }
     let Some(encryption) = encryption else {
-        return;
+        return Ok(());
     };
-    if config.relay.servers.is_empty() {
-        return leave_relays(&encryption, &config.cluster, &drain).await;
+    let (node, ending) = (node.clone(), drain.clone());
+    if node.config.relay.servers.is_empty() {
+        drain.spawn_finite("relay-cleanup", leave_relays(node, encryption, ending));
+    } else {
+        let tls = ClientTls::load(certificates).context("relay.servers")?;
+        drain.spawn(
+            "relay",
+            follow(node, encryption, tls, metrics.clone(), ending),
+        );
     }
-    match ClientTls::load(certificates) {
-        Ok(tls) => follow(&node, encryption, &tls, &metrics, &drain).await,
-        Err(error) => error!(%error, "this node uses no relay"),
-    }
+    Ok(())
 }
 
-/// Sends devices back to the direct way if an earlier run used relays and this one does not.
-async fn leave_relays(encryption: &Encryption, cluster: &str, drain: &Drain) {
-    let mut pause = LOOK_EVERY;
+/// Sends devices back to the direct path if an earlier run used relays and this one does not.
+async fn leave_relays(node: Node, encryption: Arc<Encryption>, drain: Drain) {
+    let mut backoff = Backoff::new(LOOK_EVERY, LOOK_PAUSE_MAX);
     loop {
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(backoff.pause()) => {}
             () = drain.draining() => return,
         }
         // There are none until the records are known.
-        let peers = encryption.report().peers_of(cluster);
+        let peers = encryption.report().peers_of(&node.config.cluster);
         if peers.is_empty() {
-            pause = (pause * 2).min(LOOK_PAUSE_MAX);
             continue;
         }
-        pause = LOOK_EVERY;
+        backoff.reset();
         let mut is_done = true;
         for peer in peers {
             if let (Some(_), Some(direct)) = (relay_port(&peer), peer.direct) {
@@ -115,11 +111,11 @@ fn relay_port(peer: &RelayablePeer) -> Option<u16> {
 
 /// Keeps the connections to all relays, and decides for each node of the cluster whether to use them.
 async fn follow(
-    node: &Node,
+    node: Node,
     encryption: Arc<Encryption>,
-    tls: &ClientTls,
-    metrics: &RelayMetrics,
-    drain: &Drain,
+    tls: ClientTls,
+    metrics: RelayMetrics,
+    drain: Drain,
 ) {
     let config = &node.config;
     let room = Room::new(WAITING_BYTES_MAX);
@@ -130,14 +126,19 @@ async fn follow(
             (Arc::new(link), queue)
         })
         .unzip();
-    let ends = Ends::new(links.clone(), Arc::clone(&encryption), metrics.clone());
+    let ends = Ends::new(
+        links.clone(),
+        Arc::clone(&encryption),
+        metrics.clone(),
+        &drain,
+    );
     let ends = Arc::new(ends);
     // The connections end with this function.
-    let mut connections = JoinSet::new();
+    let mut connections = drain.group();
     for (number, (link, queue)) in links.into_iter().zip(queues).enumerate() {
         let name = hubble_server_name(&config.cluster, link.node());
         let (tls, ends) = (tls.clone(), Arc::clone(&ends));
-        connections.spawn(async move {
+        connections.spawn("relay-link", async move {
             let take = |frame: &[u8]| ends.take(number, frame);
             link.keep(queue, tls, name, take).await;
         });
@@ -147,7 +148,7 @@ async fn follow(
         ends,
         ways: HashMap::new(),
         begun: Instant::now(),
-        last_fault: String::new(),
+        last_fault: LastFault::default(),
     };
     let mut looks = ticks::every(LOOK_EVERY);
     loop {
@@ -165,7 +166,7 @@ struct Follower {
     ends: Arc<Ends>,
     ways: HashMap<PublicKey, PeerWay>,
     begun: Instant,
-    last_fault: String,
+    last_fault: LastFault,
 }
 
 impl Follower {
@@ -175,22 +176,23 @@ impl Follower {
         let places = peers.iter().map(|peer| (peer.node.clone(), peer.port));
         self.ends.set_known(places.collect());
         let mut before = std::mem::take(&mut self.ways);
-        let (mut relayed, mut fault) = (0, String::new());
+        let (mut relayed, mut fault) = (0, None);
         for peer in peers {
             let mut way = before.remove(&peer.key).unwrap_or_default();
             match self.look_at(&peer, &mut way) {
                 Ok(is_relayed) => relayed += i64::from(is_relayed),
-                Err(error) => fault = format!("{error:#}"),
+                Err(error) => fault = Some(error),
             }
             self.ways.insert(peer.key, way);
         }
-        if !fault.is_empty() && fault != self.last_fault {
-            warn!(
-                fault,
+        match fault {
+            None => _ = self.last_fault.clear(),
+            Some(fault) if self.last_fault.raise(&fault) => warn!(
+                fault = self.last_fault.current(),
                 "cannot use a relay for a node without a direct way; retrying"
-            );
+            ),
+            Some(_) => {}
         }
-        self.last_fault = fault;
         relayed
     }
 

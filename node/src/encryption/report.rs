@@ -12,11 +12,12 @@ use clustermesh_encryption::{Backend, DeviceStatus};
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::{KeylessNode, Protection, WireguardPeer, WireguardState};
+use clustermesh_process::clock::since_epoch;
 
 use super::handshakes::Handshakes;
 use super::metrics::DeviceMetrics;
 use crate::base::config::encryption::Encryption as Settings;
-use crate::base::metrics::Labels;
+use crate::base::metrics::{Gauges, labels};
 
 /// Devices renew sessions every two minutes while there is traffic. A session older than this has ended
 /// (`REJECT_AFTER_TIME` of the protocol).
@@ -84,9 +85,8 @@ impl Report {
     /// Sets the facts from the devices.
     pub fn set_devices(&mut self, state: WireguardState, devices: Vec<DeviceReport>) {
         let peers = devices.iter().flat_map(|device| &device.status.peers);
-        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        self.handshakes
-            .note(peers, wall.unwrap_or_default(), Instant::now());
+        let wall = since_epoch(SystemTime::now());
+        self.handshakes.note(peers, wall, Instant::now());
         self.state = state;
         self.devices = devices;
     }
@@ -292,71 +292,49 @@ impl Report {
     /// Updates the metrics.
     pub fn publish(&self, metrics: &DeviceMetrics) {
         let (statuses, now) = (self.statuses(), Instant::now());
-        let gauge = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let set = |family: &Gauges, of: &[(&str, &str)], number: u64| {
+            let number = i64::try_from(number).unwrap_or(i64::MAX);
+            family.get_or_create(&labels(of)).set(number);
+        };
         for peer in &self.peers {
-            let labels: Labels = vec![
-                ("cluster".to_owned(), peer.cluster.to_string()),
-                ("node".to_owned(), peer.node.to_string()),
-                ("epoch".to_owned(), peer.key.epoch.to_string()),
-            ];
             let key = PublicKey(peer.key.key);
             let Some((_, status)) = statuses.get(&key) else {
                 continue;
             };
+            let (cluster, node, epoch) = (&*peer.cluster, &*peer.node, peer.key.epoch.to_string());
+            let of = [("cluster", cluster), ("node", node), ("epoch", &epoch)];
             let age = self.handshakes.age(&key, now);
             let age = age.map_or(-1, |age| i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
-            metrics
-                .peer_received_bytes
-                .get_or_create(&labels)
-                .set(gauge(status.rx_bytes));
-            metrics
-                .peer_sent_bytes
-                .get_or_create(&labels)
-                .set(gauge(status.tx_bytes));
-            metrics
-                .peer_last_handshake_seconds
-                .get_or_create(&labels)
-                .set(age);
+            let ages = &metrics.peer_last_handshake_seconds;
+            ages.get_or_create(&labels(&of)).set(age);
             for (family, number) in [
+                (&metrics.peer_received_bytes, Some(status.rx_bytes)),
+                (&metrics.peer_sent_bytes, Some(status.tx_bytes)),
                 (&metrics.peer_handshakes, status.handshakes),
                 (&metrics.peer_errors, status.errors),
             ] {
                 if let Some(number) = number {
-                    family.get_or_create(&labels).set(gauge(number));
+                    set(family, &of, number);
                 }
             }
         }
         for (index, (cluster, node, _)) in self.nodes() {
             let sent = self.sent_to(index);
-            for (traffic, bytes) in [
-                ("encrypted", sent.encrypted_bytes),
-                ("clear", sent.clear_bytes),
-            ] {
-                let labels = vec![
-                    ("cluster".to_owned(), cluster.to_owned()),
-                    ("node".to_owned(), node.to_owned()),
-                    ("traffic".to_owned(), traffic.to_owned()),
-                ];
-                metrics
-                    .node_sent_bytes
-                    .get_or_create(&labels)
-                    .set(gauge(bytes));
-            }
+            let of = |traffic| [("cluster", cluster), ("node", node), ("traffic", traffic)];
+            set(
+                &metrics.node_sent_bytes,
+                &of("encrypted"),
+                sent.encrypted_bytes,
+            );
+            set(&metrics.node_sent_bytes, &of("clear"), sent.clear_bytes);
         }
         for (name, count) in self.nodes_by_traffic() {
-            let traffic = crate::base::metrics::label("traffic", name);
-            metrics.nodes.get_or_create(&traffic).set(count.into());
+            set(&metrics.nodes, &[("traffic", name)], count.into());
         }
         for device in &self.devices {
             for (name, number) in &device.status.counters {
-                let labels = vec![
-                    ("device".to_owned(), device.name.clone()),
-                    ("event".to_owned(), name.clone()),
-                ];
-                metrics
-                    .device_events
-                    .get_or_create(&labels)
-                    .set(gauge(*number));
+                let of = [("device", device.name.as_str()), ("event", name)];
+                set(&metrics.device_events, &of, *number);
             }
         }
     }

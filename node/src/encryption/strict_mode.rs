@@ -3,22 +3,23 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{MeshKey, MeshValue};
+use clustermesh_node_core::Model;
 use clustermesh_node_core::encryption::mesh_prefixes::{
     FixedPrefixes, MESH_PREFIXES_LEARNT_MAX, MeshPrefixes,
 };
 use clustermesh_node_core::kernel::plan::changes;
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, LastFault, Stopwatch};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
+use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::state::{NodeFacts, StateError};
 use crate::base::ticks;
-use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::kernel::maps::write;
@@ -99,8 +100,7 @@ impl MeshGuard {
             let inner = self.lock();
             inner.is_attached && inner.has_learnt
         };
-        self.ready
-            .send_if_modified(|held| std::mem::replace(held, is_ready) != is_ready);
+        send_if_new(&self.ready, is_ready);
     }
 
     /// Brings the map in step with the known prefixes. New ones are added before old ones are deleted.
@@ -108,14 +108,9 @@ impl MeshGuard {
     /// # Errors
     /// The kernel refused it.
     pub fn fill(&self, facts: &NodeFacts) -> Result<(), clustermesh_ebpf::Error> {
-        let Node {
-            config,
-            maps,
-            signals,
-            ..
-        } = &self.node;
+        let (config, maps) = (&self.node.config, &self.node.maps);
         let settings = &config.encryption;
-        let underlay = signals.underlay.borrow().addresses.clone();
+        let underlay = self.node.signals.underlay.borrow().addresses.clone();
         let mut inner = self.lock();
         let fixed = FixedPrefixes {
             cluster: &config.cluster,
@@ -136,15 +131,8 @@ impl MeshGuard {
     }
 
     /// Learns the prefixes that the records name now. Returns true if the kernel and the state folder must follow.
-    fn learn(&self, now_ms: u64) -> bool {
-        let guard = self.node.reconciler.model();
-        let Some(model) = guard.as_ref() else {
-            return false;
-        };
+    fn learn(&self, model: &Model, now_ms: u64) -> bool {
         let mut inner = self.lock();
-        if !model.is_listed() {
-            return false;
-        }
         // An attacker who cuts the node off from the records must not make it forget prefixes.
         if !*self.node.signals.connected.borrow() {
             inner.prefixes.restart_grace(now_ms);
@@ -178,7 +166,7 @@ impl MeshGuard {
     fn follow(&self, now_ms: u64) -> anyhow::Result<()> {
         let facts = self.node.signals.facts.borrow().clone();
         if let Some(facts) = facts
-            && self.learn(now_ms)
+            && self.node.reconciler.read(|model| self.learn(model, now_ms)) == Some(true)
         {
             self.fill(&facts)
                 .context("prefixes of the mesh in the kernel")?;
@@ -191,43 +179,33 @@ impl MeshGuard {
 }
 
 /// Keeps the prefixes in step with the records until the drain.
-pub async fn run(guard: Arc<MeshGuard>, drain: Drain) {
-    let started = Instant::now();
-    let Node {
-        inputs, metrics, ..
-    } = &guard.node;
-    let mut changes = inputs.subscribe(&[Topic::Mesh]);
+pub async fn run(guard: Arc<MeshGuard>, mut changes: watch::Receiver<()>, drain: Drain) {
+    let clock = Stopwatch::start();
     let mut looks = ticks::every(LOOK_EVERY);
-    let mut last_fault = String::new();
+    let mut last = LastFault::default();
     loop {
         tokio::select! {
             () = looks.tick() => {}
             Ok(()) = changes.changed() => tokio::time::sleep(GATHER).await,
+            () = tokio::time::sleep(RETRY_AFTER), if last.current().is_some() => {}
             () = drain.draining() => return,
         }
         changes.mark_unchanged();
-        let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        match tokio::task::block_in_place(|| guard.follow(now_ms)) {
+        match tokio::task::block_in_place(|| guard.follow(clock.now_ms())) {
             Ok(()) => {
-                if !std::mem::take(&mut last_fault).is_empty() {
+                if last.clear() {
                     info!("the mesh's prefixes for strict mode are up to date again");
                 }
             }
             Err(fault) => {
-                let text = format!("{fault:#}");
-                if text != last_fault {
+                if last.raise(&fault) {
                     warn!(
-                        fault = text,
+                        fault = last.current(),
                         "cannot update the mesh's prefixes for strict mode; retrying"
                     );
                 }
-                last_fault = text;
-                metrics
-                    .map_failures
-                    .get_or_create(&label("map", "mesh"))
-                    .inc();
-                tokio::time::sleep(RETRY_AFTER).await;
-                changes.mark_changed();
+                let failures = &guard.node.metrics.map_failures;
+                failures.get_or_create(&label("map", "mesh")).inc();
             }
         }
     }

@@ -32,11 +32,7 @@ pub fn begin(reconciler: &Reconciler, encryption: &Arc<Encryption>) -> Result<Pr
     let turn = turn.map_err(|_| {
         Status::resource_exhausted("another verification runs: try again when it has ended")
     })?;
-    let nodes = {
-        let model = reconciler.model();
-        let listed = model.as_ref().filter(|model| model.is_listed());
-        listed.map(clustermesh_node_core::Model::provable_nodes)
-    };
+    let nodes = reconciler.read(|model| model.provable_nodes());
     let nodes = nodes.ok_or_else(|| {
         Status::failed_precondition(
             "the records have not been listed yet, so that the other nodes are not known: see `server_connected` in \
@@ -48,21 +44,18 @@ pub fn begin(reconciler: &Reconciler, encryption: &Arc<Encryption>) -> Result<Pr
     tokio::spawn(async move {
         let _turn = turn;
         for batch in nodes.chunks(AT_ONCE_MAX) {
-            let proofs = prove(&encryption, batch).await;
-            let (proofs, error) = match proofs {
-                Ok(proofs) => (proofs, None),
-                Err(error) => (Vec::new(), Some(Status::unavailable(error.to_string()))),
+            let proofs = match prove(&encryption, batch).await {
+                Ok(proofs) => proofs,
+                Err(error) => {
+                    let status = Status::unavailable(error.to_string());
+                    return drop(sender.send(Err(status)).await);
+                }
             };
-            let is_over = error.is_some();
-            let all = proofs.into_iter().map(Ok).chain(error.map(Err));
-            for proof in all {
+            for proof in proofs {
                 // The client that asked has gone.
-                if sender.send(proof).await.is_err() {
+                if sender.send(Ok(proof)).await.is_err() {
                     return;
                 }
-            }
-            if is_over {
-                return;
             }
         }
     });
@@ -183,6 +176,8 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
     let enough = |bytes: u64| bytes >= u64::from(PACKET_BYTES);
     let name = format!("{}/{}", node.cluster, node.node);
     let ports: Vec<String> = node.keys.iter().map(|key| key.port.to_string()).collect();
+    let ports = ports.join(" and ");
+    let endpoint = node.endpoint.map(|ip| ip.to_string()).unwrap_or_default();
     if node.keys.is_empty() {
         return Some(format!(
             "it has no key: set encryption.mode in the configuration of {name}'s agent and restart that"
@@ -217,27 +212,21 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
              {address} on both nodes (`ip route get {address}`)"
         )),
         None if !grown.has_handshake => Some(format!(
-            "no handshake with it: let UDP {} pass between this node and {}, both ways, and look whether `clustermesh \
+            "no handshake with it: let UDP {ports} pass between this node and {endpoint}, both ways, and look whether `clustermesh \
              encryption status` on {name} knows this node",
-            ports.join(" and "),
-            node.endpoint.map(|ip| ip.to_string()).unwrap_or_default(),
         )),
         None if !enough(grown.sent) => Some(format!(
             "requests to {address} did not reach WireGuard: see drops in `clustermesh-node status`, and a firewall of \
              this host"
         )),
         None if grown.received == 0 => Some(format!(
-            "requests to {address} left encrypted, and nothing came back: let UDP {} pass between this node and {}, both \
+            "requests to {address} left encrypted, and nothing came back: let UDP {ports} pass between this node and {endpoint}, both \
              ways. If it does, look whether {name} lets echo requests (ping) pass",
-            ports.join(" and "),
-            node.endpoint.map(|ip| ip.to_string()).unwrap_or_default(),
         )),
         // The other node sends requests, too. These may arrive although ours do not reach it.
         None => Some(format!(
-            "requests to {address} left encrypted, no answer came: let UDP {} pass to {}. If it does, look whether {name} \
+            "requests to {address} left encrypted, no answer came: let UDP {ports} pass to {endpoint}. If it does, look whether {name} \
              lets echo requests (ping) pass, and at drops in `clustermesh-node status` there",
-            ports.join(" and "),
-            node.endpoint.map(|ip| ip.to_string()).unwrap_or_default(),
         )),
     }
 }

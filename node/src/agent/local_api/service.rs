@@ -12,7 +12,7 @@ use clustermesh_api::v1::{
     EncryptionProof, EncryptionStatusRequest, EncryptionStatusResponse, Flow, FlowsRequest,
     LocalEndpoint, RotateKeysRequest, RotateKeysResponse, TrafficCounter, VerifyEncryptionRequest,
 };
-use clustermesh_ebpf::abi::{LAYOUT_VERSION, VERDICT_AUDITED, WireTraffic};
+use clustermesh_ebpf::abi::{LAYOUT_VERSION, VERDICT_AUDITED};
 use clustermesh_observer::{Connections, policy_attempt};
 use clustermesh_process::Drain;
 use tokio::sync::broadcast::error::RecvError;
@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 use crate::contract::node::Node;
 use crate::egress::EgressFeature;
 use crate::egress::log::open_connections;
-use crate::encryption::{Encryption, EncryptionFeature, verify};
+use crate::encryption::EncryptionFeature;
 use crate::endpoints::readiness::{Prober, port_readiness};
 use crate::flows::{FlowsFeature, flow};
 use crate::health::HealthFeature;
@@ -54,16 +54,6 @@ pub struct AgentService {
     pub egress: Arc<EgressFeature>,
     /// Ends streams.
     pub drain: Drain,
-}
-
-impl AgentService {
-    fn encryption(&self) -> Result<&Arc<Encryption>, Status> {
-        self.encryption.devices.as_ref().ok_or_else(|| {
-            Status::failed_precondition(
-                "this node encrypts nothing: set encryption.mode in its configuration",
-            )
-        })
-    }
 }
 
 fn internal(error: &impl std::fmt::Display) -> Status {
@@ -174,22 +164,12 @@ impl Agent for AgentService {
         &self,
         _: Request<EncryptionStatusRequest>,
     ) -> Result<Response<EncryptionStatusResponse>, Status> {
-        let config = &self.node.config;
-        let settings = &config.encryption;
-        let report = self.encryption.devices.as_ref().map(|e| e.report());
-        let mut response = report.unwrap_or_default().to_message(settings);
-        response.node.clone_from(&config.node);
-        response.cluster.clone_from(&config.cluster);
+        let mut response = self
+            .encryption
+            .describe()
+            .map_err(|error| internal(&error))?;
         let paths = self.health.paths.statuses().into_iter();
         response.black_holes = paths.filter(|path| path.black_hole).collect();
-        for (way, value) in self.node.maps.wire_traffic().map_err(|e| internal(&e))? {
-            match way {
-                WireTraffic::EncryptedIn | WireTraffic::EncryptedOut => {
-                    response.encrypted_bytes += value.bytes;
-                }
-                WireTraffic::ClearIn | WireTraffic::ClearOut => response.clear_bytes += value.bytes,
-            }
-        }
         Ok(Response::new(response))
     }
 
@@ -197,13 +177,8 @@ impl Agent for AgentService {
         &self,
         _: Request<RotateKeysRequest>,
     ) -> Result<Response<RotateKeysResponse>, Status> {
-        let epoch = self.encryption()?.ask_for_change().ok_or_else(|| {
-            Status::unavailable(
-                "this node has no key yet that could be changed: try again in a moment",
-            )
-        })?;
         Ok(Response::new(RotateKeysResponse {
-            epoch,
+            epoch: self.encryption.rotate_keys()?,
             waits_for_server: !*self.node.signals.connected.borrow(),
         }))
     }
@@ -215,7 +190,7 @@ impl Agent for AgentService {
         &self,
         _: Request<VerifyEncryptionRequest>,
     ) -> Result<Response<Self::VerifyEncryptionStream>, Status> {
-        let proofs = verify::begin(&self.node.reconciler, self.encryption()?)?;
+        let proofs = self.encryption.verify()?;
         Ok(Response::new(Box::pin(ReceiverStream::new(proofs))))
     }
 

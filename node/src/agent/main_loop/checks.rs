@@ -1,17 +1,16 @@
 //! Checks for changes that other programs make to the machine's network. The agent undoes them if it can, and warns
 //! otherwise.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use clustermesh_ebpf::abi::TUNNEL_PORT;
 use tracing::{info, warn};
 
 use super::MainLoop;
+use crate::base::channels::send_if_new;
 use crate::base::config::Routing;
-use crate::encryption;
 use crate::kernel::host::{self, Topic};
-use crate::netlink::{self, NetlinkError};
+use crate::netlink;
 
 impl MainLoop {
     /// Checks the network. New devices by which packets can leave the machine are guarded from now on.
@@ -89,7 +88,7 @@ impl MainLoop {
             .iter()
             .filter(|endpoint| !endpoint.is_limited && limited.contains(&endpoint.ifindex));
         let texts = others.map(|endpoint| {
-            let workload = format!("{}/{}", endpoint.namespace, endpoint.name);
+            let workload = endpoint.workload().to_string();
             host::queue_without_packets(&workload, &endpoint.host_interface)
         });
         self.warn(Topic::Queues, texts.collect());
@@ -142,11 +141,7 @@ impl MainLoop {
         let texts = self.warnings.texts();
         let metric = &self.node.metrics.warnings;
         metric.set(i64::try_from(texts.len()).unwrap_or(i64::MAX));
-        self.node.signals.warnings.send_if_modified(|held| {
-            let is_new = *held != texts;
-            *held = texts;
-            is_new
-        });
+        send_if_new(&self.node.signals.warnings, texts);
     }
 
     /// Restores what a network manager may have removed.
@@ -160,7 +155,12 @@ impl MainLoop {
         if let Err(error) = self.ensure_routes().await {
             faults.push(format!("pods may not reach the host: {error:#}"));
         }
-        if let Err(error) = self.limit_sizes().await {
+        if let Err(error) = self
+            .handles
+            .encryption
+            .limit_sizes(&self.handles.netlink)
+            .await
+        {
             faults.push(format!(
                 "cannot limit packet sizes towards encrypted nodes; large packets are fragmented: {error}"
             ));
@@ -172,30 +172,5 @@ impl MainLoop {
             );
         }
         self.faults = faults;
-    }
-
-    /// Limits the host's own packets to encrypted nodes to what WireGuard takes. Longer ones would leave in two pieces
-    /// once they are encrypted, and not every network passes fragments. WireGuard's own datagrams carry a mark and may
-    /// be as long as the underlay allows.
-    async fn limit_sizes(&mut self) -> Result<(), NetlinkError> {
-        let is_wanted = self.node.config.encryption.nodes;
-        if !is_wanted && !self.has_sizes {
-            return Ok(());
-        }
-        let netlink = &self.handles.netlink;
-        let sizes = match self.node.reconciler.model().as_ref() {
-            Some(model) if model.is_listed() => Some(model.sealed_sizes()),
-            _ => None,
-        };
-        // The earlier limits hold until the nodes are known. One of these nodes may be the server, now reached by
-        // another route.
-        let Some(sizes) = sizes else {
-            return netlink::follow_routes(netlink).await;
-        };
-        let sizes = if is_wanted { sizes } else { BTreeMap::new() };
-        netlink::set_sizes_table(netlink, is_wanted.then_some(encryption::MARK)).await?;
-        netlink::limit_sizes(netlink, &sizes).await?;
-        self.has_sizes = is_wanted;
-        Ok(())
     }
 }

@@ -9,8 +9,7 @@ use crate::netlink;
 
 impl MainLoop {
     fn is_guarded(&self) -> bool {
-        let settings = &self.node.config.encryption;
-        settings.strict || settings.nodes
+        self.handles.encryption.guards_uplinks()
     }
 
     fn is_gateway(&self) -> bool {
@@ -36,18 +35,14 @@ impl MainLoop {
             }
             // The next check tries again.
             let reasons = vec![format!("{error:#}")];
-            self.handles
-                .encryption
-                .signals
-                .unguarded
-                .send_replace(reasons);
+            let unguarded = &self.handles.encryption.signals.unguarded;
+            unguarded.send_replace(reasons);
         }
         Ok(())
     }
 
     pub(super) fn attach_to_devices(&mut self) -> anyhow::Result<()> {
-        let devices = self.handles.encryption.devices.as_ref();
-        let wireguard = devices.map_or_else(|| self.left_over.clone(), |e| e.ifindexes());
+        let wireguard = self.handles.encryption.ifindexes();
         let (is_guarded, is_gateway) = (self.is_guarded(), self.is_gateway());
         let underlay = &self.underlay.devices;
         let mut ways_in = Vec::new();
@@ -87,11 +82,8 @@ impl MainLoop {
             let mut reasons: Vec<String> = refused.iter().map(ToString::to_string).collect();
             let overtaken = self.lock_datapath().overtaken()?;
             reasons.extend(host::programs_before_ours(&overtaken));
-            self.handles
-                .encryption
-                .signals
-                .unguarded
-                .send_replace(reasons);
+            let unguarded = &self.handles.encryption.signals.unguarded;
+            unguarded.send_replace(reasons);
         }
         Ok(())
     }

@@ -15,12 +15,8 @@ impl MainLoop {
     /// Leads tunnel packets for encrypted nodes into the WireGuard devices. Until the records are `complete`, earlier ways
     /// stay.
     pub(super) async fn seal(&self, tunnels: &Tunnels, complete: bool) -> anyhow::Result<()> {
-        let devices = self
-            .handles
-            .encryption
-            .devices
-            .as_ref()
-            .map(|e| e.ifindexes());
+        let is_on = self.node.config.encryption.is_on();
+        let devices = is_on.then(|| self.handles.encryption.ifindexes());
         let (netlink, port) = (&self.handles.netlink, self.node.config.tunnel_port);
         host::seal(netlink, port, devices.as_deref(), tunnels, complete).await?;
         Ok(())

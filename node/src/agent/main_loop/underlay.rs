@@ -87,32 +87,19 @@ impl MainLoop {
     /// Moves everything that depends on the underlay to its new state. Programs come first, so that packets to the new
     /// address are accepted. Routes and paths follow. The session comes last, because it tells other nodes.
     async fn follow_underlay(&mut self) -> anyhow::Result<()> {
-        if let Some(facts) = &self.facts {
-            self.node.settings.set_node(self.node_config(facts))?;
-            if !self.layout_changed {
-                self.activate().await?;
-            }
-            self.routes_written.clear();
-            self.ensure_routes().await?;
-        }
+        self.update_programs().await?;
+        self.routes_written.clear();
+        self.ensure_routes().await?;
         tokio::task::block_in_place(|| self.reroute_nodes())?;
-        let before = self
-            .node
-            .signals
-            .underlay
-            .send_replace(self.underlay.clone());
-        let has_moved = before.device_address != self.underlay.device_address;
-        if has_moved
-            || before
-                .addresses
-                .iter()
-                .any(|held| !self.underlay.addresses.contains(held))
-        {
+        let now = &self.underlay;
+        let before = self.node.signals.underlay.send_replace(now.clone());
+        let is_gone = |held| !now.addresses.contains(held);
+        if before.device_address != now.device_address || before.addresses.iter().any(is_gone) {
             // Connections from an address that is gone get no more answers.
             self.handles.client.hang_up();
         }
-        if let (Some(guard), Some(facts)) = (&self.handles.encryption.guard, &self.facts) {
-            guard.fill(facts)?;
+        if let Some(facts) = &self.facts {
+            self.handles.encryption.write_prefixes(facts)?;
         }
         Ok(())
     }

@@ -14,21 +14,7 @@ async fn a_next_key_that_gets_no_device_leaves_no_file() {
     };
     let encryption = Encryption::new(&settings).unwrap();
     let current = keys::read_or_make(dir.path()).unwrap();
-    let handle = netlink::connect().unwrap();
-    let underlay = Underlay {
-        devices: Vec::new(),
-        names: Vec::new(),
-        addresses: Vec::new(),
-        device_address: None,
-        path_v4: None,
-        path_v6: None,
-        pod_mtu: 1_390,
-        pod_mtu_v6: 1_390,
-        wireguard_mtu: 1_440,
-    };
-    let opened = encryption
-        .open_next(dir.path(), 1, 1, &underlay, &handle)
-        .await;
+    let opened = encryption.open_next(dir.path(), 1, 1, 1_440).await;
     let error = format!("{:#}", opened.unwrap_err());
     assert!(error.contains("cm_wg1"), "{error}");
     assert!(!dir.path().join(NEXT_KEY_FILE).exists());

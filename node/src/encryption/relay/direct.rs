@@ -3,11 +3,10 @@
 use std::io;
 use std::net::SocketAddrV4;
 
+use clustermesh_ebpf::abi::WIREGUARD_MARK;
 use clustermesh_node_core::encryption::relay::packet_from_device;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::{debug, warn};
-
-use crate::encryption::MARK;
 
 /// A raw socket. Its datagrams have the port of a WireGuard device, which no other socket can use. The other node
 /// answers to the device.
@@ -40,7 +39,7 @@ fn open() -> io::Result<Socket> {
     let protocol = Protocol::from(libc::IPPROTO_RAW);
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(protocol))?;
     socket.set_nonblocking(true)?;
-    // The kernel programs take it for a datagram of the device.
-    socket.set_mark(MARK)?;
+    // The eBPF programs take it for a datagram of the device.
+    socket.set_mark(WIREGUARD_MARK)?;
     Ok(socket)
 }

@@ -8,14 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::encryption::relay::{self, FRAME_BYTES_MAX, Frame};
-use tokio::task::JoinSet;
+use clustermesh_process::Tasks;
+use clustermesh_process::tasks::TaskGroup;
 use tokio::time::sleep;
 use tracing::debug;
 
 use super::direct::Direct;
 use super::link::Link;
 use super::metrics::{Outcome, RelayMetrics};
-use crate::encryption::Encryption;
+use crate::encryption::devices::Encryption;
 
 /// Nodes that are reached through relays at once.
 const ENDS_MAX: usize = 1_024;
@@ -69,6 +70,7 @@ pub struct Ends {
     encryption: Arc<Encryption>,
     direct: Direct,
     metrics: RelayMetrics,
+    tasks: Tasks,
     inner: Mutex<Inner>,
 }
 
@@ -77,17 +79,23 @@ struct Inner {
     /// Devices of other nodes, by the records. Datagrams from others are dropped.
     known: HashSet<Place>,
     /// The open ends, each with the task that empties its socket.
-    open: HashMap<Place, (Arc<End>, JoinSet<()>)>,
+    open: HashMap<Place, (Arc<End>, TaskGroup)>,
 }
 
 impl Ends {
     /// Creates the state without an end.
-    pub fn new(links: Vec<Arc<Link>>, encryption: Arc<Encryption>, metrics: RelayMetrics) -> Self {
+    pub fn new(
+        links: Vec<Arc<Link>>,
+        encryption: Arc<Encryption>,
+        metrics: RelayMetrics,
+        tasks: &Tasks,
+    ) -> Self {
         Self {
             links,
             encryption,
             direct: Direct::open(),
             metrics,
+            tasks: tasks.clone(),
             inner: Mutex::default(),
         }
     }
@@ -139,8 +147,11 @@ impl Ends {
             socket,
             state: Mutex::default(),
         });
-        let mut task = JoinSet::new();
-        task.spawn(Arc::clone(self).empty(Arc::clone(&end), incoming));
+        let mut task = self.tasks.group();
+        task.spawn(
+            "relay-socket",
+            Arc::clone(self).empty(Arc::clone(&end), incoming),
+        );
         inner.open.insert(place.clone(), (Arc::clone(&end), task));
         Ok(end)
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use clustermesh_process::{ClientTls, TlsConnection, dial};
+use clustermesh_process::{Backoff, ClientTls, LastFault, TlsConnection, dial};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -14,10 +14,8 @@ use super::wire::{self, QUEUE_FRAMES_MAX, Room, Waiting};
 
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest pause after the first fault. It doubles with each further one, up to the second value. A random part spreads
-/// the nodes when a relay comes back.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+/// Pauses before a new connection.
+const RECONNECT: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(30));
 /// A relay that refuses this node ends the connection sooner. The same fault is then logged only once.
 const LASTS_FOR: Duration = Duration::from_secs(60);
 
@@ -78,12 +76,11 @@ impl Link {
         take: impl Fn(&[u8]),
     ) {
         let (relay, address) = (&self.node, &self.address);
-        let mut told = String::new();
-        let mut pause_max = RETRY_AFTER;
+        let (mut backoff, mut last) = (RECONNECT, LastFault::default());
         loop {
             let fault = match self.connect(&tls, &name).await {
                 Ok(stream) => {
-                    if told.is_empty() {
+                    if last.current().is_none() {
                         info!(relay, address, "connected to the relay");
                     }
                     // Datagrams that have waited for a connection are too old.
@@ -93,24 +90,22 @@ impl Link {
                     let error = wire::carry(stream, &mut frames, &take).await;
                     self.is_connected.store(false, Ordering::Relaxed);
                     if begun.elapsed() >= LASTS_FOR {
-                        told.clear();
-                        pause_max = RETRY_AFTER;
+                        last.clear();
+                        backoff.reset();
                     }
                     error.to_string()
                 }
                 Err(error) => error,
             };
-            if fault != told {
+            if last.raise(&fault) {
                 warn!(
                     relay,
                     address,
                     fault,
                     "no connection to the relay; nodes without a direct way are not reached through it; retrying"
                 );
-                told = fault;
             }
-            sleep(pause_max.mul_f64(rand::random_range(0.2..1.0))).await;
-            pause_max = RETRY_AFTER_MAX.min(pause_max * 2);
+            sleep(backoff.jittered_pause()).await;
         }
     }
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_node_core::encryption::relay::Frame;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls, TlsConnection};
+use clustermesh_process::{
+    CertificateSubject, Drain, Listener, Organisation, ServerTls, TlsConnection,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -19,7 +21,7 @@ use tracing::{debug, info, warn};
 
 use super::metrics::{Outcome, RelayMetrics};
 use super::wire::{self, QUEUE_FRAMES_MAX, Room, Share, Waiting};
-use crate::base::tls_port::{TlsPort, handshake, machine_key};
+use crate::base::tls_port::{bind_when_free, handshake, machine_key};
 use crate::contract::node::Node;
 
 /// Name of the port in the log.
@@ -34,8 +36,6 @@ const RECORD_WAIT: Duration = Duration::from_secs(5);
 /// Intervals at which the records are asked for a new client, and whether an old one still is a node of the cluster.
 const RECORD_AWAITED_EVERY: Duration = Duration::from_millis(100);
 const MEMBER_CHECKED_EVERY: Duration = Duration::from_secs(2);
-/// Pause between attempts to listen.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Relays until the drain.
 pub async fn serve(
@@ -49,49 +49,24 @@ pub async fn serve(
     if let Err(error) = tls.check_name(&hubble_server_name(&config.cluster, &config.node)) {
         warn!(%error, "other nodes will refuse this one as their relay");
     }
-    let listener = tokio::select! {
-        listener = listen(address) => listener,
-        () = drain.draining() => return,
-    };
-    let port = TlsPort {
-        name: "the relay's port",
-        listener,
-        permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX),
-    };
-    let clients = Clients::new(metrics);
-    loop {
-        let (stream, remote, permit) = tokio::select! {
-            accepted = port.accept() => accepted,
-            () = drain.draining() => return,
+    let bound = bind_when_free(
+        || TcpListener::bind(address),
+        |error| warn!(%error, %address, "cannot listen as a relay, trying again; `relay.listen` names another port"),
+    );
+    let served = async {
+        let permits = Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX);
+        let listener = Listener::per_address("the relay's port", bound.await, permits);
+        info!(%address, "this node relays for nodes that have no direct way to each other");
+        let clients = Clients::new(metrics);
+        let connection = |stream, remote| {
+            let (tls, node, clients) = (tls.clone(), node.clone(), clients.clone());
+            async move { attend(stream, remote, &tls, &node, &clients).await }
         };
-        let (tls, node, drain) = (tls.clone(), node.clone(), drain.clone());
-        let clients = clients.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = attend(stream, remote, &tls, &node, &clients) => {}
-                () = drain.draining() => {}
-            }
-            drop(permit);
-        });
-    }
-}
-
-/// Listens as soon as the port is free.
-async fn listen(address: SocketAddr) -> TcpListener {
-    let mut told = false;
-    loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => {
-                info!(%address, "this node relays for nodes that have no direct way to each other");
-                return listener;
-            }
-            Err(error) if !told => {
-                told = true;
-                warn!(%error, %address, "cannot listen as a relay, trying again; `relay.listen` names another port");
-            }
-            Err(_) => {}
-        }
-        sleep(RETRY_AFTER).await;
+        listener.serve_until_dropped(connection).await;
+    };
+    tokio::select! {
+        () = served => {}
+        () = drain.draining() => {}
     }
 }
 
