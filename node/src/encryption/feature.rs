@@ -119,7 +119,7 @@ impl Feature for EncryptionFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         let node = &self.node;
         if let Some(devices) = self.devices.clone() {
-            let input = node.inputs.subscribe(&[Topic::Nodes]);
+            let input = node.inputs.track("wireguard", &[Topic::Nodes]);
             let run = task::run(Arc::clone(&self), devices, input, drain.clone());
             drain.spawn("wireguard", run);
         }
@@ -128,7 +128,7 @@ impl Feature for EncryptionFeature {
             drain.spawn_finite("wireguard-cleanup", removal);
         }
         if let Some(guard) = self.guard.clone() {
-            let input = node.inputs.subscribe(&[Topic::Mesh]);
+            let input = node.inputs.track("strict-mode", &[Topic::Mesh]);
             drain.spawn("strict-mode", strict_mode::run(guard, input, drain.clone()));
         }
         relay::start(node, self.devices.clone(), &self.relay_metrics, drain)
@@ -173,5 +173,51 @@ impl Feature for EncryptionFeature {
                 .clusters
                 .insert(cluster.clone(), *switch == Switch::On);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_node_core::encryption::mesh_prefixes::mesh_key;
+
+    use super::*;
+    use crate::fixture::Fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_revision_waits_for_the_devices_and_for_strict_mode() {
+        let fixture = Fixture::new("mode = \"all\"\nstrict = true\nbackend = \"userspace\"");
+        fixture.signals.facts.send_replace(Some(Fixture::facts()));
+        // It has no device, so the task starts no process.
+        let devices = Arc::new(Encryption::new(&fixture.config.encryption).unwrap());
+        let (node, registry) = (fixture.node.clone(), &mut Registry::default());
+        let feature = EncryptionFeature::new(node, Some(Arc::clone(&devices)), registry).unwrap();
+        let (trigger, drain) = clustermesh_process::drain();
+        let mut applied = fixture.inputs.applied();
+        fixture.know_all();
+        assert!(fixture.reconciler.round());
+        {
+            let _keeps_the_tasks_waiting = fixture.reconciler.model();
+            Arc::new(feature).start(&drain).unwrap();
+            assert_eq!(applied.borrow().lagging, ["wireguard", "strict-mode"]);
+        }
+        for number in 2..5 {
+            fixture.add_node(number);
+            fixture.know_up_to(number.into());
+            assert!(fixture.reconciler.round());
+            let reached = applied.wait_for(|applied| {
+                applied.vector.get("a").map(|at| at.revision) == Some(number.into())
+            });
+            let reached = tokio::time::timeout(Duration::from_secs(60), reached).await;
+            drop(reached.unwrap().unwrap());
+            assert_eq!(
+                devices.report().node_indexes().len(),
+                usize::from(number) - 1
+            );
+            let key = mesh_key(format!("10.1.{number}.0/24").parse().unwrap());
+            let entries = fixture.maps.mesh.entries().unwrap();
+            assert!(entries.iter().any(|(held, _)| *held == key), "{number}");
+        }
+        drop(drain);
+        assert!(trigger.drain(Duration::from_secs(60)).await);
     }
 }

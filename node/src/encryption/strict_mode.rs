@@ -20,14 +20,15 @@ use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::state::{NodeFacts, StateError};
 use crate::base::ticks;
+use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::kernel::maps::write;
 
 /// The prefixes of earlier runs.
 pub(super) const MESH_FILE: &str = "mesh.json";
-/// Changes of records within this time are handled together.
-const GATHER: Duration = Duration::from_millis(200);
+/// Shortest time between two passes, each of which may write a file.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
 /// Interval at which prefixes that are about to expire are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
@@ -163,36 +164,41 @@ impl MeshGuard {
         Ok(())
     }
 
-    fn follow(&self, now_ms: u64) -> anyhow::Result<()> {
-        let facts = self.node.signals.facts.borrow().clone();
-        if let Some(facts) = facts
-            && self.node.reconciler.read(|model| self.learn(model, now_ms)) == Some(true)
-        {
+    /// Returns false if the records are not listed. The end of the listing wakes the task.
+    fn follow(&self, now_ms: u64) -> anyhow::Result<bool> {
+        let Some(facts) = self.node.signals.facts.borrow().clone() else {
+            return Ok(false);
+        };
+        let has_changed = self.node.reconciler.read(|model| self.learn(model, now_ms));
+        if has_changed == Some(true) {
             self.fill(&facts)
                 .context("prefixes of the mesh in the kernel")?;
             self.store()
                 .context("prefixes of the mesh in the state folder")?;
             self.publish_ready();
         }
-        Ok(())
+        Ok(has_changed.is_some())
     }
 }
 
 /// Keeps the prefixes in step with the records until the drain.
-pub async fn run(guard: Arc<MeshGuard>, mut changes: watch::Receiver<()>, drain: Drain) {
+pub async fn run(guard: Arc<MeshGuard>, mut input: Input, drain: Drain) {
     let clock = Stopwatch::start();
     let mut looks = ticks::every(LOOK_EVERY);
     let mut last = LastFault::default();
     loop {
         tokio::select! {
             () = looks.tick() => {}
-            Ok(()) = changes.changed() => tokio::time::sleep(GATHER).await,
+            () = input.changed() => {}
             () = tokio::time::sleep(RETRY_AFTER), if last.current().is_some() => {}
             () = drain.draining() => return,
         }
-        changes.mark_unchanged();
+        let pass = input.begin();
         match tokio::task::block_in_place(|| guard.follow(clock.now_ms())) {
-            Ok(()) => {
+            Ok(is_listed) => {
+                if is_listed {
+                    input.finish(pass);
+                }
                 if last.clear() {
                     info!("the mesh's prefixes for strict mode are up to date again");
                 }
@@ -208,6 +214,7 @@ pub async fn run(guard: Arc<MeshGuard>, mut changes: watch::Receiver<()>, drain:
                 failures.get_or_create(&label("map", "mesh")).inc();
             }
         }
+        tokio::time::sleep(PAUSE_MIN).await;
     }
 }
 

@@ -9,7 +9,6 @@ use clustermesh_encryption::DeviceError;
 use clustermesh_node_core::WireguardPeer;
 use clustermesh_process::{Drain, LastFault};
 use nix::net::if_::if_nametoindex;
-use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use super::change::KeyChange;
@@ -17,6 +16,7 @@ use super::devices::{Encryption, OpenDevice, SILENT_MAX, name_of};
 use super::warnings::{self, Kind, Warnings};
 use super::{EncryptionFeature, link, peers};
 use crate::base::ticks;
+use crate::contract::inputs::Input;
 
 /// Interval of rounds when no record changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const GATHER: Duration = Duration::from_millis(10);
 pub async fn run(
     feature: Arc<EncryptionFeature>,
     encryption: Arc<Encryption>,
-    mut changes: watch::Receiver<()>,
+    mut input: Input,
     drain: Drain,
 ) {
     let mut underlay = feature.node.signals.underlay.subscribe();
@@ -48,12 +48,11 @@ pub async fn run(
     loop {
         tokio::select! {
             () = looks.tick() => {}
-            Ok(()) = changes.changed() => tokio::time::sleep(GATHER).await,
+            () = input.changed() => tokio::time::sleep(GATHER).await,
             Ok(()) = underlay.changed() => {}
             () = drain.draining() => return,
         }
-        changes.mark_unchanged();
-        let ended = task.round().await;
+        let ended = task.round(&mut input).await;
         task.note_fault(ended);
         task.note_warnings();
         task.tell_server();
@@ -136,12 +135,14 @@ impl Task {
         }
     }
 
-    async fn round(&mut self) -> anyhow::Result<()> {
+    async fn round(&mut self, input: &mut Input) -> anyhow::Result<()> {
+        let pass = input.begin();
         self.revive().await?;
         let wanted = self.feature.node.reconciler.read(|model| {
             let without = model.nodes_without_key();
             (model.wireguard_peers(), without, model.is_trusted())
         });
+        let is_listed = wanted.is_some();
         tokio::task::block_in_place(|| {
             if let Some((wanted, without, is_settled)) = wanted {
                 self.configure(&wanted, is_settled)?;
@@ -149,6 +150,11 @@ impl Task {
             }
             self.publish_state()
         })?;
+        // The peers are in the devices, and the maps lead there. A key rotation may take days, so the revision does not
+        // wait for it.
+        if is_listed && !self.feature.node.reconciler.has_missed() {
+            input.finish(pass);
+        }
         let ended = self.change.step(self.configured.as_ref()).await;
         if self.change.take_news() {
             self.configured = None;
