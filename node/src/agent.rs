@@ -29,9 +29,9 @@ use clustermesh_process::{
 use prometheus_client::registry::Registry;
 use tracing::{info, warn};
 
-use crate::agent::local_api::LocalApi;
 use crate::base::config::Config;
 use crate::base::privileges;
+use crate::base::root_socket::listen_for_root;
 use crate::egress;
 use crate::kernel::reduced;
 pub use features::{FEATURES, config_help, load_config, parse_config};
@@ -61,7 +61,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let handles = Handles::open(config, &mut registry).await?;
     let config = &handles.node.config;
     let cached_facts = handles.node.files.facts()?;
-    let api = LocalApi::bind(&config.socket())?;
+    // The state directory is locked, so an existing socket belongs to no running agent.
+    let api = listen_for_root("the agent's socket", &config.socket())?;
     let startup = Startup::new();
     let heartbeats = Heartbeats::new(SILENCE_MAX);
     let admin = bind_admin(config, registry, &startup, &heartbeats).await?;

@@ -1,212 +1,24 @@
-//! Distributes flow records from the kernel to listeners. The programs write records only while there are any.
+//! Flow records of the eBPF programs, for `clustermesh-node flows` and for Hubble's API.
 
 pub mod config;
 mod epoll;
 mod feature;
-pub mod hubble;
+pub(crate) mod hubble;
+mod ring;
+mod stream;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use clustermesh_client::Client;
 
-use clustermesh_api::v1::Flow;
-use clustermesh_ebpf::abi::{
-    CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
-    HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath,
-    VERDICT_AUDITED, VERDICT_DROPPED,
-};
-use clustermesh_ebpf::{FlowReader, Maps};
-use clustermesh_node_core::kernel::tables::ip;
-use tokio::io::unix::AsyncFd;
-use tokio::sync::broadcast;
-use tracing::warn;
+use crate::contract::node::Node;
 
-use crate::kernel::settings::SettingsMap;
-pub use feature::FlowsFeature;
-
-/// Limit of records that wait for one listener. Beyond it, the oldest are lost and counted.
-pub const FLOWS_WAITING_MAX: usize = 4_096;
-/// Pause after each reading of the ring, so that further records are read together. Each reading costs a wake-up.
-const RECORDS_GATHER: Duration = Duration::from_millis(5);
-/// Pause after an error of the ring.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-
-/// Distributes flow records. Clones share it.
-#[derive(Clone)]
-pub struct Flows {
-    maps: Maps,
-    settings: SettingsMap,
-    sender: broadcast::Sender<FlowRecord>,
-    state: Arc<Mutex<State>>,
-}
-
-#[derive(Default)]
-struct State {
-    /// True while a task reads the ring.
-    is_running: bool,
-    /// Number of [`EveryPacket`] values.
-    exact_listeners: usize,
-}
-
-/// While one exists, each packet has a record. Otherwise forwarded packets that look alike share one.
-pub struct EveryPacket(Flows);
-
-impl Drop for EveryPacket {
-    fn drop(&mut self) {
-        let mut state = self.0.state();
-        state.exact_listeners -= 1;
-        if let Err(error) = self
-            .0
-            .settings
-            .set_flag(CONFIG_FLOWS_BRIEF, state.exact_listeners == 0)
-        {
-            warn!(%error, "the kernel programs go on recording each packet, although nobody needs that");
-        }
-    }
-}
-
-impl Flows {
-    /// Creates the distributor without listeners.
-    #[must_use]
-    pub fn new(maps: Maps, settings: SettingsMap) -> Self {
-        Self {
-            maps,
-            settings,
-            sender: broadcast::Sender::new(FLOWS_WAITING_MAX),
-            state: Arc::default(),
-        }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Makes the programs record each packet, until the value is dropped.
-    ///
-    /// # Errors
-    /// The settings cannot be written.
-    pub fn every_packet(&self) -> anyhow::Result<EveryPacket> {
-        let mut state = self.state();
-        self.settings.set_flag(CONFIG_FLOWS_BRIEF, false)?;
-        state.exact_listeners += 1;
-        Ok(EveryPacket(self.clone()))
-    }
-
-    /// Adds a listener. The first one makes the programs write records.
-    ///
-    /// # Errors
-    /// The ring cannot be mapped, or the settings cannot be written.
-    pub fn listen(&self) -> anyhow::Result<broadcast::Receiver<FlowRecord>> {
-        let mut state = self.state();
-        let receiver = self.sender.subscribe();
-        if !state.is_running {
-            let ring = epoll::wait_for(self.maps.flows()?)?;
-            self.settings
-                .set_flag(CONFIG_FLOWS_BRIEF, state.exact_listeners == 0)?;
-            self.settings.set_flag(CONFIG_FLOWS, true)?;
-            state.is_running = true;
-            tokio::spawn(self.clone().pump(ring));
-        }
-        Ok(receiver)
-    }
-
-    async fn pump(self, mut ring: AsyncFd<FlowReader>) {
-        loop {
-            tokio::select! {
-                ready = ring.readable_mut() => match ready {
-                    Ok(mut ready) => {
-                        while let Some(record) = ready.get_inner_mut().next_record() {
-                            // The last listener may have gone.
-                            let _ = self.sender.send(record);
-                        }
-                        ready.clear_ready();
-                    }
-                    Err(error) => {
-                        warn!(%error, "cannot wait for flow records from the kernel; retrying");
-                        tokio::time::sleep(RETRY_AFTER).await;
-                    }
-                },
-                () = self.sender.closed() => {}
-            }
-            {
-                let mut state = self.state();
-                if self.sender.receiver_count() == 0 {
-                    if let Err(error) = self.settings.set_flag(CONFIG_FLOWS, false) {
-                        warn!(
-                            %error,
-                            "cannot turn off flow records in the kernel programs, although nobody reads them"
-                        );
-                    }
-                    state.is_running = false;
-                    return;
-                }
-            }
-            tokio::time::sleep(RECORDS_GATHER).await;
-        }
-    }
-}
-
-/// Converts a record to its wire form.
-#[must_use]
-pub fn flow(record: &FlowRecord, lost: u64) -> Flow {
-    let hook = match record.hook {
-        HOOK_FROM_POD => "from-pod",
-        HOOK_FROM_HOST => "from-host",
-        HOOK_FROM_NETWORK => "from-network",
-        HOOK_FROM_WIREGUARD => "from-wireguard",
-        HOOK_TO_NETWORK => "to-network",
-        HOOK_TO_PODS => "to-pods",
-        _ => "unknown",
-    };
-    let number = usize::from(record.path_or_reason);
-    let verdict = match record.verdict {
-        VERDICT_DROPPED => {
-            let reason = DropReason::ALL.get(number).map_or("unknown", |r| r.name());
-            format!("dropped:{reason}")
-        }
-        VERDICT_AUDITED => format!("audited:{}", DropReason::PolicyDenied.name()),
-        _ => {
-            let path = TrafficPath::ALL.get(number).map_or("unknown", |p| p.name());
-            format!("forwarded:{path}")
-        }
-    };
-    Flow {
-        time_ns: record.time_ns,
-        hook: hook.to_owned(),
-        source: ip(&record.source).to_string(),
-        destination: ip(&record.destination).to_string(),
-        source_port: u32::from(u16::from_be_bytes(record.source_port_be)),
-        destination_port: u32::from(u16::from_be_bytes(record.destination_port_be)),
-        protocol: u32::from(record.protocol),
-        source_identity: record.source_identity,
-        verdict,
-        length: record.length_bytes,
-        lost: lost + u64::from(record.lost_before),
-        destination_identity: record.destination_identity,
-        policies: Vec::new(),
-        missing: String::new(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use clustermesh_ebpf::abi::{CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, NodeConfig};
-
-    use super::*;
-    use crate::fixture::Fixture;
-
-    #[tokio::test]
-    async fn records_are_brief_unless_somebody_wants_every_packet() {
-        let fixture = Fixture::new("");
-        let settings = SettingsMap::new(fixture.maps.clone());
-        settings.set_node(NodeConfig::EMPTY).unwrap();
-        let flags = || fixture.maps.config().unwrap().unwrap().flags;
-        let flows = Flows::new(fixture.maps.clone(), settings);
-        let first = flows.every_packet().unwrap();
-        let _records = flows.listen().unwrap();
-        let second = flows.every_packet().unwrap();
-        drop(first);
-        assert_eq!(flags(), CONFIG_FLOWS);
-        drop(second);
-        assert_eq!(flags(), CONFIG_FLOWS | CONFIG_FLOWS_BRIEF);
-    }
+/// Flow records, and Hubble's API on them.
+pub(crate) struct FlowsFeature {
+    node: Node,
+    /// The server knows the pods that the records leave out.
+    client: Client,
+    flows: ring::Flows,
+    /// Takes DNS answers, which name addresses outside the mesh; `None` while Hubble is off.
+    pub outside: Option<hubble::Outside>,
+    summary: hubble::Summary,
+    metrics: hubble::ExportMetrics,
 }

@@ -251,6 +251,24 @@ fn a_pod_is_attached_without_a_server_outlives_the_agent_and_leaves_by_a_queued_
     assert_eq!(status["map_entries"]["interfaces"], 0);
 }
 
+#[test]
+fn an_agent_that_loses_a_task_exits_and_names_it() {
+    let mut machine = Machine::new();
+    for task in ["ended-pods", "records"] {
+        let mut command = machine.node(&[]);
+        command.env(clustermesh_process::tasks::PANIC_VARIABLE, task);
+        let agent = machine.agent.insert(command.spawn().unwrap());
+        let (stderr, (sender, ended)) = (agent.stderr.take().unwrap(), std::sync::mpsc::channel());
+        std::thread::spawn(move || sender.send(std::io::read_to_string(stderr).unwrap()));
+        let Ok(log) = ended.recv_timeout(START_WAIT) else {
+            panic!("the agent runs on without {task}");
+        };
+        assert_eq!(agent.wait().unwrap().code(), Some(1), "{log}");
+        let last = format!("clustermesh-node: task `{task}` panicked");
+        assert!(log.contains(&last), "{log}");
+    }
+}
+
 /// Returns the number of packets that entered the host's stack on a pod's interface itself. The kernel programs allow
 /// none.
 fn unprogrammed(machine: &Machine) -> u64 {

@@ -1,46 +1,207 @@
-//! The local API on a Unix socket, for the CNI plugin, people and tools.
+//! The local API for people and tools: status, flow records, and for encryption its status, a change of keys and a
+//! verification.
 
-mod service;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use std::path::Path;
-
-use clustermesh_api::v1::agent_server::AgentServer;
-use clustermesh_api::v1::cni_server::CniServer;
+use clustermesh_api::v1::agent_server::Agent;
+use clustermesh_api::v1::egress_drain_request::Order;
+use clustermesh_api::v1::{
+    AgentStatusRequest, AgentStatusResponse, EgressDrainRequest, EgressDrainResponse,
+    EncryptionProof, EncryptionStatusRequest, EncryptionStatusResponse, Flow, FlowsRequest,
+    LocalEndpoint, RotateKeysRequest, RotateKeysResponse, TrafficCounter, VerifyEncryptionRequest,
+};
+use clustermesh_ebpf::abi::LAYOUT_VERSION;
 use clustermesh_process::Drain;
-use tokio::net::UnixListener;
-use tokio_stream::wrappers::UnixListenerStream;
+use tonic::{Request, Response, Status};
 
-pub use service::AgentService;
+use crate::base::channels::ClientStream;
+use crate::contract::node::Node;
+use crate::egress::EgressFeature;
+use crate::egress::log::open_connections;
+use crate::encryption::EncryptionFeature;
+use crate::endpoints::readiness::{Prober, port_readiness};
+use crate::flows::FlowsFeature;
+use crate::health::HealthFeature;
+use crate::kernel::reduced::MISSING;
 
-use crate::base::root_socket::listen_for_root;
-use crate::control::cni::CniService;
-
-/// The bound socket.
-pub struct LocalApi {
-    listener: UnixListener,
+/// Answers people and tools: the agent's status, flows, and the state of encryption.
+pub struct AgentService {
+    /// This node.
+    pub node: Node,
+    /// How programs are attached.
+    pub attach_mode: &'static str,
+    /// Readiness of their ports.
+    pub prober: Arc<Prober>,
+    /// Keys and devices.
+    pub encryption: Arc<EncryptionFeature>,
+    /// Paths to other nodes.
+    pub health: Arc<HealthFeature>,
+    /// Flow records.
+    pub flows: Arc<FlowsFeature>,
+    /// This node as a gateway.
+    pub egress: Arc<EgressFeature>,
+    /// Ends streams.
+    pub drain: Drain,
 }
 
-impl LocalApi {
-    /// Binds the socket, for root only. The state folder is locked, so an existing socket belongs to no running agent.
-    ///
-    /// # Errors
-    /// The run folder or the socket cannot be made.
-    pub fn bind(path: &Path) -> anyhow::Result<Self> {
-        let listener = listen_for_root(path)?;
-        Ok(Self { listener })
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(format!("{error:#}"))
+}
+
+#[tonic::async_trait]
+impl Agent for AgentService {
+    async fn status(
+        &self,
+        _: Request<AgentStatusRequest>,
+    ) -> Result<Response<AgentStatusResponse>, Status> {
+        let Node {
+            config,
+            maps,
+            signals,
+            ..
+        } = &self.node;
+        let drops = maps.drops().map_err(internal)?;
+        let traffic = maps.traffic().map_err(internal)?;
+        let mut map_entries = BTreeMap::new();
+        for (name, entries) in [
+            ("nodes", maps.nodes.len()),
+            ("node_addresses", maps.node_addresses.len()),
+            ("ipcache", maps.ipcache.len()),
+            ("mesh", maps.mesh.len()),
+            ("endpoints", maps.endpoints.len()),
+            ("interfaces", maps.interfaces.len()),
+            ("frontends", maps.frontends.len()),
+            ("backends", maps.backends.len()),
+            ("policed", maps.policed.len()),
+            ("policies", maps.policies.len()),
+        ] {
+            let entries = entries.map_err(internal)?;
+            map_entries.insert(name.to_owned(), entries as u64);
+        }
+        let applied = self.node.inputs.applied().borrow().clone();
+        let registered = signals.registered.borrow().clone();
+        let endpoints = self.node.pods.borrow().clone();
+        let reduced = signals.reduced.borrow().clone();
+        let missing = reduced.iter().flat_map(|_| MISSING);
+        let mut response = AgentStatusResponse {
+            node: config.node.clone(),
+            cluster: config.cluster.clone(),
+            server_connected: *signals.connected.borrow(),
+            server_problem: signals.server_problem.borrow().clone(),
+            applied: applied.source_revisions(),
+            attach_mode: self.attach_mode.to_owned(),
+            routing_mode: config.routing.name().to_owned(),
+            map_layout_version: LAYOUT_VERSION,
+            endpoints: endpoints
+                .iter()
+                .map(|endpoint| LocalEndpoint {
+                    namespace: endpoint.namespace.clone(),
+                    name: endpoint.name.clone(),
+                    addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+                    identity: endpoint.identity,
+                    interface: endpoint.host_interface.clone(),
+                    container_id: endpoint.attachment.container_id.clone(),
+                    // Both families have the same ports, so the first address is enough.
+                    ports: endpoint
+                        .addresses
+                        .first()
+                        .map(|ip| port_readiness(&self.prober.ports_of(*ip)))
+                        .unwrap_or_default(),
+                    registered: registered.contains(&endpoint.attachment),
+                })
+                .collect(),
+            drops: drops
+                .into_iter()
+                .map(|(reason, count)| (reason.name().to_owned(), count))
+                .collect(),
+            traffic: traffic
+                .into_iter()
+                .map(|(path, value)| {
+                    let counter = TrafficCounter {
+                        packets: value.packets,
+                        bytes: value.bytes,
+                    };
+                    (path.name().to_owned(), counter)
+                })
+                .collect(),
+            map_entries,
+            pod_cidrs: signals
+                .facts
+                .borrow()
+                .iter()
+                .flat_map(|facts| [facts.pod_cidr_v4, facts.pod_cidr_v6])
+                .flatten()
+                .map(|cidr| cidr.to_string())
+                .collect(),
+            underlay_addresses: signals.underlay.borrow().address_texts(),
+            refused_records: applied.refused,
+            warnings: signals.warnings.borrow().clone(),
+            missing: missing.map(str::to_owned).collect(),
+            reduced: reduced.unwrap_or_default(),
+            lagging_features: applied.lagging,
+            ..AgentStatusResponse::default()
+        };
+        // No signal is borrowed any more: whoever has the model may wait for one.
+        for feature in self.node.features.all() {
+            feature.status(&mut response);
+        }
+        Ok(Response::new(response))
     }
 
-    /// Serves until the drain.
-    pub async fn serve(self, cni: CniService, agent: AgentService, drain: Drain) {
-        let served = tonic::transport::Server::builder()
-            .add_service(CniServer::new(cni))
-            .add_service(AgentServer::new(agent))
-            .serve_with_incoming_shutdown(UnixListenerStream::new(self.listener), async move {
-                drain.draining().await;
-            })
-            .await;
-        if let Err(error) = served {
-            tracing::error!(%error, "the agent's socket is no longer served; CNI calls fail until the agent restarts");
+    async fn encryption_status(
+        &self,
+        _: Request<EncryptionStatusRequest>,
+    ) -> Result<Response<EncryptionStatusResponse>, Status> {
+        let mut response = self.encryption.describe().map_err(internal)?;
+        let paths = self.health.paths.statuses().into_iter();
+        response.black_holes = paths.filter(|path| path.black_hole).collect();
+        Ok(Response::new(response))
+    }
+
+    async fn rotate_keys(
+        &self,
+        _: Request<RotateKeysRequest>,
+    ) -> Result<Response<RotateKeysResponse>, Status> {
+        Ok(Response::new(RotateKeysResponse {
+            epoch: self.encryption.rotate_keys()?,
+            waits_for_server: !*self.node.signals.connected.borrow(),
+        }))
+    }
+
+    type VerifyEncryptionStream = ClientStream<EncryptionProof>;
+
+    async fn verify_encryption(
+        &self,
+        _: Request<VerifyEncryptionRequest>,
+    ) -> Result<Response<Self::VerifyEncryptionStream>, Status> {
+        Ok(Response::new(self.encryption.verify()?.into()))
+    }
+
+    async fn egress_drain(
+        &self,
+        request: Request<EgressDrainRequest>,
+    ) -> Result<Response<EgressDrainResponse>, Status> {
+        let egress = &self.egress;
+        match request.get_ref().order() {
+            Order::None => {}
+            Order::Drain => egress.set_draining(true),
+            Order::Undo => egress.set_draining(false),
         }
+        let connections = tokio::task::block_in_place(|| open_connections(&self.node.maps));
+        let problem = connections.as_ref().err().map(|error| format!("{error:#}"));
+        Ok(Response::new(EgressDrainResponse {
+            draining: egress.is_draining(),
+            connections: connections.unwrap_or_default(),
+            problem: problem.unwrap_or_default(),
+        }))
+    }
+
+    type FlowsStream = ClientStream<Flow>;
+
+    async fn flows(&self, _: Request<FlowsRequest>) -> Result<Response<Self::FlowsStream>, Status> {
+        Ok(Response::new(
+            self.flows.stream(&self.drain).map_err(internal)?,
+        ))
     }
 }

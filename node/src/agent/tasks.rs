@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
-use clustermesh_process::Drain;
+use clustermesh_api::v1::agent_server::AgentServer;
+use clustermesh_api::v1::cni_server::CniServer;
+use clustermesh_process::{Drain, Listener};
+use tokio::net::UnixListener;
+use tonic::service::Routes;
 
 use super::handles::Handles;
-use super::local_api::{AgentService, LocalApi};
+use super::local_api::AgentService;
+use crate::base::root_socket::serve_grpc;
 use crate::control::cni::CniService;
 use crate::control::{servers, session};
 use crate::endpoints::readiness;
@@ -14,7 +19,11 @@ use crate::endpoints::readiness;
 ///
 /// # Errors
 /// A feature cannot start.
-pub(super) fn start(handles: &Handles, api: LocalApi, drain: &Drain) -> anyhow::Result<()> {
+pub(super) fn start(
+    handles: &Handles,
+    api: Listener<UnixListener>,
+    drain: &Drain,
+) -> anyhow::Result<()> {
     let node = &handles.node;
     for feature in node.features.all() {
         feature.start(drain)?;
@@ -31,12 +40,12 @@ pub(super) fn start(handles: &Handles, api: LocalApi, drain: &Drain) -> anyhow::
         prober: Arc::clone(&handles.prober),
         encryption: node.features.get()?,
         health: node.features.get()?,
-        policy: node.features.get()?,
         flows: node.features.get()?,
         egress: node.features.get()?,
         drain: drain.clone(),
     };
-    drain.spawn("local-api", api.serve(cni, agent, drain.clone()));
+    let routes = Routes::new(CniServer::new(cni)).add_service(AgentServer::new(agent));
+    drain.spawn("local-api", serve_grpc(api, routes, drain.clone()));
     let prober = || Arc::clone(&handles.prober);
     drain.spawn("readiness", readiness::run(prober(), drain.clone()));
     if let Some(own) = &node.config.machine

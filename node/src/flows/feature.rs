@@ -4,29 +4,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clustermesh_api::v1::session_request::Message;
-use clustermesh_client::Client;
 use clustermesh_process::Drain;
 
-use super::Flows;
+use super::FlowsFeature;
 use super::config::Hubble;
 use super::hubble::{self, ExportMetrics, HISTORY_DIR, HubbleMetrics, Outside, Summary};
+use super::ring::Flows;
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::Feature;
 use crate::contract::lifecycle::{Lifecycle, Setup};
-use crate::contract::node::Node;
-
-/// Flow records, and Hubble's API on them.
-pub struct FlowsFeature {
-    node: Node,
-    client: Client,
-    /// The records, for any listener.
-    pub flows: Flows,
-    /// Takes DNS answers, which name addresses outside the mesh; `None` while Hubble is off.
-    pub outside: Option<Outside>,
-    summary: Summary,
-    metrics: ExportMetrics,
-}
 
 #[tonic::async_trait(?Send)]
 impl Lifecycle for FlowsFeature {
@@ -34,10 +21,10 @@ impl Lifecycle for FlowsFeature {
 
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
-        let metrics = HubbleMetrics::register(setup.registry);
+        let settings = setup.node.config.section::<Hubble>();
+        let metrics = HubbleMetrics::new(setup.registry, &node.config.cluster, &settings);
         // Without programs nobody writes flow records.
-        let is_on =
-            node.config.section::<Hubble>().enabled && node.signals.reduced.borrow().is_none();
+        let is_on = settings.enabled && node.signals.reduced.borrow().is_none();
         Ok(Self {
             client: setup.client.clone(),
             flows: Flows::new(node.maps.clone(), node.settings.clone()),
@@ -58,21 +45,10 @@ impl Lifecycle for FlowsFeature {
 
 impl Feature for FlowsFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
-        let Some(outside) = self.outside.clone() else {
-            return Ok(());
-        };
-        let server = hubble::Server::open(hubble::Handles {
-            node: self.node.clone(),
-            flows: self.flows.clone(),
-            client: self.client.clone(),
-            policy: self.node.features.get()?,
-            metrics: self.metrics.clone(),
-            outside,
-            summary: self.summary.clone(),
-            drain: drain.clone(),
-        })?;
-        drain.spawn("hubble", server.serve());
-        Ok(())
+        match self.outside.clone() {
+            Some(outside) => hubble::start(&self, outside, drain),
+            None => Ok(()),
+        }
     }
 
     fn take_statistics(&self) -> Option<Message> {

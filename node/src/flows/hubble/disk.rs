@@ -2,14 +2,16 @@
 //! as it grows.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_observer::{History, PACKED_BYTES_MAX, Packed, Unsaved};
+use clustermesh_process::LastFault;
+use clustermesh_process::files::{PRIVATE, temporary_of, write_unsynced};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
@@ -18,10 +20,7 @@ use super::observer::Observer;
 /// Interval of writes. If the agent is killed, this much is lost. An orderly end writes everything.
 const WRITTEN_EVERY: Duration = Duration::from_secs(5);
 /// Flows name pods and addresses, so only root may read them.
-const FILE_MODE: u32 = 0o600;
 const FOLDER_MODE: u32 = 0o700;
-/// Name of a file that is being written. It is renamed when it is complete.
-const UNFINISHED: &str = "unfinished";
 
 /// State of the files on disk.
 #[derive(Debug)]
@@ -61,11 +60,18 @@ impl Disk {
         builder.recursive(true).mode(FOLDER_MODE);
         builder.create(&self.folder)?;
         for entry in fs::read_dir(&self.folder)? {
-            let name = entry?.file_name();
-            let number = name.to_str().and_then(|name| name.parse::<u64>().ok());
+            let path = entry?.path();
             // Files of others stay, also those with a number for a name.
-            let number = number.filter(|number| *name == *file_name(*number));
-            self.files.extend(number);
+            match path
+                .file_stem()
+                .and_then(|stem| stem.to_str()?.parse().ok())
+            {
+                Some(number) if path == self.path(number) => _ = self.files.insert(number),
+                Some(number) if path == temporary_of(&self.path(number)) => {
+                    _ = fs::remove_file(path)
+                }
+                _ => {}
+            }
         }
         let (mut parts, mut flows) = (Vec::new(), 0);
         for number in self.files.clone().into_iter().rev() {
@@ -97,7 +103,7 @@ impl Disk {
 
     /// Writes new flows until the recorder has ended, and then the rest.
     pub(super) async fn follow(mut self, observer: Arc<Observer>, mut recorded: JoinHandle<()>) {
-        let mut told = false;
+        let mut last = LastFault::default();
         loop {
             let is_last = tokio::select! {
                 _ = &mut recorded => true,
@@ -108,18 +114,9 @@ impl Disk {
                 (history.next() != self.written).then(|| history.unsaved(self.done))
             };
             if let Some(unsaved) = unsaved {
-                // Disks may be slow, so a separate thread writes.
-                let writing = tokio::task::spawn_blocking(move || {
-                    let written = self.write(unsaved);
-                    (self, written)
-                });
-                let Ok((disk, written)) = writing.await else {
-                    return;
-                };
-                self = disk;
-                match written {
-                    Ok(()) => told = false,
-                    Err(error) if !std::mem::replace(&mut told, true) => {
+                match tokio::task::block_in_place(|| self.write(unsaved)) {
+                    Ok(()) => _ = last.clear(),
+                    Err(error) if last.raise(&error) => {
                         warn!(%error, folder = %self.folder.display(), "flows are not kept on disk and will be gone after a restart; trying again");
                     }
                     Err(_) => {}
@@ -155,13 +152,8 @@ impl Disk {
     }
 
     fn write_part(&mut self, part: &Packed) -> io::Result<()> {
-        let unfinished = self.folder.join(UNFINISHED);
-        let mut options = OpenOptions::new();
-        options.create(true).write(true).truncate(true);
-        let mut file = options.mode(FILE_MODE).open(&unfinished)?;
-        // The file is not synced. After a power failure its checksum shows missing data.
-        file.write_all(part.bytes())?;
-        fs::rename(&unfinished, self.path(part.first()))?;
+        // After a power failure, the checksum shows missing data.
+        write_unsynced(&self.path(part.first()), part.bytes(), PRIVATE)?;
         self.files.insert(part.first());
         Ok(())
     }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
+use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble_json;
-use clustermesh_observer::Query;
+use clustermesh_process::LastFault;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tracing::{info, warn};
@@ -49,7 +49,7 @@ impl Export {
 
     /// Writes until the drain.
     pub(super) async fn run(self, observer: Arc<Observer>) {
-        let mut told = false;
+        let mut last = LastFault::default();
         loop {
             let started = Instant::now();
             let written = tokio::select! {
@@ -57,9 +57,11 @@ impl Export {
                 () = observer.drain.draining() => return,
             };
             // If it worked for a while, this is a new fault.
-            told &= started.elapsed() < RETRY_AFTER;
+            if started.elapsed() >= RETRY_AFTER {
+                last.clear();
+            }
             if let Err(error) = written
-                && !std::mem::replace(&mut told, true)
+                && last.raise(&error)
             {
                 warn!(%error, path = %self.path.display(), "flows are not written, trying again");
             }
@@ -72,19 +74,17 @@ impl Export {
 
     /// Writes new flows until the disk refuses them.
     async fn follow(&self, observer: &Observer) -> io::Result<()> {
-        let request = GetFlowsRequest {
-            follow: true,
-            ..GetFlowsRequest::default()
-        };
-        let query = Query::parse(&request).map_err(io::Error::other)?;
         let (sender, receiver) = mpsc::channel(LINES_WAITING_MAX);
         let export = self.clone();
         // Disks may be slow, so a separate thread writes.
         let writer = tokio::task::spawn_blocking(move || export.write(receiver));
         // This call ends when the writer has ended.
-        let _ = observer.answer(query, &sender).await;
+        observer.follow(&sender).await?;
         drop(sender);
-        writer.await.map_err(io::Error::other)?
+        match writer.await {
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            ended => ended.map_err(io::Error::other)?,
+        }
     }
 
     fn write(&self, mut flows: mpsc::Receiver<Result<GetFlowsResponse, Status>>) -> io::Result<()> {

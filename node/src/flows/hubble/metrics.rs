@@ -1,7 +1,7 @@
 //! Metrics with Hubble's names and labels, so that its dashboards show them.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use clustermesh_ebpf::abi::{
     FlowRecord, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
@@ -10,10 +10,9 @@ use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
 use clustermesh_observer::{DnsWords, Seen, TcpFlag, metric_words, protocol_name};
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-use crate::base::metrics::{Labels, label};
+use crate::base::metrics::{Counters, Labels, labels, metrics};
 use crate::flows::config::Hubble;
 
 /// Answers with more addresses are counted as if they had this many.
@@ -21,108 +20,83 @@ const ADDRESSES_MAX: usize = 16;
 /// Label of everything without a time series of its own.
 const OTHER: &str = "other";
 
-/// Counters of flows. Clones share them.
-#[derive(Clone)]
-pub struct HubbleMetrics {
-    scope: Arc<Mutex<Scope>>,
-    flows: Family<Labels, Counter>,
-    drops: Family<Labels, Counter>,
-    tcp_flags: Family<Labels, Counter>,
-    icmp: Family<Labels, Counter>,
-    ports: Family<Labels, Counter>,
-    dns_queries: Family<Labels, Counter>,
-    dns_responses: Family<Labels, Counter>,
-    dns_types: Family<Labels, Counter>,
-    pairs: Known<(String, String)>,
-    known_ports: Known<(u8, u16)>,
-}
-
-/// Settings, known only after the metrics were registered.
-#[derive(Default)]
-struct Scope {
-    /// Name of the cluster, which is part of every value.
-    cluster: String,
-    /// Limit of pairs of namespaces with time series of their own. Flows between others count as [`OTHER`].
-    pairs_max: usize,
-    /// Limit of ports with time series of their own, by protocol.
-    ports_max: usize,
-}
-
-/// Values with a time series of their own: the first ones that were seen.
-type Known<T> = Arc<Mutex<HashSet<T>>>;
-
-fn is_known<T: Eq + std::hash::Hash>(known: &Known<T>, value: T, values_max: usize) -> bool {
-    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
-    if known.len() < values_max {
-        known.insert(value);
-        return true;
+metrics! {
+    /// Metrics of the delivery of flows.
+    pub struct ExportMetrics in "clustermesh_node" {
+        /// Flow records that the agent was too slow to keep for Hubble's clients
+        lost_flows: Counter,
+        /// Flows sent to the collector in `hubble.otlp`, by whether it has taken them
+        sent_flows: Counters,
     }
-    known.contains(&value)
+}
+
+metrics! {
+    pub struct Families in "hubble" {
+        /// Flows
+        flows_processed: Counters,
+        /// Dropped packets, by reason
+        drop: Counters,
+        /// Packets that begin or end a TCP connection
+        tcp_flags: Counters,
+        /// ICMP packets, by type
+        icmp: Counters,
+        /// Flows to the side that was asked, by its port
+        port_distribution: Counters,
+        /// DNS queries to the node's resolver
+        dns_queries: Counters,
+        /// Answers of the node's resolver
+        dns_responses: Counters,
+        /// Records in these answers, by type
+        dns_response_types: Counters,
+    }
+}
+
+/// Counters of flows, with a limit on their cardinality.
+pub struct HubbleMetrics {
+    families: Families,
+    cluster: String,
+    /// Pairs of namespaces.
+    pairs: Series<(String, String)>,
+    /// Protocols and ports.
+    ports: Series<(u8, u16)>,
+}
+
+/// Values with a time series of their own: the first ones that were seen. All others count as [`OTHER`].
+struct Series<T> {
+    values: Mutex<HashSet<T>>,
+    values_max: usize,
+}
+
+impl<T: Eq + std::hash::Hash> Series<T> {
+    fn new(values_max: usize) -> Self {
+        let values = Mutex::default();
+        Self { values, values_max }
+    }
+
+    fn admits(&self, value: T) -> bool {
+        let mut values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
+        if values.len() < self.values_max {
+            values.insert(value);
+            return true;
+        }
+        values.contains(&value)
+    }
+}
+
+fn increment(family: &Counters, own: &[(&str, &str)], context: &Labels) {
+    let mut all = labels(own);
+    all.extend_from_slice(context);
+    family.get_or_create(&all).inc();
 }
 
 impl HubbleMetrics {
-    /// Registers everything.
-    pub(crate) fn register(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            scope: Arc::default(),
-            flows: Family::default(),
-            drops: Family::default(),
-            tcp_flags: Family::default(),
-            icmp: Family::default(),
-            ports: Family::default(),
-            dns_queries: Family::default(),
-            dns_responses: Family::default(),
-            dns_types: Family::default(),
-            pairs: Known::default(),
-            known_ports: Known::default(),
-        };
-        let registry = registry.sub_registry_with_prefix("hubble");
-        for (name, help, family) in [
-            ("flows_processed", "Flows", &metrics.flows),
-            ("drop", "Dropped packets, by reason", &metrics.drops),
-            (
-                "tcp_flags",
-                "Packets that begin or end a TCP connection",
-                &metrics.tcp_flags,
-            ),
-            ("icmp", "ICMP packets, by type", &metrics.icmp),
-            (
-                "port_distribution",
-                "Flows to the side that was asked, by its port",
-                &metrics.ports,
-            ),
-            (
-                "dns_queries",
-                "DNS queries to the node's resolver",
-                &metrics.dns_queries,
-            ),
-            (
-                "dns_responses",
-                "Answers of the node's resolver",
-                &metrics.dns_responses,
-            ),
-            (
-                "dns_response_types",
-                "Records in these answers, by type",
-                &metrics.dns_types,
-            ),
-        ] {
-            registry.register(name, help, family.clone());
-        }
-        metrics
-    }
-
-    /// Takes the cluster's name and the limits.
-    pub(super) fn configure(&self, cluster: &str, settings: &Hubble) {
-        *self.scope() = Scope {
+    pub fn new(registry: &mut Registry, cluster: &str, settings: &Hubble) -> Self {
+        Self {
+            families: Families::register(registry),
             cluster: cluster.to_owned(),
-            pairs_max: settings.metric_pairs,
-            ports_max: settings.metric_ports,
-        };
-    }
-
-    fn scope(&self) -> MutexGuard<'_, Scope> {
-        self.scope.lock().unwrap_or_else(PoisonError::into_inner)
+            pairs: Series::new(settings.metric_pairs),
+            ports: Series::new(settings.metric_ports),
+        }
     }
 
     /// Counts a flow.
@@ -134,13 +108,10 @@ impl HubbleMetrics {
             (seen.source.pod.as_deref(), record.source_identity),
             (seen.destination.pod.as_deref(), record.destination_identity),
         );
-        let count = |family: &Family<Labels, Counter>, own: &[(&str, &str)]| {
-            let own = own.iter().flat_map(|(name, value)| label(name, value));
-            let labels: Labels = own.chain(context.iter().cloned()).collect();
-            family.get_or_create(&labels).inc();
-        };
+        let count = |family: &Counters, own: &[(&str, &str)]| increment(family, own, &context);
+        let all = &self.families;
         count(
-            &self.flows,
+            &all.flows_processed,
             &[
                 ("protocol", protocol),
                 ("type", words.kind),
@@ -149,7 +120,7 @@ impl HubbleMetrics {
             ],
         );
         if let Some(reason) = words.reason {
-            count(&self.drops, &[("reason", reason), ("protocol", protocol)]);
+            count(&all.drop, &[("reason", reason), ("protocol", protocol)]);
             return;
         }
         let family = if ip(&record.source).is_ipv4() {
@@ -158,21 +129,23 @@ impl HubbleMetrics {
             "IPv6"
         };
         for flag in flags(record) {
-            count(&self.tcp_flags, &[("flag", flag), ("family", family)]);
+            count(&all.tcp_flags, &[("flag", flag), ("family", family)]);
         }
         if matches!(record.protocol, 1 | 58) {
             let kind = icmp_type(record);
-            count(&self.icmp, &[("family", family), ("type", &kind)]);
+            count(&all.icmp, &[("family", family), ("type", &kind)]);
         }
         if seen.is_reply == Some(false) {
             let port = u16::from_be_bytes(record.destination_port_be);
-            let ports_max = self.scope().ports_max;
-            let port = if is_known(&self.known_ports, (record.protocol, port), ports_max) {
+            let port = if self.ports.admits((record.protocol, port)) {
                 port.to_string()
             } else {
                 OTHER.to_owned()
             };
-            count(&self.ports, &[("protocol", protocol), ("port", &port)]);
+            count(
+                &all.port_distribution,
+                &[("protocol", protocol), ("port", &port)],
+            );
         }
     }
 
@@ -185,23 +158,19 @@ impl HubbleMetrics {
             ("qtypes", words.asked),
             ("ips_returned", &addresses),
         ];
-        let count = |family: &Family<Labels, Counter>, own: &[(&str, &str)], context: Labels| {
-            let own = own.iter().flat_map(|(name, value)| label(name, value));
-            let labels: Labels = own.chain(context).collect();
-            family.get_or_create(&labels).inc();
-        };
+        let all = &self.families;
         // A query has no result code yet.
         let asked = [
             ("rcode", ""),
             ("qtypes", words.asked),
             ("ips_returned", "0"),
         ];
-        count(&self.dns_queries, &asked, self.context(client, resolver));
+        increment(&all.dns_queries, &asked, &self.context(client, resolver));
         let context = self.context(resolver, client);
-        count(&self.dns_responses, &own, context.clone());
+        increment(&all.dns_responses, &own, &context);
         for kind in &words.types {
             let own = [("type", *kind), ("qtypes", words.asked)];
-            count(&self.dns_types, &own, context.clone());
+            increment(&all.dns_response_types, &own, &context);
         }
     }
 
@@ -214,32 +183,21 @@ impl HubbleMetrics {
         let source = end(source_pod, source);
         let destination = end(destination_pod, destination);
         let pair = (source.clone(), destination.clone());
-        let scope = self.scope();
-        let (source, destination) = if is_known(&self.pairs, pair, scope.pairs_max) {
+        let (source, destination) = if self.pairs.admits(pair) {
             (source, destination)
         } else {
             (OTHER.to_owned(), OTHER.to_owned())
         };
-        let namespace = |pod: Option<&PodName>, end: &str| {
-            if pod.is_some() || end == OTHER {
-                end.to_owned()
-            } else {
-                String::new()
-            }
-        };
-        vec![
-            ("cluster".to_owned(), scope.cluster.clone()),
-            (
-                "source_namespace".to_owned(),
-                namespace(source_pod, &source),
-            ),
-            (
-                "destination_namespace".to_owned(),
-                namespace(destination_pod, &destination),
-            ),
-            ("source".to_owned(), source),
-            ("destination".to_owned(), destination),
-        ]
+        let has_namespace = |pod: Option<&PodName>, end: &str| pod.is_some() || end == OTHER;
+        let [from, to] = [(source_pod, &*source), (destination_pod, &*destination)]
+            .map(|(pod, end)| if has_namespace(pod, end) { end } else { "" });
+        labels(&[
+            ("cluster", &self.cluster),
+            ("source_namespace", from),
+            ("destination_namespace", to),
+            ("source", &source),
+            ("destination", &destination),
+        ])
     }
 }
 
@@ -282,6 +240,8 @@ fn icmp_type(record: &FlowRecord) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use clustermesh_ebpf::abi::{HOOK_FROM_POD, TrafficPath, VERDICT_FORWARDED, v4_mapped};
     use clustermesh_observer::End;
     use prometheus_client::encoding::text::encode;
@@ -332,8 +292,7 @@ mod tests {
     #[test]
     fn flows_have_the_names_that_dashboards_ask_for() {
         let mut registry = Registry::default();
-        let metrics = HubbleMetrics::register(&mut registry);
-        metrics.configure("east", &Hubble::default());
+        let metrics = HubbleMetrics::new(&mut registry, "east", &Hubble::default());
         metrics.count(&seen("shop", TcpFlag::Syn as u8));
         let page = text(&registry);
         let line = |name: &str| {
@@ -374,13 +333,12 @@ mod tests {
     #[test]
     fn the_configuration_bounds_the_number_of_series() {
         let mut registry = Registry::default();
-        let metrics = HubbleMetrics::register(&mut registry);
         let settings = Hubble {
             metric_pairs: 7,
             metric_ports: 3,
             ..Hubble::default()
         };
-        metrics.configure("east", &settings);
+        let metrics = HubbleMetrics::new(&mut registry, "east", &settings);
         for number in 0..20_u16 {
             let mut seen = seen(&format!("n{number}"), 0);
             seen.record.destination_port_be = number.to_be_bytes();

@@ -1,28 +1,26 @@
 //! The history and the clients that read it.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::hubble::flow::Verdict;
-use clustermesh_api::hubble::observer::GetFlowsResponse;
+use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use clustermesh_api::hubble::peer::{ChangeNotification, ChangeNotificationType};
 use clustermesh_observer::{
     Answer, History, LookBack, Members, Part, Query, Seen, Selection, explain, flow,
 };
 use clustermesh_process::Drain;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tonic::Status;
+use tokio::sync::watch;
 
 use super::now_unix_ns;
-use crate::base::config::Config;
-use crate::contract::inputs::{Inputs, Topic};
-use crate::contract::reconciler::Reconciler;
-use crate::contract::signals::Signals;
+use crate::base::channels::ClientSender;
+use crate::contract::inputs::Topic;
+use crate::contract::node::Node;
 use crate::flows::config::Hubble;
-use crate::policy::PolicyFeature;
 
 /// Limit of flows that are named or filtered before other tasks get the model's lock.
 pub(super) const FLOWS_AT_ONCE_MAX: usize = 256;
@@ -31,23 +29,15 @@ const MEMBERS_LOOKED_AT_EVERY: Duration = Duration::from_secs(10);
 
 /// State that the recorder and all clients share.
 pub(super) struct Observer {
-    pub(super) config: Arc<Config>,
+    pub(super) node: Node,
     /// `CLUSTER/NODE`.
     pub(super) node_name: String,
-    pub(super) socket: PathBuf,
+    socket: PathBuf,
     /// True if other nodes reach this one on the configured port.
-    pub(super) has_port: bool,
-    pub(super) reconciler: Arc<Reconciler>,
-    pub(super) signals: Arc<Signals>,
-    pub(super) inputs: Inputs,
-    pub(super) policy: Arc<PolicyFeature>,
-    pub(super) history: Mutex<History>,
+    has_port: bool,
+    history: Mutex<History>,
     /// Notifies clients when the history has grown.
     pub(super) news: watch::Sender<()>,
-    /// Permits for clients that read flows.
-    pub(super) clients: Arc<Semaphore>,
-    /// Permits for clients that watch nodes.
-    pub(super) relays: Arc<Semaphore>,
     pub(super) started: Instant,
     pub(super) drain: Drain,
 }
@@ -55,9 +45,37 @@ pub(super) struct Observer {
 /// The client has gone.
 pub(super) struct Gone;
 
-type Client<T> = mpsc::Sender<Result<T, Status>>;
-
 impl Observer {
+    pub(super) fn new(
+        node: Node,
+        socket: PathBuf,
+        has_port: bool,
+        history: History,
+        drain: Drain,
+    ) -> Self {
+        Self {
+            node_name: format!("{}/{}", node.config.cluster, node.config.node),
+            node,
+            socket,
+            has_port,
+            history: Mutex::new(history),
+            news: watch::Sender::new(()),
+            started: Instant::now(),
+            drain,
+        }
+    }
+
+    /// Sends an export all new flows, until it drops its receiver.
+    pub(super) async fn follow(&self, export: &ClientSender<GetFlowsResponse>) -> io::Result<()> {
+        let request = GetFlowsRequest {
+            follow: true,
+            ..GetFlowsRequest::default()
+        };
+        let query = Query::parse(&request).map_err(io::Error::other)?;
+        let _ = self.answer(query, export).await;
+        Ok(())
+    }
+
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -67,7 +85,7 @@ impl Observer {
     pub(super) async fn answer(
         &self,
         query: Query,
-        client: &Client<GetFlowsResponse>,
+        client: &ClientSender<GetFlowsResponse>,
     ) -> Result<(), Gone> {
         let mut news = self.news.subscribe();
         let follows = query.follow;
@@ -118,7 +136,7 @@ impl Observer {
     async fn end(
         &self,
         selection: &mut Selection,
-        client: &Client<GetFlowsResponse>,
+        client: &ClientSender<GetFlowsResponse>,
     ) -> Result<(), Gone> {
         let mut rest: Vec<Answer> = selection.rest().into_iter().collect();
         self.send(&mut rest, client).await
@@ -146,7 +164,7 @@ impl Observer {
     fn look_back(&self, back: &mut LookBack<'_>, part: &Part) {
         let mut number = part.first + part.flows.len() as u64;
         for flows in part.flows.rchunks(FLOWS_AT_ONCE_MAX) {
-            let model = self.reconciler.model();
+            let model = self.node.reconciler.model();
             let subjects = model.as_ref().map(|model| &model.policies().subjects);
             for seen in flows.iter().rev() {
                 number -= 1;
@@ -156,7 +174,7 @@ impl Observer {
     }
 
     fn judge(&self, selection: &mut Selection, flows: &[Seen]) -> Vec<Answer> {
-        let model = self.reconciler.model();
+        let model = self.node.reconciler.model();
         let subjects = model.as_ref().map(|model| &model.policies().subjects);
         let mut answers = Vec::new();
         for seen in flows {
@@ -172,7 +190,7 @@ impl Observer {
     async fn send(
         &self,
         answers: &mut [Answer],
-        client: &Client<GetFlowsResponse>,
+        client: &ClientSender<GetFlowsResponse>,
     ) -> Result<(), Gone> {
         self.explain(answers);
         for answer in answers {
@@ -189,7 +207,7 @@ impl Observer {
         if answers.iter().all(|answer| answer.denied.is_none()) {
             return;
         }
-        let mut model = self.reconciler.model();
+        let mut model = self.node.reconciler.model();
         let Some(model) = model.as_mut() else { return };
         let mut last = None;
         for answer in answers {
@@ -206,7 +224,10 @@ impl Observer {
     }
 
     /// Tells a client the nodes of this cluster, and all changes until it disconnects.
-    pub(super) async fn announce(&self, client: &Client<ChangeNotification>) -> Result<(), Gone> {
+    pub(super) async fn announce(
+        &self,
+        client: &ClientSender<ChangeNotification>,
+    ) -> Result<(), Gone> {
         if !self.has_port {
             let own = ChangeNotification {
                 name: self.node_name.clone(),
@@ -218,16 +239,19 @@ impl Observer {
             client.closed().await;
             return Err(Gone);
         }
-        let mut changes = self.inputs.subscribe(&[Topic::Nodes]);
-        let mut members = Members::new(&self.config.cluster, self.config.section::<Hubble>().port);
+        let mut changes = self.node.inputs.subscribe(&[Topic::Nodes]);
+        let mut members = Members::new(
+            &self.node.config.cluster,
+            self.node.config.section::<Hubble>().port,
+        );
         let mut known = BTreeMap::new();
         loop {
             // Until the records have been listed again, no node counts as gone.
-            if let Some(model) = self.reconciler.model().as_ref()
-                && model.is_listed()
-            {
-                known = model.members();
-            }
+            known = self
+                .node
+                .reconciler
+                .read(|model| model.members())
+                .unwrap_or(known);
             known.extend(self.own_address());
             for change in members.changes(known.clone()) {
                 client.send(Ok(change)).await.map_err(|_| Gone)?;
@@ -238,10 +262,10 @@ impl Observer {
     }
 
     fn own_address(&self) -> Option<(Box<str>, IpAddr)> {
-        let underlay = self.signals.underlay.borrow();
+        let underlay = self.node.signals.underlay.borrow();
         let addresses = &underlay.addresses;
         let v4 = addresses.iter().find(|address| address.is_ipv4());
         let address = v4.or(addresses.first())?;
-        Some((self.config.node.as_str().into(), *address))
+        Some((self.node.config.node.as_str().into(), *address))
     }
 }

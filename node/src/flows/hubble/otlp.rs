@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
+use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::otlp::logs_service_client::LogsServiceClient;
 use clustermesh_api::otlp::{
     ExportLogsServiceRequest, LogRecord, Resource, ResourceLogs, ScopeLogs,
 };
-use clustermesh_observer::{Query, log_record, log_resource};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
+use clustermesh_observer::{log_record, log_resource};
+use clustermesh_process::LastFault;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::{Channel, Endpoint};
@@ -19,7 +18,7 @@ use tracing::{info, warn};
 
 use super::now_unix_ns;
 use super::observer::Observer;
-use crate::base::metrics::{Labels, label};
+use crate::base::metrics::{Counters, label};
 
 /// Limit of records in one call.
 const RECORDS_AT_ONCE_MAX: usize = 512;
@@ -39,7 +38,7 @@ pub(super) struct Otlp {
     resource: Resource,
     retry_after: Duration,
     /// Numbers of records by outcome.
-    sent: Family<Labels, Counter>,
+    sent: Counters,
 }
 
 impl Otlp {
@@ -47,11 +46,7 @@ impl Otlp {
     ///
     /// # Errors
     /// The text is not a valid address.
-    pub(super) fn new(
-        url: &str,
-        node_name: &str,
-        sent: Family<Labels, Counter>,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn new(url: &str, node_name: &str, sent: Counters) -> anyhow::Result<Self> {
         let endpoint = Endpoint::from_shared(url.to_owned())?
             .connect_timeout(ANSWER_WITHIN)
             .timeout(ANSWER_WITHIN);
@@ -65,32 +60,25 @@ impl Otlp {
     }
 
     /// Sends new flows until the drain.
-    pub(super) async fn run(self, observer: Arc<Observer>) {
-        let request = GetFlowsRequest {
-            follow: true,
-            ..GetFlowsRequest::default()
-        };
-        let Ok(query) = Query::parse(&request) else {
-            return;
-        };
+    pub(super) async fn run(self, observer: Arc<Observer>) -> std::io::Result<()> {
         let (sender, flows) = mpsc::channel(RECORDS_AT_ONCE_MAX);
         tokio::select! {
-            _ = observer.answer(query, &sender) => {}
-            () = self.send_all(flows) => {}
-            () = observer.drain.draining() => {}
+            followed = observer.follow(&sender) => followed,
+            () = self.send_all(flows) => Ok(()),
+            () = observer.drain.draining() => Ok(()),
         }
     }
 
     /// Sends flows as they come. If the collector is away, it gets them later, as far as the history still has them.
     async fn send_all(&self, mut flows: Flows) {
-        let mut told = false;
+        let mut last = LastFault::default();
         while let Some(first) = flows.recv().await {
             let records = gather(first, &mut flows).await;
             let count = records.len() as u64;
             let refused = loop {
                 let status = match self.send(records.clone()).await {
                     Ok(refused) => {
-                        if std::mem::take(&mut told) {
+                        if last.clear() {
                             info!(collector = self.url, "flows are sent again");
                         }
                         break refused;
@@ -98,7 +86,7 @@ impl Otlp {
                     Err(status) => status,
                 };
                 let again = is_transient(status.code());
-                if !std::mem::replace(&mut told, true) {
+                if last.raise(status.code()) {
                     let (code, error) = (status.code(), status.message());
                     warn!(
                         collector = self.url,
@@ -220,7 +208,7 @@ mod tests {
         let server = tonic::transport::Server::builder().add_service(collector);
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
-        let sent = Family::default();
+        let sent = Counters::default();
         let mut otlp = Otlp::new(&url, "east/n1", sent.clone()).unwrap();
         otlp.retry_after = Duration::from_millis(10);
         let (sender, flows) = mpsc::channel(8);

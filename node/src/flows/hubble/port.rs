@@ -2,21 +2,23 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{CertificateSubject, Drain, Organisation, ServerTls, TlsConnection};
+use clustermesh_process::{
+    CertificateSubject, Drain, Listener, Organisation, ServerTls, TlsConnection,
+};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::sleep;
 use tonic::service::Routes;
 use tracing::{debug, info, warn};
 
 use crate::base::config::Config;
-use crate::base::tls_port::{TlsPort, handshake};
+use crate::base::tls_port::{bind_when_free, handshake};
 use crate::flows::config::Hubble;
 
 /// Name of the port in the log.
@@ -28,33 +30,28 @@ const CONNECTIONS_OF_ONE_ADDRESS_MAX: usize = 32;
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Limit of concurrent calls on one connection.
 const STREAMS_MAX: u32 = 64;
-/// Pause between attempts to listen.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Serves `routes` until the drain.
-pub(super) async fn serve(config: &Config, tls: ServerTls, routes: Routes, drain: Drain) {
+pub(super) async fn serve(config: Arc<Config>, tls: ServerTls, routes: Routes, drain: Drain) {
     let name = hubble_server_name(&config.cluster, &config.node);
     if let Err(error) = tls.check_name(&name) {
         warn!(%error, "hubble-relay will refuse this node");
     }
-    let listener = tokio::select! {
-        listener = listen(config.section::<Hubble>().port) => listener,
+    let port = config.section::<Hubble>().port;
+    let bound = bind_when_free(
+        || bind(port),
+        |error| warn!(%error, port, "cannot listen for Hubble's clients, trying again; `hubble.port` names another port"),
+    );
+    let socket = tokio::select! {
+        socket = bound => socket,
         () = drain.draining() => return,
     };
-    let port = TlsPort {
-        name: PLACE,
-        listener,
-        permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX),
-    };
+    info!(port, "Hubble's clients are answered");
     let routes = routes.prepare();
-    loop {
-        let (stream, remote, permit) = tokio::select! {
-            accepted = port.accept() => accepted,
-            () = drain.draining() => return,
-        };
+    let connection = |stream, remote| {
         let (tls, routes, drain) = (tls.clone(), routes.clone(), drain.clone());
         let cluster = config.cluster.clone();
-        tokio::spawn(async move {
+        async move {
             let opened = tokio::select! {
                 opened = open(stream, remote, &tls, &cluster) => opened,
                 () = drain.draining() => return,
@@ -63,34 +60,21 @@ pub(super) async fn serve(config: &Config, tls: ServerTls, routes: Routes, drain
                 Ok(stream) => converse(stream, remote, routes, &drain).await,
                 Err(reason) => debug!(%remote, reason, "no client of Hubble"),
             }
-            drop(permit);
-        });
-    }
+        }
+    };
+    let permits = Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX);
+    let listener = Listener::per_address(PLACE, socket, permits);
+    listener.serve(&drain, connection).await;
 }
 
-/// Listens on all addresses as soon as the port is free.
-async fn listen(port: u16) -> TcpListener {
-    let mut told = false;
-    loop {
-        let bound = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
-            // The machine may not have IPv6.
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
-            }
-            bound => bound,
-        };
-        match bound {
-            Ok(listener) => {
-                info!(port, "Hubble's clients are answered");
-                return listener;
-            }
-            Err(error) if !told => {
-                told = true;
-                warn!(%error, port, "cannot listen for Hubble's clients, trying again; `hubble.port` names another port");
-            }
-            Err(_) => {}
+/// Binds the port on all addresses.
+async fn bind(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+        // The machine may not have IPv6.
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
         }
-        sleep(RETRY_AFTER).await;
+        bound => bound,
     }
 }
 
@@ -140,10 +124,7 @@ async fn converse(stream: TlsConnection, remote: SocketAddr, routes: Routes, dra
         ended = connection.as_mut() => ended,
         () = drain.draining() => {
             connection.as_mut().graceful_shutdown();
-            tokio::select! {
-                ended = connection.as_mut() => ended,
-                () = drain.forced() => return,
-            }
+            connection.await
         }
     };
     if let Err(error) = ended {

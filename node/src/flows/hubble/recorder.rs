@@ -18,19 +18,15 @@ use super::observer::{FLOWS_AT_ONCE_MAX, Observer};
 use super::remote_pods::RemotePods;
 use super::{Outside, Summary, now_unix_ns};
 use crate::base::state::StoredEndpoint;
+use crate::flows::FlowsFeature;
 use crate::flows::config::Hubble;
+use crate::policy::PolicyFeature;
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Limit of flows that are taken while the server is asked for names. Further records wait in the queue.
 const FLOWS_WHILE_ASKED_MAX: usize = 16_384;
 /// Interval at which names of services are read again if a service has changed.
 const SERVICES_READ_EVERY: Duration = Duration::from_secs(5);
-
-/// Sources of names besides the records.
-pub(super) struct Names {
-    pub(super) outside: Outside,
-    pub(super) remote_pods: RemotePods,
-}
 
 pub(super) struct Recorder {
     observer: Arc<Observer>,
@@ -39,7 +35,9 @@ pub(super) struct Recorder {
     pods: HashMap<IpAddr, Arc<PodName>>,
     endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
     services: Services,
-    names: Names,
+    outside: Outside,
+    remote_pods: RemotePods,
+    policy: Arc<PolicyFeature>,
     summary: Summary,
     connections: Connections,
     lost_flows: Counter,
@@ -49,31 +47,27 @@ pub(super) struct Recorder {
 
 impl Recorder {
     pub(super) fn new(
+        feature: &FlowsFeature,
         observer: Arc<Observer>,
         records: broadcast::Receiver<FlowRecord>,
-        mut endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
-        names: Names,
-        summary: Summary,
-        lost_flows: Counter,
-    ) -> Self {
+        outside: Outside,
+    ) -> anyhow::Result<Self> {
+        let mut endpoints = feature.node.pods.clone();
         endpoints.mark_changed();
-        let config = &observer.config;
-        names
-            .outside
-            .metrics
-            .configure(&config.cluster, &config.section::<Hubble>());
-        Self {
+        Ok(Self {
             observer,
             records,
             pods: HashMap::new(),
             endpoints,
             services: Services::default(),
-            names,
-            summary,
+            outside,
+            remote_pods: RemotePods::new(feature.client.clone()),
+            policy: feature.node.features.get()?,
+            summary: feature.summary.clone(),
             connections: Connections::default(),
-            lost_flows,
+            lost_flows: feature.metrics.lost_flows.clone(),
             lost: 0,
-        }
+        })
     }
 
     /// Records until the drain.
@@ -107,9 +101,9 @@ impl Recorder {
             }
             let unknown = self.unknown(&kept);
             if !unknown.is_empty() {
-                let asking = self.names.remote_pods.ask(&unknown);
+                let asking = self.remote_pods.ask(&unknown);
                 let answers = self.meanwhile(asking, &mut waiting).await;
-                self.names.remote_pods.learn(unknown, answers.flatten());
+                self.remote_pods.learn(unknown, answers.flatten());
             }
             self.keep(kept);
         }
@@ -149,16 +143,15 @@ impl Recorder {
         if record.lost_before > 0 {
             self.lose(record.lost_before.into());
         }
-        let quiet_ns =
-            u64::from(self.observer.config.section::<Hubble>().repeat_seconds) * SECOND_NS;
+        let settings = self.observer.node.config.section::<Hubble>();
+        let quiet_ns = u64::from(settings.repeat_seconds) * SECOND_NS;
         // Probes would push everything else out of the history.
         if self.connections.note_probe(&mut record) && quiet_ns != 0 {
             return;
         }
         let is_reply = self.connections.is_reply(&record);
         if self.connections.is_news(&record, quiet_ns) {
-            let policies = &self.observer.policy;
-            policies.audit(&mut record, is_reply);
+            self.policy.audit(&mut record, is_reply);
             kept.push(Seen {
                 time_unix_ns: 0,
                 lost_before: std::mem::take(&mut self.lost),
@@ -172,8 +165,8 @@ impl Recorder {
 
     /// Returns the addresses for which the server has to be asked.
     fn unknown(&self, kept: &[Seen]) -> Vec<(String, IpAddr)> {
-        let model = self.observer.reconciler.model();
-        let remote_pods = &self.names.remote_pods;
+        let model = self.observer.node.reconciler.model();
+        let remote_pods = &self.remote_pods;
         let unknown = model.as_ref().map(|model| remote_pods.unknown(model, kept));
         unknown.unwrap_or_default()
     }
@@ -181,13 +174,13 @@ impl Recorder {
     fn keep(&mut self, mut kept: Vec<Seen>) {
         if self.endpoints.has_changed().unwrap_or(false) {
             let endpoints = self.endpoints.borrow_and_update();
-            self.pods = names(&self.observer.config.cluster, &endpoints);
+            self.pods = names(&self.observer.node.config.cluster, &endpoints);
         }
         {
-            let model = self.observer.reconciler.model();
+            let model = self.observer.node.reconciler.model();
             let model = model.as_ref();
             self.services.refresh(model);
-            let remote_pods = &self.names.remote_pods;
+            let remote_pods = &self.remote_pods;
             let pod_at = |address: IpAddr| match self.pods.get(&address) {
                 Some(pod) => Some(Arc::clone(pod)),
                 None => {
@@ -208,9 +201,9 @@ impl Recorder {
                 seen.destination = end(&record.destination, port_be, record.protocol);
             }
         }
-        self.names.outside.name(&mut kept);
+        self.outside.name(&mut kept);
         {
-            let model = self.observer.reconciler.model();
+            let model = self.observer.node.reconciler.model();
             let names = FlowNames {
                 services: &self.services.ports,
                 subjects: model.as_ref().map(|model| &model.policies().subjects),
@@ -218,7 +211,7 @@ impl Recorder {
             self.summary.add(&kept, &names);
         }
         for seen in &kept {
-            self.names.outside.metrics.count(seen);
+            self.outside.metrics.count(seen);
         }
         let mut history = self.observer.history();
         for seen in kept {

@@ -1,11 +1,9 @@
 use std::path::PathBuf;
-use std::sync::Mutex;
 
-use clustermesh_client::{Client, ClientConfig};
 use clustermesh_ebpf::abi::{HOOK_FROM_POD, VERDICT_FORWARDED, v4_mapped};
 use clustermesh_observer::History;
 use clustermesh_process::{Drain, drain};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use super::*;
 use crate::fixture::Fixture;
@@ -37,43 +35,11 @@ fn record(port: u16) -> FlowRecord {
 }
 
 fn recorder(fixture: &Fixture, records: broadcast::Receiver<FlowRecord>, drain: Drain) -> Recorder {
-    let observer = Observer {
-        config: Arc::clone(&fixture.config),
-        node_name: "a/n1".to_owned(),
-        socket: PathBuf::new(),
-        has_port: false,
-        reconciler: Arc::clone(&fixture.reconciler),
-        signals: Arc::clone(&fixture.signals),
-        inputs: fixture.inputs.clone(),
-        policy: Arc::clone(&fixture.policy),
-        history: Mutex::new(History::new(FLOWS.into())),
-        news: watch::Sender::new(()),
-        clients: Arc::new(Semaphore::new(1)),
-        relays: Arc::new(Semaphore::new(1)),
-        started: Instant::now(),
-        drain,
-    };
-    // Nothing connects to it.
-    let nowhere = ClientConfig {
-        endpoints: vec!["http://127.0.0.1:1".to_owned()],
-        tls: None,
-        server_name: None,
-    };
-    let names = Names {
-        outside: Outside::new(HubbleMetrics::register(&mut Default::default())),
-        remote_pods: RemotePods::new(Client::new(&nowhere).unwrap()),
-    };
-    let (_, endpoints) = watch::channel(Arc::default());
-    let summary = Summary::new("a");
-    let metrics = Counter::default();
-    Recorder::new(
-        Arc::new(observer),
-        records,
-        endpoints,
-        names,
-        summary,
-        metrics,
-    )
+    let history = History::new(FLOWS.into());
+    let observer = Observer::new(fixture.node.clone(), PathBuf::new(), false, history, drain);
+    let metrics = HubbleMetrics::new(&mut Default::default(), "a", &Hubble::default());
+    let feature = fixture.features.get::<FlowsFeature>().unwrap();
+    Recorder::new(&feature, Arc::new(observer), records, Outside::new(metrics)).unwrap()
 }
 
 #[tokio::test]
