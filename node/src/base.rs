@@ -2,9 +2,9 @@
 
 pub(crate) mod channels;
 pub mod config;
-pub mod metrics;
+pub(crate) mod metrics;
 pub mod privileges;
-pub mod root_socket;
-pub mod state;
-pub mod ticks;
-pub mod tls_port;
+pub(crate) mod root_socket;
+pub(crate) mod state;
+pub(crate) mod ticks;
+pub(crate) mod tls_port;

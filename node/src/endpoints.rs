@@ -3,15 +3,15 @@
 mod del_queue;
 mod machine;
 mod pod;
-pub mod readiness;
+pub(crate) mod readiness;
 mod registry;
 mod vanished;
 
-pub use del_queue::{DelQueue, run as work_off_queue};
-pub use machine::is_machine;
-pub use pod::{Limits, PodPlan};
-pub use registry::{AddRequest, EndpointError, Endpoints};
-pub use vanished::Vanished;
+pub(crate) use del_queue::{DelQueue, run as work_off_queue};
+pub(crate) use machine::is_machine;
+pub(crate) use pod::Limits;
+pub(crate) use registry::{AddRequest, EndpointError, Endpoints};
+pub(crate) use vanished::Vanished;
 
 #[cfg(test)]
 mod tests;

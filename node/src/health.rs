@@ -3,9 +3,9 @@
 mod ended_pods;
 mod feature;
 mod metrics;
-pub mod path_mtu;
+mod path_mtu;
 mod reachability;
 mod readiness;
 
-pub use feature::HealthFeature;
-pub use reachability::Liveness;
+pub(crate) use feature::HealthFeature;
+pub(crate) use reachability::Liveness;

@@ -122,9 +122,6 @@ impl Handles {
     }
 
     /// Creates the devices between the host and its pods, or to other nodes where the kernel takes no programs.
-    ///
-    /// # Errors
-    /// The kernel refused them.
     pub(super) async fn ensure_devices(&self) -> anyhow::Result<HostPair> {
         if self.is_reduced() {
             host::ensure_tunnel_device(&self.netlink, self.node.config.tunnel_port).await

@@ -27,17 +27,13 @@ use crate::kernel::reduced::MISSING;
 
 /// Answers people and tools: the agent's status, flows, and the state of encryption.
 pub struct AgentService {
-    /// This node.
     pub node: Node,
     /// How programs are attached.
     pub attach_mode: &'static str,
     /// Readiness of their ports.
     pub prober: Arc<Prober>,
-    /// Keys and devices.
     pub encryption: Arc<EncryptionFeature>,
-    /// Paths to other nodes.
     pub health: Arc<HealthFeature>,
-    /// Flow records.
     pub flows: Arc<FlowsFeature>,
     /// This node as a gateway.
     pub egress: Arc<EgressFeature>,

@@ -126,9 +126,6 @@ impl MainLoop {
     }
 
     /// Follows signals, the underlay and the records until SIGTERM or SIGINT.
-    ///
-    /// # Errors
-    /// Returns errors that a retry cannot solve: the node must be cleaned up or restarted.
     pub(super) async fn follow(&mut self, drain: &Drain) -> anyhow::Result<()> {
         let mut facts = self.node.signals.facts.subscribe();
         let mut cidrs = self.node.reconciler.remote_cidrs.subscribe();

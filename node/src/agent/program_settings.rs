@@ -9,7 +9,6 @@ use crate::base::state::NodeFacts;
 use crate::kernel::host::{HostPair, Underlay};
 
 /// The kernel programs' settings.
-#[must_use]
 pub fn node_config(
     facts: &NodeFacts,
     underlay: &Underlay,

@@ -16,9 +16,6 @@ use crate::control::{servers, session};
 use crate::endpoints::readiness;
 
 /// Starts the tasks. They end with the drain.
-///
-/// # Errors
-/// A feature cannot start.
 pub(super) fn start(
     handles: &Handles,
     api: Listener<UnixListener>,

@@ -14,9 +14,6 @@ use tonic::transport::Server;
 const CONNECTIONS_MAX: usize = 1_024;
 
 /// Makes a socket that only root may use. It replaces one that an earlier run has left.
-///
-/// # Errors
-/// The folder or the socket cannot be made.
 pub fn listen_for_root(name: &'static str, path: &Path) -> anyhow::Result<Listener<UnixListener>> {
     let object = || format!("socket {}", path.display());
     if let Some(parent) = path.parent() {

@@ -39,13 +39,10 @@ pub const FILES: [&str; 5] = [
 /// The server's facts about this node, as of its last Welcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
-    /// Own cluster's id.
     pub cluster_id: u16,
     /// Limit of connected clusters, 255 or 511.
     pub max_connected_clusters: u32,
-    /// IPv4 pod CIDR of this node.
     pub pod_cidr_v4: Option<IpNetwork>,
-    /// IPv6 pod CIDR of this node.
     pub pod_cidr_v6: Option<IpNetwork>,
     /// All networks that are routed into the mesh.
     pub cluster_pod_cidrs: Vec<IpNetwork>,
@@ -57,18 +54,13 @@ pub struct NodeFacts {
 /// A pod of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredEndpoint {
-    /// The attachment.
     #[serde(flatten)]
     pub attachment: Attachment,
-    /// Namespace of the workload.
     pub namespace: String,
-    /// Name of the workload.
     pub name: String,
     /// Network namespace of the container.
     pub netns: String,
-    /// Addresses.
     pub addresses: Vec<IpAddr>,
-    /// Security identity.
     pub identity: u32,
     /// Host end of its pair.
     pub host_interface: String,
@@ -104,29 +96,22 @@ impl StoredEndpoint {
 /// Endpoints and allocations. They share one file, so that they agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredEndpoints {
-    /// Addresses.
     pub ipam: Ipam,
-    /// Pods.
     pub endpoints: Vec<StoredEndpoint>,
 }
 
 /// A workload as ADD needs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredWorkload {
-    /// Namespace.
     pub namespace: String,
-    /// Name.
     pub name: String,
-    /// Labels.
     pub labels: std::collections::BTreeMap<String, String>,
-    /// Security identity.
     pub identity: u32,
 }
 
 /// An identity of this cluster's pods, as ADD needs it for new ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredIdentity {
-    /// Its number.
     pub identity: u32,
     /// All its labels.
     pub subject: Subject,
@@ -143,14 +128,10 @@ pub struct StateFiles {
 /// Reason why the files cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// A call failed.
     #[error("cannot {action} {path}: {source}")]
     Io {
-        /// The action that failed.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The error of the system.
         source: io::Error,
     },
     /// Another agent uses the folder.
@@ -158,15 +139,12 @@ pub enum StateError {
         "another clustermesh-node uses the state folder {0}: stop it, or give this one another state_dir"
     )]
     Locked(PathBuf),
-    /// The file is damaged.
     #[error(
         "cannot read {path} ({source}): move it away and start again. The agent then learns its contents anew and \
          attaches the endpoints again"
     )]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// The error of the parser.
         source: serde_json::Error,
     },
 }
@@ -182,9 +160,6 @@ fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Stat
 
 impl StateFiles {
     /// Opens the folder and locks it until the value is dropped.
-    ///
-    /// # Errors
-    /// [`StateError::Locked`], or the folder cannot be made.
     pub fn open(dir: &Path) -> Result<Self, StateError> {
         fs::DirBuilder::new()
             .recursive(true)
@@ -209,87 +184,56 @@ impl StateFiles {
     }
 
     /// Returns the path of the directory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Returns the server's last facts about this node.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn facts(&self) -> Result<Option<NodeFacts>, StateError> {
         self.read(NODE_FILE)
     }
 
     /// Stores the server's facts about this node.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
     pub fn store_facts(&self, facts: &NodeFacts) -> Result<(), StateError> {
         self.write(NODE_FILE, facts)
     }
 
     /// Returns endpoints and allocations.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn endpoints(&self) -> Result<StoredEndpoints, StateError> {
         self.read_or_default(ENDPOINTS_FILE)
     }
 
     /// Stores endpoints and allocations.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
     pub fn store_endpoints(&self, endpoints: &StoredEndpoints) -> Result<(), StateError> {
         self.write(ENDPOINTS_FILE, endpoints)
     }
 
     /// Returns the workloads that were last known.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn workloads(&self) -> Result<Vec<StoredWorkload>, StateError> {
         self.read_or_default(WORKLOADS_FILE)
     }
 
     /// Stores the known workloads.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
     pub fn store_workloads(&self, workloads: &[StoredWorkload]) -> Result<(), StateError> {
         self.write(WORKLOADS_FILE, &workloads)
     }
 
     /// Identities that were known last.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn identities(&self) -> Result<Vec<StoredIdentity>, StateError> {
         self.read_or_default(IDENTITIES_FILE)
     }
 
     /// Stores the known identities.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
     pub fn store_identities(&self, identities: &[StoredIdentity]) -> Result<(), StateError> {
         self.write(IDENTITIES_FILE, &identities)
     }
 
     /// The store from which the kernel's entries came.
-    ///
-    /// # Errors
-    /// [`StateError::Damaged`] or [`StateError::Io`].
     pub fn store_id(&self) -> Result<Option<u64>, StateError> {
         self.read(STORE_FILE)
     }
 
     /// Stores the id of the store that the kernel's entries are from.
-    ///
-    /// # Errors
-    /// [`StateError::Io`].
     pub fn store_store_id(&self, store_id: u64) -> Result<(), StateError> {
         self.write(STORE_FILE, &store_id)
     }

@@ -17,7 +17,6 @@ pub struct Ticks {
 }
 
 /// Returns a timer that ticks at once, then within `period`, and from then on once in each period.
-#[must_use]
 pub fn every(period: Duration) -> Ticks {
     Ticks {
         period,

@@ -32,11 +32,8 @@ const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
 
 /// Answers the CNI plugin.
 pub struct CniService {
-    /// This node.
     pub node: Node,
-    /// The workloads that are known.
     pub workloads: Arc<Workloads>,
-    /// The endpoints that the calls change.
     pub endpoints: Arc<Endpoints>,
     /// DELs that came while no agent answered.
     pub queue: Arc<DelQueue>,

@@ -22,9 +22,7 @@ const BRIEF_WAIT: Duration = Duration::from_millis(500);
 /// Properties of a workload that ADD needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
-    /// Its identity.
     pub identity: u32,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -37,9 +35,6 @@ pub struct Workloads {
 
 impl Workloads {
     /// Reads the workloads that an earlier run has stored.
-    ///
-    /// # Errors
-    /// The file cannot be read.
     pub fn open(node: &Node) -> Result<Self, StateError> {
         let cached = node.files.workloads()?.into_iter().map(|workload| {
             let name = WorkloadName {
@@ -55,7 +50,6 @@ impl Workloads {
     }
 
     /// Returns the identity of a workload. Until the records have been listed, it is that of the last run.
-    #[must_use]
     pub fn identity_of(&self, workload: &WorkloadName) -> Option<u32> {
         let listed = self
             .node
@@ -141,9 +135,6 @@ impl Workloads {
     }
 
     /// Stores the known workloads and identities for the next start.
-    ///
-    /// # Errors
-    /// The state folder cannot be written.
     pub fn store(&self) -> Result<(), StateError> {
         let (mut workloads, mut identities) = {
             let model = self.node.reconciler.model();

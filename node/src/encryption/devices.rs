@@ -89,9 +89,6 @@ pub(super) fn name_of(slot: usize) -> &'static str {
 
 impl Encryption {
     /// Reads or makes the key, and finds or starts its device. Returns `None` if nothing is to be encrypted.
-    ///
-    /// # Errors
-    /// The key is unusable, or the device cannot be opened.
     pub async fn start(config: &Config, mtu: u32) -> anyhow::Result<Option<Arc<Self>>> {
         let settings = &config.encryption;
         if !settings.is_on() {
@@ -233,7 +230,6 @@ impl Encryption {
     }
 
     /// Returns the interfaces of the devices: the present key's first, also one that is about to be removed.
-    #[must_use]
     pub fn ifindexes(&self) -> Vec<u32> {
         let inner = self.lock();
         let leaving = inner.leaving.map(|leaving| leaving.ifindex);
@@ -242,7 +238,6 @@ impl Encryption {
     }
 
     /// Returns the UDP ports of the devices, in the same order.
-    #[must_use]
     pub fn ports(&self) -> Vec<u16> {
         let inner = self.lock();
         let leaving = inner.leaving.map(|leaving| self.port_of(leaving.slot));
@@ -251,7 +246,6 @@ impl Encryption {
     }
 
     /// Returns the keys that other nodes are told.
-    #[must_use]
     pub fn announcement(&self) -> WireguardKeys {
         let inner = self.lock();
         let mut keys = inner.devices.iter().map(|device| KeyMessage {
@@ -283,21 +277,16 @@ impl Encryption {
     }
 
     /// Returns what the devices are ready for, by the last reading.
-    #[must_use]
     pub fn state(&self) -> WireguardState {
         self.lock().report.state.clone()
     }
 
     /// Returns what is known of devices and peers, by the last reading.
-    #[must_use]
     pub fn report(&self) -> Report {
         self.lock().report.clone()
     }
 
     /// Makes the device that knows this peer send to `endpoint`, until it hears the peer from another address.
-    ///
-    /// # Errors
-    /// The device refused it.
     pub fn send_to(&self, peer: &PublicKey, endpoint: SocketAddr) -> Result<(), DeviceError> {
         let Some(known) = self.state().peers.get(&peer.0).copied() else {
             return Ok(());
@@ -467,9 +456,6 @@ fn open_device(
 }
 
 /// Removes all devices, and with them the processes that run them.
-///
-/// # Errors
-/// The kernel refused it.
 pub async fn remove_devices(handle: &Handle) -> anyhow::Result<()> {
     for name in DEVICE_NAMES {
         netlink::delete_link(handle, name).await?;

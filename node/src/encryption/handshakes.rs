@@ -51,14 +51,12 @@ impl Handshakes {
     }
 
     /// Returns how long the first handshake with this key's owner has been awaited; `None` if it is not.
-    #[must_use]
     pub fn awaited(&self, key: &PublicKey, now: Instant) -> Option<Duration> {
         let since = self.awaited.get(key)?;
         Some(now.duration_since(*since))
     }
 
     /// Returns the time since the last handshake with this key's owner; `None` if there was none.
-    #[must_use]
     pub fn age(&self, key: &PublicKey, now: Instant) -> Option<Duration> {
         let handshake = self.done.get(key)?;
         Some(handshake.age_when_seen + now.duration_since(handshake.seen))

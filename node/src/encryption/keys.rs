@@ -23,7 +23,6 @@ const FILE_BYTES_MAX: u64 = 256;
 /// A private key and its place among the node's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredKey {
-    /// The key.
     pub private: PrivateKey,
     /// Number of the key. All nodes count in step.
     pub epoch: u32,
@@ -48,14 +47,10 @@ fn read_second_line(line: &str) -> Option<(u32, usize)> {
 /// Why a key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
-    /// A call failed.
     #[error("cannot {action} the WireGuard key {path}: {source}")]
     Io {
-        /// The action that failed.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The error of the system.
         source: io::Error,
     },
     /// Others may read or write it.
@@ -63,18 +58,10 @@ pub enum KeyFileError {
         "the WireGuard key {path} has mode {mode:o}: others may have read it; remove it, so that a new key is made, or \
          `chmod 600` it if you know that nobody has"
     )]
-    Exposed {
-        /// The file.
-        path: PathBuf,
-        /// Its mode.
-        mode: u32,
-    },
+    Exposed { path: PathBuf, mode: u32 },
     /// It contains something other than a key.
     #[error("the WireGuard key {path} is damaged: remove it, so that a new key is made")]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-    },
+    Damaged { path: PathBuf },
 }
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyFileError {
@@ -87,9 +74,6 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyFil
 }
 
 /// Reads a key; `None` if there is no file.
-///
-/// # Errors
-/// It cannot be read, others may read it, or it is damaged.
 pub fn read(path: &Path) -> Result<Option<StoredKey>, KeyFileError> {
     let opened = OpenOptions::new()
         .read(true)
@@ -128,9 +112,6 @@ pub fn read(path: &Path) -> Result<Option<StoredKey>, KeyFileError> {
 }
 
 /// Makes a key and stores it durably, for the owner only.
-///
-/// # Errors
-/// The folder cannot be written.
 pub fn make(path: &Path, epoch: u32, slot: usize) -> Result<StoredKey, KeyFileError> {
     let mut bytes = Zeroizing::new([0_u8; 32]);
     rand::fill(&mut bytes[..]);
@@ -146,9 +127,6 @@ pub fn make(path: &Path, epoch: u32, slot: usize) -> Result<StoredKey, KeyFileEr
 }
 
 /// Removes a key; a missing file is no error.
-///
-/// # Errors
-/// The folder cannot be written.
 pub fn remove(path: &Path) -> Result<(), KeyFileError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(error)),
@@ -157,9 +135,6 @@ pub fn remove(path: &Path) -> Result<(), KeyFileError> {
 }
 
 /// Reads the node's key, or makes its first one.
-///
-/// # Errors
-/// As [`read`] and [`make`].
 pub fn read_or_make(dir: &Path) -> Result<StoredKey, KeyFileError> {
     let path = dir.join(KEY_FILE);
     match read(&path)? {
@@ -169,9 +144,6 @@ pub fn read_or_make(dir: &Path) -> Result<StoredKey, KeyFileError> {
 }
 
 /// Reads the next key, if keys were changing when the last run ended.
-///
-/// # Errors
-/// As [`read`].
 pub fn read_next(dir: &Path, current: &StoredKey) -> Result<Option<StoredKey>, KeyFileError> {
     let next = read(&dir.join(NEXT_KEY_FILE))?;
     // A key that has already become the present one is not next, nor is one that was made for another present key.
@@ -179,17 +151,11 @@ pub fn read_next(dir: &Path, current: &StoredKey) -> Result<Option<StoredKey>, K
 }
 
 /// Returns whether this key is stored as the next one.
-///
-/// # Errors
-/// As [`read`].
 pub fn is_next(dir: &Path, key: &StoredKey) -> Result<bool, KeyFileError> {
     Ok(read(&dir.join(NEXT_KEY_FILE))?.as_ref() == Some(key))
 }
 
 /// Makes the next key the present one, in one step.
-///
-/// # Errors
-/// The folder cannot be written.
 pub fn promote(dir: &Path) -> Result<(), KeyFileError> {
     let path = dir.join(KEY_FILE);
     fs::rename(dir.join(NEXT_KEY_FILE), &path)
@@ -198,9 +164,6 @@ pub fn promote(dir: &Path) -> Result<(), KeyFileError> {
 }
 
 /// Returns the time since the present key was made.
-///
-/// # Errors
-/// The file is gone.
 pub fn age(dir: &Path) -> Result<Duration, KeyFileError> {
     let path = dir.join(KEY_FILE);
     let made = fs::metadata(&path).and_then(|facts| facts.modified());

@@ -12,9 +12,6 @@ async fn find(handle: &Handle, name: &str) -> anyhow::Result<Link> {
 }
 
 /// Sets the interface up and returns its index. Repeated calls do no harm.
-///
-/// # Errors
-/// The interface is gone, or the kernel refused something.
 pub async fn set_up(handle: &Handle, name: &str, mtu: u32) -> anyhow::Result<u32> {
     let link = find(handle, name).await?;
     // Packets of other nodes come in by this device, though routes to them lead to the underlay.
@@ -39,9 +36,6 @@ pub async fn set_up(handle: &Handle, name: &str, mtu: u32) -> anyhow::Result<u32
 }
 
 /// Returns whether the interface is still as [`set_up`] made it. Other programs manage networks, too.
-///
-/// # Errors
-/// The interface is gone, or the kernel refused the question.
 pub async fn is_ready(handle: &Handle, name: &str, mtu: u32) -> anyhow::Result<bool> {
     let link = find(handle, name).await?;
     let is_ready = link.up && link.mtu == mtu && netlink::accepts_other_paths(name)?;

@@ -32,7 +32,6 @@ const HANDSHAKE_WAIT: Duration = Duration::from_secs(30);
 pub struct Report {
     /// State of the devices as the model gets it.
     pub state: WireguardState,
-    /// The devices.
     pub devices: Vec<DeviceReport>,
     /// Reason why the devices are not as they should be; empty = no fault.
     pub fault: String,
@@ -48,7 +47,6 @@ pub struct Report {
 /// One device.
 #[derive(Clone, Debug)]
 pub struct DeviceReport {
-    /// Its name.
     pub name: String,
     /// The program that runs it: the kernel or a process of ours.
     pub backend: Backend,
@@ -61,9 +59,7 @@ pub struct DeviceReport {
 /// A device of another node, as the choice between direct way and relay needs it.
 #[derive(Clone, Debug)]
 pub struct RelayablePeer {
-    /// Name of the node.
     pub node: Box<str>,
-    /// Its key.
     pub key: PublicKey,
     /// UDP port of its device.
     pub port: u16,
@@ -98,7 +94,6 @@ impl Report {
     }
 
     /// Returns the indexes of all other nodes.
-    #[must_use]
     pub fn node_indexes(&self) -> Vec<u32> {
         self.nodes().into_keys().collect()
     }
@@ -123,7 +118,6 @@ impl Report {
     }
 
     /// Returns the devices of all other nodes of the cluster that this node's devices know.
-    #[must_use]
     pub fn peers_of(&self, cluster: &str) -> Vec<RelayablePeer> {
         let statuses = self.statuses();
         let of_cluster = self.peers.iter().filter(|peer| *peer.cluster == *cluster);
@@ -142,13 +136,11 @@ impl Report {
     }
 
     /// Returns how long the first handshake under this key has been awaited; `None` if it is not.
-    #[must_use]
     pub fn awaited(&self, key: &PublicKey, now: Instant) -> Option<Duration> {
         self.handshakes.awaited(key, now)
     }
 
     /// Returns the nodes, sorted, to which encrypted packets were sent for a while and that never shook hands.
-    #[must_use]
     pub fn unanswered(&self, now: Instant) -> Vec<String> {
         let mut nodes: BTreeMap<(&str, &str), bool> = BTreeMap::new();
         for peer in &self.peers {
@@ -168,7 +160,6 @@ impl Report {
     }
 
     /// Formats the report for the local API.
-    #[must_use]
     pub fn to_message(&self, settings: &Settings) -> EncryptionStatusResponse {
         let (statuses, now) = (self.statuses(), Instant::now());
         let with_key = self.peers.iter().map(|peer| {
@@ -275,7 +266,6 @@ impl Report {
     }
 
     /// Formats the summary for the server.
-    #[must_use]
     pub fn summary(&self) -> EncryptionReport {
         let nodes = self.nodes_by_traffic();
         let of = |name| nodes.get(name).copied().unwrap_or(0);

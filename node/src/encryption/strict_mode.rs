@@ -55,9 +55,6 @@ struct Inner {
 
 impl MeshGuard {
     /// Reads the prefixes of earlier runs. Returns `None` if strict mode is off.
-    ///
-    /// # Errors
-    /// The file or the map cannot be read.
     pub fn open(node: Node) -> anyhow::Result<Option<Arc<Self>>> {
         if !node.config.encryption.strict {
             return Ok(None);
@@ -105,9 +102,6 @@ impl MeshGuard {
     }
 
     /// Brings the map in step with the known prefixes. New ones are added before old ones are deleted.
-    ///
-    /// # Errors
-    /// The kernel refused it.
     pub fn fill(&self, facts: &NodeFacts) -> Result<(), clustermesh_ebpf::Error> {
         let (config, maps) = (&self.node.config, &self.node.maps);
         let settings = &config.encryption;

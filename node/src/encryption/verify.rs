@@ -24,9 +24,6 @@ pub const PROOFS_WAITING_MAX: usize = 2 * AT_ONCE_MAX;
 pub type Proofs = mpsc::Receiver<Result<EncryptionProof, Status>>;
 
 /// Starts to ask all nodes, [`AT_ONCE_MAX`] at a time.
-///
-/// # Errors
-/// The records are not listed yet, or another verification is running.
 pub fn begin(reconciler: &Reconciler, encryption: &Arc<Encryption>) -> Result<Proofs, Status> {
     let turn = Arc::clone(&encryption.verifications).try_acquire_owned();
     let turn = turn.map_err(|_| {

@@ -49,7 +49,6 @@ impl Warnings {
     }
 
     /// Returns the texts of all warnings.
-    #[must_use]
     pub fn texts(&self) -> Vec<String> {
         self.texts.values().cloned().collect()
     }
@@ -66,7 +65,6 @@ fn named(nodes: &[String]) -> Option<String> {
 }
 
 /// Warns of clusters that the settings name and that are not in the mesh.
-#[must_use]
 pub fn unknown_clusters(unknown: &[String]) -> Option<String> {
     Some(format!(
         "encryption.clusters names {}, which is neither this cluster nor a peer. If that is a typing error, \
@@ -76,7 +74,6 @@ pub fn unknown_clusters(unknown: &[String]) -> Option<String> {
 }
 
 /// Warns of nodes that do not encrypt their own traffic, if only encrypted traffic is accepted.
-#[must_use]
 pub fn hosts_in_clear(nodes: &[String]) -> Option<String> {
     Some(format!(
         "these nodes do not encrypt their own traffic, so this node drops it: {}. Set encryption.nodes there, and \
@@ -86,7 +83,6 @@ pub fn hosts_in_clear(nodes: &[String]) -> Option<String> {
 }
 
 /// Warns of nodes that get encrypted packets and have never shaken hands.
-#[must_use]
 pub fn unanswered(nodes: &[String], ports: [u16; 2]) -> Option<String> {
     let [first, second] = ports;
     Some(format!(
@@ -97,7 +93,6 @@ pub fn unanswered(nodes: &[String], ports: [u16; 2]) -> Option<String> {
 }
 
 /// Warns of nodes that answer under the old key but not under the next one.
-#[must_use]
 pub fn unreached(nodes: &[String], ports: [u16; 2]) -> Option<String> {
     let [first, second] = ports;
     Some(format!(
@@ -108,7 +103,6 @@ pub fn unreached(nodes: &[String], ports: [u16; 2]) -> Option<String> {
 }
 
 /// Warns of programs of strict mode that could not be attached, with the reasons.
-#[must_use]
 pub fn unguarded(reasons: &[String]) -> Option<String> {
     (!reasons.is_empty()).then(|| {
         format!(

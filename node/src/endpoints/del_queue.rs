@@ -28,7 +28,6 @@ pub struct DelQueue {
 
 impl DelQueue {
     /// Opens the queue in `dir`, which need not exist.
-    #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self {
             dir,

@@ -12,7 +12,6 @@ use crate::kernel::host::{HOST_DEVICE, HostPair};
 const CONTAINER_ID: &str = "machine";
 
 /// Returns whether the endpoint is the machine itself.
-#[must_use]
 pub fn is_machine(endpoint: &StoredEndpoint) -> bool {
     endpoint.attachment.container_id == CONTAINER_ID
 }

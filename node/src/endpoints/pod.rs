@@ -20,7 +20,6 @@ pub struct PodPlan {
     pub host_interface: String,
     /// Name inside the container.
     pub ifname: String,
-    /// Addresses of the pod.
     pub addresses: Vec<IpAddr>,
     /// Router addresses of the node.
     pub routers: Vec<IpAddr>,
@@ -28,7 +27,6 @@ pub struct PodPlan {
     pub mtu: u32,
     /// Largest number of segments in one packet; `None` = the kernel's own limit.
     pub segments_max: Option<u32>,
-    /// Limits of the pod's rates.
     pub limits: Limits,
 }
 
@@ -54,9 +52,6 @@ pub struct PodLink {
 
 /// Makes the pair and sets the container's end up. No packet passes before the host's end is [set up](set_up), too. An
 /// error leaves nothing behind.
-///
-/// # Errors
-/// The path is no network namespace, a name is taken, or the kernel refused something.
 pub async fn create(
     handle: &Handle,
     namespace: OwnedFd,
@@ -111,9 +106,6 @@ async fn finish(
 
 /// Sets the host's end up, so that packets pass. The kernel program must be attached before. Without it, the host would
 /// route the packets.
-///
-/// # Errors
-/// The kernel refused it.
 pub async fn set_up(handle: &Handle, ifindex: u32, mtu: u32) -> Result<(), NetlinkError> {
     netlink::set_link(handle, ifindex, mtu, true).await
 }
@@ -191,9 +183,6 @@ async fn table_of(handle: &Handle, index: u32, own: IpAddr) -> Result<Table, Net
 }
 
 /// Returns what has changed at a pod's end since ADD; empty = nothing.
-///
-/// # Errors
-/// The namespace cannot be entered.
 pub async fn check(
     namespace: OwnedFd,
     ifname: String,

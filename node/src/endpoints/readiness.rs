@@ -47,7 +47,6 @@ pub type AddressReadiness = (IpAddr, Vec<PortHealth>);
 
 impl Prober {
     /// Creates a prober without targets.
-    #[must_use]
     pub fn new(interval_ms: u64) -> Self {
         let visitor = Visitor::start().inspect_err(|error| {
             warn!(%error, "cannot look at the sockets of pods; programs that hang are not found without a declared check");
@@ -90,13 +89,11 @@ impl Prober {
     }
 
     /// Returns the readiness of all ports.
-    #[must_use]
     pub fn all(&self) -> Vec<AddressReadiness> {
         self.objection().apply(self.probes().all())
     }
 
     /// Returns the ports of one address.
-    #[must_use]
     pub fn ports_of(&self, address: IpAddr) -> Vec<PortHealth> {
         let known = vec![(address, self.probes().ports_of(address))];
         let judged = self.objection().apply(known);
@@ -144,7 +141,6 @@ impl Prober {
 }
 
 /// Converts ports' readiness to its wire form.
-#[must_use]
 pub fn port_readiness(ports: &[PortHealth]) -> Vec<PortReadiness> {
     ports
         .iter()

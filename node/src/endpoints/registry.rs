@@ -62,13 +62,10 @@ pub enum EndpointError {
 /// Parameters of an ADD.
 #[derive(Clone, Debug)]
 pub struct AddRequest {
-    /// The attachment.
     pub attachment: Attachment,
     /// Path of the container's namespace.
     pub netns: String,
-    /// The workload.
     pub workload: WorkloadName,
-    /// Its identity.
     pub identity: u32,
     /// Largest packet, bytes.
     pub mtu: u32,
@@ -76,7 +73,6 @@ pub struct AddRequest {
     pub segments_max: Option<u32>,
     /// Name of the network in the runtime's configuration.
     pub network: String,
-    /// Limits of the pod's rates.
     pub limits: Limits,
     /// Ports of this node that lead to the pod.
     pub host_ports: Vec<HostPort>,
@@ -97,9 +93,6 @@ pub struct Endpoints {
 
 impl Endpoints {
     /// Reads the endpoints of earlier runs.
-    ///
-    /// # Errors
-    /// The file is damaged.
     pub fn open(
         files: Arc<StateFiles>,
         maps: Maps,
@@ -125,7 +118,6 @@ impl Endpoints {
     }
 
     /// Returns a receiver with the present endpoints, which also notices changes.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Vec<StoredEndpoint>>> {
         self.shown.subscribe()
     }
@@ -142,9 +134,6 @@ impl Endpoints {
 
     /// Takes the node's ranges and drops endpoints whose interface is gone. The kernel maps then hold exactly the other
     /// endpoints and the host's own addresses. [`Endpoints::attach_all`] attaches the programs.
-    ///
-    /// # Errors
-    /// The kernel or the state folder refused something.
     pub async fn restore(&self, facts: &NodeFacts, pair: HostPair) -> Result<(), EndpointError> {
         let mut stored = self.stored.lock().await;
         let mut next = stored.clone();
@@ -194,9 +183,6 @@ impl Endpoints {
 
     /// Attaches the programs to every endpoint, and detaches them from all other interfaces. After a change of the map
     /// layout this must wait until the new maps are full. Until then the old programs forward packets.
-    ///
-    /// # Errors
-    /// The kernel refused something.
     pub async fn attach_all(&self) -> Result<(), EndpointError> {
         let stored = self.stored.lock().await;
         let pods = stored.endpoints.iter().filter(|held| !is_machine(held));
@@ -269,9 +255,6 @@ impl Endpoints {
     }
 
     /// Attaches a container. A repeated ADD gets the same addresses. An error leaves nothing behind.
-    ///
-    /// # Errors
-    /// No address is free, the namespace does not exist, or the kernel or the state folder refused something.
     pub async fn add(&self, request: AddRequest) -> Result<StoredEndpoint, EndpointError> {
         let mut stored = self.stored.lock().await;
         if let Some(held) = find(&stored.endpoints, &request.attachment) {
@@ -426,9 +409,6 @@ impl Endpoints {
     }
 
     /// Checks an attachment. Plugins that run after ours may have changed its hardware address to `mac`.
-    ///
-    /// # Errors
-    /// [`EndpointError::Unknown`], [`EndpointError::Changed`], or the check itself failed.
     pub async fn check(
         &self,
         attachment: &Attachment,
@@ -494,9 +474,6 @@ impl Endpoints {
     }
 
     /// Gives endpoints the present identity of their workload.
-    ///
-    /// # Errors
-    /// The kernel or the state folder refused something.
     pub async fn refresh_identities(
         &self,
         identity_of: impl Fn(&WorkloadName) -> Option<u32>,

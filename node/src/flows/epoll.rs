@@ -8,9 +8,6 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// Registers the ring with the runtime's epoll.
-///
-/// # Errors
-/// The kernel refuses the descriptor.
 pub(super) fn wait_for(ring: FlowReader) -> io::Result<AsyncFd<FlowReader>> {
     // SAFETY: the reader owns the map's descriptor, closes it only when it is dropped, and always returns the same one.
     let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }?;

@@ -53,7 +53,6 @@ impl Drop for EveryPacket {
 
 impl Flows {
     /// Creates the distributor without listeners.
-    #[must_use]
     pub fn new(maps: Maps, settings: SettingsMap) -> Self {
         Self {
             maps,
@@ -68,9 +67,6 @@ impl Flows {
     }
 
     /// Makes the programs record each packet, until the value is dropped.
-    ///
-    /// # Errors
-    /// The settings cannot be written.
     pub fn every_packet(&self) -> anyhow::Result<EveryPacket> {
         let mut state = self.state();
         self.settings.set_flag(CONFIG_FLOWS_BRIEF, false)?;
@@ -79,9 +75,6 @@ impl Flows {
     }
 
     /// Adds a listener. The first one makes the programs write records.
-    ///
-    /// # Errors
-    /// The ring cannot be mapped, or the settings cannot be written.
     pub fn listen(&self, tasks: &Tasks) -> anyhow::Result<broadcast::Receiver<FlowRecord>> {
         let mut state = self.state();
         let receiver = self.sender.subscribe();

@@ -56,7 +56,6 @@ impl Paths {
     }
 
     /// Returns the findings for the local API, by cluster and node.
-    #[must_use]
     pub fn statuses(&self) -> Vec<PathStatus> {
         let paths = self.lock();
         paths

@@ -175,7 +175,6 @@ impl Claims {
     }
 
     /// Returns the endpoints that the server has stored.
-    #[must_use]
     pub fn stored(&self) -> &HashSet<Attachment> {
         &self.stored
     }

@@ -124,9 +124,6 @@ impl Ends {
 
     /// Returns the end for a device, and opens it if necessary. `port` is the one that this node's device uses already;
     /// 0 = none.
-    ///
-    /// # Errors
-    /// There are too many, or the kernel refused a socket.
     pub fn open(self: &Arc<Self>, place: &Place, port: u16) -> io::Result<Arc<End>> {
         let mut inner = self.lock();
         if let Some((end, _)) = inner.open.get(place) {

@@ -43,9 +43,6 @@ pub(super) struct Otlp {
 
 impl Otlp {
     /// Creates a client for the collector at that address.
-    ///
-    /// # Errors
-    /// The text is not a valid address.
     pub(super) fn new(url: &str, node_name: &str, sent: Counters) -> anyhow::Result<Self> {
         let endpoint = Endpoint::from_shared(url.to_owned())?
             .connect_timeout(ANSWER_WITHIN)

@@ -19,7 +19,6 @@ pub struct Outside {
 
 impl Outside {
     /// Creates it without any names.
-    #[must_use]
     pub fn new(metrics: HubbleMetrics) -> Self {
         Self {
             names: Arc::default(),

@@ -11,7 +11,6 @@ pub struct Summary(Arc<Mutex<Tally>>);
 
 impl Summary {
     /// Begins with nothing, on a node of that cluster.
-    #[must_use]
     pub fn new(cluster: &str) -> Self {
         Self(Arc::new(Mutex::new(Tally::new(cluster))))
     }
@@ -25,7 +24,6 @@ impl Summary {
     }
 
     /// Returns the report and begins anew. `None`: there were no flows.
-    #[must_use]
     pub fn take(&self) -> Option<ReportFlows> {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tally.take()
