@@ -183,7 +183,7 @@ impl MainLoop {
                     if let Err(error) = self.follow_wireguard().await {
                         warn!(
                             error = %format!("{error:#}"),
-                            "cannot attach the kernel programs to the new WireGuard device; retrying"
+                            "cannot attach the eBPF programs to the new WireGuard device; retrying"
                         );
                         tokio::time::sleep(RETRY_AFTER).await;
                         wireguard.mark_changed();
@@ -370,7 +370,7 @@ impl MainLoop {
     async fn activate(&mut self) -> anyhow::Result<()> {
         self.lock_datapath()
             .activate(self.pair.net_ifindex, &self.underlay.devices)
-            .context("attach the kernel programs")?;
+            .context("attach the eBPF programs")?;
         if self.node.config.routing == Routing::Direct {
             self.underlay.ask_by_own_addresses()?;
         }

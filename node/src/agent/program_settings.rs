@@ -1,4 +1,4 @@
-//! Derives the kernel programs' settings from what the agent knows of its node.
+//! Derives the eBPF programs' settings from what the agent knows of its node.
 
 use clustermesh_ebpf::abi::{CONFIG_DIRECT, CONFIG_WORLD, NodeConfig, V4_MAPPED_BITS};
 use clustermesh_node_core::kernel::tables::address;
@@ -8,7 +8,7 @@ use crate::base::config::{Config, Routing};
 use crate::base::state::NodeFacts;
 use crate::kernel::host::{HostPair, Underlay};
 
-/// The kernel programs' settings.
+/// The eBPF programs' settings.
 pub fn node_config(
     facts: &NodeFacts,
     underlay: &Underlay,

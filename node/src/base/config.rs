@@ -36,7 +36,7 @@ const MASQUERADE_EXCEPT_MAX: usize = 64;
 pub const DEFAULT_CONFIG: &str = "/etc/clustermesh/node.toml";
 /// Name of the file with the id of a machine's last agent in `run_dir`.
 const INSTANCE_NAME: &str = "agent.instance";
-/// File of the last session, in the state folder.
+/// File of the last session, in the state directory.
 const LAST_SESSION_NAME: &str = "last-session.json";
 
 /// All settings.
@@ -55,10 +55,10 @@ pub struct Config {
     /// Labels of the node.
     #[serde(default)]
     pub labels: std::collections::BTreeMap<String, String>,
-    /// Folder of durable state.
+    /// Directory of durable state.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
-    /// Folder of the socket.
+    /// Directory of the socket.
     #[serde(default = "default_run_dir")]
     pub run_dir: PathBuf,
     /// Mount point of a BPF file system.
@@ -97,7 +97,7 @@ pub struct Config {
     /// Address of metrics and health checks, on loopback.
     #[serde(default = "default_admin")]
     pub admin: SocketAddr,
-    /// Whether the kernel programs forward outside connections to services, in place of kube-proxy.
+    /// Whether the eBPF programs forward outside connections to services, in place of kube-proxy.
     #[serde(default)]
     pub kube_proxy_replacement: bool,
     /// Whether network policies drop anything.
@@ -255,7 +255,7 @@ pub enum Masquerade {
     Auto,
     /// Outside networks have no routes to pods.
     On,
-    /// Outside networks have routes to pods, or another program translates.
+    /// Outside networks have routes to pods, or another program masquerades.
     Off,
 }
 
@@ -335,7 +335,7 @@ impl Config {
         self.sections.get()
     }
 
-    /// Resolves file names relative to the folder of the configuration. A file that exists only in the working
+    /// Resolves file names relative to the directory of the configuration. A file that exists only in the working
     /// directory is taken from there, as the first releases did.
     fn find_certificates(&mut self, folder: &Path) {
         let files = self.server.tls.iter_mut();
@@ -465,7 +465,7 @@ impl Config {
         self.state_dir.join(LAST_SESSION_NAME)
     }
 
-    /// Returns the folder of DELs that came while no agent answered.
+    /// Returns the directory of DELs that came while no agent answered.
     #[must_use]
     pub fn queue_dir(&self) -> PathBuf {
         self.state_dir.join(QUEUE_NAME)

@@ -21,7 +21,7 @@ pub fn require() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether this process may do everything but load kernel programs and enter pods' namespaces. That is enough for
+/// Returns whether this process may do everything but load eBPF programs and enter pods' namespaces. That is enough for
 /// a machine in [reduced mode](crate::kernel::reduced).
 #[must_use]
 pub fn lacks_programs() -> bool {

@@ -1,4 +1,4 @@
-//! Durable files of the agent, and the folder's lock. Each file is written to a temporary name, synced and renamed.
+//! Durable files of the agent, and the directory's lock. Each file is written to a temporary name, synced and renamed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -46,7 +46,7 @@ pub struct NodeFacts {
     pub pod_cidr_v6: Option<IpNetwork>,
     /// All networks that are routed into the mesh.
     pub cluster_pod_cidrs: Vec<IpNetwork>,
-    /// The cluster's ranges for virtual addresses of services. Earlier releases did not store them.
+    /// The cluster's ranges for VIPs. Earlier releases did not store them.
     #[serde(default)]
     pub service_cidrs: Vec<IpNetwork>,
 }
@@ -134,9 +134,9 @@ pub enum StateError {
         path: PathBuf,
         source: io::Error,
     },
-    /// Another agent uses the folder.
+    /// Another agent uses the directory.
     #[error(
-        "another clustermesh-node uses the state folder {0}: stop it, or give this one another state_dir"
+        "another clustermesh-node uses the state directory {0}: stop it, or give this one another state_dir"
     )]
     Locked(PathBuf),
     #[error(
@@ -159,7 +159,7 @@ fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Stat
 }
 
 impl StateFiles {
-    /// Opens the folder and locks it until the value is dropped.
+    /// Opens the directory and locks it until the value is dropped.
     pub fn open(dir: &Path) -> Result<Self, StateError> {
         fs::DirBuilder::new()
             .recursive(true)
@@ -269,7 +269,7 @@ impl StateFiles {
     }
 }
 
-/// Reads one of the files, also without the folder's lock; `None` if it is not there.
+/// Reads one of the files, also without the directory's lock; `None` if it is not there.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,

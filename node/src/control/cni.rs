@@ -23,7 +23,7 @@ use crate::base::state::{NodeFacts, StoredEndpoint};
 use crate::contract::feature::Admission;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
-use crate::control::workloads::{Known, WORKLOAD_WAIT, Workloads};
+use crate::control::workloads::{KnownWorkload, WORKLOAD_WAIT, Workloads};
 use crate::endpoints::{AddRequest, DelQueue, EndpointError, Endpoints, Limits};
 use crate::netlink::Rate;
 
@@ -63,7 +63,7 @@ impl CniService {
         })
     }
 
-    /// Completes a change even if the plugin disconnects meanwhile. Half of one would contradict the state folder.
+    /// Completes a change even if the plugin disconnects meanwhile. Half of one would contradict the state directory.
     async fn to_its_end<T: Send + 'static>(
         change: impl Future<Output = Result<T, EndpointError>> + Send + 'static,
     ) -> Result<T, CniError> {
@@ -107,7 +107,7 @@ impl CniService {
                 format!("waited {seconds} s; store it with `clustermesh apply`{note}"),
             ));
         };
-        let Known { identity, labels } = known;
+        let KnownWorkload { identity, labels } = known;
         let features = self.node.features.all();
         let mut pod = Admission {
             workload: workload.clone(),

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use crate::base::config::Config;
 
 /// Interval at which remaining connections are counted.
-const DRAIN_LOOK_EVERY: Duration = Duration::from_secs(1);
+const DRAIN_POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// How the status is printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -280,7 +280,7 @@ pub async fn egress_drain(config: &Config, args: DrainArgs) -> anyhow::Result<()
             started.elapsed() < wait,
             "{left} connections are left; new ones leave by other egress gateways: wait longer, or end these"
         );
-        tokio::time::sleep(DRAIN_LOOK_EVERY).await;
+        tokio::time::sleep(DRAIN_POLL_EVERY).await;
     }
 }
 

@@ -186,16 +186,16 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
     }
     let beat = Duration::from_secs(u64::from(ttl)) / 3;
     let beats = Beats::new(welcome.answers_heartbeats);
-    let news = News {
+    let hello_inputs = HelloInputs {
         underlay,
         hello_changes,
         of_features,
     };
-    talk(sessions, session, (beat, beats), news).await
+    talk(sessions, session, (beat, beats), hello_inputs).await
 }
 
 /// Changes that require another Hello.
-struct News {
+struct HelloInputs {
     underlay: watch::Receiver<Underlay>,
     hello_changes: watch::Receiver<()>,
     /// The features' part of the last Hello.
@@ -254,7 +254,7 @@ async fn talk(
     sessions: &Sessions,
     session: NodeSession,
     (beat, mut sent): (Duration, Beats),
-    mut news: News,
+    mut hello_inputs: HelloInputs,
 ) -> anyhow::Result<()> {
     let NodeSession {
         sender,
@@ -293,13 +293,13 @@ async fn talk(
                 claims.answer(response.message);
                 node.signals.registered.send_modify(|held| held.clone_from(claims.stored()));
             }
-            Ok(()) = news.hello_changes.changed() => {
-                if hello_of_features(node) != news.of_features {
+            Ok(()) = hello_inputs.hello_changes.changed() => {
+                if hello_of_features(node) != hello_inputs.of_features {
                     info!("this node's keys or abilities have changed; reconnecting to the server to report them");
                     return Ok(());
                 }
             }
-            Ok(()) = news.underlay.changed() => {
+            Ok(()) = hello_inputs.underlay.changed() => {
                 info!("the underlay has changed; reconnecting to the server to report it");
                 return Ok(());
             }
@@ -328,7 +328,7 @@ async fn talk(
                 for request in claims.update(&present) {
                     sender.send(request).await?;
                 }
-                // Without it, backends that started while the server was away would never count as ready.
+                // Without it, backends that started while the server was down would never count as ready.
                 for report in missing_readiness(&mut claims, || sessions.prober.all()) {
                     sender.send(report).await?;
                 }

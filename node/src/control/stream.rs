@@ -126,7 +126,7 @@ impl Follower {
             }
             let reconnects = &self.node.metrics.reconnects;
             reconnects.get_or_create(&label("stream", "records")).inc();
-            // Applies the last messages now, because the server may stay away for long.
+            // Applies the last messages now, because the server may stay down for long.
             if !self.listing || self.node.reconciler.has_missed() {
                 tokio::task::block_in_place(|| self.node.reconciler.round());
             }

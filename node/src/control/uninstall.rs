@@ -53,7 +53,7 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
     host::remove_tunnel_address(&handle, config).await?;
     host::remove_tunnel_guard().await?;
     remove(false).await?;
-    println!("kernel programs, maps and {} removed", host::HOST_DEVICE);
+    println!("eBPF programs, maps and {} removed", host::HOST_DEVICE);
     Ok(())
 }
 
@@ -70,7 +70,7 @@ async fn silence_pods(handle: &Handle, endpoints: &[StoredEndpoint]) -> anyhow::
     Ok(())
 }
 
-/// Does the same as [`uninstall`], and removes the pods' interfaces and the state folder's contents.
+/// Does the same as [`uninstall`], and removes the pods' interfaces and the state directory's contents.
 ///
 /// # Errors
 /// An agent runs, or the kernel or the file system refused something.

@@ -21,7 +21,7 @@ const BRIEF_WAIT: Duration = Duration::from_millis(500);
 
 /// Properties of a workload that ADD needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct KnownWorkload {
     pub identity: u32,
     pub labels: BTreeMap<String, String>,
 }
@@ -69,7 +69,7 @@ impl Workloads {
 
     /// Waits for a workload and its identity, at most [`WORKLOAD_WAIT`]. If the records still lack it, the pod starts
     /// with the identity of other workloads with the same labels, if the node knows any. The records correct it later.
-    pub async fn find(&self, workload: &WorkloadName, is_connected: bool) -> Option<Known> {
+    pub async fn find(&self, workload: &WorkloadName, is_connected: bool) -> Option<KnownWorkload> {
         let waits: &[Duration] = if is_connected {
             &[WORKLOAD_WAIT]
         } else {
@@ -78,7 +78,7 @@ impl Workloads {
         for wait in waits {
             if let Some(identity) = self.wait_for(workload, *wait).await {
                 let labels = self.labels_of(workload);
-                return Some(Known { identity, labels });
+                return Some(KnownWorkload { identity, labels });
             }
             if let Some(known) = self.by_its_labels(workload).await {
                 return Some(known);
@@ -87,29 +87,29 @@ impl Workloads {
         None
     }
 
-    async fn by_its_labels(&self, workload: &WorkloadName) -> Option<Known> {
-        let told = lookup::ask(self.node.files.dir(), workload).await?;
-        let identity = self.identity_of_labels(&told)?;
+    async fn by_its_labels(&self, workload: &WorkloadName) -> Option<KnownWorkload> {
+        let manifest = lookup::ask(self.node.files.dir(), workload).await?;
+        let identity = self.identity_of_labels(&manifest)?;
         info!(
             %workload,
             identity,
             "the server has not announced this pod yet; it starts with the identity of pods with the same labels"
         );
-        Some(Known {
+        Some(KnownWorkload {
             identity,
-            labels: told.metadata.labels,
+            labels: manifest.metadata.labels,
         })
     }
 
     /// The identity of pods with the same labels, by the records or, until those are listed, by an earlier run's knowledge.
-    fn identity_of_labels(&self, told: &WorkloadManifest) -> Option<u32> {
+    fn identity_of_labels(&self, manifest: &WorkloadManifest) -> Option<u32> {
         let subject = {
             let model = self.node.reconciler.model();
             let model = model.as_ref()?;
             if model.is_listed() {
-                return model.identity_of(told);
+                return model.identity_of(manifest);
             }
-            model.subject_of(told)?
+            model.subject_of(manifest)?
         };
         // Seldom needed: it would only take memory.
         let stored = tokio::task::block_in_place(|| self.node.files.identities());
@@ -186,10 +186,10 @@ mod tests {
     async fn after_a_start_without_the_server_new_pods_begin_with_identities_of_before() {
         const IDENTITY: u32 = 1 << 16 | 301;
         let fixture = Fixture::new("");
-        let Ok(Manifest::Workload(told)) = Manifest::from_json(CART.as_bytes()) else {
+        let Ok(Manifest::Workload(manifest)) = Manifest::from_json(CART.as_bytes()) else {
             panic!("no workload");
         };
-        let labels = Identity::of_workload("a", "shop", None, &told.metadata.labels).unwrap();
+        let labels = Identity::of_workload("a", "shop", None, &manifest.metadata.labels).unwrap();
         let change = Change::Identity {
             identity: IDENTITY,
             subject: Some(Box::new(Subject::of_identity(&labels))),

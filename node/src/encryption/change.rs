@@ -135,8 +135,8 @@ pub(super) struct KeyChange {
     /// Notifies the main loop of added and removed devices.
     changed: watch::Sender<()>,
     turn: Turn,
-    /// True if devices have changed since the last call of [`Self::take_news`].
-    has_news: bool,
+    /// True if devices have changed since the last call of [`Self::take_changed`].
+    has_changed: bool,
     /// Nodes for which the change waits because the next key's device does not reach them.
     unreached: Vec<String>,
 }
@@ -149,7 +149,7 @@ impl KeyChange {
             encryption,
             changed,
             turn: Turn::new(),
-            has_news: false,
+            has_changed: false,
             unreached: Vec::new(),
         }
     }
@@ -160,8 +160,8 @@ impl KeyChange {
     }
 
     /// Returns true once after devices were added or another one became the present one. They need their peers then.
-    pub(super) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(super) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
     /// Checks whether keys must change, and does the next step. `configured` holds the peers that the devices were last
@@ -181,7 +181,7 @@ impl KeyChange {
         if let Some(leaving) = leaving {
             return self.end_change(leaving).await;
         }
-        let Some((peers, is_settled)) = configured.filter(|_| !self.has_news) else {
+        let Some((peers, is_settled)) = configured.filter(|_| !self.has_changed) else {
             return Ok(());
         };
         // Other nodes learn keys from the records. So without a session no change begins, and no node counts as silent.
@@ -310,7 +310,7 @@ impl KeyChange {
     fn add_next(&mut self, open: OpenDevice, epoch: u32, slot: usize) {
         self.encryption.lock().devices.push(Arc::new(open));
         self.turn.since = Some(Instant::now());
-        self.has_news = true;
+        self.has_changed = true;
         info!(
             epoch,
             device = name_of(slot),
@@ -338,7 +338,7 @@ impl KeyChange {
         });
         drop(inner);
         // Peers without epochs belong to the device that is now the present one.
-        self.has_news = true;
+        self.has_changed = true;
         self.turn.since = Some(Instant::now());
         self.turn.key_since = Instant::now();
         self.turn.heard.clear();

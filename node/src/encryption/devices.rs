@@ -36,7 +36,7 @@ pub const DEVICE_NAMES: [&str; WIREGUARD_DEVICES_MAX] = ["cm_wg0", "cm_wg1"];
 /// Time without an answer after which a device is ended and started again.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(15);
 /// Interval of attempts until then.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Interval of keepalives on the next key's device while keys change.
 const CHANGE_KEEPALIVE_SECONDS: u16 = 2;
 
@@ -78,7 +78,7 @@ pub(super) struct Inner {
     /// A next key of an earlier run whose device could not be opened yet.
     pub(super) unopened: Option<StoredKey>,
     /// Peer addresses that the devices were given. A peer that has moved since is not moved back.
-    pub(super) told: HashMap<PublicKey, SocketAddr>,
+    pub(super) given: HashMap<PublicKey, SocketAddr>,
     pub(super) report: Report,
 }
 
@@ -126,7 +126,7 @@ impl Encryption {
                 }
             }
         }
-        tokio::task::block_in_place(|| encryption.look())?;
+        tokio::task::block_in_place(|| encryption.poll())?;
         Ok(Some(Arc::new(encryption)))
     }
 
@@ -170,7 +170,7 @@ impl Encryption {
                         self.end_silent(key.slot)?;
                     }
                     // A device with a full queue of connections fails at once, without a timeout.
-                    tokio::time::sleep(LOOK_AGAIN).await;
+                    tokio::time::sleep(RETRY_AFTER).await;
                 }
                 other => return other,
             }
@@ -245,7 +245,7 @@ impl Encryption {
         open.chain(leaving).collect()
     }
 
-    /// Returns the keys that other nodes are told.
+    /// Returns the keys to announce.
     pub fn announcement(&self) -> WireguardKeys {
         let inner = self.lock();
         let mut keys = inner.devices.iter().map(|device| KeyMessage {
@@ -302,7 +302,7 @@ impl Encryption {
     }
 
     /// Reads the state of the devices.
-    pub(super) fn look(&self) -> anyhow::Result<()> {
+    pub(super) fn poll(&self) -> anyhow::Result<()> {
         let open_devices = self.devices();
         let mut state = WireguardState {
             epoch: open_devices.first().map_or(0, |open| open.key.epoch),
@@ -336,9 +336,9 @@ impl Encryption {
         wanted: &[WireguardPeer],
         is_settled: bool,
     ) -> anyhow::Result<usize> {
-        let (devices, told) = {
+        let (devices, given) = {
             let inner = self.lock();
-            (inner.devices.clone(), inner.told.clone())
+            (inner.devices.clone(), inner.given.clone())
         };
         let others = if is_settled {
             Others::Removed
@@ -348,7 +348,7 @@ impl Encryption {
         // A wrong clock must not keep a peer out.
         let now = since_epoch(SystemTime::now());
         let mut steps = 0;
-        let mut told_now = HashMap::new();
+        let mut given_now = HashMap::new();
         for (place, open) in devices.iter().enumerate() {
             let is_present = place == 0;
             let of_epoch = wanted.iter().filter(|peer| match peer.key.epoch {
@@ -371,9 +371,9 @@ impl Encryption {
                     }
                     let endpoint = peers::endpoint(peer);
                     let key = PublicKey(peer.key.key);
-                    told_now.insert(key, endpoint);
-                    let (told, known) = (told.get(&key).copied(), known.get(&key));
-                    let has_moved = peers::has_moved(endpoint, told, known, now);
+                    given_now.insert(key, endpoint);
+                    let (given, known) = (given.get(&key).copied(), known.get(&key));
+                    let has_moved = peers::has_moved(endpoint, given, known, now);
                     peers::config(peer, has_moved, keepalive_seconds)
                 })
                 .collect();
@@ -387,7 +387,7 @@ impl Encryption {
             let wanted = device_config(&open.key, open.port, peers);
             steps += open.device.configure(&wanted, others)?;
         }
-        self.lock().told = told_now;
+        self.lock().given = given_now;
         Ok(steps)
     }
 }

@@ -1,4 +1,4 @@
-//! Private keys of this node in its state folder. They are readable only by their owner and never shown.
+//! Private keys of this node in its state directory. They are readable only by their owner and never shown.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _};
@@ -236,7 +236,7 @@ mod tests {
             error.contains("640") && error.contains("remove it"),
             "{error}"
         );
-        // Symbolic links are not followed, because they could lead out of the folder.
+        // Symbolic links are not followed, because they could lead out of the directory.
         fs::remove_file(&path).unwrap();
         std::os::unix::fs::symlink("/etc/hostname", &path).unwrap();
         assert!(read(&path).is_err());

@@ -1,11 +1,11 @@
-//! Ways to nodes that cannot be reached directly, for example because both are behind NATs that change ports.
+//! Paths to nodes that cannot be reached directly, for example because both are behind NATs that change ports.
 //!
 //! A relay is a node of the cluster with `relay.listen`. Others keep one TLS connection to it. It passes on WireGuard's
 //! datagrams unchanged and cannot read them.
 //!
 //! WireGuard does not know of relays. A relayed node has a loopback port as its endpoint, and a task of the agent reads
 //! from that port. If one node begins to use the relay, the other follows, because a device answers to the address from
-//! which it last heard its peer. Both return to the direct way by the same rule: the agent sends handshakes on both
+//! which it last heard its peer. Both return to the direct path by the same rule: the agent sends handshakes on both
 //! ways, first on the direct one.
 
 mod direct;
@@ -35,12 +35,12 @@ use crate::encryption::report::RelayablePeer;
 use ends::{Ends, Place};
 use link::Link;
 pub use metrics::RelayMetrics;
-use wire::Room;
+use wire::Budget;
 
-/// Interval at which the state of the WireGuard devices is looked at. The agent reads it as often.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval at which the state of the WireGuard devices is polled. The agent reads it as often.
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Longest such interval while there is no other node that this one could reach through a relay.
-const LOOK_PAUSE_MAX: Duration = Duration::from_secs(60);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Memory for datagrams that wait for connections to relays.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
@@ -77,7 +77,7 @@ pub fn start(
 
 /// Sends devices back to the direct path if an earlier run used relays and this one does not.
 async fn leave_relays(node: Node, encryption: Arc<Encryption>, drain: Drain) {
-    let mut backoff = Backoff::new(LOOK_EVERY, LOOK_PAUSE_MAX);
+    let mut backoff = Backoff::new(POLL_EVERY, POLL_PAUSE_MAX);
     loop {
         tokio::select! {
             () = tokio::time::sleep(backoff.pause()) => {}
@@ -118,11 +118,11 @@ async fn follow(
     drain: Drain,
 ) {
     let config = &node.config;
-    let room = Room::new(WAITING_BYTES_MAX);
+    let budget = Budget::new(WAITING_BYTES_MAX);
     let servers = config.relay.servers.iter();
     let (links, queues): (Vec<Arc<Link>>, Vec<_>) = servers
         .map(|(name, address)| {
-            let (link, queue) = Link::new(name, address, room.clone());
+            let (link, queue) = Link::new(name, address, budget.clone());
             (Arc::new(link), queue)
         })
         .unzip();
@@ -146,17 +146,17 @@ async fn follow(
     let mut follower = Follower {
         encryption,
         ends,
-        ways: HashMap::new(),
+        paths: HashMap::new(),
         begun: Instant::now(),
         last_fault: LastFault::default(),
     };
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut polls = ticks::every(POLL_EVERY);
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            () = polls.tick() => {}
             () = drain.draining() => return,
         }
-        let relayed = tokio::task::block_in_place(|| follower.look(&config.cluster));
+        let relayed = tokio::task::block_in_place(|| follower.poll(&config.cluster));
         metrics.peers.set(relayed);
     }
 }
@@ -164,40 +164,40 @@ async fn follow(
 struct Follower {
     encryption: Arc<Encryption>,
     ends: Arc<Ends>,
-    ways: HashMap<PublicKey, PeerWay>,
+    paths: HashMap<PublicKey, PeerWay>,
     begun: Instant,
     last_fault: LastFault,
 }
 
 impl Follower {
-    /// Looks at all nodes of the cluster. Returns how many are reached through a relay.
-    fn look(&mut self, cluster: &str) -> i64 {
+    /// Polls all nodes of the cluster. Returns how many are reached through a relay.
+    fn poll(&mut self, cluster: &str) -> i64 {
         let peers = self.encryption.report().peers_of(cluster);
         let places = peers.iter().map(|peer| (peer.node.clone(), peer.port));
         self.ends.set_known(places.collect());
-        let mut before = std::mem::take(&mut self.ways);
+        let mut before = std::mem::take(&mut self.paths);
         let (mut relayed, mut fault) = (0, None);
         for peer in peers {
-            let mut way = before.remove(&peer.key).unwrap_or_default();
-            match self.look_at(&peer, &mut way) {
+            let mut path = before.remove(&peer.key).unwrap_or_default();
+            match self.poll_peer(&peer, &mut path) {
                 Ok(is_relayed) => relayed += i64::from(is_relayed),
                 Err(error) => fault = Some(error),
             }
-            self.ways.insert(peer.key, way);
+            self.paths.insert(peer.key, path);
         }
         match fault {
             None => _ = self.last_fault.clear(),
             Some(fault) if self.last_fault.raise(&fault) => warn!(
                 fault = self.last_fault.current(),
-                "cannot use a relay for a node without a direct way; retrying"
+                "cannot use a relay for a node without a direct path; retrying"
             ),
             Some(_) => {}
         }
         relayed
     }
 
-    /// Looks at one node. Returns whether it is reached through a relay.
-    fn look_at(&self, peer: &RelayablePeer, way: &mut PeerWay) -> anyhow::Result<bool> {
+    /// Polls one node. Returns whether it is reached through a relay.
+    fn poll_peer(&self, peer: &RelayablePeer, path: &mut PeerWay) -> anyhow::Result<bool> {
         let status = &peer.status;
         // An agent that was restarted finds the ports that the one before has given to the device.
         let port = relay_port(peer);
@@ -207,7 +207,7 @@ impl Follower {
             sent_bytes: status.tx_bytes,
         };
         let (now, has_relay) = (self.begun.elapsed(), self.ends.has_relay());
-        let verdict = way.judge(now, port.is_some(), has_relay, counts);
+        let verdict = path.judge(now, port.is_some(), has_relay, counts);
         if let Some(direct) = peer.direct.filter(|_| verdict.leaves_relay) {
             self.encryption.send_to(&peer.key, direct)?;
             return Ok(false);

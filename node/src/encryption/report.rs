@@ -56,7 +56,7 @@ pub struct DeviceReport {
     pub status: DeviceStatus,
 }
 
-/// A device of another node, as the choice between direct way and relay needs it.
+/// A device of another node, as the choice between direct path and relay needs it.
 #[derive(Clone, Debug)]
 pub struct RelayablePeer {
     pub node: Box<str>,

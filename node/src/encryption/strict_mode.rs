@@ -1,4 +1,4 @@
-//! Strict mode. It keeps the mesh's prefixes in the kernel and in the state folder, so that they are guarded before any
+//! Strict mode. It keeps the mesh's prefixes in the kernel and in the state directory, so that they are guarded before any
 //! record is read.
 
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ pub(super) const MESH_FILE: &str = "mesh.json";
 /// Shortest time between two passes, each of which may write a file.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 /// Interval at which prefixes that are about to expire are checked.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_EVERY: Duration = Duration::from_secs(10);
 
 /// The mesh's prefixes that this node knows; used only in strict mode.
 pub struct MeshGuard {
@@ -42,7 +42,7 @@ pub struct MeshGuard {
 
 struct Inner {
     prefixes: MeshPrefixes,
-    /// True if the learnt prefixes are in the state folder.
+    /// True if the learnt prefixes are in the state directory.
     is_stored: bool,
     /// True if prefixes have been learnt, now or in an earlier run.
     has_learnt: bool,
@@ -125,7 +125,7 @@ impl MeshGuard {
         done
     }
 
-    /// Learns the prefixes that the records name now. Returns true if the kernel and the state folder must follow.
+    /// Learns the prefixes that the records name now. Returns true if the kernel and the state directory must follow.
     fn learn(&self, model: &Model, now_ms: u64) -> bool {
         let mut inner = self.lock();
         // An attacker who cuts the node off from the records must not make it forget prefixes.
@@ -168,7 +168,7 @@ impl MeshGuard {
             self.fill(&facts)
                 .context("prefixes of the mesh in the kernel")?;
             self.store()
-                .context("prefixes of the mesh in the state folder")?;
+                .context("prefixes of the mesh in the state directory")?;
             self.publish_ready();
         }
         Ok(has_changed.is_some())
@@ -178,11 +178,11 @@ impl MeshGuard {
 /// Keeps the prefixes in step with the records until the drain.
 pub async fn run(guard: Arc<MeshGuard>, mut input: Input, drain: Drain) {
     let clock = Stopwatch::start();
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut polls = ticks::every(POLL_EVERY);
     let mut last = LastFault::default();
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            () = polls.tick() => {}
             () = input.changed() => {}
             () = tokio::time::sleep(RETRY_AFTER), if last.current().is_some() => {}
             () = drain.draining() => return,

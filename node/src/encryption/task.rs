@@ -19,8 +19,8 @@ use crate::base::ticks;
 use crate::contract::inputs::Input;
 
 /// Interval of rounds when no record changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time limit for the kernel programs of a new device. After it the device gets its peers in any case.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// Time limit for the eBPF programs of a new device. After it the device gets its peers in any case.
 const PROGRAMS_WAIT: Duration = Duration::from_secs(2);
 /// Changes of records within this time are handled together.
 const GATHER: Duration = Duration::from_millis(10);
@@ -33,7 +33,7 @@ pub async fn run(
     drain: Drain,
 ) {
     let mut underlay = feature.node.signals.underlay.subscribe();
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut polls = ticks::every(POLL_EVERY);
     let changed = feature.signals.changed.clone();
     let mut task = Task {
         change: KeyChange::new(feature.node.clone(), Arc::clone(&encryption), changed),
@@ -41,13 +41,13 @@ pub async fn run(
         encryption,
         configured: None,
         last_fault: LastFault::default(),
-        told_server: EncryptionReport::default(),
+        reported: EncryptionReport::default(),
         silent: None,
         warnings: Warnings::default(),
     };
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            () = polls.tick() => {}
             () = input.changed() => tokio::time::sleep(GATHER).await,
             Ok(()) = underlay.changed() => {}
             () = drain.draining() => return,
@@ -55,7 +55,7 @@ pub async fn run(
         let ended = task.round(&mut input).await;
         task.note_fault(ended);
         task.note_warnings();
-        task.tell_server();
+        task.report_to_server();
     }
 }
 
@@ -67,7 +67,7 @@ struct Task {
     configured: Option<(Vec<WireguardPeer>, bool)>,
     change: KeyChange,
     last_fault: LastFault,
-    told_server: EncryptionReport,
+    reported: EncryptionReport,
     /// Slot of a device that gives no answer, and since when.
     silent: Option<(usize, Instant)>,
     warnings: Warnings,
@@ -127,10 +127,10 @@ impl Task {
     }
 
     /// Makes the session report how packets travel, if that has changed.
-    fn tell_server(&mut self) {
+    fn report_to_server(&mut self) {
         let summary = self.encryption.report().summary();
-        if summary != self.told_server {
-            self.told_server = summary;
+        if summary != self.reported {
+            self.reported = summary;
             self.feature.node.inputs.report_again();
         }
     }
@@ -156,7 +156,7 @@ impl Task {
             input.finish(pass);
         }
         let ended = self.change.step(self.configured.as_ref()).await;
-        if self.change.take_news() {
+        if self.change.take_changed() {
             self.configured = None;
         }
         ended
@@ -164,8 +164,8 @@ impl Task {
 
     /// Tells the model the present state of the devices, and makes the kernel follow.
     fn publish_state(&self) -> anyhow::Result<()> {
-        self.encryption.look()?;
-        self.look_at_sent()?;
+        self.encryption.poll()?;
+        self.read_sent()?;
         let state = self.encryption.state();
         self.encryption
             .report()
@@ -179,7 +179,7 @@ impl Task {
     }
 
     /// Reads the kernel's counters of bytes sent to each node.
-    fn look_at_sent(&self) -> anyhow::Result<()> {
+    fn read_sent(&self) -> anyhow::Result<()> {
         let indexes = self.encryption.report().node_indexes();
         let mut sent = HashMap::with_capacity(indexes.len());
         for index in indexes {
@@ -269,7 +269,7 @@ impl Task {
             if let Some(place) = places.find(|held| held.key == ended.key) {
                 *place = Arc::new(open);
             }
-            inner.told.clear();
+            inner.given.clear();
         }
         self.configured = None;
         // The programs learn of the device first, because peers answer as soon as the device knows them.

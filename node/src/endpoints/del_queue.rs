@@ -19,7 +19,7 @@ const QUEUED_MAX: usize = 100_000;
 /// Interval of rounds. A DEL that was queued while the agent started waits at most this long.
 const WORKED_OFF_EVERY: Duration = Duration::from_secs(15);
 
-/// The folder of queued DELs.
+/// The directory of queued DELs.
 pub struct DelQueue {
     dir: PathBuf,
     /// Held from reading a file until its DEL is done.
@@ -68,7 +68,7 @@ impl DelQueue {
                 .collect(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => {
-                warn!(dir = %self.dir.display(), %error, "cannot read the folder of queued CNI DELs; interfaces of ended pods stay; retrying");
+                warn!(dir = %self.dir.display(), %error, "cannot read the directory of queued CNI DELs; interfaces of ended pods stay; retrying");
                 Vec::new()
             }
         }

@@ -88,7 +88,7 @@ async fn finish(
     let host = netlink::link_by_name(handle, name)
         .await?
         .ok_or_else(|| vanished(name))?;
-    // The host's end has no addresses, because the kernel programs take every packet.
+    // The host's end has no addresses, because the eBPF programs take every packet.
     if netlink::has_ipv6() {
         netlink::write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1")?;
     }
@@ -104,7 +104,7 @@ async fn finish(
     })
 }
 
-/// Sets the host's end up, so that packets pass. The kernel program must be attached before. Without it, the host would
+/// Sets the host's end up, so that packets pass. The eBPF program must be attached before. Without it, the host would
 /// route the packets.
 pub async fn set_up(handle: &Handle, ifindex: u32, mtu: u32) -> Result<(), NetlinkError> {
     netlink::set_link(handle, ifindex, mtu, true).await

@@ -19,7 +19,7 @@ use crate::base::state::StoredEndpoint;
 use crate::kernel::sockets::Visitor;
 use own_check::Objection;
 pub use own_check::run as run_own_check;
-use probe::{Place, look};
+use probe::{Place, probe};
 
 /// Limit of probes that run at once. Declared checks may take a minute and have a limit of their own, equally high.
 const PROBES_RUNNING_MAX: usize = 256;
@@ -82,7 +82,7 @@ impl Prober {
     pub fn take_changes(&self) -> Vec<AddressReadiness> {
         let changes = self.probes().take_changes();
         let mut objection = self.objection();
-        if objection.take_news() {
+        if objection.take_changed() {
             return objection.apply(self.probes().all());
         }
         objection.apply(changes)
@@ -96,8 +96,8 @@ impl Prober {
     /// Returns the ports of one address.
     pub fn ports_of(&self, address: IpAddr) -> Vec<PortHealth> {
         let known = vec![(address, self.probes().ports_of(address))];
-        let judged = self.objection().apply(known);
-        judged.into_iter().flat_map(|(_, ports)| ports).collect()
+        let ports = self.objection().apply(known);
+        ports.into_iter().flat_map(|(_, ports)| ports).collect()
     }
 
     /// Replaces the pods in whose namespaces probes look for sockets.
@@ -132,7 +132,7 @@ impl Prober {
         let Ok(_slot) = slots.acquire().await else {
             return;
         };
-        let outcome = look(job, &self.place_of(job), self.timeout).await;
+        let outcome = probe(job, &self.place_of(job), self.timeout).await;
         let now = self.clock.now_ms();
         self.probes().outcome(job, outcome, now);
         self.changed.notify_one();

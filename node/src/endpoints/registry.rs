@@ -37,10 +37,10 @@ pub enum EndpointError {
     /// The network of the host or the container could not be configured.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    /// The kernel programs or maps failed.
+    /// The eBPF programs or maps failed.
     #[error(transparent)]
     Datapath(#[from] clustermesh_ebpf::Error),
-    /// The state folder failed.
+    /// The state directory failed.
     #[error(transparent)]
     State(#[from] StateError),
     /// Another pod has a port that this one needs.
@@ -380,7 +380,7 @@ impl Endpoints {
     /// Detaches a container. It is no error if the container is not attached.
     ///
     /// # Errors
-    /// The kernel or the state folder refused something; DEL may be repeated.
+    /// The kernel or the state directory refused something; DEL may be repeated.
     pub async fn del(&self, attachment: &Attachment) -> Result<(), EndpointError> {
         let mut stored = self.stored.lock().await;
         self.remove(&mut stored, attachment).await

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::base::config::section::Section;
 
-/// Name of the socket in the run folder.
+/// Name of the socket in the run directory.
 pub const SOCKET_NAME: &str = "hubble.sock";
 /// Port that Hubble's observers use.
 const PORT: u16 = 4_244;
@@ -30,13 +30,13 @@ const EXPORT_FILES_MAX: u32 = 1_000;
 pub struct Hubble {
     /// Whether flows are recorded all the time.
     pub enabled: bool,
-    /// Path of the Unix socket; empty = [`SOCKET_NAME`] in the run folder.
+    /// Path of the Unix socket; empty = [`SOCKET_NAME`] in the run directory.
     pub socket: PathBuf,
     /// TCP port for clients with a certificate, the same on all nodes; 0 = none.
     pub port: u16,
     /// Number of flows that are kept.
     pub flows_kept: usize,
-    /// Packets of a connection without news are combined into one flow per this many seconds; 0 = every packet is a
+    /// Packets of a connection without changes are combined into one flow per this many seconds; 0 = every packet is a
     /// flow.
     pub repeat_seconds: u32,
     /// Number of pairs of namespaces that have metrics of their own. All others are counted together.

@@ -1,7 +1,7 @@
 //! Hubble's API: the latest flows of this node with their names, and new ones as they come. Local clients use a Unix
 //! socket. `hubble-relay` and other clients with a certificate use a TCP port.
 //!
-//! While it is enabled, the kernel programs write records all the time, so that clients can also read past flows.
+//! While it is enabled, the eBPF programs write records all the time, so that clients can also read past flows.
 
 mod disk;
 mod export;

@@ -46,7 +46,7 @@ impl Drop for EveryPacket {
         state.exact_listeners -= 1;
         let is_brief = state.exact_listeners == 0;
         if let Err(error) = self.0.settings.set_flag(CONFIG_FLOWS_BRIEF, is_brief) {
-            warn!(%error, "the kernel programs go on recording each packet, although nobody needs that");
+            warn!(%error, "the eBPF programs go on recording each packet, although nobody needs that");
         }
     }
 }
@@ -114,7 +114,7 @@ impl Flows {
                     if let Err(error) = self.settings.set_flag(CONFIG_FLOWS, false) {
                         warn!(
                             %error,
-                            "cannot turn off flow records in the kernel programs, although nobody reads them"
+                            "cannot turn off flow records in the eBPF programs, although nobody reads them"
                         );
                     }
                     state.is_running = false;

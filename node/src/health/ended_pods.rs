@@ -1,4 +1,4 @@
-//! Removes backends from services when their pods on other nodes have ended while the server is away.
+//! Removes backends from services when their pods on other nodes have ended while the server is down.
 //!
 //! The server normally reports such ends within milliseconds. Without it, this node sends echo requests to the pods, on
 //! the same path as connections. For pods that are gone, their nodes answer.
@@ -19,8 +19,8 @@ use crate::contract::signals::Signals;
 use crate::kernel::echo::{Asker, EchoSocket, Heard};
 use crate::kernel::mesh_echo::{SMALL_BYTES, leads_into_the_mesh};
 
-/// Probing starts when the server has been away for this long. An orderly restart takes less.
-const AWAY: Duration = Duration::from_secs(1);
+/// Probing starts when the server has been down for this long. An orderly restart takes less.
+const DISCONNECTED_FOR: Duration = Duration::from_secs(1);
 /// Interval at which due requests are sent: at most 500 requests a second.
 const TICK: Duration = Duration::from_millis(50);
 /// Interval at which the list of backends is read again.
@@ -30,12 +30,12 @@ const NAMED_MAX: usize = 10;
 /// Without sockets it is tried again after this.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Asks whenever the server is away, until the drain.
+/// Probes whenever the server is down, until the drain.
 pub async fn run(node: Node, drain: Drain) {
     let work = async {
         loop {
-            until_away(&node.signals).await;
-            if let Err(error) = ask(&node.reconciler, &node.signals).await {
+            until_disconnected(&node.signals).await;
+            if let Err(error) = probe_pods(&node.reconciler, &node.signals).await {
                 warn!(
                     %error,
                     "cannot probe pods on other nodes; services keep pods that have ended until the server is back; \
@@ -51,20 +51,20 @@ pub async fn run(node: Node, drain: Drain) {
     }
 }
 
-async fn until_away(signals: &Signals) {
+async fn until_disconnected(signals: &Signals) {
     let mut connected = signals.connected.subscribe();
     loop {
         // It fails only if the agent ends.
         let _ = connected.wait_for(|is_connected| !is_connected).await;
         let back = connected.wait_for(|is_connected| *is_connected);
-        if timeout(AWAY, back).await.is_err() {
+        if timeout(DISCONNECTED_FOR, back).await.is_err() {
             return;
         }
     }
 }
 
-/// Asks until the server is back and its records name no pod that is gone.
-async fn ask(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
+/// Probes until the server is back and its records name no pod that is gone.
+async fn probe_pods(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
     let v4 = EchoSocket::open_for_pods(false, PROBE_MARK)?;
     // A machine without IPv6 has none.
     let v6 = EchoSocket::open_for_pods(true, PROBE_MARK).ok();
@@ -76,15 +76,15 @@ async fn ask(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
     for interval in [&mut ticks, &mut refreshes] {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
-    let mut has_news = false;
+    let mut has_changed = false;
     loop {
         let heard = tokio::select! {
             heard = v4.hear(asker) => heard?,
             heard = hear(v6.as_ref(), asker) => heard?,
             _ = ticks.tick() => {
                 // When many pods end, much comes at once.
-                if std::mem::take(&mut has_news) {
-                    tell(reconciler, &pods);
+                if std::mem::take(&mut has_changed) {
+                    publish(reconciler, &pods);
                 }
                 let own = signals.own_pod_cidrs();
                 for probe in pods.poll(clock.now_ms()) {
@@ -104,14 +104,14 @@ async fn ask(reconciler: &Reconciler, signals: &Signals) -> io::Result<()> {
                     targets.retain(|address| !is_connected || absent.contains(address));
                     pods.set_targets(&targets);
                 }
-                tell(reconciler, &pods);
+                publish(reconciler, &pods);
                 if is_connected && pods.absent().is_empty() {
                     return Ok(());
                 }
                 continue;
             }
         };
-        has_news |= pods.heard(heard.sequence, heard.from, heard.is_refusal);
+        has_changed |= pods.heard(heard.sequence, heard.from, heard.is_refusal);
     }
 }
 
@@ -123,7 +123,7 @@ async fn hear(socket: Option<&EchoSocket>, asker: Asker) -> io::Result<Heard> {
 }
 
 /// Makes services follow the findings.
-fn tell(reconciler: &Reconciler, pods: &AbsentPods) {
+fn publish(reconciler: &Reconciler, pods: &AbsentPods) {
     let absent = pods.absent();
     let mut named: Vec<IpAddr> = absent.iter().copied().collect();
     named.sort_unstable();

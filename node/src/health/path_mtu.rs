@@ -45,7 +45,7 @@ struct Path {
     /// Size of these probes, bytes.
     sent_bytes: u16,
     /// Size that the kernel uses, bytes.
-    told_bytes: u16,
+    written_bytes: u16,
     /// The values that were last published: the usable size, and whether larger packets are lost.
     shown: Option<(u16, bool)>,
 }
@@ -79,7 +79,7 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
     let echo = MeshEcho::open(|v6, error| {
         warn!(%error, v6, "paths to other nodes are not probed over this family");
     });
-    let mut prober = Prober {
+    let mut prober = PathProber {
         node,
         metrics,
         paths,
@@ -111,7 +111,7 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
     }
 }
 
-struct Prober {
+struct PathProber {
     node: Node,
     metrics: HealthMetrics,
     paths: Arc<Paths>,
@@ -122,7 +122,7 @@ struct Prober {
     confirm_every_ms: u64,
 }
 
-impl Prober {
+impl PathProber {
     /// Returns the time until the next probe is due, within the limits.
     fn pause(&self) -> Duration {
         if !*self.node.signals.connected.borrow() {
@@ -160,7 +160,7 @@ impl Prober {
                             .with_usable(target.usable_bytes),
                         sent: Vec::new(),
                         sent_bytes: 0,
-                        told_bytes: target.usable_bytes,
+                        written_bytes: target.usable_bytes,
                         shown: None,
                     }
                 }
@@ -236,7 +236,7 @@ impl Prober {
 
     /// Makes the kernel follow the findings, and logs those that an operator must know.
     fn publish(&self) {
-        let mut news = Vec::new();
+        let mut changes = Vec::new();
         for ((cluster, node), path) in self.paths.lock().iter_mut() {
             let now = (path.mtu.usable_bytes(), path.mtu.is_black_hole());
             if path.shown == Some(now) {
@@ -245,16 +245,16 @@ impl Prober {
             let was_black_hole = path.shown.is_some_and(|(_, hole)| hole);
             path.shown = Some(now);
             self.show(cluster, node, path, was_black_hole);
-            if path.told_bytes != now.0 {
-                path.told_bytes = now.0;
-                news.push((cluster.clone(), node.clone(), now.0));
+            if path.written_bytes != now.0 {
+                path.written_bytes = now.0;
+                changes.push((cluster.clone(), node.clone(), now.0));
             }
         }
-        if news.is_empty() {
+        if changes.is_empty() {
             return;
         }
         self.node.reconciler.update(|model| {
-            for (cluster, node, usable) in news {
+            for (cluster, node, usable) in changes {
                 model.set_path_mtu(&cluster, &node, usable);
             }
             true
@@ -307,8 +307,8 @@ mod tests {
     /// Largest packet that passes the path in these tests, bytes.
     const NARROW_BYTES: u16 = 1_400;
 
-    fn prober(fixture: &Fixture) -> Prober {
-        Prober {
+    fn prober(fixture: &Fixture) -> PathProber {
+        PathProber {
             node: fixture.node.clone(),
             metrics: fixture.health.metrics.clone(),
             paths: Arc::default(),
@@ -319,7 +319,7 @@ mod tests {
         }
     }
 
-    fn with_nodes(numbers: &[u8]) -> (Fixture, Prober) {
+    fn with_nodes(numbers: &[u8]) -> (Fixture, PathProber) {
         let fixture = Fixture::new("");
         for number in numbers {
             fixture.add_node(*number);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     /// Registers a probe as sent, without sending it. Returns its sequence number and size.
-    fn send(prober: &mut Prober, node: &str, now_ms: u64) -> Option<(u16, u16)> {
+    fn send(prober: &mut PathProber, node: &str, now_ms: u64) -> Option<(u16, u16)> {
         let name: Name = ("a".into(), node.into());
         let mut paths = prober.paths.lock();
         let path = paths.get_mut(&name)?;
@@ -396,7 +396,7 @@ mod tests {
     async fn an_answer_counts_once_and_for_its_own_path_only() {
         let (_fixture, mut prober) = with_nodes(&[2, 3]);
         let (first, _) = send(&mut prober, "n2", 10_000).unwrap();
-        let answers = |prober: &Prober| -> Vec<bool> {
+        let answers = |prober: &PathProber| -> Vec<bool> {
             let paths = prober.paths.statuses();
             paths.iter().map(|path| path.answers).collect()
         };
@@ -429,7 +429,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn nobody_is_asked_without_a_session() {
         let (fixture, mut prober) = with_nodes(&[2]);
-        let due = |prober: &Prober| {
+        let due = |prober: &PathProber| {
             prober
                 .paths
                 .lock()

@@ -47,7 +47,7 @@ const NAMED_MAX: usize = 10;
 /// recover sooner.
 const GONE_AFTER_MS: u64 = 5_000;
 /// Time limit for a node that was never heard to refuse a connection.
-const KNOCK_WAIT: Duration = Duration::from_secs(1);
+const TCP_PROBE_WAIT: Duration = Duration::from_secs(1);
 
 /// Nodes that have answered echo requests.
 pub(super) const KNOWN_NODES_FILE: &str = "known-nodes.json";
@@ -220,13 +220,13 @@ impl Task {
         if dead == before {
             return;
         }
-        self.say(&before, &dead);
+        self.log_changes(&before, &dead);
         self.liveness.dead_nodes.send_replace(dead);
         // This makes the session send its report.
         self.node.inputs.report_again();
     }
 
-    fn say(&self, before: &DeadNodes, dead: &DeadNodes) {
+    fn log_changes(&self, before: &DeadNodes, dead: &DeadNodes) {
         let metric = &self.metrics.dead_nodes;
         let new: Vec<_> = dead
             .iter()
@@ -275,11 +275,13 @@ async fn tcp_probe(knock: Knock, own: [Option<IpNetwork>; 2]) -> (NodeName, Opti
     let refused = if leads_into_the_mesh(knock.address, own) {
         let connection = half_open(SocketAddr::new(knock.address, DISCARD_PORT));
         // Any answer shows that the node lives. Without a key or a route, pods' connections would fail like this one.
-        Some(match tokio::time::timeout(KNOCK_WAIT, connection).await {
-            Ok(Ok(())) => true,
-            Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
-            Err(_) => false,
-        })
+        Some(
+            match tokio::time::timeout(TCP_PROBE_WAIT, connection).await {
+                Ok(Ok(())) => true,
+                Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
+                Err(_) => false,
+            },
+        )
     } else {
         None
     };
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_node_is_told_counted_and_known_to_the_next_run() {
+    async fn a_dead_node_is_reported_counted_and_known_to_the_next_run() {
         let fixture = Fixture::new("");
         fixture.add_node(2);
         fixture.add_node(3);

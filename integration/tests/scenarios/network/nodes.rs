@@ -153,7 +153,8 @@ async fn a_second_agent_of_a_node_gives_way_to_the_first() {
         .unwrap();
     assert_eq!(code, Some(1), "{log}");
     assert!(
-        log.contains("another clustermesh-node uses the state folder") && log.contains("stop it"),
+        log.contains("another clustermesh-node uses the state directory")
+            && log.contains("stop it"),
         "{log}"
     );
 

@@ -32,7 +32,7 @@ impl MainLoop {
         if let Err(error) = checked {
             warn!(
                 error = %format!("{error:#}"),
-                "cannot check or reattach the kernel programs; another program may have detached them; retrying"
+                "cannot check or reattach the eBPF programs; another program may have detached them; retrying"
             );
         }
         self.check_tunnel_port().await;
@@ -127,7 +127,7 @@ impl MainLoop {
         let overtaken = self.lock_datapath().overtaken()?;
         if overtaken.iter().any(|device| device.is_gone) {
             self.activate().await?;
-            info!("reattached the kernel programs, which another program had detached");
+            info!("reattached the eBPF programs, which another program had detached");
         }
         self.warn(Topic::Programs, host::programs_before_ours(&overtaken));
         Ok(())

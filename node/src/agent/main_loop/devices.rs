@@ -70,9 +70,9 @@ impl MainLoop {
         let refused = self
             .lock_datapath()
             .set_devices(&devices)
-            .context("attach the kernel programs to network devices")?;
+            .context("attach the eBPF programs to network devices")?;
         self.has_gateway_programs = is_gateway;
-        // Answers may come by any device. If one of them takes no program, netfilter is to translate.
+        // Answers may come by any device. If one of them takes no program, netfilter does the SNAT.
         let mut served = Vec::new();
         if is_gateway && refused.is_empty() {
             served.extend(underlay.iter().chain(&ways_in));

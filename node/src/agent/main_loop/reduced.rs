@@ -61,7 +61,7 @@ impl MainLoop {
         self.handles.is_reduced()
     }
 
-    /// Returns the ways to other nodes, for routes.
+    /// Returns the paths to other nodes, for routes.
     pub(super) fn tunnels(&self) -> Tunnels {
         let endpoints = self.handles.endpoints.watch().borrow().clone();
         // A machine has one endpoint: itself.

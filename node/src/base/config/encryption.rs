@@ -35,14 +35,14 @@ pub struct Encryption {
     pub backend: BackendChoice,
     /// UDP port. During a change of keys, the next port is used as well.
     pub port: u16,
-    /// Interval of keepalives on idle connections, seconds; 0 = none. Nodes behind address translation need them.
+    /// Interval of keepalives on idle connections, seconds; 0 = none. Nodes behind NAT need them.
     pub keepalive_seconds: u16,
     /// Age at which this node changes its key, hours; 0 = never. The first node to change makes all others change
     /// theirs.
     pub rotate_hours: u32,
-    /// Program of the device in user space; empty = the one in the folder of the agent's own program.
+    /// Program of the device in user space; empty = the one in the directory of the agent's own program.
     pub program: PathBuf,
-    /// Folder of that device's control socket.
+    /// Directory of that device's control socket.
     pub socket_dir: PathBuf,
     /// TCP ports of servers. Nodes reach them without the mesh's encryption, because they learn the keys from there.
     pub control_ports: Vec<u16>,

@@ -1,4 +1,4 @@
-//! Settings of relays, which carry encrypted datagrams between nodes that have no direct way to each other.
+//! Settings of relays, which carry encrypted datagrams between nodes that have no direct path to each other.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

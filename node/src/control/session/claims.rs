@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::base::state::StoredEndpoint;
 
 /// Limit of refusals that are remembered, so that each is logged only once.
-const REFUSALS_TOLD_MAX: usize = 1_024;
+const REFUSALS_LOGGED_MAX: usize = 1_024;
 
 /// Subject of a request.
 enum Pending {
@@ -39,7 +39,7 @@ pub struct Claims {
     /// Addresses in refused reports of readiness. The server did not know one of each report.
     lacks_readiness: BTreeSet<IpAddr>,
     /// The last refusal of each object that was logged.
-    told: HashMap<String, String>,
+    logged: HashMap<String, String>,
 }
 
 impl Claims {
@@ -115,7 +115,7 @@ impl Claims {
                         .extend(attachments.into_iter().filter(|a| claimed.contains_key(a)));
                 }
                 Some(Pending::Upsert(attachment)) if self.claimed.contains_key(&attachment) => {
-                    self.told.remove(&object_of(&attachment));
+                    self.logged.remove(&object_of(&attachment));
                     self.stored.insert(attachment);
                 }
                 _ => {}
@@ -144,17 +144,17 @@ impl Claims {
                     None => "an unknown request".to_owned(),
                 };
                 // A refusal that repeats every second is logged only once.
-                if self.told.get(&object) != Some(&refused.message) {
+                if self.logged.get(&object) != Some(&refused.message) {
                     warn!(
                         object,
                         reason = ?refused.reason(),
                         message = refused.message,
                         "the server refuses to record this object"
                     );
-                    if self.told.len() >= REFUSALS_TOLD_MAX {
-                        self.told.clear();
+                    if self.logged.len() >= REFUSALS_LOGGED_MAX {
+                        self.logged.clear();
                     }
-                    self.told.insert(object, refused.message);
+                    self.logged.insert(object, refused.message);
                 }
             }
             Some(Response::Welcome(_) | Response::Heartbeat(_)) | None => {}
@@ -210,9 +210,9 @@ mod tests {
         assert!(matches!(claims.sync(&first), Request::SyncEndpoints(_)));
         assert!(claims.update(&first).is_empty());
         let next = [endpoint("b", "10.1.0.4")];
-        let told = claims.update(&next);
+        let requests = claims.update(&next);
         assert!(matches!(
-            told.as_slice(),
+            requests.as_slice(),
             [Request::DeleteEndpoint(_), Request::UpsertEndpoint(_)]
         ));
         assert!(claims.update(&next).is_empty());

@@ -1,4 +1,4 @@
-//! Asks programs on this machine about pods that the server has not reported, because it or its controller is away.
+//! Asks programs on this machine about pods that the server has not reported, because it or its controller is down.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +18,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(5);
 pub async fn ask(folder: &Path, workload: &WorkloadName) -> Option<WorkloadManifest> {
     let answer = tokio::time::timeout(ANSWER_WAIT, read(folder, workload)).await;
     match Manifest::from_json(&answer.ok()?.ok()?) {
-        Ok(Manifest::Workload(told)) if is_of(&told, workload) => Some(told),
+        Ok(Manifest::Workload(manifest)) if is_of(&manifest, workload) => Some(manifest),
         _ => None,
     }
 }
@@ -32,8 +32,8 @@ async fn read(folder: &Path, workload: &WorkloadName) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-fn is_of(told: &WorkloadManifest, workload: &WorkloadName) -> bool {
-    let metadata = &told.metadata;
+fn is_of(manifest: &WorkloadManifest, workload: &WorkloadName) -> bool {
+    let metadata = &manifest.metadata;
     metadata.namespace == *workload.namespace && metadata.name == *workload.name
 }
 
@@ -66,8 +66,8 @@ mod tests {
                 socket.write_all(answer.as_bytes()).await.unwrap();
             }
         });
-        let told = ask(dir.path(), &name("cart-0")).await.unwrap();
-        assert_eq!(told.metadata.labels["app"], "cart");
+        let manifest = ask(dir.path(), &name("cart-0")).await.unwrap();
+        assert_eq!(manifest.metadata.labels["app"], "cart");
         for other in ["cart-1", "cart-0", "cart-0"] {
             assert_eq!(ask(dir.path(), &name(other)).await, None);
         }

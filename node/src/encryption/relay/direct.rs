@@ -1,4 +1,4 @@
-//! Sends copies of handshakes directly, to find out whether the direct way works.
+//! Sends copies of handshakes directly, to find out whether the direct path works.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -17,7 +17,7 @@ impl Direct {
     /// Opens the socket. Without one, nodes stay with the relay until they hear the other one directly.
     pub fn open() -> Self {
         let socket = open().inspect_err(|error| {
-            warn!(%error, "cannot look for direct ways to nodes that are reached through a relay");
+            warn!(%error, "cannot look for direct paths to nodes that are reached through a relay");
         });
         Self(socket.ok())
     }

@@ -1,4 +1,4 @@
-//! Local ends of the ways through relays. Each relayed node has a UDP port on loopback, which is its endpoint in this
+//! Local ends of the paths through relays. Each relayed node has a UDP port on loopback, which is its endpoint in this
 //! node's WireGuard device.
 
 use std::collections::{HashMap, HashSet};
@@ -28,7 +28,7 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 /// A WireGuard device of another node: the node's name and the device's port.
 pub type Place = (Box<str>, u16);
 
-/// The way to one device of another node.
+/// The path to one device of another node.
 pub struct End {
     place: Place,
     socket: UdpSocket,

@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tracing::{info, warn};
 
 use super::metrics::Outcome;
-use super::wire::{self, QUEUE_FRAMES_MAX, Room, Waiting};
+use super::wire::{self, Budget, QUEUE_FRAMES_MAX, Waiting};
 
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,19 +27,19 @@ pub struct Link {
     /// Its host and port.
     address: String,
     queue: mpsc::Sender<Waiting>,
-    room: Room,
+    budget: Budget,
     is_connected: AtomicBool,
 }
 
 impl Link {
-    /// Returns the link and the queue that [`Link::keep`] empties. `room` is for frames that wait.
-    pub fn new(node: &str, address: &str, room: Room) -> (Self, mpsc::Receiver<Waiting>) {
+    /// Returns the link and the queue that [`Link::keep`] empties. `budget` is for frames that wait.
+    pub fn new(node: &str, address: &str, budget: Budget) -> (Self, mpsc::Receiver<Waiting>) {
         let (queue, frames) = mpsc::channel(QUEUE_FRAMES_MAX);
         let link = Self {
             node: node.to_owned(),
             address: address.to_owned(),
             queue,
-            room,
+            budget,
             is_connected: AtomicBool::new(false),
         };
         (link, frames)
@@ -58,7 +58,7 @@ impl Link {
     /// Gives a frame to the relay, or drops it if the queue is full.
     pub fn send(&self, frame: Vec<u8>) -> Outcome {
         let sent = self
-            .room
+            .budget
             .take(frame)
             .map(|frame| self.queue.try_send(frame));
         match sent {
@@ -102,7 +102,7 @@ impl Link {
                     relay,
                     address,
                     fault,
-                    "no connection to the relay; nodes without a direct way are not reached through it; retrying"
+                    "no connection to the relay; nodes without a direct path are not reached through it; retrying"
                 );
             }
             sleep(backoff.jittered_pause()).await;

@@ -7,7 +7,7 @@ use crate::base::metrics::{Counters, label, metrics};
 metrics! {
     /// Metrics of relays and of the nodes that use them.
     pub struct RelayMetrics in "clustermesh_node_relay" {
-        /// Other nodes that this one reaches through a relay, because it has no direct way to them
+        /// Other nodes that this one reaches through a relay, because it has no direct path to them
         peers: Gauge,
         /// Nodes that are connected to this one as their relay
         clients: Gauge,
@@ -31,7 +31,7 @@ pub enum Outcome {
     Full,
     /// It is malformed or too long.
     Malformed,
-    /// It came late, after the direct way had begun to work.
+    /// It came late, after the direct path had begun to work.
     Late,
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::metrics::{Outcome, RelayMetrics};
-use super::wire::{self, QUEUE_FRAMES_MAX, Room, Share, Waiting};
+use super::wire::{self, Budget, QUEUE_FRAMES_MAX, Share, Waiting};
 use crate::base::tls_port::{bind_when_free, handshake, machine_key};
 use crate::contract::node::Node;
 
@@ -56,7 +56,7 @@ pub async fn serve(
     let served = async {
         let permits = Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX);
         let listener = Listener::per_address("the relay's port", bound.await, permits);
-        info!(%address, "this node relays for nodes that have no direct way to each other");
+        info!(%address, "this node relays for nodes that have no direct path to each other");
         let clients = Clients::new(metrics);
         let connection = |stream, remote| {
             let (tls, node, clients) = (tls.clone(), node.clone(), clients.clone());
@@ -134,7 +134,7 @@ fn node_of(subject: CertificateSubject, cluster: &str) -> Result<String, String>
 }
 
 /// Returns whether the records have the node. A machine that was revoked has a valid certificate, but no record with its key. Until all
-/// records are known, the certificate is enough for a name that has none: a relay works on while its server is away, or has lost its store.
+/// records are known, the certificate is enough for a name that has none: a relay works on while its server is down, or has lost its store.
 fn is_member(own: &Node, node: &str, machine_key: Option<&str>) -> bool {
     let model = own.reconciler.model();
     let listed = model
@@ -149,7 +149,7 @@ struct Clients {
     by_name: Arc<Mutex<HashMap<String, Client>>>,
     /// Connections so far.
     counted: Arc<AtomicU64>,
-    room: Room,
+    budget: Budget,
     metrics: RelayMetrics,
 }
 
@@ -157,7 +157,7 @@ struct Clients {
 struct Client {
     number: u64,
     queue: mpsc::Sender<Waiting>,
-    /// Room for the frames of the queue.
+    /// Memory for the frames of the queue.
     share: Share,
 }
 
@@ -173,7 +173,7 @@ impl Clients {
         Self {
             by_name: Arc::default(),
             counted: Arc::default(),
-            room: Room::new(WAITING_BYTES_MAX),
+            budget: Budget::new(WAITING_BYTES_MAX),
             metrics,
         }
     }
@@ -201,7 +201,7 @@ impl Clients {
         let client = Client {
             number,
             queue,
-            share: before.unwrap_or_else(|| self.room.share()),
+            share: before.unwrap_or_else(|| self.budget.share()),
         };
         by_name.insert(node.to_owned(), client);
         drop(by_name);

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 /// Frames that wait for one connection. More are dropped, as on any full link.
 pub const QUEUE_FRAMES_MAX: usize = 512;
-/// Memory for frames that wait for one client, and the part of the free room that they may have. So some clients that take
-/// nothing leave room for the others.
+/// Memory for frames that wait for one client, and the part of the free budget that they may have. So some clients that take
+/// nothing leave memory for the others.
 const SHARE_BYTES_MAX: usize = 1 << 20;
 const SHARES: usize = 64;
 /// Frames that are written at once.
@@ -29,12 +29,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(45);
 
 /// Memory for frames that wait. All connections of this node share it. Clones are the same.
 #[derive(Clone, Debug)]
-pub struct Room(Arc<Semaphore>);
+pub struct Budget(Arc<Semaphore>);
 
-/// The part of the room that one client may have. Clones are the same.
+/// The part of the budget that one client may have. Clones are the same.
 #[derive(Clone, Debug)]
 pub struct Share {
-    room: Room,
+    budget: Budget,
     free: Arc<Semaphore>,
 }
 
@@ -42,23 +42,23 @@ pub struct Share {
 #[derive(Debug)]
 pub struct Waiting {
     frame: Vec<u8>,
-    _room: OwnedSemaphorePermit,
+    _budget: OwnedSemaphorePermit,
     _share: Option<OwnedSemaphorePermit>,
 }
 
-impl Room {
-    /// Room for so many bytes.
+impl Budget {
+    /// A budget of so many bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self(Arc::new(Semaphore::new(bytes_max)))
     }
 
-    /// Returns the frame with its room; `None` if too many others wait.
+    /// Returns the frame with its budget; `None` if too many others wait.
     pub fn take(&self, frame: Vec<u8>) -> Option<Waiting> {
         let bytes = u32::try_from(frame.len()).ok()?;
-        let room = Arc::clone(&self.0).try_acquire_many_owned(bytes).ok()?;
+        let budget = Arc::clone(&self.0).try_acquire_many_owned(bytes).ok()?;
         Some(Waiting {
             frame,
-            _room: room,
+            _budget: budget,
             _share: None,
         })
     }
@@ -66,22 +66,22 @@ impl Room {
     /// Returns the part of a new client.
     pub fn share(&self) -> Share {
         Share {
-            room: self.clone(),
+            budget: self.clone(),
             free: Arc::new(Semaphore::new(SHARE_BYTES_MAX)),
         }
     }
 }
 
 impl Share {
-    /// Returns the frame with its room; `None` if too many others wait, for this client or for all.
+    /// Returns the frame with its budget; `None` if too many others wait, for this client or for all.
     pub fn take(&self, frame: Vec<u8>) -> Option<Waiting> {
         let bytes = u32::try_from(frame.len()).ok()?;
         let share = Arc::clone(&self.free).try_acquire_many_owned(bytes).ok()?;
         let held_bytes = SHARE_BYTES_MAX.saturating_sub(self.free.available_permits());
-        if held_bytes > self.room.0.available_permits() / SHARES {
+        if held_bytes > self.budget.0.available_permits() / SHARES {
             return None;
         }
-        let waiting = self.room.take(frame)?;
+        let waiting = self.budget.take(frame)?;
         Some(Waiting {
             _share: Some(share),
             ..waiting
@@ -164,19 +164,19 @@ mod tests {
 
     #[test]
     fn frames_that_wait_have_a_limit_in_all() {
-        let room = Room::new(10);
-        let first = room.take(vec![0; 6]).unwrap();
-        assert!(room.take(vec![0; 6]).is_none());
+        let budget = Budget::new(10);
+        let first = budget.take(vec![0; 6]).unwrap();
+        assert!(budget.take(vec![0; 6]).is_none());
         drop(first);
-        assert!(room.take(vec![0; 6]).is_some());
-        assert!(room.take(vec![0; 11]).is_none());
+        assert!(budget.take(vec![0; 6]).is_some());
+        assert!(budget.take(vec![0; 11]).is_none());
     }
 
     #[test]
-    fn clients_that_take_nothing_leave_room_for_others() {
-        let room = Room::new(65_000);
+    fn clients_that_take_nothing_leave_memory_for_others() {
+        let budget = Budget::new(65_000);
         let fill = || -> Vec<Waiting> {
-            let share = room.share();
+            let share = budget.share();
             std::iter::from_fn(|| share.take(vec![0; 100])).collect()
         };
         let first = fill();

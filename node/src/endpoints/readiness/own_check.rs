@@ -29,7 +29,7 @@ const COMPLAINT_BYTES_MAX: usize = 4 << 10;
 pub(super) struct Objection {
     reason: Option<Box<str>>,
     /// True until the change has been reported.
-    is_news: bool,
+    has_changed: bool,
 }
 
 impl Objection {
@@ -37,13 +37,13 @@ impl Objection {
     fn set(&mut self, reason: Option<String>) -> bool {
         let changes = self.reason.is_some() != reason.is_some();
         self.reason = reason.map(Into::into);
-        self.is_news |= changes;
+        self.has_changed |= changes;
         changes
     }
 
     /// Returns true once after a change.
-    pub(super) const fn take_news(&mut self) -> bool {
-        std::mem::replace(&mut self.is_news, false)
+    pub(super) const fn take_changed(&mut self) -> bool {
+        std::mem::replace(&mut self.has_changed, false)
     }
 
     /// Marks all ports as not ready while there is a reason.

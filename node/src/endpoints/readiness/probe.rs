@@ -37,7 +37,7 @@ pub struct Place {
 }
 
 /// Carries out a check. `limit` applies to ports without a declared check.
-pub async fn look(job: &Job, place: &Place, limit: Duration) -> Outcome {
+pub async fn probe(job: &Job, place: &Place, limit: Duration) -> Outcome {
     match &job.look {
         Look::Port { port, protocol } => {
             let address = SocketAddr::new(job.address, *port);
@@ -208,7 +208,7 @@ mod tests {
             address: address.ip(),
             look: Look::Declared(Arc::new(check)),
         };
-        look(&job, &place(), LIMIT).await
+        probe(&job, &place(), LIMIT).await
     }
 
     fn fails(outcome: &Outcome, why: &str) -> bool {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_look_at_a_tcp_port_never_reaches_the_program() {
+    async fn a_probe_of_a_tcp_port_never_reaches_the_program() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let place = place();

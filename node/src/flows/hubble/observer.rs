@@ -25,7 +25,7 @@ use crate::flows::config::Hubble;
 /// Limit of flows that are named or filtered before other tasks get the model's lock.
 pub(super) const FLOWS_AT_ONCE_MAX: usize = 256;
 /// Interval at which the list of nodes is checked, even without a notice of changes.
-const MEMBERS_LOOKED_AT_EVERY: Duration = Duration::from_secs(10);
+const MEMBERS_POLLED_EVERY: Duration = Duration::from_secs(10);
 
 /// State that the recorder and all clients share.
 pub(super) struct Observer {
@@ -37,7 +37,7 @@ pub(super) struct Observer {
     has_port: bool,
     history: Mutex<History>,
     /// Notifies clients when the history has grown.
-    pub(super) news: watch::Sender<()>,
+    pub(super) grown: watch::Sender<()>,
     pub(super) started: Instant,
     pub(super) drain: Drain,
 }
@@ -59,7 +59,7 @@ impl Observer {
             socket,
             has_port,
             history: Mutex::new(history),
-            news: watch::Sender::new(()),
+            grown: watch::Sender::new(()),
             started: Instant::now(),
             drain,
         }
@@ -87,7 +87,7 @@ impl Observer {
         query: Query,
         client: &ClientSender<GetFlowsResponse>,
     ) -> Result<(), Gone> {
-        let mut news = self.news.subscribe();
+        let mut grown = self.grown.subscribe();
         let follows = query.follow;
         let (oldest, end) = {
             let history = self.history();
@@ -113,7 +113,7 @@ impl Observer {
             selection.miss(part.missed);
             from = part.next;
             for flows in part.flows.chunks(FLOWS_AT_ONCE_MAX) {
-                let mut answers = self.judge(&mut selection, flows);
+                let mut answers = self.select(&mut selection, flows);
                 if follows {
                     answers.extend(selection.rest());
                 }
@@ -125,7 +125,7 @@ impl Observer {
                 // Without a pause, a client that wants few flows would never wait, and other tasks would get no turn.
                 tokio::task::yield_now().await;
             }
-            if part.flows.is_empty() && follows && news.changed().await.is_err() {
+            if part.flows.is_empty() && follows && grown.changed().await.is_err() {
                 return Ok(());
             }
         }
@@ -173,7 +173,7 @@ impl Observer {
         }
     }
 
-    fn judge(&self, selection: &mut Selection, flows: &[Seen]) -> Vec<Answer> {
+    fn select(&self, selection: &mut Selection, flows: &[Seen]) -> Vec<Answer> {
         let model = self.node.reconciler.model();
         let subjects = model.as_ref().map(|model| &model.policies().subjects);
         let mut answers = Vec::new();
@@ -257,7 +257,7 @@ impl Observer {
                 client.send(Ok(change)).await.map_err(|_| Gone)?;
             }
             // If the sender is gone, there are no more changes, and the timeout still applies.
-            let _ = tokio::time::timeout(MEMBERS_LOOKED_AT_EVERY, changes.changed()).await;
+            let _ = tokio::time::timeout(MEMBERS_POLLED_EVERY, changes.changed()).await;
         }
     }
 

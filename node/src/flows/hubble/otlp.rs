@@ -66,7 +66,7 @@ impl Otlp {
         }
     }
 
-    /// Sends flows as they come. If the collector is away, it gets them later, as far as the history still has them.
+    /// Sends flows as they come. If the collector is down, it gets them later, as far as the history still has them.
     async fn send_all(&self, mut flows: Flows) {
         let mut last = LastFault::default();
         while let Some(first) = flows.recv().await {

@@ -218,7 +218,7 @@ impl Recorder {
             history.push(seen);
         }
         drop(history);
-        self.observer.news.send_replace(());
+        self.observer.grown.send_replace(());
     }
 }
 

@@ -35,12 +35,12 @@ type Unknown = (String, IpAddr);
 /// Asks the server, and remembers its answers for a while.
 pub(super) struct RemotePods {
     client: Client,
-    known: Known,
+    known: Holders,
     paused_until: Option<Instant>,
 }
 
 #[derive(Default)]
-struct Known(HashMap<IpAddr, Holder>);
+struct Holders(HashMap<IpAddr, Holder>);
 
 /// The pod that has an address, if there is one.
 struct Holder {
@@ -53,7 +53,7 @@ impl RemotePods {
     pub(super) fn new(client: Client) -> Self {
         Self {
             client,
-            known: Known::default(),
+            known: Holders::default(),
             paused_until: None,
         }
     }
@@ -115,7 +115,7 @@ impl RemotePods {
     }
 }
 
-impl Known {
+impl Holders {
     fn has(&self, address: &IpAddr, now: Instant) -> bool {
         let holder = self.0.get(address);
         holder.is_some_and(|holder| now.duration_since(holder.known_at) < KNOWN_FOR)
@@ -155,7 +155,7 @@ impl Known {
     }
 }
 
-/// The server's copy will do, even if its leader is away.
+/// The server's copy will do, even if its leader is down.
 fn read((cluster, address): &Unknown) -> RequestOp {
     let key = RecordKey::Ip {
         origin: Origin::Copy(cluster.clone()),
@@ -230,7 +230,7 @@ mod tests {
         let record = format!(
             r#"{{"IP":"10.2.0.4","HostIP":"192.0.2.21","ID":{IDENTITY},"K8sNamespace":"shop","K8sPodName":"cart-0"}}"#
         );
-        let mut known = Known::default();
+        let mut known = Holders::default();
         let begun = Instant::now();
         let answers = vec![answer(Some(&record)), answer(None)];
         known.learn(asked.into(), answers, begun);

@@ -1,4 +1,4 @@
-//! Sums of this node's flows. The session sends them to the server, so that nobody has to ask every node.
+//! Aggregates of this node's flows. The session sends them to the server, so that nobody has to ask every node.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
