@@ -5,50 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clustermesh_process::identity::{is_machine, public_key_sha256};
-use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_process::{CertificateSubject, LastFault, ServerTls, TlsConnection};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
 
 /// Time limit for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts to bind a port.
 const BIND_RETRY_AFTER: Duration = Duration::from_secs(10);
-/// Pause after a connection that could not be accepted.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
-
-/// A port with limits of connections at once.
-pub struct TlsPort {
-    /// Begins sentences in the log.
-    pub name: &'static str,
-    /// The port.
-    pub listener: TcpListener,
-    /// The limits, in total and from one address.
-    pub permits: Permits,
-}
-
-impl TlsPort {
-    /// Returns the next connection within the limits. The permit is for its whole time.
-    pub async fn accept(&self) -> (TcpStream, SocketAddr, Permit) {
-        loop {
-            let (stream, remote) = match self.listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    warn!(%error, "{} cannot accept a connection", self.name);
-                    sleep(ACCEPT_ERROR_PAUSE).await;
-                    continue;
-                }
-            };
-            let holder = remote.ip().to_canonical().to_string();
-            let Ok(permit) = self.permits.take(Some(holder)) else {
-                debug!(%remote, "{} has too many connections", self.name);
-                continue;
-            };
-            return (stream, remote, permit);
-        }
-    }
-}
 
 /// Calls `bind` until it succeeds. `log` gets each new error.
 pub async fn bind_when_free<F: Future<Output = io::Result<TcpListener>>>(
