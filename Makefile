@@ -98,7 +98,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
-TYPED := integration/links.py
+TYPED := integration/imports.py integration/links.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/promises.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
@@ -109,6 +109,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(WORKSPACE) --no-deps --quiet
 	@integration/wording.py --self-test && integration/wording.py
 	@integration/links.py --self-test && integration/links.py
+	@integration/imports.py --self-test && integration/imports.py
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck $(SCRIPTS)'
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources

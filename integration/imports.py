@@ -1,0 +1,218 @@
+#!/usr/bin/env python3
+"""Finds import cycles between a crate's top-level modules, and imports of the agent that point the wrong way.
+
+    integration/imports.py              checks node/src, node/core/src and cli/src
+    integration/imports.py --self-test  checks that planted faults are found
+
+node/src/lib.rs describes the agent's layers; node/src/agent/features.rs orders its features.
+Test code, comments and strings do not count. Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
+"""
+
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+AGENT = "node/src"
+CRATES = (AGENT, "node/core/src", "cli/src")
+ROOTS = ("lib", "main")
+BELOW_FEATURES = ("base", "kernel", "endpoints", "contract")
+ABOVE_FEATURES = ("control", "agent")
+FEATURE_LIST = "agent/features.rs"
+
+# A lifetime has no closing quote, so it is no match.
+NOT_CODE = re.compile(r"""//[^\n]*|/\*.*?\*/|\b[bc]?r(\#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.[^']*|[^'\\])'""", re.S)
+TEST_ONLY = re.compile(r"#\[cfg\((?:test|all\(test\b[^\]]*)\)\]")
+MODULE = re.compile(r"\bmod\s+(\w+)\s*([;{])")
+PATH_START = re.compile(r"(?<![\w:])(?:crate::|(?:self::)?(?:super::)+)")
+TOKEN = re.compile(r"\w+|\S")
+FEATURE = re.compile(r"Entry::of::<\s*(?:crate::)?(\w+)")
+
+
+class Import(NamedTuple):
+    source: str
+    target: str
+    file: str
+    line: int
+
+
+def blank(text: str) -> str:
+    """Keeps only the line breaks, so that line numbers hold."""
+    return "\n" * text.count("\n")
+
+
+def item_end(code: str, start: int) -> int:
+    """Returns the end of the item, statement or field that begins at `start`."""
+    depth = 0
+    is_item = False
+    for token in TOKEN.finditer(code, start):
+        text = token.group()
+        depth += (text in "([{") - (text in ")]}")
+        # An item can have commas between its angle brackets.
+        is_item |= depth == 0 and text in ("fn", "impl", "struct", "enum", "trait", "type", "const", "static", "let")
+        if depth < 0:
+            return token.start()
+        if depth == 0 and (text in ";}" or (text == "," and not is_item)):
+            return token.end()
+    return len(code)
+
+
+def product_code(text: str) -> str:
+    code = NOT_CODE.sub(lambda match: blank(match.group()), text)
+    while attribute := TEST_ONLY.search(code):
+        start, end = attribute.start(), item_end(code, attribute.end())
+        code = code[:start] + blank(code[start:end]) + code[end:]
+    return code
+
+
+def modules(files: Mapping[str, str]) -> Iterator[tuple[tuple[str, ...], str, str]]:
+    """Yields (module path, file, product code) of each file that a crate root declares outside tests."""
+    pending: list[tuple[tuple[str, ...], str]] = [((), f"{root}.rs") for root in ROOTS]
+    while pending:
+        path, file = pending.pop()
+        if file in files:
+            code = product_code(files[file])
+            yield path, file, code
+            for name, delimiter in MODULE.findall(code):
+                if delimiter == ";":
+                    child = PurePosixPath(*path, name)
+                    pending += [(child.parts, f"{child}.rs"), (child.parts, f"{child}/mod.rs")]
+
+
+def first_segments(code: str, start: int) -> Iterator[re.Match[str]]:
+    """Yields `a` for `a::b`, and `a` and `b` for `{a::{c, d}, b}`."""
+    depth = 0
+    expected = True
+    for token in TOKEN.finditer(code, start):
+        text = token.group()
+        if expected and text.isidentifier():
+            yield token
+        depth += (text == "{") - (text == "}")
+        if depth <= 0:
+            return
+        expected = depth == 1 and text in "{,"
+
+
+def imports(files: Mapping[str, str]) -> list[Import]:
+    """Returns all imports from one top-level module into another. `files` maps paths below src/ to contents."""
+    sources = sorted(module for module in modules(files) if module[0])
+    top_level = {path[0] for path, _, _ in sources}
+    found = []
+    for path, file, code in sources:
+        inline = [range(m.start(), item_end(code, m.start())) for m in MODULE.finditer(code) if m.group(2) == "{"]
+        for start in PATH_START.finditer(code):
+            depth = len(path) + sum(start.start() in span for span in inline)
+            if start.group() == "crate::" or start.group().count("super") == depth:
+                for name in first_segments(code, start.end()):
+                    if name.group() in top_level - {path[0]}:
+                        found.append(Import(path[0], name.group(), file, code.count("\n", 0, name.start()) + 1))
+    return found
+
+
+def cycles(found: list[Import]) -> list[list[Import]]:
+    """Returns the shortest cycle through each module, each cycle once."""
+    distinct: dict[frozenset[Import], list[Import]] = {}
+    for start in sorted({step.source for step in found}):
+        routes: dict[str, list[Import]] = {}
+        queue: list[tuple[str, list[Import]]] = [(start, [])]
+        for module, route in queue:
+            for step in found:
+                if step.source == module and step.target not in routes:
+                    routes[step.target] = [*route, step]
+                    queue.append((step.target, routes[step.target]))
+        if start in routes:
+            distinct.setdefault(frozenset(routes[start]), routes[start])
+    return list(distinct.values())
+
+
+def wrong_direction(step: Import, features: list[str]) -> str | None:
+    """Returns the rule that the import breaks. A feature that the list lacks comes after those in it."""
+    layers = BELOW_FEATURES + ABOVE_FEATURES
+    unlisted = sorted({step.source, step.target} - {*layers, *features})
+    order = [*BELOW_FEATURES, *features, *unlisted, *ABOVE_FEATURES]
+    if step.source == "control" and step.target not in layers:
+        return "control names no feature; use the contract"
+    if step.source not in layers and step.target not in layers:
+        if step.target in unlisted or order.index(step.target) > order.index(step.source):
+            return f"a feature imports only those before it in {AGENT}/{FEATURE_LIST}"
+    elif order.index(step.target) > order.index(step.source):
+        return f"imports point down the list in {AGENT}/lib.rs"
+    return None
+
+
+def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
+    """Yields one message for each cycle, and for each import in the wrong direction."""
+
+    def shown(step: Import) -> str:
+        return f"{crate}/{step.file}:{step.line}: {step.source} imports {step.target}"
+
+    if not any(f"{root}.rs" in files for root in ROOTS):
+        yield f"{crate} has no lib.rs or main.rs; correct CRATES in integration/imports.py"
+    found = imports(files)
+    for cycle in cycles(found):
+        yield "\n  ".join([f"{crate} has an import cycle:", *map(shown, cycle)])
+    if crate == AGENT:
+        features = FEATURE.findall(product_code(files.get(FEATURE_LIST, "")))
+        if not features:
+            yield f"{crate}/{FEATURE_LIST} lists no feature; correct FEATURE in integration/imports.py"
+        for step in found:
+            if rule := wrong_direction(step, features):
+                yield f"{shown(step)}: {rule}"
+
+
+def self_test() -> int:
+    """Every case: a crate, the files that differ from its clean tree, and a part of each expected message."""
+    plain = {"main.rs": "mod a; mod b; mod c;", "a.rs": "use crate::b::B;", "b.rs": "mod x;", "b/x.rs": "", "c.rs": ""}
+    names = (*BELOW_FEATURES, *ABOVE_FEATURES, "lb", "dns", "new")
+    agent = {f"{name}.rs": "" for name in names} | {
+        "lib.rs": "".join(f"pub mod {name};" for name in names),
+        FEATURE_LIST: "[Entry::of::<crate::lb::Lb>(), Entry::of::<crate::dns::Dns>()]",
+    }
+    cli = "cli/src"
+    cases: list[tuple[str, dict[str, str], list[str]]] = [
+        (cli, {}, []),
+        (cli, {"b/x.rs": "\nuse crate::{\n c::{d, e},\n a::A};"}, ["cli/src/b/x.rs:4: b imports a"]),
+        (cli, {"b/x.rs": "use crate::{c::{d, a}, c::a};"}, []),
+        (cli, {"b.rs": "fn f<'x>(c: &'x u8) { g('\"'); crate::a::f(\"\") }"}, ["b.rs:1: b imports a"]),
+        (cli, {"b.rs": "use super::c;", "c.rs": "use super::{a};"}, ["c.rs:1: c imports a"]),
+        (cli, {"b/x.rs": "use super::a;", "c.rs": "mod m { use super::b; }", "b.rs": "mod x; use crate::c;"}, []),
+        (cli, {"b/x.rs": "use super::super::a;"}, ["b imports a"]),
+        (cli, {"b.rs": '// crate::a\n/* crate::a */ const S: &str = r#"" crate::a"#;'}, []),
+        (cli, {"b.rs": "#[cfg(test)]\nmod x;", "b/x.rs": "use crate::a;"}, []),
+        (cli, {"b.rs": "#[cfg(test)]\nfn f<A, B>() { if x {} crate::a::f() }"}, []),
+        (cli, {"b.rs": "#[cfg(test)]\nmod tests {\n}\nuse crate::a;"}, ["b.rs:4: b imports a"]),
+        (AGENT, {"dns.rs": "use crate::{lb, contract, base};", "agent.rs": "use crate::{control, dns, new};"}, []),
+        (AGENT, {"base.rs": "use crate::kernel;"}, ["base imports kernel: imports point down"]),
+        (AGENT, {"contract.rs": "use crate::new;", "lb.rs": "use crate::control;"}, ["point down", "point down"]),
+        (AGENT, {"control.rs": "use crate::lb;"}, ["control names no feature"]),
+        (AGENT, {"lb.rs": "use crate::{dns, new};"}, ["imports dns: a feature", "imports new: a feature"]),
+        (AGENT, {FEATURE_LIST: ""}, ["lists no feature"]),
+    ]
+    failed = 0
+    for crate, changed, wanted in cases:
+        found = list(faults(crate, (agent if crate == AGENT else plain) | changed))
+        if len(found) != len(wanted) or any(part not in fault for part, fault in zip(wanted, found)):
+            failed = 1
+            print(f"self-test: expected {wanted} in {changed}, found {found}", file=sys.stderr)
+    return failed
+
+
+def main(arguments: list[str]) -> int:
+    if arguments == ["--self-test"]:
+        return self_test()
+    if arguments:
+        print(__doc__)
+        return 0 if arguments in (["-h"], ["--help"]) else 2
+    root = Path(__file__).resolve().parent.parent
+    found: list[str] = []
+    for crate in CRATES:
+        paths = (root / crate).rglob("*.rs")
+        found += faults(crate, {path.relative_to(root / crate).as_posix(): path.read_text("utf-8") for path in paths})
+    for fault in found:
+        print(fault)
+    return 1 if found else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
