@@ -12,8 +12,7 @@ use clustermesh_api::v1::{
 use clustermesh_client::local::connect;
 use clustermesh_netlink as netlink;
 use clustermesh_node_core::endpoints::cni::{
-    AddResult, Call, CniError, Command, Config, Interface, IpConfig, Route, VersionResult, code,
-    newest,
+    AddResult, Call, CniError, Command, Config, Interface, IpConfig, Route, VERSIONS, code, newest,
 };
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::endpoints::locations::{
@@ -40,16 +39,15 @@ pub async fn answer(
     if call.command == Command::Version {
         let version =
             Config::from_json(stdin).map_or_else(|_| newest().to_owned(), |c| c.cni_version);
-        return json(&VersionResult::new(&version)).map(Some);
+        return json(&serde_json::json!({"cniVersion": version, "supportedVersions": VERSIONS}));
     }
     let config = Config::from_json(stdin)?;
-    let version = config.cni_version.clone();
     let answer = if config.plugin == LOOPBACK {
         loopback(&call, &config).await
     } else {
         serve(&call, &config).await
     };
-    answer.map_err(|error| error.for_version(&version))
+    answer.map_err(|error| error.for_version(&config.cni_version))
 }
 
 /// Sets `lo` up, which needs no agent. The device goes away with its namespace.
@@ -77,7 +75,7 @@ async fn loopback(call: &Call, config: &Config) -> Result<Option<String>, CniErr
         }],
         ..AddResult::default()
     };
-    json(&result.for_version(&config.cni_version)).map(Some)
+    json(&result.for_version(&config.cni_version))
 }
 
 async fn serve(call: &Call, config: &Config) -> Result<Option<String>, CniError> {
@@ -97,20 +95,17 @@ async fn serve(call: &Call, config: &Config) -> Result<Option<String>, CniError>
         namespace: call.namespace.clone(),
         name: call.name.clone(),
         network: config.name.clone(),
-        bandwidth: match call.command {
-            Command::Add => bandwidth(config)?,
-            _ => None,
-        },
-        port_mappings_json: match call.command {
-            Command::Add => config.port_mappings().into(),
-            _ => Vec::new().into(),
-        },
+        ..CniRequest::default()
     };
     match call.command {
         Command::Add => {
+            let request = CniRequest {
+                bandwidth: bandwidth(config)?,
+                port_mappings_json: config.port_mappings().into(),
+                ..request
+            };
             let response = timed(client.add(request)).await?;
-            let result = add_result(call, response)?.for_version(&config.cni_version);
-            json(&result).map(Some)
+            json(&add_result(call, response)?.for_version(&config.cni_version))
         }
         Command::Del => timed(client.del(request)).await.map(|_| None),
         Command::Check => {
@@ -192,25 +187,18 @@ fn without_agent(
     config: &Config,
     details: String,
 ) -> Result<Option<String>, CniError> {
-    match call.command {
+    let code = match call.command {
         Command::Del => {
             let dir = config.queue_dir.as_ref().map_or_else(
                 || Path::new(DEFAULT_STATE_DIR).join(QUEUE_NAME),
                 PathBuf::from,
             );
-            queue(&dir, call).map(|()| None)
+            return queue(&dir, call).map(|()| None);
         }
-        Command::Status => Err(CniError::new(
-            code::NOT_AVAILABLE,
-            "the agent is not running",
-            details,
-        )),
-        _ => Err(CniError::new(
-            code::TRY_AGAIN_LATER,
-            "the agent is not running",
-            details,
-        )),
-    }
+        Command::Status => code::NOT_AVAILABLE,
+        _ => code::TRY_AGAIN_LATER,
+    };
+    Err(CniError::new(code, "the agent is not running", details))
 }
 
 fn queue(dir: &Path, call: &Call) -> Result<(), CniError> {
@@ -296,10 +284,9 @@ fn add_result(call: &Call, response: CniAddResponse) -> Result<AddResult, CniErr
     Ok(result)
 }
 
-/// # Errors
-/// In practice none: the types have textual keys only.
-fn json<T: serde::Serialize>(value: &T) -> Result<String, CniError> {
-    serde_json::to_string(value).map_err(|error| {
+/// Never fails in practice: the types have textual keys only.
+fn json<T: serde::Serialize>(value: &T) -> Result<Option<String>, CniError> {
+    serde_json::to_string(value).map(Some).map_err(|error| {
         CniError::new(
             code::IO_FAILURE,
             "the answer cannot be written",

@@ -17,8 +17,7 @@ use hickory_proto::serialize::binary::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::records::PROTOCOL_UDP;
-use crate::records::{ServiceDeclaration, ServiceName};
+use crate::records::{PROTOCOL_UDP, ServiceDeclaration, ServiceName};
 
 /// Domain of the names that hold in the whole mesh.
 pub const MESH_DOMAIN: &str = "clusterset.local";
@@ -128,27 +127,12 @@ impl Names {
         let global = services
             .into_iter()
             .filter(|(_, declaration)| declaration.global);
-        Self::new(global.map(|(name, declaration)| {
-            NamedService {
-                namespace: name.namespace.to_string(),
-                name: name.name.to_string(),
-                addresses: declaration.addresses.clone(),
-                ports: declaration
-                    .ports
-                    .iter()
-                    .filter(|port| !port.name.is_empty())
-                    .map(|port| NamedPort {
-                        name: port.name.to_string(),
-                        is_udp: port.protocol == PROTOCOL_UDP,
-                        port: if declaration.is_headless {
-                            port.target_port
-                        } else {
-                            port.port
-                        },
-                    })
-                    .collect(),
-                backends: backends(name, declaration),
-            }
+        Self::new(global.map(|(name, declaration)| NamedService {
+            namespace: name.namespace.to_string(),
+            name: name.name.to_string(),
+            addresses: declaration.addresses.clone(),
+            ports: NamedPort::all_of(declaration),
+            backends: backends(name, declaration),
         }))
     }
 
@@ -171,13 +155,12 @@ impl Names {
                 .contains(namespace)
                 .then_some(Found::Between),
             [protocol, name, namespace, "svc"] if protocol.starts_with('_') => {
-                let has_port = |service: &NamedService| {
-                    let mut ports = service.ports.iter();
-                    ports.any(|port| port.protocol() == protocol)
-                };
-                service(namespace, name)
-                    .filter(|service| has_port(service))
-                    .map(|_| Found::Between)
+                let mut ports = service(namespace, name)
+                    .into_iter()
+                    .flat_map(|of| &of.ports);
+                ports
+                    .any(|port| port.protocol() == protocol)
+                    .then_some(Found::Between)
             }
             [cluster, name, namespace, "svc"] => {
                 service(namespace, name).and_then(|service| service.backends_of(cluster, None))
@@ -202,6 +185,20 @@ impl Names {
 }
 
 impl NamedPort {
+    fn all_of(service: &ServiceDeclaration) -> Vec<Self> {
+        let named = service.ports.iter().filter(|port| !port.name.is_empty());
+        let ports = named.map(|port| Self {
+            name: port.name.to_string(),
+            is_udp: port.protocol == PROTOCOL_UDP,
+            port: if service.is_headless {
+                port.target_port
+            } else {
+                port.port
+            },
+        });
+        ports.collect()
+    }
+
     fn protocol(&self) -> &'static str {
         if self.is_udp { "_udp" } else { "_tcp" }
     }
@@ -238,8 +235,7 @@ pub enum Reply {
 /// Answers one query. Without `names` nothing is known yet, and the asker is to try again.
 #[must_use]
 pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
-    let mut decoder = BinDecoder::new(query);
-    let Ok(header) = Header::read(&mut decoder) else {
+    let Some((header, question)) = head(query) else {
         return Reply::Ignore;
     };
     let asked = header.metadata;
@@ -249,10 +245,8 @@ pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
     if asked.op_code != OpCode::Query {
         return refuse(&asked, ResponseCode::NotImp);
     }
-    if header.counts.queries != 1 || query.len() > QUERY_BYTES_MAX {
-        return refuse(&asked, ResponseCode::FormErr);
-    }
-    let Ok(question) = Query::read(&mut decoder) else {
+    let is_plain = header.counts.queries == 1 && query.len() <= QUERY_BYTES_MAX;
+    let Some(question) = question.filter(|_| is_plain) else {
         return refuse(&asked, ResponseCode::FormErr);
     };
     let Some(labels) = labels_below_domain(&question.name) else {
@@ -316,35 +310,40 @@ pub fn failure(query: &[u8]) -> Option<Vec<u8>> {
     refused_as(query, ResponseCode::ServFail)
 }
 
-fn refused_as(query: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
-    let mut decoder = BinDecoder::new(query);
+/// Reads the header and the first question, without the records behind them.
+fn head(message: &[u8]) -> Option<(Header, Option<Query>)> {
+    let mut decoder = BinDecoder::new(message);
     let header = Header::read(&mut decoder).ok()?;
-    if header.counts.queries != 1 {
-        return None;
-    }
-    let mut response = blank(&header.metadata);
-    response.metadata.authoritative = false;
-    response.metadata.response_code = code;
-    // Resolvers in programs pass over responses without their question.
-    response.add_query(Query::read(&mut decoder).ok()?);
+    Some((header, Query::read(&mut decoder).ok()))
+}
+
+fn refused_as(query: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+    let (header, question) = head(query).filter(|(header, _)| header.counts.queries == 1)?;
+    let mut response = refusal(&header.metadata, code);
+    // Stub resolvers ignore responses without their question.
+    response.add_query(question?);
     response.to_vec().ok()
 }
 
 /// The name that a query is about, in lower case, without a dot at its end.
 #[must_use]
 pub fn asked_name(query: &[u8]) -> Option<String> {
-    let mut decoder = BinDecoder::new(query);
-    Header::read(&mut decoder).ok()?;
-    Some(text_of(&Query::read(&mut decoder).ok()?.name))
+    Some(text_of(&head(query)?.1?.name))
 }
 
 /// A name as policies compare it.
 pub(crate) fn text_of(name: &Name) -> String {
-    let labels: Vec<String> = name
-        .iter()
-        .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())
-        .collect();
-    labels.join(".")
+    labels_of(name).join(".")
+}
+
+fn labels_of(name: &Name) -> Vec<String> {
+    let lower = |label: &[u8]| String::from_utf8_lossy(label).to_ascii_lowercase();
+    name.iter().map(lower).collect()
+}
+
+/// The addresses in the answer section of a message.
+pub fn addresses_in(message: &Message) -> impl Iterator<Item = IpAddr> {
+    message.answers.iter().filter_map(|of| of.data.ip_addr())
 }
 
 /// The answer to a query that the asker may not send: no such name. After a refusal, programs would not try the next of
@@ -358,11 +357,10 @@ pub fn hidden(query: &[u8]) -> Option<Vec<u8>> {
 #[must_use]
 pub fn is_response_to(response: &[u8], query: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
-        let mut decoder = BinDecoder::new(bytes);
-        let header = Header::read(&mut decoder).ok()?;
+        let (header, question) = head(bytes)?;
         let question = match header.counts.queries {
             0 => None,
-            _ => Some(Query::read(&mut decoder).ok()?),
+            _ => Some(question?),
         };
         Some((header.metadata.message_type, question))
     };
@@ -474,10 +472,7 @@ fn authority() -> Option<Record> {
 
 /// The labels before [`MESH_DOMAIN`], in lower case; `None` for names of other domains.
 fn labels_below_domain(name: &Name) -> Option<Vec<String>> {
-    let mut labels: Vec<String> = name
-        .iter()
-        .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())
-        .collect();
+    let mut labels = labels_of(name);
     for domain in MESH_DOMAIN.rsplit('.') {
         if labels.pop().as_deref() != Some(domain) {
             return None;
@@ -494,11 +489,15 @@ fn blank(asked: &Metadata) -> Message {
     response
 }
 
-fn refuse(asked: &Metadata, code: ResponseCode) -> Reply {
+fn refusal(asked: &Metadata, code: ResponseCode) -> Message {
     let mut response = blank(asked);
     response.metadata.authoritative = false;
     response.metadata.response_code = code;
-    encode(&response, u16::MAX)
+    response
+}
+
+fn refuse(asked: &Metadata, code: ResponseCode) -> Reply {
+    encode(&refusal(asked, code), u16::MAX)
 }
 
 fn encode(response: &Message, bytes_max: u16) -> Reply {

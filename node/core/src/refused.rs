@@ -89,12 +89,6 @@ impl Refused {
         self.counts.iter().map(|(reason, count)| (*reason, *count))
     }
 
-    /// How many there were in all.
-    #[must_use]
-    pub fn total(&self) -> u64 {
-        self.counts.values().sum()
-    }
-
     /// Takes the newest ones out, oldest first, at most [`REFUSALS_NAMED_MAX`].
     pub fn take_newest(&mut self) -> Vec<Refusal> {
         self.newest.drain(..).collect()

@@ -227,18 +227,14 @@ pub enum EndStep {
 /// look for it.
 #[must_use]
 pub const fn end_step(remains: Remains) -> Option<EndStep> {
-    match remains {
-        Remains {
-            is_sent_to: true, ..
-        } => Some(EndStep::Redirect),
-        Remains {
-            is_stored_as_next: true,
-            ..
-        } => Some(EndStep::Promote),
-        Remains {
-            has_device: true, ..
-        } => Some(EndStep::Remove),
-        _ => None,
+    if remains.is_sent_to {
+        Some(EndStep::Redirect)
+    } else if remains.is_stored_as_next {
+        Some(EndStep::Promote)
+    } else if remains.has_device {
+        Some(EndStep::Remove)
+    } else {
+        None
     }
 }
 

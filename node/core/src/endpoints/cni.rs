@@ -108,7 +108,7 @@ pub enum Command {
 }
 
 /// The network configuration on standard input.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Config {
     /// Version of the specification; where none is named, the oldest.
@@ -121,24 +121,16 @@ pub struct Config {
     #[serde(rename = "type", default, deserialize_with = "or_default")]
     pub plugin: String,
     /// Path of the agent's socket; absent = the default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<String>,
     /// Folder for DELs that came while the agent was down; absent = the default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_dir: Option<String>,
     /// Result of ADD as the runtime has kept it; only CHECK looks into it. Whatever it is, a container can be detached.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prev_result: Option<serde_json::Value>,
     /// Attachments that GC must keep; runtimes write `null` for an empty list.
-    #[serde(
-        rename = "cni.dev/valid-attachments",
-        default,
-        deserialize_with = "present",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(rename = "cni.dev/valid-attachments")]
+    #[serde(default, deserialize_with = "present")]
     pub valid_attachments: Option<Vec<ValidAttachment>>,
     /// Values that the runtime adds for the capabilities of the configuration; only ADD reads them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime_config: Option<serde_json::Value>,
 }
 
@@ -329,27 +321,6 @@ impl AddResult {
     }
 }
 
-/// Answer to VERSION.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct VersionResult {
-    /// Version of the answer.
-    pub cni_version: String,
-    /// All that the plugin speaks.
-    pub supported_versions: Vec<String>,
-}
-
-impl VersionResult {
-    /// The answer to a caller of `version`.
-    #[must_use]
-    pub fn new(version: &str) -> Self {
-        Self {
-            cni_version: version.to_owned(),
-            supported_versions: VERSIONS.iter().map(|v| (*v).to_owned()).collect(),
-        }
-    }
-}
-
 /// The environment of a call, checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
@@ -381,10 +352,8 @@ impl Call {
             Some("STATUS") => Command::Status,
             Some("VERSION") => Command::Version,
             Some(other) => {
-                return Err(invalid(
-                    "CNI_COMMAND",
-                    &format!("{other:?} is not ADD, DEL, CHECK, GC, STATUS or VERSION"),
-                ));
+                let reason = format!("{other:?} is not ADD, DEL, CHECK, GC, STATUS or VERSION");
+                return Err(invalid("CNI_COMMAND", reason));
             }
             None => return Err(invalid("CNI_COMMAND", "it is not set")),
         };
@@ -406,11 +375,8 @@ impl Call {
         if call.netns.is_empty() && command != Command::Del {
             return Err(invalid("CNI_NETNS", "it is not set"));
         }
-        for (key, value) in get("CNI_ARGS")
-            .unwrap_or_default()
-            .split(';')
-            .filter_map(|pair| pair.split_once('='))
-        {
+        let arguments = get("CNI_ARGS").unwrap_or_default();
+        for (key, value) in arguments.split(';').filter_map(|pair| pair.split_once('=')) {
             match key {
                 "K8S_POD_NAMESPACE" => value.clone_into(&mut call.namespace),
                 "K8S_POD_NAME" => value.clone_into(&mut call.name),
@@ -428,19 +394,16 @@ impl Call {
 }
 
 fn check_container_id(id: &str) -> Result<(), CniError> {
-    let first = id.bytes().next().is_some_and(|c| c.is_ascii_alphanumeric());
-    let rest = id
-        .bytes()
-        .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'_' | b'.' | b'-'));
-    if first && rest && id.len() <= CONTAINER_ID_BYTES_MAX {
+    let is_plain = |c: char| c.is_ascii_alphanumeric();
+    let is_allowed = |c: char| is_plain(c) || matches!(c, '_' | '.' | '-');
+    if id.starts_with(is_plain) && id.chars().all(is_allowed) && id.len() <= CONTAINER_ID_BYTES_MAX
+    {
         return Ok(());
     }
-    Err(invalid(
-        "CNI_CONTAINERID",
-        &format!(
-            "{id:?} is not 1 to {CONTAINER_ID_BYTES_MAX} letters, digits, '_', '.' and '-', starting with a letter or digit"
-        ),
-    ))
+    let reason = format!(
+        "{id:?} is not 1 to {CONTAINER_ID_BYTES_MAX} letters, digits, '_', '.' and '-', starting with a letter or digit"
+    );
+    Err(invalid("CNI_CONTAINERID", reason))
 }
 
 fn check_ifname(name: &str) -> Result<(), CniError> {
@@ -450,15 +413,13 @@ fn check_ifname(name: &str) -> Result<(), CniError> {
         || matches!(name, "." | "..")
         || name.contains(bad)
     {
-        return Err(invalid(
-            "CNI_IFNAME",
-            &format!("{name:?} is not the name of an interface"),
-        ));
+        let reason = format!("{name:?} is not the name of an interface");
+        return Err(invalid("CNI_IFNAME", reason));
     }
     Ok(())
 }
 
-fn invalid(variable: &str, reason: &str) -> CniError {
+fn invalid(variable: &str, reason: impl Into<String>) -> CniError {
     CniError::new(
         code::INVALID_ENVIRONMENT,
         format!("environment variable {variable} cannot be used"),

@@ -2,8 +2,8 @@
 //!
 //! The caller stores [`Ipam`] durably before it uses what [`Ipam::allocate`] gave.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -88,21 +88,18 @@ impl Ipam {
             *at = (*at).min(now_ms);
             now_ms - *at < REUSE_AFTER_MS
         });
-        let ranges: Vec<IpNetwork> = [self.cidr_v4, self.cidr_v6].into_iter().flatten().collect();
-        if ranges.is_empty() {
+        let picked = self.ranges().map(|range| self.pick(range));
+        let picked = picked.collect::<Result<Vec<_>, _>>()?;
+        if picked.is_empty() {
             return Err(IpamError::NoRange);
         }
-        let mut addresses = Vec::with_capacity(ranges.len());
-        for range in ranges {
-            addresses.push(self.pick(range)?);
-        }
-        for ip in &addresses {
-            let next = offset_of(*ip, self.cidr_v4, self.cidr_v6).wrapping_add(1);
-            if ip.is_ipv4() {
-                self.next_v4 = next;
-            } else {
-                self.next_v6 = next;
+        let mut addresses = Vec::new();
+        for (offset, ip) in picked {
+            match ip {
+                IpAddr::V4(_) => self.next_v4 = offset + 1,
+                IpAddr::V6(_) => self.next_v6 = offset + 1,
             }
+            addresses.push(ip);
         }
         self.allocations
             .insert(attachment.clone(), addresses.clone());
@@ -141,18 +138,17 @@ impl Ipam {
         self.fixed(OFFSET_HEALTH)
     }
 
-    fn fixed(&self, offset: u32) -> Vec<IpAddr> {
-        [self.cidr_v4, self.cidr_v6]
-            .into_iter()
-            .flatten()
-            .filter_map(|range| nth(range, offset))
-            .collect()
+    fn ranges(&self) -> impl Iterator<Item = IpNetwork> {
+        self.cidr_v4.into_iter().chain(self.cidr_v6)
     }
 
-    /// The next free address after the one that was given out last, so that reuse is as late as possible.
-    fn pick(&self, range: IpNetwork) -> Result<IpAddr, IpamError> {
-        let in_use: std::collections::HashSet<IpAddr> =
-            self.allocations.values().flatten().copied().collect();
+    fn fixed(&self, offset: u32) -> Vec<IpAddr> {
+        self.ranges().filter_map(|of| nth(of, offset)).collect()
+    }
+
+    /// The next free offset and address after the last allocation, so that reuse is as late as possible.
+    fn pick(&self, range: IpNetwork) -> Result<(u32, IpAddr), IpamError> {
+        let in_use: HashSet<IpAddr> = self.allocations.values().flatten().copied().collect();
         let end = usable_end(range);
         let span = end.saturating_sub(OFFSET_FIRST_POD);
         let next = if range.is_ipv4() {
@@ -165,17 +161,14 @@ impl Ipam {
             let offset = OFFSET_FIRST_POD + start.wrapping_add(step) % span;
             let free = |ip: &IpAddr| !in_use.contains(ip) && !self.released.contains_key(ip);
             if let Some(ip) = nth(range, offset).filter(free) {
-                return Ok(ip);
+                return Ok((offset, ip));
             }
         }
+        let is_inside = |ip: &&IpAddr| range.contains(**ip);
         Err(IpamError::Exhausted {
             cidr: range,
-            used: in_use.iter().filter(|ip| range.contains(**ip)).count(),
-            resting: self
-                .released
-                .keys()
-                .filter(|ip| range.contains(**ip))
-                .count(),
+            used: in_use.iter().filter(is_inside).count(),
+            resting: self.released.keys().filter(is_inside).count(),
         })
     }
 }
@@ -193,27 +186,9 @@ fn usable_end(range: IpNetwork) -> u32 {
 }
 
 fn nth(range: IpNetwork, offset: u32) -> Option<IpAddr> {
-    let ip = match range {
-        IpNetwork::V4(v4) => {
-            IpAddr::V4(Ipv4Addr::from(u32::from(v4.network()).checked_add(offset)?))
-        }
-        IpNetwork::V6(v6) => IpAddr::V6(Ipv6Addr::from(
-            u128::from(v6.network()).checked_add(u128::from(offset))?,
-        )),
-    };
-    range.contains(ip).then_some(ip)
-}
-
-fn offset_of(ip: IpAddr, v4: Option<IpNetwork>, v6: Option<IpNetwork>) -> u32 {
-    match (ip, v4, v6) {
-        (IpAddr::V4(ip), Some(IpNetwork::V4(range)), _) => {
-            u32::from(ip).wrapping_sub(u32::from(range.network()))
-        }
-        (IpAddr::V6(ip), _, Some(IpNetwork::V6(range))) => {
-            let offset = u128::from(ip).wrapping_sub(u128::from(range.network()));
-            u32::try_from(offset).unwrap_or_default()
-        }
-        _ => 0,
+    match range {
+        IpNetwork::V4(v4) => v4.nth(offset).map(IpAddr::V4),
+        IpNetwork::V6(v6) => v6.nth(offset.into()).map(IpAddr::V6),
     }
 }
 

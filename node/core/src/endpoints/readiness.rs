@@ -16,8 +16,6 @@ use crate::records::{DeclaredCheck, Question};
 
 pub use plan::{LocalEndpoint, Wanted, wanted};
 
-/// Outcomes in a row that make a port ready.
-pub const SUCCESS_THRESHOLD: u32 = 1;
 /// Outcomes in a row that make a port not ready.
 pub const FAILURE_THRESHOLD: u32 = 2;
 /// Shortest interval between two probes of one port, milliseconds.
@@ -128,7 +126,6 @@ impl Queue {
 struct JobState {
     /// `None` until it was looked at.
     verdict: Option<Verdict>,
-    successes: u32,
     failures: u32,
     due_ms: u64,
     is_running: bool,
@@ -141,29 +138,24 @@ impl JobState {
         let new = match outcome {
             Outcome::Answers { waiting } => {
                 self.failures = 0;
-                self.successes = self.successes.saturating_add(1);
                 if self.queue.hangs(waiting, now_ms) {
-                    Some(Verdict::Hangs)
+                    Verdict::Hangs
                 } else {
-                    (self.successes >= SUCCESS_THRESHOLD).then_some(Verdict::Passes)
+                    Verdict::Passes
                 }
             }
             Outcome::Fails(problem) => {
-                self.successes = 0;
                 self.failures = self.failures.saturating_add(1);
                 let counts = self.failures >= FAILURE_THRESHOLD || self.verdict.is_none();
                 // The first reason stays: a port that fails in changing ways is not told of again and again.
                 let is_known = matches!(self.verdict, Some(Verdict::Fails(_)));
-                (counts && !is_known).then(|| Verdict::Fails(problem.into()))
+                if !counts || is_known {
+                    return false;
+                }
+                Verdict::Fails(problem.into())
             }
         };
-        match new {
-            Some(new) if self.verdict.as_ref() != Some(&new) => {
-                self.verdict = Some(new);
-                true
-            }
-            _ => false,
-        }
+        self.verdict.replace(new) != self.verdict
     }
 }
 
@@ -304,33 +296,27 @@ impl Probes {
     /// Addresses with a port whose readiness changed since the last call, with all ports of each. Those with a port
     /// of which nothing is known yet wait: a report without it would take the endpoint out of services.
     pub fn take_changes(&mut self) -> Vec<(IpAddr, Vec<PortHealth>)> {
-        let changed = std::mem::take(&mut self.changed);
-        let (known, unknown) = changed
-            .into_iter()
-            .partition(|address| self.is_known(*address));
-        self.changed = unknown;
-        let known: BTreeSet<IpAddr> = known;
-        let with_ports = known.into_iter();
-        with_ports
-            .map(|address| (address, self.ports_of(address)))
-            .collect()
+        let known = self.reports(&self.changed);
+        for (address, _) in &known {
+            self.changed.remove(address);
+        }
+        known
     }
 
     /// Everything that is known, to report it to a new session.
     #[must_use]
     pub fn all(&self) -> Vec<(IpAddr, Vec<PortHealth>)> {
-        let addresses: BTreeSet<IpAddr> = self.ports.keys().map(|target| target.address).collect();
-        let known = addresses
-            .into_iter()
-            .filter(|address| self.is_known(*address));
-        known
-            .map(|address| (address, self.ports_of(address)))
-            .collect()
+        self.reports(&self.ports.keys().map(|target| target.address).collect())
     }
 
-    fn is_known(&self, address: IpAddr) -> bool {
-        let mut ports = self.ports.range(range_of(address));
-        ports.all(|(_, port)| port.health.is_some())
+    /// Those of the addresses whose ports all have a result.
+    fn reports(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, Vec<PortHealth>)> {
+        let report = |address: &IpAddr| {
+            let ports = self.ports.range(range_of(*address));
+            let health: Option<_> = ports.map(|(_, port)| port.health.clone()).collect();
+            Some((*address, health?))
+        };
+        addresses.iter().filter_map(report).collect()
     }
 
     /// Known ports of one address.
@@ -353,16 +339,14 @@ fn range_of(address: IpAddr) -> std::ops::RangeInclusive<Target> {
 
 /// Names the check, if a service has declared it, and the problem.
 fn describe(job: &Job, why: &str) -> String {
-    match &job.look {
-        Look::Port { .. } => why.to_owned(),
-        Look::Declared(check) => {
-            let port = check.port;
-            match &check.question {
-                Question::Tcp => format!("check TCP {port}: {why}"),
-                Question::Http { path, .. } => format!("check HTTP {port}{path}: {why}"),
-                Question::Grpc { service } => format!("check GRPC {port} {service}: {why}"),
-            }
-        }
+    let Look::Declared(check) = &job.look else {
+        return why.to_owned();
+    };
+    let port = check.port;
+    match &check.question {
+        Question::Tcp => format!("check TCP {port}: {why}"),
+        Question::Http { path, .. } => format!("check HTTP {port}{path}: {why}"),
+        Question::Grpc { service } => format!("check GRPC {port} {service}: {why}"),
     }
 }
 

@@ -179,6 +179,13 @@ enum Life {
     },
 }
 
+impl Life {
+    const JUST_DIED: Self = Self::Dead {
+        answers: 0,
+        since_ms: 0,
+    };
+}
+
 #[derive(Debug)]
 struct Node {
     address: IpAddr,
@@ -286,10 +293,7 @@ impl Node {
         }
         self.deaths += 1;
         self.died_ms = now_ms;
-        self.life = Life::Dead {
-            answers: 0,
-            since_ms: 0,
-        };
+        self.life = Life::JUST_DIED;
     }
 
     /// Takes an answer that was on its way for so long; true if the node has come to life.
@@ -377,10 +381,7 @@ impl Reachability {
                     let life = match &known {
                         None => Life::Unproven,
                         Some(known) if !known.is_dead => Life::Alive,
-                        Some(_) => Life::Dead {
-                            answers: 0,
-                            since_ms: 0,
-                        },
+                        Some(_) => Life::JUST_DIED,
                     };
                     self.has_news |= life != Life::Unproven;
                     let mut node = Node::new(target.address, target.is_needed, life, now_ms);
@@ -482,18 +483,13 @@ impl Reachability {
 
     /// The nodes to ask now. If more are due than can be asked, those that are needed do not wait for the others.
     fn due(&self, now_ms: u64) -> Vec<NodeName> {
-        let mut needed = Vec::new();
-        let mut spare = Vec::new();
-        for (name, node) in &self.nodes {
-            if node.due_ms <= now_ms {
-                let due = if node.is_needed {
-                    &mut needed
-                } else {
-                    &mut spare
-                };
-                due.push((node.due_ms, name));
-            }
-        }
+        let due = |is_needed: bool| -> Vec<_> {
+            let nodes = self.nodes.iter();
+            let due =
+                nodes.filter(|(_, node)| node.is_needed == is_needed && node.due_ms <= now_ms);
+            due.map(|(name, node)| (node.due_ms, name)).collect()
+        };
+        let (mut needed, mut spare) = (due(true), due(false));
         keep_first(&mut spare, SPARE_PROBES_PER_POLL_MAX);
         keep_first(&mut needed, PROBES_PER_POLL_MAX - spare.len());
         let due = needed.into_iter().chain(spare);
@@ -532,9 +528,7 @@ impl Reachability {
     /// The nodes that are dead.
     #[must_use]
     pub fn dead(&self) -> DeadNodes {
-        let nodes = self.nodes.iter();
-        let dead = nodes.filter(|(_, node)| node.is_dead());
-        dead.map(|(name, _)| name.clone()).collect()
+        self.gone(0, 0)
     }
 
     /// The dead nodes that have given no sign of life for so long: unlike a path that flaps.
