@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
     MESH_LISTED, MESH_NODES, MESH_PODS, MESH_PREFIXES_MAX, MESH_VIRTUAL, MeshKey, MeshValue,
-    V4_MAPPED_BITS,
 };
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -121,9 +120,8 @@ impl MeshPrefixes {
         }
     }
 
-    /// True if a prefix is absent: it will be removed by time alone.
-    #[must_use]
-    pub fn has_absent(&self) -> bool {
+    #[cfg(test)]
+    fn has_absent(&self) -> bool {
         self.learnt.values().any(Option::is_some)
     }
 
@@ -150,18 +148,13 @@ impl MeshPrefixes {
             let entry = entries.entry(mesh_key(prefix));
             entry.or_insert(MeshValue { flags: 0 }).flags |= flags;
         };
-        for MeshPrefix {
-            cluster,
-            kind,
-            prefix,
-        } in self.iter()
-        {
-            let flags = match kind {
-                _ if !settings.covers(cluster, **cluster == *fixed.cluster) => 0,
+        for learnt in self.iter() {
+            let flags = match learnt.kind {
+                _ if !settings.covers(&learnt.cluster, *learnt.cluster == *fixed.cluster) => 0,
                 PrefixKind::Pods => MESH_PODS,
                 PrefixKind::Node => MESH_NODES,
             };
-            add(*prefix, flags);
+            add(learnt.prefix, flags);
         }
         if settings.covers(fixed.cluster, true) {
             for prefix in fixed.ranges {
@@ -186,10 +179,7 @@ impl MeshPrefixes {
 #[must_use]
 pub fn mesh_key(prefix: IpNetwork) -> MeshKey {
     MeshKey {
-        prefix_len_bits: match prefix {
-            IpNetwork::V4(v4) => V4_MAPPED_BITS + u32::from(v4.prefix()),
-            IpNetwork::V6(v6) => v6.prefix().into(),
-        },
+        prefix_len_bits: tables::prefix_bits(prefix),
         address: tables::address(prefix.network()),
     }
 }

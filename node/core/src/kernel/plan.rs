@@ -157,7 +157,7 @@ impl Step {
 }
 
 /// Every key of either side.
-pub fn all_keys(wanted: &Tables, actual: &Tables) -> impl Iterator<Item = Key> {
+pub(crate) fn all_keys(wanted: &Tables, actual: &Tables) -> impl Iterator<Item = Key> {
     let unwanted = actual.keys().filter(move |key| !wanted.contains(key));
     wanted.keys().chain(unwanted)
 }
@@ -238,10 +238,7 @@ impl Tables {
             let Some((first, _)) = run.first() else {
                 continue;
             };
-            let mut list = self
-                .lists
-                .remove(&first.list_id)
-                .map_or_else(Vec::new, Vec::from);
+            let mut list = Vec::from(self.lists.remove(&first.list_id).unwrap_or_default());
             for (key, value) in run {
                 self.loose_backends.remove(key);
                 let slot = key.slot as usize;
@@ -261,13 +258,10 @@ impl Tables {
             for key in run {
                 self.loose_backends.remove(key);
             }
-            if let Some(list) = self.lists.remove(&first.list_id) {
-                let kept = list.len().min(first.slot as usize);
-                if kept > 0 {
-                    let mut list = Vec::from(list);
-                    list.truncate(kept);
-                    self.lists.insert(first.list_id, list.into_boxed_slice());
-                }
+            let mut list = Vec::from(self.lists.remove(&first.list_id).unwrap_or_default());
+            list.truncate(first.slot as usize);
+            if !list.is_empty() {
+                self.lists.insert(first.list_id, list.into_boxed_slice());
             }
         }
     }

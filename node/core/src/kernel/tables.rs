@@ -109,15 +109,21 @@ impl Tables {
     /// Returns the owner of an address: the entry of the smallest prefix that it is in.
     #[must_use]
     pub fn owner_of(&self, ip: IpAddr) -> Option<&IpcacheValue> {
-        let whole = u128::from_be_bytes(address(ip));
-        (0..=u128::BITS).rev().find_map(|bits| {
-            let mask = u128::MAX.checked_shl(u128::BITS - bits).unwrap_or(0);
-            self.ipcache.get(&IpcacheKey {
-                prefix_len_bits: IPCACHE_PREFIX_BASE_BITS + bits,
-                address: (whole & mask).to_be_bytes(),
-                ..host_key(ip)
-            })
-        })
+        let host = host_key(ip);
+        let mut lengths = (IPCACHE_PREFIX_BASE_BITS..=host.prefix_len_bits).rev();
+        lengths.find_map(|bits| self.ipcache.get(&enclosing_key(host, bits)))
+    }
+
+    /// The node whose tunnel endpoint is this address, with its index.
+    pub(crate) fn node_at(&self, endpoint: Address) -> Option<(u32, &NodeValue)> {
+        let index = self.node_addresses.get(&endpoint)?.node_index;
+        let node = self.nodes.get(&index)?;
+        (node.endpoint == endpoint).then_some((index, node))
+    }
+
+    /// The backends of a frontend; empty if the frontend or its list is missing.
+    pub(crate) fn backends_of(&self, frontend: &FrontendKey) -> &[BackendValue] {
+        self.list_of(frontend).map_or(&[], |(_, list)| list)
     }
 
     /// The list that a frontend uses; empty for one without backends, `None` where the frontend or its list is missing.
@@ -147,18 +153,46 @@ pub fn ip(address: &Address) -> IpAddr {
     std::net::Ipv6Addr::from(*address).to_canonical()
 }
 
+/// The length of a prefix in the form of the maps, bits.
+pub(crate) fn prefix_bits(prefix: IpNetwork) -> u32 {
+    let mapped = if prefix.is_ipv4() { V4_MAPPED_BITS } else { 0 };
+    mapped + u32::from(prefix.prefix())
+}
+
+/// Keeps the first `bits` of an address.
+pub(crate) fn masked(address: Address, bits: u32) -> Address {
+    let mask = u128::MAX.checked_shl(u128::BITS.saturating_sub(bits));
+    (u128::from_be_bytes(address) & mask.unwrap_or(0)).to_be_bytes()
+}
+
 /// The ipcache key of a prefix.
-#[must_use]
-pub fn ipcache_key(prefix: IpNetwork) -> IpcacheKey {
-    let bits = match prefix {
-        IpNetwork::V4(v4) => V4_MAPPED_BITS + u32::from(v4.prefix()),
-        IpNetwork::V6(v6) => u32::from(v6.prefix()),
-    };
+pub(crate) fn ipcache_key(prefix: IpNetwork) -> IpcacheKey {
     IpcacheKey {
-        prefix_len_bits: IPCACHE_PREFIX_BASE_BITS + bits,
-        cluster_id_be: SHARED_ADDRESS_SPACE.to_be_bytes(),
-        reserved: [0; 2],
-        address: address(prefix.network()),
+        prefix_len_bits: IPCACHE_PREFIX_BASE_BITS + prefix_bits(prefix),
+        ..host_key(prefix.network())
+    }
+}
+
+/// The ipcache key of the prefix around an address. The length is that of the key.
+pub(crate) fn enclosing_key(host: IpcacheKey, prefix_len_bits: u32) -> IpcacheKey {
+    IpcacheKey {
+        prefix_len_bits,
+        address: masked(
+            host.address,
+            prefix_len_bits.saturating_sub(IPCACHE_PREFIX_BASE_BITS),
+        ),
+        ..host
+    }
+}
+
+/// The key of a frontend without `FRONTEND_*` bits.
+#[must_use]
+pub fn frontend_key(ip: IpAddr, port: u16, protocol: u8) -> FrontendKey {
+    FrontendKey {
+        address: address(ip),
+        port_be: port.to_be_bytes(),
+        protocol,
+        reserved: 0,
     }
 }
 

@@ -15,7 +15,7 @@ use clustermesh_ebpf_abi::{
     OutsideValue,
 };
 
-use crate::kernel::tables::{LIST_ID_NONE, Tables, address};
+use crate::kernel::tables::{LIST_ID_NONE, Tables, address, frontend_key};
 use crate::records::{NodePort, ServiceDeclaration, ServiceName, ServicePort};
 
 pub use host_ports::{HostPort, is_of_pod, is_pod_behind, pod_behind};
@@ -40,6 +40,14 @@ pub struct Entrance {
     pub sources: Vec<IpAddr>,
 }
 
+impl Entrance {
+    /// The SNAT address for clients of a frontend of this family.
+    fn source_for(&self, frontend: IpAddr) -> Option<IpAddr> {
+        let mut sources = self.sources.iter().copied();
+        sources.find(|ip| ip.is_ipv4() == frontend.is_ipv4())
+    }
+}
+
 /// Contents of the kernel maps for such ports and addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outside {
@@ -52,6 +60,24 @@ pub struct Outside {
 }
 
 impl Outside {
+    /// Adds a frontend that leads to `service`, unless it is taken or the map is full.
+    fn insert(&mut self, frontend: FrontendKey, service: FrontendKey, source: IpAddr, flags: u32) {
+        if self.frontends.contains_key(&frontend) {
+            return;
+        }
+        if self.frontends.len() >= OUTSIDE_WANTED_MAX {
+            self.left_out += 1;
+            return;
+        }
+        let value = OutsideValue {
+            frontend_tag: frontend.tag(),
+            service,
+            source: address(source),
+            flags,
+        };
+        self.frontends.insert(frontend, value);
+    }
+
     /// Gives a list its table. Without one connections are spread by the number of backends.
     fn add_table(&mut self, tables: &Tables, frontend: &FrontendKey) {
         if let Some((list_id, list)) = tables.list_of(frontend)
@@ -75,71 +101,37 @@ pub fn outside<'a>(
     let mut outside = Outside::default();
     let mut services: Vec<_> = services.collect();
     services.sort_unstable_by_key(|(name, _)| *name);
-    // Virtual addresses last: if there is no room, sockets still have them.
-    for is_open in [true, false] {
-        for (_, service) in &services {
-            for virtual_address in &service.addresses {
-                let v4 = virtual_address.is_ipv4();
-                if let Some(source) = entrance.sources.iter().find(|ip| ip.is_ipv4() == v4) {
-                    let of = (*virtual_address, *source);
-                    add(&mut outside, service, of, is_open, tables, entrance);
-                }
+    let vips = services.iter().flat_map(|(_, service)| {
+        let addresses = service.addresses.iter();
+        addresses.filter_map(move |vip| Some((*service, *vip, entrance.source_for(*vip)?)))
+    });
+    for (service, vip, source) in vips.clone() {
+        for port in &service.ports {
+            let behind = frontend_key(vip, port.port, port.protocol);
+            let frontends = external_frontends(service, port, vip.is_ipv4(), entrance);
+            for (frontend, flags) in &frontends {
+                outside.insert(*frontend, behind, source, *flags);
             }
+            if !frontends.is_empty() || service.is_sticky {
+                outside.add_table(tables, &behind);
+            }
+            if !frontends.is_empty() && service.outside_gets_own {
+                outside.add_table(tables, &local_key(vip, port));
+            }
+        }
+    }
+    // VIPs go last: if the map is full, socket load balancing still serves them.
+    for (service, vip, source) in vips {
+        for port in &service.ports {
+            let frontend = frontend_key(vip, port.port, port.protocol);
+            outside.insert(frontend, frontend, source, OUTSIDE_FOREIGN);
         }
     }
     outside
 }
 
-/// Adds the entries that lead to a virtual address: those for the outside (`is_open`), or the address itself. `of` is
-/// the virtual address, and the one that replaces the client's.
-fn add(
-    outside: &mut Outside,
-    service: &ServiceDeclaration,
-    of: (IpAddr, IpAddr),
-    is_open: bool,
-    tables: &Tables,
-    entrance: &Entrance,
-) {
-    let (virtual_address, source) = of;
-    for port in &service.ports {
-        let behind = key(virtual_address, port.port, port);
-        let ways = if is_open {
-            ways_in(service, port, virtual_address.is_ipv4(), entrance)
-        } else {
-            vec![(behind, OUTSIDE_FOREIGN)]
-        };
-        let has_ways = is_open && !ways.is_empty();
-        for (frontend, flags) in ways {
-            if outside.frontends.contains_key(&frontend) {
-                continue;
-            }
-            if outside.frontends.len() >= OUTSIDE_WANTED_MAX {
-                outside.left_out += 1;
-                continue;
-            }
-            let value = OutsideValue {
-                frontend_tag: frontend.tag(),
-                service: behind,
-                source: address(source),
-                flags,
-            };
-            outside.frontends.insert(frontend, value);
-        }
-        if has_ways || service.is_sticky {
-            outside.add_table(tables, &behind);
-        }
-        if has_ways && service.outside_gets_own {
-            let here = FrontendKey {
-                reserved: FRONTEND_HERE,
-                ..behind
-            };
-            outside.add_table(tables, &here);
-        }
-    }
-}
-
 /// Ports and addresses of a family by which the outside reaches a port of a service, with `OUTSIDE_*` bits.
-fn ways_in(
+fn external_frontends(
     service: &ServiceDeclaration,
     port: &ServicePort,
     v4: bool,
@@ -160,9 +152,9 @@ fn ways_in(
         let foreign = if is_own { 0 } else { OUTSIDE_FOREIGN };
         (*ip, port.port, local | foreign)
     });
-    let ways = of_nodes.into_iter().flatten().chain(external);
-    ways.filter(|(ip, _, _)| ip.is_ipv4() == v4)
-        .map(|(ip, number, flags)| (key(ip, number, port), flags))
+    let all = of_nodes.into_iter().flatten().chain(external);
+    all.filter(|(ip, _, _)| ip.is_ipv4() == v4)
+        .map(|(ip, number, flags)| (frontend_key(ip, number, port.protocol), flags))
         .collect()
 }
 
@@ -186,14 +178,9 @@ pub fn health_ports<'a>(
         let Some(health_port) = service.health_port else {
             continue;
         };
-        let lists = service.addresses.iter().flat_map(|ip| {
-            service.ports.iter().filter_map(|port| {
-                let here = FrontendKey {
-                    reserved: FRONTEND_HERE,
-                    ..key(*ip, port.port, port)
-                };
-                tables.list_of(&here).map(|(_, list)| list)
-            })
+        let lists = service.addresses.iter().flat_map(|vip| {
+            let ports = service.ports.iter();
+            ports.map(|port| tables.backends_of(&local_key(*vip, port)))
         });
         let addresses: BTreeSet<_> = lists.flatten().map(|backend| backend.address).collect();
         let backends = LocalBackends {
@@ -236,12 +223,11 @@ pub fn source_ports<'a>(
     widest
 }
 
-fn key(ip: IpAddr, port: u16, of: &ServicePort) -> FrontendKey {
+/// The frontend that has only the backends on this node.
+fn local_key(vip: IpAddr, port: &ServicePort) -> FrontendKey {
     FrontendKey {
-        address: address(ip),
-        port_be: port.to_be_bytes(),
-        protocol: of.protocol,
-        reserved: 0,
+        reserved: FRONTEND_HERE,
+        ..frontend_key(vip, port.port, port.protocol)
     }
 }
 

@@ -12,12 +12,12 @@ use clustermesh_ebpf_abi::{BackendValue, MAGLEV_ROOM, MAGLEV_SLOTS, MaglevValue}
 const FREE: u16 = u16::MAX;
 
 /// The order in which a backend wants the slots: from `next` on in steps that lead through all of them.
-struct Wishes {
+struct Permutation {
     next: u32,
     step: u32,
 }
 
-impl Wishes {
+impl Permutation {
     /// `copy`: how many entries of the same backend stand before this one. Each copy has an order of its own.
     fn of(backend: &BackendValue, copy: u32) -> Self {
         let bytes = backend.address.iter().chain(&backend.port_be);
@@ -41,24 +41,24 @@ impl Wishes {
 #[must_use]
 pub fn table(backends: &[BackendValue]) -> MaglevValue {
     let mut copies: HashMap<&BackendValue, u32> = HashMap::new();
-    let mut turns: Vec<(u64, u16, Wishes)> = (0..FREE)
+    let mut turns: Vec<(u16, Permutation)> = (0..FREE)
         .zip(backends)
         .map(|(place, backend)| {
             let copy = copies.entry(backend).or_default();
-            let wishes = Wishes::of(backend, *copy);
+            let permutation = Permutation::of(backend, *copy);
             *copy += 1;
-            (rank(&wishes), place, wishes)
+            (place, permutation)
         })
         .collect();
-    // Not by their places, which change for all when one comes.
-    turns.sort_by_key(|(rank, place, _)| (*rank, backends.get(usize::from(*place))));
+    // Turns go by permutation, not by place: all places change when a backend comes.
+    turns.sort_by_key(|(place, of)| (of.next, of.step, backends.get(usize::from(*place))));
     let mut slots = [FREE; MAGLEV_ROOM];
     let mut left = if turns.is_empty() { 0 } else { MAGLEV_SLOTS };
     while left > 0 {
-        for (_, place, wishes) in turns.iter_mut().take(left as usize) {
-            let mut slot = wishes.take();
+        for (place, permutation) in turns.iter_mut().take(left as usize) {
+            let mut slot = permutation.take();
             while slots.get(slot).is_some_and(|owner| *owner != FREE) {
-                slot = wishes.take();
+                slot = permutation.take();
             }
             if let Some(owner) = slots.get_mut(slot) {
                 *owner = *place;
@@ -70,11 +70,6 @@ pub fn table(backends: &[BackendValue]) -> MaglevValue {
         *owner = 0;
     }
     MaglevValue { slots }
-}
-
-/// The backend with the lowest rank has the first turn.
-fn rank(wishes: &Wishes) -> u64 {
-    (u64::from(wishes.next) << 32) | u64::from(wishes.step)
 }
 
 /// FNV-1a, then the last steps of MurmurHash3: addresses that differ in one bit must want other slots. All nodes have
@@ -143,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn backends_with_the_same_wishes_take_turns_in_one_order() {
+    fn backends_with_the_same_permutation_take_turns_in_one_order() {
         let [first, second] = [2_357, 43_126].map(backend);
-        let ranks = [first, second].map(|backend| rank(&Wishes::of(&backend, 0)));
-        assert_eq!(ranks[0], ranks[1]);
+        let [one, other] = [first, second].map(|backend| Permutation::of(&backend, 0));
+        assert_eq!((one.next, one.step), (other.next, other.step));
         assert!(owners(&[first, second]) == owners(&[second, first]));
     }
 

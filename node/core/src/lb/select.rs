@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::records::{Affinity, Condition};
+use crate::records::{Affinity, Condition, ServiceDeclaration};
 
 /// Shares of [`Part`]s are parts of this.
 const WHOLE: u64 = 1_000;
@@ -42,6 +42,17 @@ pub struct Wish {
     pub min_ready_percent: u8,
     /// Ready backends of this node's zone go first.
     pub own_zone_first: bool,
+}
+
+impl Wish {
+    pub(crate) fn of(service: &ServiceDeclaration) -> Self {
+        Self {
+            global: service.global,
+            affinity: service.affinity,
+            min_ready_percent: service.clusters.min_ready_percent,
+            own_zone_first: service.own_zone_first,
+        }
+    }
 }
 
 /// Backends that have a share of new connections together.
@@ -89,30 +100,25 @@ pub fn select<C: Candidate>(
             OnDeadNodes::LeftOut
         }
     };
-    if candidates
-        .iter()
-        .any(|c| c.condition() == Condition::Ready && !c.is_evacuated())
-    {
+    let is_ready = |c: &C| c.condition() == Condition::Ready;
+    if candidates.iter().any(|c| is_ready(c) && !c.is_evacuated()) {
         candidates.retain(|c| !c.is_evacuated());
     }
-    let is_ready = |c: &&C| c.condition() == Condition::Ready;
-    let ready = candidates.iter().filter(is_ready).map(C::rank).min();
+    let ready = candidates.iter().filter(|c| is_ready(c)).map(C::rank).min();
     if let Some(best) = ready.or_else(|| candidates.iter().map(C::rank).min()) {
         candidates.retain(|c| c.rank() == best);
     }
-    let any = |local: bool, ready: bool| {
-        candidates
-            .iter()
-            .any(|c| c.is_local() == local && (!ready || c.condition() == Condition::Ready))
-    };
     let (locals, remotes) = match affinity {
         Affinity::None => (true, true),
-        Affinity::Local => (true, !any(true, true)),
-        Affinity::Remote => (!any(false, false), true),
+        Affinity::Local => (
+            true,
+            !candidates.iter().any(|c| c.is_local() && is_ready(c)),
+        ),
+        Affinity::Remote => (candidates.iter().all(C::is_local), true),
     };
     candidates.retain(|c| if c.is_local() { locals } else { remotes });
-    if candidates.iter().any(|c| c.condition() == Condition::Ready) {
-        candidates.retain(|c| c.condition() == Condition::Ready);
+    if candidates.iter().any(is_ready) {
+        candidates.retain(is_ready);
     }
     on_dead_nodes
 }

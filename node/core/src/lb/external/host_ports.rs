@@ -6,13 +6,12 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clustermesh_ebpf_abi::{
-    Address, BackendValue, FRONTEND_HERE, FRONTEND_HOST, FRONTEND_POD, FrontendKey, OUTSIDE_LOCAL,
-    OutsideValue,
+    BackendValue, FRONTEND_HERE, FRONTEND_HOST, FRONTEND_POD, FrontendKey, OUTSIDE_LOCAL,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Entrance, OUTSIDE_WANTED_MAX, Outside};
-use crate::kernel::tables::address;
+use super::{Entrance, Outside};
+use crate::kernel::tables::frontend_key;
 
 /// Stands in a pod's entry where backends of services have the number of their cluster.
 const NO_CLUSTER: u16 = u16::MAX;
@@ -46,20 +45,10 @@ impl HostPort {
 
     /// Returns the node's addresses of a family that have the port.
     fn addresses(&self, v4: bool, entrance: &Entrance) -> Vec<IpAddr> {
-        let loopback = if v4 {
-            IpAddr::V4(Ipv4Addr::LOCALHOST)
-        } else {
-            IpAddr::V6(Ipv6Addr::LOCALHOST)
-        };
-        let chosen = self.address.filter(|ip| !ip.is_unspecified());
-        let mut all = match chosen {
+        let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let mut all = match self.address.filter(|ip| !ip.is_unspecified()) {
             Some(ip) => vec![ip],
-            None => entrance
-                .addresses
-                .iter()
-                .copied()
-                .chain([loopback])
-                .collect(),
+            None => [&entrance.addresses[..], &loopback[..]].concat(),
         };
         let is_wanted = self.address.is_none_or(|ip| ip.is_ipv4() == v4);
         all.retain(|ip| is_wanted && ip.is_ipv4() == v4);
@@ -76,51 +65,27 @@ impl Outside {
     ) {
         for (addresses, ports) in pods {
             for pod in addresses {
-                let v4 = pod.is_ipv4();
-                let source = entrance.sources.iter().find(|ip| ip.is_ipv4() == v4);
-                if let Some(source) = source {
-                    for port in ports {
-                        self.add_host_port(port, *pod, address(*source), entrance);
-                    }
+                for port in ports {
+                    self.add_host_port(port, *pod, entrance);
                 }
             }
         }
     }
 
-    fn add_host_port(
-        &mut self,
-        port: &HostPort,
-        pod: IpAddr,
-        source: Address,
-        entrance: &Entrance,
-    ) {
+    fn add_host_port(&mut self, port: &HostPort, pod: IpAddr, entrance: &Entrance) {
+        let Some(source) = entrance.source_for(pod) else {
+            return;
+        };
         let service = FrontendKey {
-            address: address(pod),
-            port_be: port.pod_port.to_be_bytes(),
-            protocol: port.protocol,
             reserved: FRONTEND_HERE | FRONTEND_POD,
+            ..frontend_key(pod, port.pod_port, port.protocol)
         };
         for ip in port.addresses(pod.is_ipv4(), entrance) {
             let frontend = FrontendKey {
-                address: address(ip),
-                port_be: port.port.to_be_bytes(),
-                protocol: port.protocol,
                 reserved: if ip.is_loopback() { FRONTEND_HOST } else { 0 },
+                ..frontend_key(ip, port.port, port.protocol)
             };
-            if self.frontends.contains_key(&frontend) {
-                continue;
-            }
-            if self.frontends.len() >= OUTSIDE_WANTED_MAX {
-                self.left_out += 1;
-                continue;
-            }
-            let way = OutsideValue {
-                frontend_tag: frontend.tag(),
-                service,
-                source,
-                flags: OUTSIDE_LOCAL,
-            };
-            self.frontends.insert(frontend, way);
+            self.insert(frontend, service, source, OUTSIDE_LOCAL);
         }
     }
 }
@@ -150,7 +115,7 @@ pub fn is_pod_behind(backend: &BackendValue) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_ebpf_abi::v4_mapped;
+    use clustermesh_ebpf_abi::{OutsideValue, v4_mapped};
 
     use super::*;
     use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
