@@ -14,6 +14,7 @@ mod world;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::iter::repeat;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ pub use steps::PROTOCOL_ICMP;
 pub use world::{Enforcement, NodeReport, Sending, World};
 
 use view::View;
+use world::of_cluster;
 
 /// Why there is no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -264,54 +266,52 @@ pub struct Explanation {
 /// # Errors
 /// A name is not known, or the sender's cluster is none of these.
 pub fn explain(worlds: &[World], question: &Question) -> Result<Explanation, Fault> {
-    let not_found = |name: &Name| Fault::NotFound(name.to_string());
-    let sources = world::find(worlds, &question.source, true);
+    let Question {
+        source,
+        destination: target,
+        protocol,
+    } = question;
+    let sources = world::find(worlds, source, true);
     let Some(first) = sources.first() else {
-        return Err(not_found(&question.source));
+        return Err(Fault::NotFound(source.to_string()));
     };
+    let (source, destination) = (source.to_string(), &target.name);
     let mut sender = None;
     if first.kind != Kind::Outside {
-        let home = worlds.iter().find(|world| *world.cluster == *first.cluster);
-        let home = home.ok_or_else(|| Fault::ElsewhereSource {
-            name: question.source.to_string(),
+        let home = of_cluster(worlds, &first.cluster).ok_or_else(|| Fault::ElsewhereSource {
+            name: source.clone(),
             cluster: first.cluster.clone(),
         })?;
-        let mut view = View::new(worlds, home, &first.node, question.protocol);
-        if let Some(found) = view.service(&question.destination.name) {
-            return view.follow_to_service(&sources, &found, question.destination.port);
+        let mut view = View::new(worlds, home, &first.node, *protocol);
+        // A machine goes before a service of the default namespace.
+        let is_machine =
+            matches!(destination, Name::Short(name) if !home.machine(None, name).is_empty());
+        if let Some(service) = home.service(destination).filter(|_| !is_machine) {
+            return view.follow_to_service(&sources, service, target);
         }
         sender = Some(view);
-    } else if worlds
-        .iter()
-        .any(|world| world.declares(&question.destination.name))
-    {
-        return Err(Fault::ServiceFromOutside(
-            question.source.to_string(),
-            question.destination.name.to_string(),
-        ));
+    } else if worlds.iter().any(|of| of.service(destination).is_some()) {
+        return Err(Fault::ServiceFromOutside(source, destination.to_string()));
     }
-    let destinations = world::find(worlds, &question.destination.name, false);
+    let destinations = world::find(worlds, destination, false);
     if destinations.is_empty() {
-        return Err(not_found(&question.destination.name));
+        return Err(Fault::NotFound(destination.to_string()));
     }
-    let pairs = sources
+    let mut pairs = sources
         .iter()
-        .flat_map(|from| destinations.iter().map(move |to| (from, to)));
-    let mut pairs = pairs.filter(|(from, to)| from.address.is_ipv4() == to.address.is_ipv4());
-    let Some((from, to)) = pairs.next() else {
-        return Err(Fault::Family(
-            question.source.to_string(),
-            question.destination.name.to_string(),
-        ));
+        .flat_map(|from| repeat(from).zip(&destinations));
+    let Some((from, to)) = pairs.find(|(from, to)| from.address.is_ipv4() == to.address.is_ipv4())
+    else {
+        return Err(Fault::Family(source, destination.to_string()));
     };
-    let port = question.destination.port;
+    let port = target.port;
     let way = match &sender {
         Some(view) => view.way(from, to, port),
         None if to.kind == Kind::Outside => {
             let (from, to) = (from.address.to_string(), to.address.to_string());
             return Err(Fault::Outside(from, to));
         }
-        None => steps::from_outside(worlds, from, to, port, question.protocol),
+        None => steps::from_outside(worlds, from, to, port, *protocol),
     };
     Ok(finish(worlds, from, None, vec![way]))
 }
@@ -323,7 +323,7 @@ fn finish(
     service: Option<ServiceAnswer>,
     ways: Vec<Way>,
 ) -> Explanation {
-    let is_asked = |cluster: &str| worlds.iter().any(|world| *world.cluster == *cluster);
+    let is_asked = |cluster: &str| of_cluster(worlds, cluster).is_some();
     let steps = ways.iter().flat_map(|way| &way.steps);
     let not_asked = steps
         .filter(|step| step.verdict == Verdict::Unknown && !is_asked(&step.cluster))
@@ -347,7 +347,7 @@ fn finish(
 
 /// Names the clusters whose records in the sender's store are old.
 fn old_copies(worlds: &[World], from: &Side, clusters: &BTreeSet<&str>) -> Vec<String> {
-    let home = worlds.iter().find(|world| *world.cluster == *from.cluster);
+    let home = of_cluster(worlds, &from.cluster);
     let old = home.into_iter().flat_map(|world| &world.old_copies);
     let old = old.filter(|(cluster, _)| clusters.contains(cluster.as_str()));
     let note = |(cluster, age): (&String, &Option<Duration>)| {
@@ -369,7 +369,7 @@ fn notes(worlds: &[World], from: &Side, ways: &[Way]) -> Vec<String> {
         .collect();
     let mut notes = Vec::new();
     for (cluster, node) in nodes {
-        let Some(world) = worlds.iter().find(|world| *world.cluster == *cluster) else {
+        let Some(world) = of_cluster(worlds, cluster) else {
             continue;
         };
         let report = world.reports.get(node).filter(|of| of.is_connected);

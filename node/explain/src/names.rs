@@ -61,29 +61,23 @@ impl FromStr for Target {
     fn from_str(text: &str) -> Result<Self, Fault> {
         let malformed = || Fault::Malformed(text.to_owned());
         // An IPv6 address has colons of its own.
-        if let Ok(address) = text.parse::<IpAddr>() {
-            return Ok(Self {
-                name: Name::Address(address.to_canonical()),
-                port: None,
-            });
-        }
-        if let Ok(socket) = text.parse::<SocketAddr>() {
-            if socket.port() == 0 {
-                return Err(malformed());
-            }
-            return Ok(Self {
-                name: Name::Address(socket.ip().to_canonical()),
-                port: Some(socket.port()),
-            });
-        }
-        let (name, port) = match text.rsplit_once(':') {
-            None => (text, None),
-            Some((name, port)) => {
-                let port = port.parse().ok().filter(|port: &u16| *port > 0);
-                (name, Some(port.ok_or_else(malformed)?))
-            }
+        let (name, port) = if let Ok(address) = text.parse::<IpAddr>() {
+            (Some(Name::Address(address.to_canonical())), None)
+        } else if let Ok(socket) = text.parse::<SocketAddr>() {
+            (
+                Some(Name::Address(socket.ip().to_canonical())),
+                Some(socket.port()),
+            )
+        } else if let Some((name, port)) = text.rsplit_once(':') {
+            (
+                parse_name(name),
+                Some(port.parse().map_err(|_| malformed())?),
+            )
+        } else {
+            (parse_name(text), None)
         };
-        let name = parse_name(name).ok_or_else(malformed)?;
+        let name = name.filter(|_| port != Some(0)).ok_or_else(malformed)?;
+
         Ok(Self { name, port })
     }
 }
@@ -102,14 +96,12 @@ fn parse_name(text: &str) -> Option<Name> {
     if parts.iter().any(|part| check_dns_subdomain(part).is_err()) {
         return None;
     }
-    match parts.as_slice() {
-        [name] => Some(Name::Short((*name).to_owned())),
-        [namespace, name] => Some(Name::Long((*namespace).to_owned(), (*name).to_owned())),
-        [cluster, namespace, name] => Some(Name::Full(
-            (*cluster).to_owned(),
-            (*namespace).to_owned(),
-            (*name).to_owned(),
-        )),
+    match parts[..] {
+        [name] => Some(Name::Short(name.into())),
+        [namespace, name] => Some(Name::Long(namespace.into(), name.into())),
+        [cluster, namespace, name] => {
+            Some(Name::Full(cluster.into(), namespace.into(), name.into()))
+        }
         _ => None,
     }
 }

@@ -3,16 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::FrontendKey;
 use serde::Serialize;
 
 use crate::steps::protocol_name;
-use crate::view::{Found, View};
+use crate::view::View;
 use crate::world::outside;
-use crate::{Explanation, Fault, Side, Way, finish};
+use crate::{Explanation, Fault, Name, Side, Target, Way, finish};
 use clustermesh_node_core::kernel::tables;
 use clustermesh_node_core::model::SeenBackend;
-use clustermesh_node_core::records::{Affinity, Condition, ServiceDeclaration};
+use clustermesh_node_core::records::{Affinity, Condition, ServiceDeclaration, ServiceName};
 
 /// See [`tier`].
 type Tier = (usize, bool);
@@ -54,13 +53,14 @@ impl View<'_> {
     pub(super) fn follow_to_service(
         &mut self,
         sources: &[Side],
-        found: &Found,
-        port: Option<u16>,
+        (service, declaration): (&ServiceName, &ServiceDeclaration),
+        target: &Target,
     ) -> Result<Explanation, Fault> {
-        let declaration = &found.declaration;
-        let name = found.name.to_string();
-        let mut addresses = declaration.addresses.clone();
-        addresses.retain(|address| found.address.is_none_or(|named| named == *address));
+        let (name, port) = (service.to_string(), target.port);
+        let mut addresses = match target.name {
+            Name::Address(named) => vec![named],
+            _ => declaration.addresses.clone(),
+        };
         addresses.sort_unstable();
         if addresses.is_empty() {
             return Err(Fault::Headless(name));
@@ -88,14 +88,9 @@ impl View<'_> {
             return Ok(finish(self.worlds, from, Some(answer), Vec::new()));
         };
         answer.port = Some(asked.port);
-        let frontend = FrontendKey {
-            address: tables::address(address),
-            port_be: asked.port.to_be_bytes(),
-            protocol: asked.protocol,
-            reserved: 0,
-        };
+        let frontend = tables::frontend_key(address, asked.port, asked.protocol);
         let has_frontend = self.model.wanted().list_of(&frontend).is_some();
-        let seen = self.model.seen_backends(&found.name, &frontend);
+        let seen = self.model.seen_backends(service, &frontend);
         let places: usize = seen.iter().map(|backend| backend.places).sum();
         answer.text = match (has_frontend, places) {
             (false, _) => "another service of the cluster has this address and port".to_owned(),

@@ -13,7 +13,7 @@ use clustermesh_ebpf_abi::{
 use ipnetwork::IpNetwork;
 
 use crate::view::View;
-use crate::world::{Enforcement, World};
+use crate::world::{Enforcement, World, of_cluster};
 use crate::{Kind, Path, Side, Stage, Step, Verdict, Way};
 use clustermesh_node_core::egress::{self, EGRESS_ENTRIES_WANTED_MAX, EgressPolicies};
 use clustermesh_node_core::kernel::tables;
@@ -130,18 +130,21 @@ impl View<'_> {
         if !is_near && self.world.judges_machine(from, PolicyType::Egress) {
             return Step::new(Stage::Leave, from, Verdict::Unknown, FOR_NODE);
         }
-        if let Some(text) = unjudged(from, to, self.protocol) {
+        if let Some(text) = exemption(from, to, self.protocol) {
             return passes(text);
         }
         if other == IDENTITY_HOST {
             return passes("a pod may always speak to its own node");
         }
-        let (address, protocol) = (to.address, self.protocol);
-        let has_port = has_port(port, protocol);
-        let attempt = attempt(PolicyType::Egress, (from, other), address, port, protocol);
-        let policies = &self.world.policies;
-        let step = judged(policies, Stage::Leave, from, &attempt, address, has_port);
-        tried(step, self.world.enforcement(&from.node))
+        let attempt = attempt(
+            PolicyType::Egress,
+            (from, other),
+            to.address,
+            port,
+            self.protocol,
+        );
+        let step = evaluated(&self.world.policies, from, &attempt, to.address, port);
+        audited(step, self.world.enforcement(&from.node))
     }
 
     fn travel(&self, from: &Side, to: &Side) -> Step {
@@ -296,12 +299,12 @@ fn is_underlay(worlds: &[World], side: &Side) -> bool {
 /// Ingress policies of the receiver, as its own cluster has them.
 fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: u8) -> Step {
     let step = |verdict, text: &str| Step::new(Stage::Enter, to, verdict, text);
-    let world = worlds.iter().find(|world| *world.cluster == *to.cluster);
+    let world = of_cluster(worlds, &to.cluster);
     let enforcement = world.map_or_else(Enforcement::default, |of| of.enforcement(&to.node));
     if world.is_some_and(|world| world.judges_machine(to, PolicyType::Ingress)) {
         return step(Verdict::Unknown, FOR_NODE);
     }
-    if let Some(text) = unjudged(to, from, protocol) {
+    if let Some(text) = exemption(to, from, protocol) {
         return step(Verdict::Allowed, text);
     }
     let is_own_node = from.kind == Kind::Machine
@@ -314,7 +317,7 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
         let text = format!("only the store of cluster {} has its policies", to.cluster);
         return step(Verdict::Unknown, &text);
     };
-    let (address, has_port) = (from.address, has_port(port, protocol));
+    let address = from.address;
     let for_node = is_own_node.then(|| PolicyRecords {
         is_node_judged: true,
         ..world.policies.clone()
@@ -324,12 +327,12 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
         None => (&world.policies, from.identity),
     };
     let attempt = attempt(PolicyType::Ingress, (to, other), address, port, protocol);
-    let step = judged(policies, Stage::Enter, to, &attempt, address, has_port);
-    tried(step, enforcement)
+    let step = evaluated(policies, to, &attempt, address, port);
+    audited(step, enforcement)
 }
 
 /// Nodes with all policies on trial only report what these would drop.
-fn tried(step: Step, enforcement: Enforcement) -> Step {
+fn audited(step: Step, enforcement: Enforcement) -> Step {
     if !enforcement.is_on_trial || step.verdict == Verdict::Allowed {
         return step;
     }
@@ -341,7 +344,7 @@ fn tried(step: Step, enforcement: Enforcement) -> Step {
 }
 
 /// Why policies do not judge what a side sends or gets.
-fn unjudged(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
+fn exemption(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
     if own.address == other.address {
         Some("it always reaches itself")
     } else if own.identity <= RESERVED_IDENTITY_MAX {
@@ -354,11 +357,6 @@ fn unjudged(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
     } else {
         None
     }
-}
-
-/// ICMP has no ports, so that no certain one is missing.
-fn has_port(port: Option<u16>, protocol: u8) -> bool {
-    port.is_some() || is_icmp(protocol)
 }
 
 /// The connection as policies of the first side see it.
@@ -388,14 +386,19 @@ fn attempt(
 }
 
 /// Judges a connection by the policies of its cluster.
-fn judged(
+fn evaluated(
     policies: &PolicyRecords,
-    stage: Stage,
     own: &Side,
     attempt: &Attempt,
     address: IpAddr,
-    has_port: bool,
+    port: Option<u16>,
 ) -> Step {
+    // ICMP has no ports, so none is missing.
+    let has_port = port.is_some() || is_icmp(attempt.protocol);
+    let (stage, direction) = match attempt.direction {
+        PolicyType::Ingress => (Stage::Enter, "gets"),
+        PolicyType::Egress => (Stage::Leave, "sends"),
+    };
     let step = |verdict, policies: &[PolicyRef], text: String| Step {
         policies: policies.iter().map(ToString::to_string).collect(),
         ..Step::new(stage, own, verdict, text)
@@ -405,10 +408,6 @@ fn judged(
         return step(Verdict::Unknown, &[], text);
     };
     let (selecting, allowing) = (&judgement.selecting, &judgement.allowing);
-    let direction = match attempt.direction {
-        PolicyType::Ingress => "gets",
-        PolicyType::Egress => "sends",
-    };
     if selecting.is_empty() {
         let text = format!("no network policy limits what it {direction}");
         return step(Verdict::Allowed, &[], text);

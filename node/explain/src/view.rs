@@ -1,16 +1,13 @@
 //! The mesh as one node sees it.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::IdentitySplit;
 
-use crate::Name;
 use crate::world::World;
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::kernel::tables::Tables;
 use clustermesh_node_core::model::{IPCACHE_WANTED_MAX, Model, PeerState, WireguardState};
-use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
 use clustermesh_node_core::settings::{Settings, UnderlayPath};
 
 /// A model of the node that sends, and the stores that were asked.
@@ -24,14 +21,6 @@ pub(super) struct View<'a> {
     pub(super) model: Model,
     /// IP protocol number.
     pub(super) protocol: u8,
-}
-
-/// A service that a name or address means.
-pub(super) struct Found {
-    pub(super) name: ServiceName,
-    pub(super) declaration: ServiceDeclaration,
-    /// The address that was named.
-    pub(super) address: Option<IpAddr>,
 }
 
 impl<'a> View<'a> {
@@ -49,39 +38,6 @@ impl<'a> View<'a> {
             own,
             model: model(world, node, underlay),
             protocol,
-        }
-    }
-
-    /// The service of this cluster that is meant. A machine goes before a service of the default namespace.
-    pub(super) fn service(&self, name: &Name) -> Option<Found> {
-        let named = |namespace: &str, name: &str| {
-            let name = ServiceName {
-                namespace: namespace.into(),
-                name: name.into(),
-            };
-            let declaration = self.model.declared_service(&name)?.clone();
-            Some(Found {
-                name,
-                declaration,
-                address: None,
-            })
-        };
-        match name {
-            Name::Address(address) => {
-                let mut services = self.model.declared_services();
-                let (name, declaration) =
-                    services.find(|(_, declaration)| declaration.addresses.contains(address))?;
-                Some(Found {
-                    name: name.clone(),
-                    declaration: declaration.clone(),
-                    address: Some(*address),
-                })
-            }
-            Name::Short(name) if self.world.machine(None, name).is_empty() => {
-                named(clustermesh_api::manifest::DEFAULT_NAMESPACE, name)
-            }
-            Name::Long(namespace, name) => named(namespace, name),
-            Name::Short(_) | Name::Full(..) => None,
         }
     }
 }
@@ -120,13 +76,9 @@ fn model(world: &World, node: &str, underlay: Vec<IpAddr>) -> Model {
         ifindex: 1,
         has_answered: true,
     };
-    let peers: BTreeMap<_, _> = model
-        .wireguard_peers()
-        .into_iter()
-        .map(|peer| (peer.key.key, ready))
-        .collect();
+    let peers = model.wireguard_peers().into_iter();
     model.set_wireguard(WireguardState {
-        peers,
+        peers: peers.map(|peer| (peer.key.key, ready)).collect(),
         ..WireguardState::default()
     });
     model

@@ -15,7 +15,7 @@ use clustermesh_node_core::change::Change;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName};
 use clustermesh_node_core::policy::{PolicyNode, PolicyRecords, Subject};
 use clustermesh_node_core::records::{
-    AddressOwner, ClusterName, Condition, NodeRecord, PodName, ServiceName, SliceRecord,
+    AddressOwner, ClusterName, Condition, NodeRecord, PodName, ServiceDeclaration, ServiceName,
 };
 use clustermesh_node_core::settings::EncryptionSettings;
 
@@ -309,16 +309,11 @@ impl World {
 
     /// A pod behind a service: a ready one of this cluster, if there is one.
     pub(super) fn behind(&self, service: &ServiceName) -> Vec<Side> {
-        let groups = self.changes.iter().filter_map(|change| match change {
-            Change::Slice {
-                slice: Some(slice), ..
-            } => {
-                let slice: &SliceRecord = slice;
-                (slice.service == *service).then_some(&slice.group)
-            }
+        let slices = self.changes.iter().filter_map(|change| match change {
+            Change::Slice { slice, .. } => slice.as_deref().filter(|of| of.service == *service),
             _ => None,
         });
-        let endpoints = groups.flat_map(|group| &group.endpoints);
+        let endpoints = slices.flat_map(|slice| &slice.group.endpoints);
         let ready = endpoints.filter(|endpoint| endpoint.condition == Condition::Ready);
         let mut sides: Vec<Side> = ready.filter_map(|of| self.at(of.address)).collect();
         sides.sort_by_key(|side| *side.cluster != *self.cluster);
@@ -326,24 +321,21 @@ impl World {
         sides
     }
 
-    /// Whether a name or address is that of a service of this cluster.
-    pub(super) fn declares(&self, name: &Name) -> bool {
-        self.changes.iter().any(|change| {
-            let Change::Service {
+    /// The service of this cluster that has a name or address.
+    pub(super) fn service(&self, name: &Name) -> Option<(&ServiceName, &ServiceDeclaration)> {
+        let mut services = self.changes.iter().filter_map(|change| match change {
+            Change::Service {
                 service,
-                declaration: Some(declaration),
-            } = change
-            else {
-                return false;
-            };
+                declaration,
+            } => Some((service, declaration.as_deref()?)),
+            _ => None,
+        });
+        services.find(|(service, declaration)| {
+            let own = (&*service.namespace, &*service.name);
             match name {
                 Name::Address(address) => declaration.addresses.contains(address),
-                Name::Short(name) => {
-                    *service.namespace == *DEFAULT_NAMESPACE && *service.name == **name
-                }
-                Name::Long(namespace, name) => {
-                    *service.namespace == **namespace && *service.name == **name
-                }
+                Name::Short(name) => own == (DEFAULT_NAMESPACE, name),
+                Name::Long(namespace, name) => own == (namespace, name),
                 Name::Full(..) => false,
             }
         })
@@ -369,10 +361,7 @@ fn place(change: &Change) -> Option<Place<'_>> {
     else {
         return None;
     };
-    let is_single = match prefix {
-        IpNetwork::V4(v4) => v4.prefix() == 32,
-        IpNetwork::V6(v6) => v6.prefix() == 128,
-    };
+    let is_single = *prefix == IpNetwork::from(prefix.ip());
     (is_single && owner.identity > RESERVED_IDENTITY_MAX).then(|| Place {
         cluster,
         address: prefix.ip(),
@@ -386,10 +375,14 @@ fn machine(cluster: &ClusterName, node: &str, address: IpAddr) -> Side {
         kind: Kind::Machine,
         cluster: cluster.to_string(),
         node: node.to_owned(),
-        name: String::new(),
-        address,
         identity: IDENTITY_REMOTE_NODE,
+        ..outside(address)
     }
+}
+
+/// The store of a cluster, if it was asked.
+pub(super) fn of_cluster<'a>(worlds: &'a [World], cluster: &str) -> Option<&'a World> {
+    worlds.iter().find(|world| world.cluster() == cluster)
 }
 
 /// Somebody outside the mesh.
