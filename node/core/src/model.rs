@@ -277,10 +277,16 @@ impl Model {
                 self.policies.set_subject(identity, subject.map(|s| *s));
                 self.egress.has_changed = true;
             }
-            Change::Policy { policy, spec } => self.policies.set_policy(policy, spec),
-            Change::CiliumPolicy { policy, rules } => self.policies.set_cilium(policy, rules),
+            Change::Policy { policy, spec } => {
+                self.policies.set(|of| &mut of.policies, policy, spec)
+            }
+            Change::CiliumPolicy { policy, rules } => {
+                self.policies.set(|of| &mut of.cilium, policy, rules)
+            }
             Change::CidrGroup { name, group } => self.policies.set_group(name, group),
-            Change::ClusterPolicy { policy, spec } => self.policies.set_in_tier(policy, spec),
+            Change::ClusterPolicy { policy, spec } => {
+                self.policies.set(|of| &mut of.tiers, policy, spec)
+            }
             Change::AuditedPolicy { policy, rules } => self.policies.set_audited(policy, rules),
             Change::EgressPolicy { policy, record } => self.apply_egress_policy(policy, record),
             Change::Nothing => {}
@@ -325,7 +331,7 @@ impl Model {
     /// The last plan was carried out in full: its revisions count as applied.
     pub fn finish(&mut self) {
         self.applied.clone_from(&self.planned);
-        self.settle_remote_pods();
+        self.remote_pods.are_new = false;
     }
 
     /// The revisions that the kernel holds.
@@ -364,8 +370,8 @@ impl Model {
         &mut self.refused
     }
 
-    /// Counts a record that could not be decoded.
-    pub fn refuse(&mut self, reason: Reason, object: String, detail: String) {
+    /// Counts a record that the model cannot take.
+    fn refuse(&mut self, reason: Reason, object: String, detail: String) {
         self.refused.record(Refusal {
             reason,
             object,

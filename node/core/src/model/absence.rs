@@ -60,14 +60,9 @@ impl Model {
         let actual = &self.actual;
         let is_of_service = |key: &Key| matches!(key, Key::Frontend(_) | Key::List(_));
         self.absence.keys = actual.keys().filter(|key| !is_of_service(key)).collect();
-        self.absence.frontends = actual
-            .frontends
-            .keys()
-            .map(|key| {
-                let list = actual.list_of(key).map_or(&[][..], |(_, list)| list);
-                (*key, list.iter().copied().collect())
-            })
-            .collect();
+        let backends =
+            |key: &FrontendKey| (*key, actual.backends_of(key).iter().copied().collect());
+        self.absence.frontends = actual.frontends.keys().map(backends).collect();
         self.absence
             .own_until_ms
             .get_or_insert(now_ms.saturating_add(ABSENCE_GRACE_MS));
@@ -84,29 +79,15 @@ impl Model {
     /// Takes all peers with which the store's server is configured. Entries of other clusters are given up once each of
     /// these peers has said its cluster id. Until then nobody knows whose entries are whose.
     pub fn peers_configured(&mut self, peers: &[ClusterName]) {
-        let Some(mut ids) = peers
-            .iter()
-            .map(|peer| self.sources.id_of(peer))
-            .collect::<Option<HashSet<u16>>>()
-        else {
+        let ids = peers.iter().map(|peer| self.sources.id_of(peer));
+        let Some(mut ids) = ids.collect::<Option<HashSet<u16>>>() else {
             return;
         };
         ids.insert(self.settings.cluster_id);
-        let kept: HashSet<u16> = self
-            .actual
-            .nodes
-            .values()
-            .map(|node| node.cluster_id)
-            .chain(
-                self.absence
-                    .frontends
-                    .values()
-                    .flatten()
-                    .map(|backend| backend.cluster_id),
-            )
-            .filter(|id| !ids.contains(id))
-            .collect();
-        for id in kept {
+        let of_nodes = self.actual.nodes.values().map(|node| node.cluster_id);
+        let backends = self.absence.frontends.values().flatten();
+        let kept: HashSet<u16> = of_nodes.chain(backends.map(|of| of.cluster_id)).collect();
+        for id in &kept - &ids {
             self.give_up(id);
         }
     }
@@ -114,17 +95,11 @@ impl Model {
     /// Entries that stay although the store does not name them.
     #[must_use]
     pub fn kept_entries(&self) -> usize {
-        let Absence {
-            keys, frontends, ..
-        } = &self.absence;
-        let of_frontends: usize = frontends
-            .iter()
-            .map(|(key, missing)| {
-                let unnamed = !self.wanted.frontends.contains_key(key);
-                missing.len() + usize::from(unnamed)
-            })
-            .sum();
-        keys.len() + of_frontends
+        let of_frontends = self.absence.frontends.iter().map(|(key, missing)| {
+            let unnamed = !self.wanted.frontends.contains_key(key);
+            missing.len() + usize::from(unnamed)
+        });
+        self.absence.keys.len() + of_frontends.sum::<usize>()
     }
 
     /// Time goes on: own entries that the store still does not name are given up when their grace is over.
@@ -134,19 +109,15 @@ impl Model {
         }
         self.absence.own_until_ms = None;
         self.give_up(self.settings.cluster_id);
-        let owners: HashSet<FrontendKey> = self.wanted.frontends.keys().copied().collect();
-        let given_up: Vec<FrontendKey> = self
-            .absence
-            .frontends
-            .extract_if(|key, _| !owners.contains(key))
-            .map(|(key, _)| key)
-            .collect();
-        for key in given_up {
-            self.touch_frontend(key);
-        }
-        self.absence
-            .frontends
-            .retain(|_, missing| !missing.is_empty());
+        self.absence.frontends.retain(|key, missing| {
+            let is_named = self.wanted.frontends.contains_key(key);
+            if !is_named {
+                let held = self.actual.frontends.get(key);
+                self.dirty.insert(Key::Frontend(*key));
+                self.dirty.extend(held.map(|held| Key::List(held.list_id)));
+            }
+            is_named && !missing.is_empty()
+        });
     }
 
     /// The store has listed this cluster completely: entries that it lacks are given up.
@@ -157,26 +128,18 @@ impl Model {
         };
         let given_up = self.absence.keys.extract_if(is_given_up);
         self.dirty.extend(given_up);
-        let mut shorter = Vec::new();
         for (key, missing) in &mut self.absence.frontends {
             let before = missing.len();
             missing.retain(|backend| backend.cluster_id != cluster_id);
             if missing.len() != before {
-                shorter.push(*key);
+                self.services.mark_frontend(key);
             }
-        }
-        for key in shorter {
-            self.services.mark_frontend(&key);
         }
     }
 
     /// Takes out the keys by which a plan would remove an entry that the store has never named.
     pub(super) fn keep_absent(&mut self, keys: &mut HashSet<Key>) {
-        let Absence {
-            keys: absent,
-            frontends,
-            ..
-        } = &mut self.absence;
+        let (absent, frontends) = (&mut self.absence.keys, &self.absence.frontends);
         if absent.is_empty() && frontends.is_empty() {
             return;
         }
@@ -197,11 +160,5 @@ impl Model {
             Key::List(list_id) => !lists.contains(list_id),
             key => !absent.contains(key),
         });
-    }
-
-    fn touch_frontend(&mut self, key: FrontendKey) {
-        let list = self.actual.frontends.get(&key).map(|value| value.list_id);
-        self.dirty.insert(Key::Frontend(key));
-        self.dirty.extend(list.map(Key::List));
     }
 }

@@ -107,11 +107,8 @@ impl Model {
             self.addresses.unlink(source, host, &key);
         }
         if let Some(host) = owner.host {
-            self.addresses
-                .by_host
-                .entry((source, host))
-                .or_default()
-                .push(key);
+            let keys = self.addresses.by_host.entry((source, host));
+            keys.or_default().push(key);
         }
         if let [first, .., _] = self.addresses.claims.of(&key)
             && first.source != source
@@ -186,31 +183,32 @@ impl Model {
     }
 
     fn set_address(&mut self, key: IpcacheKey) {
-        let value = self.winner(&key);
-        if value.is_none() {
-            self.addresses.waiting.remove(&key);
-        }
-        let changed = match value {
-            Some(value) => {
-                if !self.has_room_for_addresses() && !self.wanted.ipcache.contains_key(&key) {
-                    if self.addresses.waiting.insert(key) {
-                        let most = self.settings.ipcache_wanted_max;
-                        self.refuse(
-                            Reason::MapFull,
-                            format!("address {}", ip(&key.address)),
-                            format!("the ipcache takes {most} entries: packets to it are not forwarded until others go"),
-                        );
-                    }
-                    return;
-                }
+        let address = ip(&key.address);
+        let changed = match self.winner(&key) {
+            Some(value)
+                if self.has_room_for_addresses() || self.wanted.ipcache.contains_key(&key) =>
+            {
                 self.wanted.ipcache.insert(key, value) != Some(value)
             }
-            None => self.wanted.ipcache.remove(&key).is_some(),
+            Some(_) => {
+                if self.addresses.waiting.insert(key) {
+                    let most = self.settings.ipcache_wanted_max;
+                    let detail = format!(
+                        "the ipcache takes {most} entries: packets to it are not forwarded until others go"
+                    );
+                    self.refuse(Reason::MapFull, format!("address {address}"), detail);
+                }
+                false
+            }
+            None => {
+                self.addresses.waiting.remove(&key);
+                self.wanted.ipcache.remove(&key).is_some()
+            }
         };
         if changed {
             self.dirty.insert(Key::Ipcache(key));
-            self.services.mark_address(ip(&key.address));
-            self.mark_if_ended(ip(&key.address));
+            self.services.mark_address(address);
+            self.mark_if_ended(address);
             self.mark_backends_in(key);
         }
     }
@@ -241,7 +239,7 @@ impl Model {
             match node_index {
                 Some(NODE_INDEX_LOCAL) => return None,
                 Some(node_index) => {
-                    let workload = self.workload_of_node(key, claim, cluster_id, node_index);
+                    let workload = self.workload_of_node(key, claim, node_index);
                     found = Some(IpcacheValue {
                         identity: workload.unwrap_or(claim.identity),
                         node_index,
@@ -252,13 +250,10 @@ impl Model {
             }
         }
         if let Some((source, identity)) = foreign {
+            let cluster = self.sources.name(source);
             self.refuse(
                 Reason::ForeignIdentity,
-                format!(
-                    "address {} of cluster {}",
-                    ip(&key.address),
-                    self.sources.name(source)
-                ),
+                format!("address {} of cluster {cluster}", ip(&key.address)),
                 format!("identity {identity} is not in the cluster's range"),
             );
         }
@@ -266,42 +261,32 @@ impl Model {
     }
 
     /// A machine outside Kubernetes is a workload itself: a record gives its own address the workload's identity.
-    fn workload_of_node(
-        &self,
-        key: &IpcacheKey,
-        node: &AddressClaim,
-        cluster_id: u16,
-        node_index: u32,
-    ) -> Option<u32> {
+    fn workload_of_node(&self, key: &IpcacheKey, node: &AddressClaim, index: u32) -> Option<u32> {
         if node.identity != IDENTITY_REMOTE_NODE || !matches!(node.origin, Origin::Node(_)) {
             return None;
         }
-        let claims = self.addresses.claims.of(key).iter();
-        claims
-            .filter(|claim| claim.source == node.source && claim.identity > RESERVED_IDENTITY_MAX)
-            .find(|claim| match claim.origin {
-                Origin::Record(Some(host)) => {
-                    self.nodes.index_of_host(claim.source, host) == Some(node_index)
-                        && self.settings.split.cluster_of(claim.identity) == u32::from(cluster_id)
-                }
-                _ => false,
-            })
-            .map(|claim| claim.identity)
+        let mut claims = self.addresses.claims.of(key).iter();
+        let own = claims.find(|of| of.source == node.source && self.host_of(of) == Some(index));
+        own.map(|claim| claim.identity)
+    }
+
+    /// The index of the node that an address record names; `None` unless the record is valid.
+    fn host_of(&self, claim: &AddressClaim) -> Option<u32> {
+        let Origin::Record(Some(host)) = claim.origin else {
+            return None;
+        };
+        let cluster_id = u32::from(self.sources.cluster_id(claim.source)?);
+        let is_valid = claim.identity > RESERVED_IDENTITY_MAX
+            && cluster_id == self.settings.split.cluster_of(claim.identity);
+        self.nodes
+            .index_of_host(claim.source, host)
+            .filter(|_| is_valid)
     }
 
     /// The cluster whose word about a pod's address counts, also where the pod is this node's.
     pub(super) fn source_of_pod(&self, address: IpAddr) -> Option<SourceId> {
-        let claims = self.addresses.claims.of(&host_key(address)).iter();
-        let is_valid = |claim: &&AddressClaim| {
-            let Origin::Record(Some(host)) = claim.origin else {
-                return false;
-            };
-            let cluster_id = self.sources.cluster_id(claim.source).map(u32::from);
-            claim.identity > RESERVED_IDENTITY_MAX
-                && cluster_id == Some(self.settings.split.cluster_of(claim.identity))
-                && self.nodes.index_of_host(claim.source, host).is_some()
-        };
-        claims.filter(is_valid).map(|claim| claim.source).next()
+        let mut claims = self.addresses.claims.of(&host_key(address)).iter();
+        Some(claims.find(|claim| self.host_of(claim).is_some())?.source)
     }
 
     /// The other cluster whose store knows who has an address that the records leave out.
@@ -327,15 +312,9 @@ impl Model {
         else {
             return false;
         };
-        self.addresses
-            .claims
-            .of(&key)
-            .iter()
-            .any(|claim| claim.source == source && claim.identity == entry.identity)
-            && self
-                .wanted
-                .nodes
-                .get(&entry.node_index)
-                .is_some_and(|node| Some(node.cluster_id) == self.sources.cluster_id(source))
+        let mut claims = self.addresses.claims.of(&key).iter();
+        let node = self.wanted.nodes.get(&entry.node_index);
+        claims.any(|claim| claim.source == source && claim.identity == entry.identity)
+            && node.is_some_and(|node| Some(node.cluster_id) == self.sources.cluster_id(source))
     }
 }

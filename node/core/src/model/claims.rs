@@ -14,7 +14,9 @@ pub(super) trait Claim: Copy + PartialEq {
     /// Same claimant, whatever the value.
     fn same_claimant(&self, other: &Self) -> bool;
     /// Smaller goes first among the claims of one cluster.
-    fn rank(&self) -> u8;
+    fn rank(&self) -> u8 {
+        0
+    }
 }
 
 pub(super) struct Claims<K, C>(HashMap<K, SmallVec<[C; 1]>>);
@@ -29,21 +31,15 @@ impl<K: Copy + Eq + Hash, C: Claim> Claims<K, C> {
     /// Adds a claim or renews the claimant's; gives the claim that was replaced.
     pub(super) fn insert(&mut self, key: K, claim: C) -> Option<C> {
         let claims = self.0.entry(key).or_default();
-        match claims.iter_mut().find(|held| held.same_claimant(&claim)) {
-            Some(held) => Some(std::mem::replace(held, claim)),
-            None => {
-                let place = claims
-                    .iter()
-                    .position(|held| {
-                        let own_first = claim.source() == OWN && held.source() != OWN;
-                        let ranked = claim.source() == held.source() && claim.rank() < held.rank();
-                        own_first || ranked
-                    })
-                    .unwrap_or(claims.len());
-                claims.insert(place, claim);
-                None
-            }
+        if let Some(held) = claims.iter_mut().find(|held| held.same_claimant(&claim)) {
+            return Some(std::mem::replace(held, claim));
         }
+        let place = claims.iter().position(|held| {
+            let own_first = claim.source() == OWN && held.source() != OWN;
+            own_first || (claim.source() == held.source() && claim.rank() < held.rank())
+        });
+        claims.insert(place.unwrap_or(claims.len()), claim);
+        None
     }
 
     /// Removes the claimant's claim and gives it.

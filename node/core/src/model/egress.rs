@@ -34,25 +34,30 @@ impl Egress {
         of_cluster.is_some_and(|nodes| nodes.contains_key(node))
     }
 
-    fn count(&mut self, gateway: &PlannedGateway) {
+    /// True if no other policy names the node.
+    fn count(&mut self, gateway: &PlannedGateway) -> bool {
         let of_cluster = self.named.entry(gateway.cluster.as_str().into());
         let nodes = of_cluster.or_default();
-        *nodes.entry(gateway.node.as_str().into()).or_default() += 1;
+        let count = nodes.entry(gateway.node.as_str().into()).or_default();
+        *count += 1;
+        *count == 1
     }
 
-    fn discount(&mut self, gateway: &PlannedGateway) {
-        let Some(nodes) = self.named.get_mut(gateway.cluster.as_str()) else {
-            return;
+    /// True if no other policy names the node.
+    fn discount(&mut self, gateway: &PlannedGateway) -> bool {
+        let (cluster, node) = (gateway.cluster.as_str(), gateway.node.as_str());
+        let Some(nodes) = self.named.get_mut(cluster) else {
+            return false;
         };
-        if let Some(count) = nodes.get_mut(gateway.node.as_str()) {
+        if let Some(count) = nodes.get_mut(node).filter(|count| **count > 1) {
             *count -= 1;
-            if *count == 0 {
-                nodes.remove(gateway.node.as_str());
-            }
+            return false;
         }
+        nodes.remove(node);
         if nodes.is_empty() {
-            self.named.remove(gateway.cluster.as_str());
+            self.named.remove(cluster);
         }
+        true
     }
 }
 
@@ -71,28 +76,13 @@ impl Model {
             return;
         }
         self.egress.has_changed = true;
-        let gateways = |of: Option<&Arc<StoredEgressGatewayPolicy>>| {
-            of.map_or_else(Vec::new, |policy| policy.status.gateways.clone())
-        };
-        let (before, after) = (gateways(before.as_ref()), gateways(after.as_ref()));
-        let concerned: Vec<(PlannedGateway, bool)> = before
-            .iter()
-            .chain(&after)
-            .map(|gateway| {
-                let was_one = self.egress.is_gateway(&gateway.cluster, &gateway.node);
-                (gateway.clone(), was_one)
-            })
-            .collect();
-        for gateway in &after {
-            self.egress.count(gateway);
-        }
-        for gateway in &before {
-            self.egress.discount(gateway);
-        }
-        for (gateway, was_one) in concerned {
-            if was_one != self.egress.is_gateway(&gateway.cluster, &gateway.node)
-                && let Some(source) = self.sources.find(&gateway.cluster)
-            {
+        // Counting comes first, so that a node of both versions stays a gateway throughout.
+        let new = after.iter().flat_map(|policy| &policy.status.gateways);
+        let mut changed: Vec<_> = new.filter(|of| self.egress.count(of)).collect();
+        let old = before.iter().flat_map(|policy| &policy.status.gateways);
+        changed.extend(old.filter(|of| self.egress.discount(of)));
+        for gateway in changed {
+            if let Some(source) = self.sources.find(&gateway.cluster) {
                 self.renew_nodes(|(of, name)| *of == source && **name == *gateway.node);
             }
         }
@@ -112,10 +102,7 @@ impl Model {
     /// A gateway of a policy, as this node sees it.
     #[must_use]
     pub fn see_gateway(&self, policy: &PolicyName, gateway: &PlannedGateway) -> Sight {
-        let node = self.sources.find(&gateway.cluster).and_then(|source| {
-            let name: Box<str> = gateway.node.as_str().into();
-            self.nodes.by_name.get(&(source, name))
-        });
+        let node = self.node_named(&gateway.cluster, &gateway.node);
         let nowhere = Sight {
             place: Place::Nowhere,
             rank: Rank::Dead,
@@ -134,11 +121,8 @@ impl Model {
         };
         let order = self.order_of_gateway(policy, gateway);
         if index == NODE_INDEX_LOCAL {
-            return Sight {
-                place: Place::Here,
-                rank,
-                order,
-            };
+            let place = Place::Here;
+            return Sight { place, rank, order };
         }
         let value = self.wanted.nodes.get(&index);
         if value.is_none_or(|value| value.flags & NODE_WITHHELD != 0) {
@@ -152,11 +136,8 @@ impl Model {
         } else if avoided.contains(&gateway.cluster, &gateway.node) {
             rank = rank.max(Rank::Doubtful);
         }
-        Sight {
-            place: Place::Node(index),
-            rank,
-            order,
-        }
+        let place = Place::Node(index);
+        Sight { place, rank, order }
     }
 
     /// Order of a gateway on this node. If the policy spreads its pods over its gateways, that differs from node to
@@ -176,7 +157,7 @@ impl Model {
     #[must_use]
     pub fn own_node(&self) -> Option<PolicyNode> {
         let (cluster, name) = (&self.settings.cluster, &self.settings.node);
-        let node = self.nodes.by_name.get(&(OWN, name.clone()))?;
+        let node = self.nodes.get(OWN, name)?;
         Some(PolicyNode::new(cluster, name, &node.record, |_| true))
     }
 
@@ -186,18 +167,19 @@ impl Model {
         let Some(index) = self.node_of(address) else {
             return self.own_node();
         };
-        let mut nodes = self.nodes.by_name.iter();
-        let ((source, name), node) = nodes.find(|(_, node)| node.index == Some(index))?;
-        let cluster = self.sources.name(*source);
-        Some(PolicyNode::new(cluster, name, &node.record, |_| true))
+        let node = self.remote_nodes().find(|node| node.index == index)?;
+        Some(PolicyNode::new(
+            node.cluster,
+            node.name,
+            node.record,
+            |_| true,
+        ))
     }
 
     /// The first address of a node on the underlay.
     #[must_use]
     pub fn underlay_of(&self, cluster: &str, node: &str) -> Option<IpAddr> {
-        let source = self.sources.find(cluster)?;
-        let node: Box<str> = node.into();
-        let node = self.nodes.by_name.get(&(source, node))?;
+        let node = self.node_named(cluster, node)?;
         node.record.underlay.first().copied()
     }
 
@@ -212,15 +194,11 @@ impl Model {
                 && gateways.any(|gateway| gateway.cluster == cluster && gateway.node == own)
         });
         // A new store may lack the policy whose address this node keeps.
-        let is_needed = has_shared || self.is_distrusted();
-        let Some(source) = self.sources.find(cluster).filter(|_| is_needed) else {
+        if !has_shared && !self.is_distrusted() {
             return Vec::new();
-        };
-        let nodes = self.nodes.by_name.iter();
-        let others = nodes.filter(|((of, name), _)| *of == source && **name != *own);
-        let mut found: Vec<(&str, u32)> = others
-            .filter_map(|((_, name), node)| Some((&**name, node.index?)))
-            .collect();
+        }
+        let others = self.remote_nodes().filter(|node| node.source == OWN);
+        let mut found: Vec<_> = others.map(|node| (node.name, node.index)).collect();
         // Neighbours may have similar names, and share a fate.
         found.sort_unstable_by_key(|(name, _)| hash([*name]));
         found.truncate(COMPANIONS_MAX);
@@ -262,21 +240,15 @@ impl Model {
 
     /// The same by the kernel's entries, while a new store may lack policies whose entries stay.
     pub(super) fn was_egress_gateway(&self, endpoint: IpAddr) -> bool {
-        let endpoint = tables::address(endpoint);
-        let place = self.actual.node_addresses.get(&endpoint);
-        let held = place.and_then(|place| self.actual.nodes.get(&place.node_index));
-        held.is_some_and(|held| held.endpoint == endpoint && held.flags & NODE_GATEWAY != 0)
-            && self.is_distrusted()
+        let held = self.actual.node_at(tables::address(endpoint));
+        held.is_some_and(|(_, held)| held.flags & NODE_GATEWAY != 0) && self.is_distrusted()
     }
 
     /// Indexes of the other nodes that are gateways.
     pub(super) fn gateway_indexes(&self) -> impl Iterator<Item = u32> + '_ {
-        let nodes = self
-            .nodes
-            .by_name
-            .iter()
-            .filter(|((source, name), _)| self.is_egress_gateway(*source, name));
-        nodes.filter_map(|(_, node)| node.index)
+        let nodes = self.remote_nodes();
+        let gateways = nodes.filter(|node| self.is_egress_gateway(node.source, node.name));
+        gateways.map(|node| node.index)
     }
 }
 

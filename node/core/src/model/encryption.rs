@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::{NODE_ENCRYPTED, NODE_INDEX_LOCAL};
+use clustermesh_ebpf_abi::NODE_ENCRYPTED;
 use ipnetwork::IpNetwork;
 
 use super::Model;
+use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::kernel::tables;
 use crate::records::{NodeKey, NodeRecord, WireguardKey};
@@ -160,32 +161,25 @@ impl Model {
     #[must_use]
     pub fn wireguard_peers(&self) -> Vec<WireguardPeer> {
         let mut peers = Vec::new();
-        for ((source, name), node) in &self.nodes.by_name {
-            let (record, Some(index)) = (&node.record, node.index) else {
-                continue;
-            };
+        for node in self.remote_nodes().filter(|of| !of.record.keys.is_empty()) {
+            let (source, record) = (node.source, node.record);
             let Some((endpoint, _)) = self.path_to(record) else {
                 continue;
             };
-            if index == NODE_INDEX_LOCAL || record.keys.is_empty() {
-                continue;
-            }
-            let allowed_ips = self.allowed_ips(record, index);
-            let protection = self.protection(*source, name, record);
-            let usable = record
-                .keys
-                .iter()
-                .filter(|key| self.is_holder(*source, name, &key.key));
+            let allowed_ips = self.allowed_ips(record, node.index);
+            let protection = self.protection(source, node.name, record);
+            let keys = record.keys.iter();
+            let usable = keys.filter(|key| self.is_holder(source, node.name, &key.key));
             peers.extend(usable.map(|key| WireguardPeer {
-                cluster: self.sources.name(*source).into(),
-                node: name.clone(),
+                cluster: node.cluster.into(),
+                node: node.name.into(),
                 key: *key,
-                endpoint: self.device_of(*source, record).unwrap_or(endpoint),
+                endpoint: self.device_of(source, record).unwrap_or(endpoint),
                 dials_in: record.is_behind_nat && !self.nodes.is_behind_nat,
                 is_held_open: self.nodes.is_behind_nat,
                 allowed_ips: allowed_ips.clone(),
                 protection,
-                node_index: index,
+                node_index: node.index,
             }));
         }
         peers.sort_unstable_by(|a, b| {
@@ -194,22 +188,25 @@ impl Model {
         peers
     }
 
+    fn sorted_remote_nodes(&self) -> impl Iterator<Item = RemoteNode<'_>> {
+        let mut nodes: Vec<_> = self.remote_nodes().collect();
+        nodes.sort_unstable_by_key(|node| (node.cluster, node.name));
+        nodes.into_iter()
+    }
+
     /// Nodes that have no key, by cluster and name.
     #[must_use]
     pub fn nodes_without_key(&self) -> Vec<KeylessNode> {
-        let nodes = self.nodes.by_name.iter();
-        let keyless = nodes.filter_map(|((source, name), node)| {
-            let node_index = node.index.filter(|index| *index != NODE_INDEX_LOCAL)?;
-            node.record.keys.is_empty().then(|| KeylessNode {
-                cluster: self.sources.name(*source).into(),
-                node: name.clone(),
-                protection: self.protection(*source, name, &node.record),
-                node_index,
-            })
+        let keyless = self
+            .sorted_remote_nodes()
+            .filter(|of| of.record.keys.is_empty());
+        let keyless = keyless.map(|node| KeylessNode {
+            cluster: node.cluster.into(),
+            node: node.name.into(),
+            protection: self.protection(node.source, node.name, node.record),
+            node_index: node.index,
         });
-        let mut found: Vec<KeylessNode> = keyless.collect();
-        found.sort_unstable_by(|a, b| (&a.cluster, &a.node).cmp(&(&b.cluster, &b.node)));
-        found
+        keyless.collect()
     }
 
     /// Whether there is such a cluster in the mesh; `None` while the server does not say.
@@ -222,46 +219,29 @@ impl Model {
     /// Nodes to which packets are encrypted, but whose hosts send in clear.
     #[must_use]
     pub fn hosts_in_clear(&self) -> Vec<String> {
-        let nodes = self.nodes.by_name.iter().filter(|((source, _), node)| {
-            node.record.host_in_clear
-                && node.index.is_some_and(|index| index != NODE_INDEX_LOCAL)
-                && self.is_covered(*source, &node.record)
-        });
-        let named =
-            nodes.map(|((source, name), _)| format!("{}/{name}", self.sources.name(*source)));
-        let mut named: Vec<String> = named.collect();
-        named.sort_unstable();
-        named
+        self.names_of_nodes(|of| of.record.host_in_clear && self.is_covered(of.source, of.record))
     }
 
     /// Every other node that can be sent to, by cluster and name.
     #[must_use]
     pub fn provable_nodes(&self) -> Vec<ProvableNode> {
-        let mut found = Vec::new();
-        for ((source, name), node) in &self.nodes.by_name {
-            let (record, Some(index)) = (&node.record, node.index) else {
-                continue;
-            };
-            if index == NODE_INDEX_LOCAL {
-                continue;
-            }
-            let cluster = self.sources.name(*source);
-            let held = self.actual.nodes.get(&index);
+        let nodes = self.sorted_remote_nodes().map(|node| {
+            let record = node.record;
+            let held = self.actual.nodes.get(&node.index);
             let encrypted = held.filter(|value| value.flags & NODE_ENCRYPTED != 0);
-            found.push(ProvableNode {
-                cluster: cluster.into(),
-                node: name.clone(),
+            ProvableNode {
+                cluster: node.cluster.into(),
+                node: node.name.into(),
                 // A machine's router address is a workload's, which policies may close.
                 addresses: [&record.health[..], &record.routers].concat(),
-                is_covered: self.is_covered(*source, record),
-                protection: self.protection(*source, name, record),
+                is_covered: self.is_covered(node.source, record),
+                protection: self.protection(node.source, node.name, record),
                 kernel_ifindex: encrypted.map(|value| value.egress_ifindex),
                 keys: record.keys.clone(),
                 endpoint: self.path_to(record).map(|(endpoint, _)| endpoint),
-            });
-        }
-        found.sort_unstable_by(|a, b| (&a.cluster, &a.node).cmp(&(&b.cluster, &b.node)));
-        found
+            }
+        });
+        nodes.collect()
     }
 
     /// Prefixes that may come from the node. Tunnel packets come from the node's own addresses; with direct routing its
@@ -356,28 +336,19 @@ impl Model {
         if self.wireguard.own_keys.contains(key) {
             return false;
         }
-        let accepted = || {
-            self.nodes
-                .keys
-                .of(key)
-                .filter(|(source, _)| self.sources.cluster_id(*source).is_some())
-        };
-        let own = accepted().find(|(source, _)| *source == OWN);
-        let first = own.or_else(|| accepted().next());
+        let holders = self.nodes.keys.of(key);
+        let accepted = holders.filter(|(source, _)| self.sources.cluster_id(*source).is_some());
+        let first = accepted.min_by_key(|(source, _)| *source != OWN);
         first.is_some_and(|(holder, held)| *holder == source && **held == *name)
     }
 
     /// Looks anew at the nodes that share a key with another: who may speak for a cluster has changed.
     pub(super) fn renew_disputed(&mut self) {
-        let disputed: BTreeSet<(SourceId, Box<str>)> = self
-            .nodes
-            .keys
-            .0
-            .values()
-            .filter(|holders| holders.len() > 1)
-            .flatten()
-            .cloned()
-            .collect();
+        let shared = self.nodes.keys.0.values().filter(|of| of.len() > 1);
+        self.renew_holders(&shared.flatten().cloned().collect());
+    }
+
+    fn renew_holders(&mut self, disputed: &BTreeSet<(SourceId, Box<str>)>) {
         if !disputed.is_empty() {
             self.nodes_changed = true;
             self.renew_nodes(|name| disputed.contains(name));
@@ -421,9 +392,6 @@ impl Model {
             }
         }
         disputed.remove(&node);
-        if !disputed.is_empty() {
-            self.nodes_changed = true;
-            self.renew_nodes(|name| disputed.contains(name));
-        }
+        self.renew_holders(&disputed);
     }
 }

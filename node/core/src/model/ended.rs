@@ -24,12 +24,7 @@ impl Model {
         let mut changed: HashSet<IpAddr> = before.difference(attached).copied().collect();
         own.ended.extend(changed.iter().copied());
         changed.extend(own.ended.extract_if(|address| attached.contains(address)));
-        if changed.is_empty() {
-            return false;
-        }
-        self.services
-            .mark_backends(|address| changed.contains(&address));
-        true
+        self.services.mark_changed_backends(&changed)
     }
 
     /// Backends on other nodes, by the records.
@@ -41,14 +36,9 @@ impl Model {
 
     /// Sets the backends on other nodes that have no pod. True if services may change.
     pub fn set_absent(&mut self, absent: HashSet<IpAddr>) -> bool {
-        let before = std::mem::replace(&mut self.own_pods.absent, absent);
-        let absent = &self.own_pods.absent;
-        let changed: HashSet<IpAddr> = before.symmetric_difference(absent).copied().collect();
-        if !changed.is_empty() {
-            self.services
-                .mark_backends(|address| changed.contains(&address));
-        }
-        !changed.is_empty()
+        let changed = &self.own_pods.absent ^ &absent;
+        self.own_pods.absent = absent;
+        self.services.mark_changed_backends(&changed)
     }
 
     /// True if a pod had the address, and nobody has it now.

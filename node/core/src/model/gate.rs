@@ -15,8 +15,7 @@ impl Model {
         let (wanted, actual) = (&self.wanted, &self.actual);
         let is_losing = |key: &Key| match key {
             Key::Frontend(key) if wanted.frontends.contains_key(key) => {
-                let have = actual.list_of(key).map_or(&[][..], |(_, list)| list);
-                let want = wanted.list_of(key).map_or(&[][..], |(_, list)| list);
+                let (have, want) = (actual.backends_of(key), wanted.backends_of(key));
                 have.iter()
                     .any(|b| protected.contains(&b.cluster_id) && want.binary_search(b).is_err())
             }

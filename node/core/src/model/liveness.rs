@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::{NODE_DIRECT, NODE_INDEX_LOCAL};
+use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use super::Model;
 use super::sources::SourceId;
 use crate::health::reachability::{DeadNodes, NodeName, Target};
 use crate::kernel::tables::host_key;
-use crate::records::{NodeRecord, ServiceName};
+use crate::records::ServiceName;
 
 impl Model {
     /// All other nodes, to be asked whether they live. Nodes that host backends of services are needed.
@@ -18,40 +18,22 @@ impl Model {
     #[must_use]
     pub fn reachability_targets(&self) -> Vec<Target> {
         let needed = self.needed_nodes();
-        let mut targets = Vec::new();
-        for ((source, name), node) in &self.nodes.by_name {
-            let Some(index) = node.index.filter(|index| *index != NODE_INDEX_LOCAL) else {
-                continue;
-            };
-            let (Some(value), Some((endpoint, _))) =
-                (self.wanted.nodes.get(&index), self.path_to(&node.record))
-            else {
-                continue;
-            };
-            let fits =
-                |ip: &&IpAddr| value.flags & NODE_DIRECT == 0 || ip.is_ipv4() == endpoint.is_ipv4();
-            let mut addresses = node.record.health.iter().chain(&node.record.routers);
-            if let Some(address) = addresses.find(fits) {
-                targets.push(Target {
-                    name: NodeName {
-                        cluster: self.sources.name(*source).into(),
-                        node: name.clone(),
-                    },
-                    address: *address,
-                    is_needed: needed.contains(&index),
-                    door: self.door_of(&node.record, fits),
-                });
-            }
-        }
-        targets
-    }
-
-    /// The first address of a pod CIDR, which no pod ever has.
-    fn door_of(&self, record: &NodeRecord, fits: impl Fn(&&IpAddr) -> bool) -> Option<IpAddr> {
-        let cidrs = record.pod_cidrs.iter().filter(|_| record.is_ours);
-        let firsts: Vec<IpAddr> = cidrs.map(|cidr| cidr.network()).collect();
-        let is_free = |ip: &&IpAddr| !self.wanted.ipcache.contains_key(&host_key(**ip));
-        firsts.iter().filter(is_free).find(fits).copied()
+        let targets = self.remote_nodes().filter_map(|node| {
+            // No pod ever has the first address of a pod CIDR.
+            let cidrs = node.record.pod_cidrs.iter().filter(|_| node.record.is_ours);
+            let firsts = cidrs.map(|cidr| cidr.network());
+            let unused = firsts.filter(|ip| !self.wanted.ipcache.contains_key(&host_key(*ip)));
+            Some(Target {
+                name: NodeName {
+                    cluster: node.cluster.into(),
+                    node: node.name.into(),
+                },
+                address: self.probe_address(node)?,
+                is_needed: needed.contains(&node.index),
+                door: self.first_routable(node, unused),
+            })
+        });
+        targets.collect()
     }
 
     /// Indexes of the nodes whose death has to be known soon: those that host backends, egress gateways, and companions.
@@ -70,20 +52,12 @@ impl Model {
             return false;
         }
         self.dead_nodes = dead.clone();
-        let indexes: HashSet<u32> = self
-            .nodes
-            .by_name
+        let indexes = dead
             .iter()
-            .filter(|((source, name), _)| dead.contains(self.sources.name(*source), name))
-            .filter_map(|(_, node)| node.index)
-            .collect();
-        let before = std::mem::replace(&mut self.nodes.dead, indexes);
-        let changed: HashSet<u32> = self
-            .nodes
-            .dead
-            .symmetric_difference(&before)
-            .copied()
-            .collect();
+            .filter_map(|(cluster, node)| self.node_named(cluster, node)?.index);
+        let indexes: HashSet<u32> = indexes.collect();
+        let changed = &indexes ^ &self.nodes.dead;
+        self.nodes.dead = indexes;
         if changed.is_empty() {
             return false;
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::Bound;
 
 use clustermesh_ebpf_abi::IDENTITY_REMOTE_NODE;
 
@@ -15,7 +14,7 @@ impl Model {
     /// certificate. That stays valid after a revocation, when another machine or a node may have the name.
     #[must_use]
     pub fn is_member(&self, node: &str, machine_key: Option<&str>) -> bool {
-        let known = self.nodes.by_name.get(&(OWN, node.into()));
+        let known = self.nodes.get(OWN, node);
         known.is_some_and(|known| known.record.machine_key.as_deref() == machine_key)
     }
 
@@ -51,19 +50,17 @@ impl Model {
                     && !self.nodes.dead.contains(&entry.node_index)
             })
         };
-        let all = self.nodes.by_name.iter();
-        let others: BTreeMap<&str, &[IpAddr]> = all
-            .filter(|((source, name), node)| {
-                let routers = &node.record.routers;
-                *source == OWN && **name != *own && routers.iter().any(is_of_node)
-            })
-            .map(|((_, name), node)| (&**name, &*node.record.routers))
+        let all = self
+            .nodes
+            .by_name
+            .iter()
+            .filter(|((source, _), _)| *source == OWN);
+        let mut others: Vec<_> = all
+            .map(|((_, name), node)| (&**name, &node.record.routers))
+            .filter(|(name, routers)| *name != own && routers.iter().any(is_of_node))
             .collect();
-        let after = others.range::<str, _>((Bound::Excluded(own), Bound::Unbounded));
-        let next = after
-            .chain(others.range::<str, _>((Bound::Unbounded, Bound::Excluded(own))))
-            .take(nodes_max);
-        next.flat_map(|(_, routers)| routers.iter().copied())
-            .collect()
+        others.sort_unstable_by_key(|(name, _)| (*name < own, *name));
+        let next = others.into_iter().take(nodes_max);
+        next.flat_map(|(_, routers)| routers).copied().collect()
     }
 }

@@ -51,14 +51,8 @@ impl Model {
     /// full. Besides, the cluster's copy must be complete, or the server must no longer copy that cluster.
     #[must_use]
     pub fn is_complete(&self, cluster: &str) -> bool {
-        if self.listing {
-            return false;
-        }
-        self.sources.is_synced(cluster)
-            || self
-                .configured_peers
-                .as_ref()
-                .is_some_and(|peers| !peers.contains(cluster))
-                && *cluster != *self.settings.cluster
+        let peers = self.configured_peers.as_ref();
+        let is_dropped = peers.is_some_and(|peers| !peers.contains(cluster));
+        !self.listing && (self.sources.is_synced(cluster) || is_dropped)
     }
 }

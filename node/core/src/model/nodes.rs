@@ -30,6 +30,7 @@ const POD_CIDR_V6_BITS_MIN: u8 = 16;
 /// Reserved identity of a node's ingress address.
 const IDENTITY_INGRESS: u32 = 8;
 
+#[derive(Default)]
 pub(super) struct Nodes {
     pub(super) by_name: HashMap<(SourceId, Box<str>), Node>,
     /// Names of the nodes that have an index of their own.
@@ -56,48 +57,72 @@ pub(super) struct Nodes {
     next_index: u32,
 }
 
-impl Default for Nodes {
-    fn default() -> Self {
-        Self {
-            by_name: HashMap::new(),
-            names: HashMap::new(),
-            keys: KeyHolders::default(),
-            hosts: HashMap::new(),
-            address_claims: Claims::default(),
-            address_places: Places::new(NODE_ADDRESSES_WANTED_MAX),
-            waiting: BTreeSet::new(),
-            dead: HashSet::new(),
-            is_behind_nat: false,
-            nat_address: None,
-            only_ipv4: None,
-            own_zone: Zone::default(),
-            next_index: 0,
-        }
-    }
-}
-
 pub(super) struct Node {
     pub(super) record: Box<NodeRecord>,
     /// `None` while the node cannot be used.
     pub(super) index: Option<u32>,
 }
 
+/// Another node that has an index in the eBPF maps.
+#[derive(Clone, Copy)]
+pub(super) struct RemoteNode<'a> {
+    pub(super) source: SourceId,
+    pub(super) cluster: &'a str,
+    pub(super) name: &'a str,
+    pub(super) record: &'a NodeRecord,
+    pub(super) index: u32,
+}
+
 impl Nodes {
+    pub(super) fn get(&self, source: SourceId, name: &str) -> Option<&Node> {
+        self.by_name.get(&(source, name.into()))
+    }
+
+    fn insert(&mut self, name: (SourceId, Box<str>), record: Box<NodeRecord>, index: Option<u32>) {
+        self.by_name.insert(name, Node { record, index });
+    }
+
     pub(super) fn index_of_host(&self, source: SourceId, host: IpAddr) -> Option<u32> {
         self.hosts.get(&(source, host)).copied()
     }
 }
 
 impl Model {
+    /// The other nodes that can be used, in no order.
+    pub(super) fn remote_nodes(&self) -> impl Iterator<Item = RemoteNode<'_>> {
+        let nodes = self.nodes.by_name.iter();
+        nodes.filter_map(|((source, name), node)| {
+            Some(RemoteNode {
+                index: node.index.filter(|index| *index != NODE_INDEX_LOCAL)?,
+                source: *source,
+                cluster: self.sources.name(*source),
+                name,
+                record: &node.record,
+            })
+        })
+    }
+
+    /// `CLUSTER/NODE` of some of them, sorted.
+    pub(super) fn names_of_nodes(&self, which: impl Fn(&RemoteNode<'_>) -> bool) -> Vec<String> {
+        let nodes = self.remote_nodes().filter(which);
+        let mut names: Vec<_> = nodes
+            .map(|of| format!("{}/{}", of.cluster, of.name))
+            .collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// The node of a cluster, whether or not it can be used.
+    pub(super) fn node_named(&self, cluster: &str, name: &str) -> Option<&Node> {
+        self.nodes.get(self.sources.find(cluster)?, name)
+    }
+
     /// Pod CIDRs of other nodes with the node's cluster, sorted: what the host must route into the mesh.
     #[must_use]
     pub fn remote_pod_cidrs(&self) -> Vec<(IpNetwork, u16)> {
         let mut cidrs: Vec<(IpNetwork, u16)> = Vec::new();
-        for node in self.nodes.by_name.values() {
-            let Some(index) = node.index.filter(|index| *index != NODE_INDEX_LOCAL) else {
-                continue;
-            };
-            let value = self.wanted.nodes.get(&index);
+        for node in self.remote_nodes() {
+            let value = self.wanted.nodes.get(&node.index);
             let mtu_bytes = value.map_or(0, |value| value.path_mtu_bytes);
             let ranges = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
             cidrs.extend(ranges.map(|cidr| (*cidr, mtu_bytes)));
@@ -164,14 +189,8 @@ impl Model {
         let switched = slices_before != self.sources.has_slices(source)
             || evacuated_before != self.sources.is_evacuated(source);
         for source in &changed {
-            let names: Vec<Box<str>> = self
-                .nodes
-                .by_name
-                .keys()
-                .filter(|(of, _)| of == source)
-                .map(|(_, name)| name.clone())
-                .collect();
-            for name in names {
+            let names = self.nodes.by_name.keys().filter(|(of, _)| of == source);
+            for (_, name) in names.cloned().collect::<Vec<_>>() {
                 if let Some(node) = self.withdraw_node(*source, &name) {
                     self.place_node(*source, name, node);
                 }
@@ -196,15 +215,13 @@ impl Model {
         node: Option<Box<NodeRecord>>,
     ) {
         if source == OWN && name == self.settings.node {
+            let own = node.as_deref();
             self.set_behind_nat(
-                node.as_ref().is_some_and(|record| record.is_behind_nat),
-                node.as_ref().and_then(|record| record.nat_address),
+                own.is_some_and(|of| of.is_behind_nat),
+                own.and_then(|of| of.nat_address),
             );
-            self.follow_own_record(node.as_deref());
-            self.set_own_zone(
-                node.as_ref()
-                    .map_or_else(Zone::default, |record| record.zone),
-            );
+            self.follow_own_record(own);
+            self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
         }
         let Some(record) = node else {
             self.note_keys(source, &name, &[]);
@@ -212,7 +229,7 @@ impl Model {
             return;
         };
         self.note_keys(source, &name, &record.keys);
-        let held = self.nodes.by_name.get(&(source, name.clone()));
+        let held = self.nodes.get(source, &name);
         if held.is_some_and(|held| *held.record == *record && held.index.is_some()) {
             return;
         }
@@ -240,12 +257,8 @@ impl Model {
         let old = self.nodes.by_name.remove(&(source, name.clone()));
         self.install_node(source, name, record.clone(), index);
         if let Some(old) = old {
-            for ip in old
-                .record
-                .underlay
-                .iter()
-                .filter(|ip| !record.underlay.contains(ip))
-            {
+            let addresses = old.record.underlay.iter();
+            for ip in addresses.filter(|ip| !record.underlay.contains(ip)) {
                 self.drop_underlay(source, *ip, index);
             }
             let kept: Vec<IpNetwork> = claimed(&record).map(|(ip, _)| ip).collect();
@@ -267,13 +280,8 @@ impl Model {
             for (ip, identity) in claimed(&record) {
                 self.claim_node_address(OWN, ip, identity, NODE_INDEX_LOCAL);
             }
-            self.nodes.by_name.insert(
-                (source, name),
-                Node {
-                    record,
-                    index: Some(NODE_INDEX_LOCAL),
-                },
-            );
+            self.nodes
+                .insert((source, name), record, Some(NODE_INDEX_LOCAL));
             self.services.mark_of_nodes();
             return;
         }
@@ -285,13 +293,7 @@ impl Model {
                     "no address of a family that this node has on the underlay".to_owned(),
                 );
             }
-            self.nodes.by_name.insert(
-                (source, name),
-                Node {
-                    record,
-                    index: None,
-                },
-            );
+            self.nodes.insert((source, name), record, None);
             return;
         };
         match self.allocate_index(&value) {
@@ -303,13 +305,7 @@ impl Model {
                     format!("the node map holds {NODES_MAX} nodes: its pods are not reached until others go"),
                 );
                 self.nodes.waiting.insert((source, name.clone()));
-                self.nodes.by_name.insert(
-                    (source, name),
-                    Node {
-                        record,
-                        index: None,
-                    },
-                );
+                self.nodes.insert((source, name), record, None);
             }
         }
     }
@@ -331,15 +327,12 @@ impl Model {
         self.nodes.names.insert(index, name.clone());
         self.note_index(source, &name, index);
         for (place, ip) in record.underlay.iter().enumerate() {
-            let first_of_family = |held: &&IpAddr| held.is_ipv4() == ip.is_ipv4();
+            let mut addresses = record.underlay.iter();
+            let first_of_family = addresses.position(|held| held.is_ipv4() == ip.is_ipv4());
             let claim = AddressClaim {
                 source,
                 index,
-                tunnel_end: record
-                    .underlay
-                    .iter()
-                    .position(|held| first_of_family(&held))
-                    == Some(place),
+                tunnel_end: first_of_family == Some(place),
             };
             self.nodes
                 .address_claims
@@ -354,13 +347,7 @@ impl Model {
         }
         self.pod_cidrs_changed = true;
         self.nodes_changed = true;
-        self.nodes.by_name.insert(
-            (source, name),
-            Node {
-                record,
-                index: Some(index),
-            },
-        );
+        self.nodes.insert((source, name), record, Some(index));
     }
 
     /// Takes a node out of everything and gives its record back.
@@ -399,7 +386,7 @@ impl Model {
         while self.wanted.nodes.len() < NODES_MAX as usize - 1
             && let Some((source, name)) = self.nodes.waiting.first().cloned()
         {
-            let node = self.nodes.by_name.get(&(source, name.clone()));
+            let node = self.nodes.get(source, &name);
             let record = node.map(|node| node.record.clone());
             if let Some(record) = record
                 && let Some(value) = self.node_value(source, &name, &record)
@@ -415,18 +402,11 @@ impl Model {
 
     /// The index that the kernel has for this endpoint already, else the next one that nothing in the kernel names.
     fn allocate_index(&mut self, value: &NodeValue) -> Option<u32> {
-        let held = self
-            .actual
-            .node_addresses
-            .get(&value.endpoint)
-            .map(|held| held.node_index)
-            .filter(|index| {
-                self.actual.nodes.get(index).is_some_and(|node| {
-                    node.endpoint == value.endpoint && node.cluster_id == value.cluster_id
-                }) && !self.wanted.nodes.contains_key(index)
-            });
-        if held.is_some() {
-            return held;
+        if let Some((index, held)) = self.actual.node_at(value.endpoint)
+            && held.cluster_id == value.cluster_id
+            && !self.wanted.nodes.contains_key(&index)
+        {
+            return Some(index);
         }
         for _ in 1..NODES_MAX {
             self.nodes.next_index = self.nodes.next_index % (NODES_MAX - 1) + 1;
@@ -451,18 +431,10 @@ pub(super) fn routable(cidr: &IpNetwork) -> bool {
 /// pod that is new or gone finds the node, which delivers or refuses it.
 fn claimed(record: &NodeRecord) -> impl Iterator<Item = (IpNetwork, u32)> + '_ {
     let with = |identity| move |ip: &IpAddr| (IpNetwork::from(*ip), identity);
-    record
-        .underlay
-        .iter()
-        .map(with(IDENTITY_REMOTE_NODE))
-        .chain(record.routers.iter().map(with(IDENTITY_REMOTE_NODE)))
+    let own = record.underlay.iter().chain(&record.routers);
+    let cidrs = record.pod_cidrs.iter().filter(|cidr| routable(cidr));
+    own.map(with(IDENTITY_REMOTE_NODE))
         .chain(record.health.iter().map(with(IDENTITY_HEALTH)))
         .chain(record.ingress.iter().map(with(IDENTITY_INGRESS)))
-        .chain(
-            record
-                .pod_cidrs
-                .iter()
-                .filter(|cidr| routable(cidr))
-                .map(|cidr| (*cidr, IDENTITY_WORLD)),
-        )
+        .chain(cidrs.map(|cidr| (*cidr, IDENTITY_WORLD)))
 }

@@ -10,6 +10,7 @@ use clustermesh_ebpf_abi::{
 
 use super::Model;
 use super::encryption::Protection;
+use super::nodes::RemoteNode;
 use super::sources::SourceId;
 use crate::kernel::tables;
 use crate::records::{ClusterName, NodeRecord};
@@ -43,10 +44,10 @@ pub struct PathTarget {
     pub usable_bytes: u16,
 }
 
-/// Bytes that the tunnel adds to a packet, IPv4 outside.
-const TUNNEL_V4_BYTES: u16 = 50;
-/// Bytes that the tunnel adds to a packet, IPv6 outside.
-const TUNNEL_V6_BYTES: u16 = 70;
+/// Bytes that the tunnel to this endpoint adds to a packet.
+const fn tunnel_bytes(endpoint: IpAddr) -> u16 {
+    if endpoint.is_ipv4() { 50 } else { 70 }
+}
 
 impl Model {
     /// Addresses of other nodes to which this node's own packets are encrypted, each with the largest packet that
@@ -62,15 +63,11 @@ impl Model {
                 continue;
             }
             // `path_mtu_bytes` leaves room for a tunnel, which the host's own packets do not take.
-            let tunnel_bytes = match tables::ip(&node.endpoint) {
-                _ if node.flags & NODE_DIRECT != 0 => 0,
-                IpAddr::V4(_) => TUNNEL_V4_BYTES,
-                IpAddr::V6(_) => TUNNEL_V6_BYTES,
-            };
-            sizes.insert(
-                tables::ip(address),
-                u32::from(node.path_mtu_bytes) + u32::from(tunnel_bytes),
-            );
+            let mut bytes = u32::from(node.path_mtu_bytes);
+            if node.flags & NODE_DIRECT == 0 {
+                bytes += u32::from(tunnel_bytes(tables::ip(&node.endpoint)));
+            }
+            sizes.insert(tables::ip(address), bytes);
         }
         sizes
     }
@@ -78,34 +75,34 @@ impl Model {
     /// The paths to all other nodes that packets may be sent to.
     #[must_use]
     pub fn path_targets(&self) -> Vec<PathTarget> {
-        let mut targets = Vec::new();
-        for ((source, name), node) in &self.nodes.by_name {
-            let Some(index) = node.index.filter(|index| *index != NODE_INDEX_LOCAL) else {
-                continue;
-            };
-            let (Some(value), Some((endpoint, _))) =
-                (self.wanted.nodes.get(&index), self.path_to(&node.record))
-            else {
-                continue;
-            };
-            let most_bytes = self.device_mtu(*source, name, &node.record);
-            // A direct route needs an address of the underlay's family; a tunnel takes both families.
-            let fits =
-                |ip: &&IpAddr| value.flags & NODE_DIRECT == 0 || ip.is_ipv4() == endpoint.is_ipv4();
-            let mut addresses = node.record.health.iter().chain(&node.record.routers);
-            if let Some(address) = addresses.find(fits)
-                && let Some(most_bytes) = most_bytes.filter(|most| *most != 0)
-            {
-                targets.push(PathTarget {
-                    cluster: self.sources.name(*source).into(),
-                    node: name.clone(),
-                    address: *address,
-                    most_bytes,
-                    usable_bytes: value.path_mtu_bytes,
-                });
-            }
-        }
-        targets
+        let targets = self.remote_nodes().filter_map(|node| {
+            let most_bytes = self.device_mtu(node.source, node.name, node.record);
+            Some(PathTarget {
+                cluster: node.cluster.into(),
+                node: node.name.into(),
+                address: self.probe_address(node)?,
+                most_bytes: most_bytes.filter(|most| *most != 0)?,
+                usable_bytes: self.wanted.nodes.get(&node.index)?.path_mtu_bytes,
+            })
+        });
+        targets.collect()
+    }
+
+    /// The address at which a node answers probes.
+    pub(super) fn probe_address(&self, node: RemoteNode<'_>) -> Option<IpAddr> {
+        let addresses = node.record.health.iter().chain(&node.record.routers);
+        self.first_routable(node, addresses.copied())
+    }
+
+    /// A direct route needs an address of the underlay's family; a tunnel takes both families.
+    pub(super) fn first_routable(
+        &self,
+        node: RemoteNode<'_>,
+        mut addresses: impl Iterator<Item = IpAddr>,
+    ) -> Option<IpAddr> {
+        let is_direct = self.wanted.nodes.get(&node.index)?.flags & NODE_DIRECT != 0;
+        let (endpoint, _) = self.path_to(node.record)?;
+        addresses.find(|ip| !is_direct || ip.is_ipv4() == endpoint.is_ipv4())
     }
 
     /// Probes have found what the path to a node takes.
@@ -144,10 +141,8 @@ impl Model {
         if !self.keeps_measured {
             return None;
         }
-        let endpoint = tables::address(endpoint);
-        let place = self.actual.node_addresses.get(&endpoint)?;
-        let held = self.actual.nodes.get(&place.node_index)?;
-        (held.endpoint == endpoint && held.flags & NODE_NARROW != 0).then_some(held.path_mtu_bytes)
+        let (_, held) = self.actual.node_at(tables::address(endpoint))?;
+        (held.flags & NODE_NARROW != 0).then_some(held.path_mtu_bytes)
     }
 
     /// Largest packet that the devices towards a node take, bytes; `None` if nothing is sent there.
@@ -187,15 +182,9 @@ impl Model {
 
     /// Looks anew at how each of these nodes is reached.
     pub(super) fn renew_nodes(&mut self, which: impl Fn(&(SourceId, Box<str>)) -> bool) {
-        let names: Vec<(SourceId, Box<str>)> = self
-            .nodes
-            .by_name
-            .keys()
-            .filter(|name| which(name))
-            .cloned()
-            .collect();
-        for (source, name) in names {
-            let Some(node) = self.nodes.by_name.get(&(source, name.clone())) else {
+        let names = self.nodes.by_name.keys().filter(|name| which(name));
+        for (source, name) in names.cloned().collect::<Vec<_>>() {
+            let Some(node) = self.nodes.get(source, &name) else {
                 continue;
             };
             let record = node.record.clone();
@@ -218,32 +207,18 @@ impl Model {
     /// Other nodes whose end of the tunnel is taken to have the port of ours, as nothing says it.
     #[must_use]
     pub fn nodes_without_tunnel_port(&self) -> Vec<String> {
-        let silent = self.nodes.by_name.iter().filter(|(_, node)| {
-            node.record.tunnel_port == 0
-                && node.index.is_some_and(|index| index != NODE_INDEX_LOCAL)
-        });
-        let mut named: Vec<String> = silent
-            .map(|((source, name), _)| format!("{}/{name}", self.sources.name(*source)))
-            .collect();
-        named.sort_unstable();
-        named
+        self.names_of_nodes(|node| node.record.tunnel_port == 0)
     }
 
     /// Those of them to which tunnel packets go over IPv6: Cilium's nodes drop these.
     #[must_use]
     pub fn silent_nodes_over_ipv6(&self) -> Vec<String> {
-        let mut named = Vec::new();
-        for ((source, name), node) in &self.nodes.by_name {
-            let value = node.index.and_then(|index| self.wanted.nodes.get(&index));
-            let is_over_ipv6 = value.is_some_and(|value| {
-                value.flags & NODE_DIRECT == 0 && tables::ip(&value.endpoint).is_ipv6()
-            });
-            if node.record.tunnel_port == 0 && is_over_ipv6 {
-                named.push(format!("{}/{name}", self.sources.name(*source)));
-            }
-        }
-        named.sort_unstable();
-        named
+        self.names_of_nodes(|node| {
+            let value = self.wanted.nodes.get(&node.index);
+            let tunnel = value.filter(|value| value.flags & NODE_DIRECT == 0);
+            let is_over_ipv6 = tunnel.is_some_and(|value| tables::ip(&value.endpoint).is_ipv6());
+            node.record.tunnel_port == 0 && is_over_ipv6
+        })
     }
 
     /// The node map's value; `None` if the node cannot be reached or its cluster is not accepted.
@@ -308,10 +283,7 @@ impl Model {
         };
         // Nothing else knows stand-ins, so such packets take the tunnel. Direct routing leaves no room for it.
         if record.has_stand_ins && self.settings.direct_routing {
-            let tunnel_bytes = match endpoint {
-                IpAddr::V4(_) => TUNNEL_V4_BYTES,
-                IpAddr::V6(_) => TUNNEL_V6_BYTES,
-            };
+            let tunnel_bytes = tunnel_bytes(endpoint);
             path.mtu_bytes = path.mtu_bytes.saturating_sub(tunnel_bytes);
             path.encrypted_mtu_bytes = path.encrypted_mtu_bytes.saturating_sub(tunnel_bytes);
         }

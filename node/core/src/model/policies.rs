@@ -4,16 +4,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::{
-    CidrGroupManifest, CiliumService, NetworkPolicySpec, WorkloadManifest,
-};
+use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_api::records::Identity;
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use super::Model;
 use crate::policy::{
-    Attempt, CiliumRules, Denial, KnownNames, PolicyName, PolicyNode, PolicyRecords, Rules,
-    Subject, TierSpec, names_service,
+    Attempt, Denial, KnownNames, PolicyName, PolicyNode, PolicyRecords, Rules, Subject,
+    names_service,
 };
 use crate::records::ServiceName;
 
@@ -55,12 +53,18 @@ impl Policies {
         };
     }
 
-    pub(super) fn set_policy(&mut self, name: PolicyName, spec: Option<Arc<NetworkPolicySpec>>) {
+    /// Puts a policy in force, or removes it. `kind` chooses the policies of its kind.
+    pub(super) fn set<R>(
+        &mut self,
+        kind: fn(&mut PolicyRecords) -> &mut BTreeMap<PolicyName, R>,
+        name: PolicyName,
+        rules: Option<R>,
+    ) {
         self.together = None;
-        self.audited.policies.remove(&name);
-        match spec {
-            Some(spec) => self.records.policies.insert(name, spec),
-            None => self.records.policies.remove(&name),
+        kind(&mut self.audited).remove(&name);
+        match rules {
+            Some(rules) => kind(&mut self.records).insert(name, rules),
+            None => kind(&mut self.records).remove(&name),
         };
         self.has_changed = true;
     }
@@ -84,16 +88,6 @@ impl Policies {
         self.services = named.into_iter().cloned().collect();
     }
 
-    pub(super) fn set_cilium(&mut self, name: PolicyName, rules: Option<CiliumRules>) {
-        self.together = None;
-        self.audited.cilium.remove(&name);
-        match rules {
-            Some(rules) => self.records.cilium.insert(name, rules),
-            None => self.records.cilium.remove(&name),
-        };
-        self.has_changed = true;
-    }
-
     pub(super) fn set_group(&mut self, name: Box<str>, group: Option<Box<CidrGroupManifest>>) {
         let groups = Arc::make_mut(&mut self.records.groups);
         match group {
@@ -103,23 +97,9 @@ impl Policies {
         self.has_changed = true;
     }
 
-    pub(super) fn set_in_tier(&mut self, name: PolicyName, spec: Option<TierSpec>) {
-        self.together = None;
-        self.audited.tiers.remove(&name);
-        match spec {
-            Some(spec) => self.records.tiers.insert(name, spec),
-            None => self.records.tiers.remove(&name),
-        };
-        self.has_changed = true;
-    }
-
     pub(super) fn set_audited(&mut self, name: PolicyName, rules: Rules) {
         self.together = None;
-        match rules {
-            Rules::Kubernetes(_) => drop(self.records.policies.remove(&name)),
-            Rules::Cilium(_) => drop(self.records.cilium.remove(&name)),
-            Rules::InTier(_) => drop(self.records.tiers.remove(&name)),
-        }
+        self.records.remove(&name, &rules);
         self.audited.insert(name, rules);
         self.has_changed = true;
     }
@@ -140,28 +120,13 @@ impl Model {
 
     /// Asks as if policies on trial were in force, too.
     pub fn with_audited<T>(&mut self, ask: impl FnOnce(&PolicyRecords) -> T) -> T {
-        let Policies {
-            records,
-            audited,
-            together,
-            ..
-        } = &mut self.policies;
-        let all = together.get_or_insert_with(|| {
-            let mut all = PolicyRecords {
-                policies: records.policies.clone(),
-                cilium: records.cilium.clone(),
-                tiers: records.tiers.clone(),
-                ..PolicyRecords::default()
-            };
-            let policies = audited.policies.iter();
-            all.policies
-                .extend(policies.map(|(name, spec)| (name.clone(), Arc::clone(spec))));
-            let cilium = audited.cilium.iter();
-            all.cilium
-                .extend(cilium.map(|(name, rules)| (name.clone(), Arc::clone(rules))));
-            let tiers = audited.tiers.iter();
-            all.tiers
-                .extend(tiers.map(|(name, spec)| (name.clone(), Arc::clone(spec))));
+        let (records, audited) = (&mut self.policies.records, &self.policies.audited);
+        let all = self.policies.together.get_or_insert_with(|| {
+            // No policy is in both.
+            let mut all = audited.clone();
+            all.policies.extend(records.policies.clone());
+            all.cilium.extend(records.cilium.clone());
+            all.tiers.extend(records.tiers.clone());
             all
         });
         all.names = Arc::clone(&records.names);
@@ -246,9 +211,7 @@ impl Model {
         let has_changed = std::mem::take(&mut self.policies.has_changed);
         let have_nodes_changed = std::mem::take(&mut self.policies.have_nodes_changed);
         if has_changed {
-            let Policies {
-                records, audited, ..
-            } = &self.policies;
+            let (records, audited) = (&self.policies.records, &self.policies.audited);
             self.policies.are_nodes_named = records.name_nodes() || audited.name_nodes();
         }
         let is_due = has_changed || (have_nodes_changed && self.policies.are_nodes_named);

@@ -9,30 +9,16 @@ use crate::records::PROTOCOL_TCP;
 impl Model {
     /// Sets the TCP backends that refuse connections. True if services may change.
     pub fn set_refusing(&mut self, refusing: &BTreeSet<SocketAddr>) -> bool {
-        if self.refusing == *refusing {
-            return false;
-        }
         let changed = self.refusing.symmetric_difference(refusing);
         let changed: HashSet<IpAddr> = changed.map(SocketAddr::ip).collect();
         self.refusing.clone_from(refusing);
-        self.services
-            .mark_backends(|address| changed.contains(&address));
-        true
+        self.services.mark_changed_backends(&changed)
     }
 
     /// TCP backends that refuse connections.
     #[must_use]
     pub const fn refusing(&self) -> &BTreeSet<SocketAddr> {
         &self.refusing
-    }
-
-    /// Those of `suspects` that are said to serve.
-    #[must_use]
-    pub fn serving_among(&self, suspects: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
-        let backends = self.services.tcp_backends();
-        backends
-            .filter(|backend| suspects.contains(backend))
-            .collect()
     }
 
     /// True if a backend gets no new connections because its node is dead, or because it refuses them.

@@ -7,7 +7,7 @@ use clustermesh_ebpf_abi::{IPCACHE_PREFIX_BASE_BITS, IpcacheKey, IpcacheValue};
 
 use super::Model;
 use super::sources::OWN;
-use crate::kernel::tables::host_key;
+use crate::kernel::tables::{enclosing_key, host_key};
 
 /// Length of the key of a single address.
 const HOST_BITS: u32 = IPCACHE_PREFIX_BASE_BITS + u128::BITS;
@@ -18,7 +18,7 @@ pub(super) struct RemotePods {
     /// Addresses are left out.
     are_lacking: bool,
     /// Addresses that were left out before are not in the kernel yet.
-    are_new: bool,
+    pub(super) are_new: bool,
     /// Lengths of the keys of nodes' pod CIDRs.
     range_lengths_bits: BTreeSet<u32>,
 }
@@ -45,20 +45,9 @@ impl RemotePods {
             return None;
         }
         self.range_lengths_bits.iter().rev().find_map(|bits| {
-            let key = around(host, *bits);
+            let key = enclosing_key(host, *bits);
             ipcache.get(&key).map(|value| (key, value))
         })
-    }
-}
-
-/// The key of the prefix of that length around an address.
-fn around(host: IpcacheKey, prefix_len_bits: u32) -> IpcacheKey {
-    let free_bits = HOST_BITS.saturating_sub(prefix_len_bits);
-    let mask = u128::MAX.checked_shl(free_bits).unwrap_or(0);
-    IpcacheKey {
-        prefix_len_bits,
-        address: (u128::from_be_bytes(host.address) & mask).to_be_bytes(),
-        ..host
     }
 }
 
@@ -89,11 +78,6 @@ impl Model {
         self.remote_pods.are_new
     }
 
-    /// All addresses are in the kernel.
-    pub(super) fn settle_remote_pods(&mut self) {
-        self.remote_pods.are_new = false;
-    }
-
     /// The wanted entry of an address, as [`RemotePods::entry_of`] finds it.
     pub(super) fn entry_of(&self, address: IpAddr) -> Option<(IpcacheKey, &IpcacheValue)> {
         let ipcache = &self.wanted.ipcache;
@@ -106,7 +90,7 @@ impl Model {
         let bits = range.prefix_len_bits;
         if self.remote_pods.are_lacking && !self.listing && bits < HOST_BITS {
             self.services
-                .mark_backends(|backend| around(host_key(backend), bits) == range);
+                .mark_backends(|backend| enclosing_key(host_key(backend), bits) == range);
         }
     }
 }

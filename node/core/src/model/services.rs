@@ -8,7 +8,7 @@ mod serving;
 mod shares;
 mod sockets;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{BACKENDS_MAX, BackendValue, FRONTENDS_MAX, FrontendKey};
@@ -63,6 +63,7 @@ impl Service {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Services {
     by_name: HashMap<ServiceName, ServiceId>,
     list: HashMap<ServiceId, Service>,
@@ -131,20 +132,8 @@ impl Candidate for Choice {
 impl Services {
     pub(super) fn new(actual: &Tables) -> Self {
         let mut services = Self {
-            by_name: HashMap::new(),
-            list: HashMap::new(),
-            next_service: 0,
-            slices: HashMap::new(),
-            by_address: HashMap::new(),
-            dirty: Vec::new(),
-            owners: HashMap::new(),
-            contested: HashMap::new(),
-            next_list: LIST_ID_NONE,
-            backends_wanted: 0,
-            unplaced: BTreeSet::new(),
-            own_ranges: None,
             has_new_udp_lists: true,
-            version: 0,
+            ..Self::default()
         };
         services.adopt(actual);
         services
@@ -168,13 +157,19 @@ impl Services {
         self.next_list = self.next_list.max(highest);
     }
 
+    /// The services that this cluster declares, with their records.
+    fn declarations(&self) -> impl Iterator<Item = (&Service, &ServiceDeclaration)> {
+        let services = self.list.values();
+        services.filter_map(|service| Some((service, service.declaration.as_deref()?)))
+    }
+
     pub(super) fn declared(&self) -> impl Iterator<Item = (&ServiceName, &ServiceDeclaration)> {
-        self.list.values().filter_map(|service| {
-            service
-                .declaration
-                .as_deref()
-                .map(|declaration| (&service.name, declaration))
-        })
+        self.declarations()
+            .map(|(of, declared)| (&of.name, declared))
+    }
+
+    fn named(&self, name: &ServiceName) -> Option<&Service> {
+        self.list.get(self.by_name.get(name)?)
     }
 
     fn id(&mut self, name: ServiceName) -> ServiceId {
@@ -187,17 +182,15 @@ impl Services {
         let id = self.next_service;
         self.next_service = self.next_service.wrapping_add(1);
         self.by_name.insert(name.clone(), id);
-        self.list.insert(
-            id,
-            Service {
-                name,
-                declaration: None,
-                origins: Vec::new(),
-                frontends: Vec::new(),
-                dirty: false,
-                on_dead_nodes: OnDeadNodes::None,
-            },
-        );
+        let service = Service {
+            name,
+            declaration: None,
+            origins: Vec::new(),
+            frontends: Vec::new(),
+            dirty: false,
+            on_dead_nodes: OnDeadNodes::None,
+        };
+        self.list.insert(id, service);
         id
     }
 
@@ -208,6 +201,17 @@ impl Services {
         {
             self.dirty.push(id);
         }
+    }
+
+    fn mark_where(&mut self, which: impl Fn(&Service) -> bool) {
+        let services = self.list.iter().filter(|(_, service)| which(service));
+        for id in services.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.mark(id);
+        }
+    }
+
+    fn mark_declared(&mut self, which: impl Fn(&ServiceDeclaration) -> bool) {
+        self.mark_where(|service| service.declaration.as_deref().is_some_and(&which));
     }
 
     fn offer_room(&mut self) {
@@ -224,32 +228,25 @@ impl Services {
 
     /// Marks services whose clients get backends of one node only.
     pub(super) fn mark_of_nodes(&mut self) {
-        let services = self.list.iter().filter(|(_, service)| {
-            let declaration = service.declaration.as_ref();
-            declaration.is_some_and(|d| d.inside_gets_own || d.outside_gets_own)
-        });
-        let ids: Vec<ServiceId> = services.map(|(id, _)| *id).collect();
-        for id in ids {
-            self.mark(id);
-        }
+        self.mark_declared(|of| of.inside_gets_own || of.outside_gets_own);
     }
 
     /// Marks services with such a backend, and those that have left out backends before.
     pub(super) fn mark_backends(&mut self, which: impl Fn(IpAddr) -> bool) {
-        let has_one = |service: &Service| {
-            service.on_dead_nodes != OnDeadNodes::None || service.backends().any(&which)
-        };
-        let services = self.list.iter().filter(|(_, service)| has_one(service));
-        let ids: Vec<ServiceId> = services.map(|(id, _)| *id).collect();
-        for id in ids {
-            self.mark(id);
+        self.mark_where(|of| of.on_dead_nodes != OnDeadNodes::None || of.backends().any(&which));
+    }
+
+    /// The same for a set of backends. False if it is empty.
+    pub(super) fn mark_changed_backends(&mut self, changed: &HashSet<IpAddr>) -> bool {
+        if !changed.is_empty() {
+            self.mark_backends(|address| changed.contains(&address));
         }
+        !changed.is_empty()
     }
 
     /// Backends that this cluster's own records give a service.
     pub(super) fn own_backends(&self, name: &ServiceName) -> Vec<IpAddr> {
-        let service = self.by_name.get(name).and_then(|id| self.list.get(id));
-        let origins = service.into_iter().flat_map(|service| &service.origins);
+        let origins = self.named(name).into_iter().flat_map(|of| &of.origins);
         let own = origins.filter(|origin| origin.source == OWN);
         own.flat_map(|origin| addresses(&origin.groups)).collect()
     }
@@ -261,12 +258,10 @@ impl Services {
         is_meant: impl Fn(&ServiceName, &BTreeMap<String, String>) -> bool,
     ) -> BTreeMap<ServiceName, KnownService> {
         let mut reached = BTreeMap::new();
-        for service in self.list.values() {
-            let declaration = service.declaration.as_deref();
-            let Some(declaration) = declaration.filter(|d| is_meant(&service.name, &d.labels))
-            else {
+        for (service, declaration) in self.declarations() {
+            if !is_meant(&service.name, &declaration.labels) {
                 continue;
-            };
+            }
             // Service records of a cluster that has slices since may be old.
             let origins = service.origins.iter();
             let origins = origins.filter(|o| usable(sources, o).is_some());
@@ -284,28 +279,12 @@ impl Services {
 
     /// Backends of all services that this cluster declares.
     pub(super) fn backends_in_use(&self) -> impl Iterator<Item = IpAddr> {
-        let declared = self.list.values().filter(|s| s.declaration.is_some());
-        declared.flat_map(Service::backends)
+        self.declarations().flat_map(|(of, _)| of.backends())
     }
 
     pub(super) fn on_dead_nodes(&self) -> impl Iterator<Item = &ServiceName> {
-        let services = self
-            .list
-            .values()
-            .filter(|s| s.on_dead_nodes == OnDeadNodes::Used);
-        services.map(|service| &service.name)
-    }
-
-    fn mark_zoned(&mut self) {
-        let is_zoned = |service: &Service| {
-            let declaration = service.declaration.as_ref();
-            declaration.is_some_and(|declaration| declaration.own_zone_first)
-        };
-        let services = self.list.iter().filter(|(_, service)| is_zoned(service));
-        let ids: Vec<ServiceId> = services.map(|(id, _)| *id).collect();
-        for id in ids {
-            self.mark(id);
-        }
+        let services = self.list.values();
+        services.filter_map(|of| (of.on_dead_nodes == OnDeadNodes::Used).then_some(&of.name))
     }
 
     pub(super) fn mark_frontend(&mut self, key: &FrontendKey) {
@@ -315,15 +294,7 @@ impl Services {
     }
 
     pub(super) fn mark_source(&mut self, source: SourceId) {
-        let ids: Vec<ServiceId> = self
-            .list
-            .iter()
-            .filter(|(_, service)| service.origins.iter().any(|o| o.source == source))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in ids {
-            self.mark(id);
-        }
+        self.mark_where(|service| service.origins.iter().any(|of| of.source == source));
     }
 
     /// Replaces one record's backends; `None` removes it.
@@ -337,13 +308,10 @@ impl Services {
         let Some(service) = self.list.get_mut(&id) else {
             return;
         };
-        let place = service
-            .origins
-            .iter()
-            .position(|o| o.source == source && o.part == part);
-        if let (Some(place), Some(groups)) = (place, &groups)
-            && service.origins.get(place).map(|o| &o.groups) == Some(groups)
-        {
+        let mut origins = service.origins.iter();
+        let place = origins.position(|o| o.source == source && o.part == part);
+        let held = place.and_then(|place| service.origins.get(place));
+        if held.is_some_and(|held| Some(&held.groups) == groups.as_ref()) {
             return;
         }
         let added: Vec<IpAddr> = addresses(groups.as_deref().unwrap_or_default()).collect();
@@ -375,14 +343,10 @@ impl Services {
             return;
         };
         for gone in addresses(groups).filter(|ip| !kept.contains(ip)) {
-            let still = service
-                .origins
-                .iter()
-                .any(|o| o.source != OWN && addresses(&o.groups).any(|ip| ip == gone));
-            if still {
-                continue;
-            }
-            if let Some(ids) = self.by_address.get_mut(&gone) {
+            let mut remote = service.origins.iter().filter(|o| o.source != OWN);
+            if !remote.any(|o| addresses(&o.groups).any(|ip| ip == gone))
+                && let Some(ids) = self.by_address.get_mut(&gone)
+            {
                 ids.retain(|held| *held != id);
                 if ids.is_empty() {
                     self.by_address.remove(&gone);
@@ -435,10 +399,7 @@ impl Model {
     pub fn set_service_ranges(&mut self, ranges: &[IpNetwork]) {
         if self.services.own_ranges.as_deref() != Some(ranges) {
             self.services.own_ranges = Some(ranges.to_vec());
-            let all: Vec<ServiceId> = self.services.list.keys().copied().collect();
-            for id in all {
-                self.services.mark(id);
-            }
+            self.services.mark_where(|_| true);
         }
     }
 
@@ -450,7 +411,7 @@ impl Model {
     /// This node is in that zone now.
     pub(super) fn set_own_zone(&mut self, zone: Zone) {
         if std::mem::replace(&mut self.nodes.own_zone, zone) != zone {
-            self.services.mark_zoned();
+            self.services.mark_declared(|of| of.own_zone_first);
         }
     }
 
@@ -481,26 +442,20 @@ impl Model {
         name: Box<str>,
         slice: Option<Box<SliceRecord>>,
     ) {
+        let services = &mut self.services;
         let key = (source, name.clone());
-        let held = self.services.slices.get(&key).copied();
-        let Some(slice) = slice else {
-            if let Some(id) = held {
-                self.services.slices.remove(&key);
-                self.services
-                    .set_origin(id, source, Part::Slice(name), None);
-            }
-            return;
+        let new = slice.map(|slice| (services.id(slice.service), slice.group));
+        let id = new.as_ref().map(|(id, _)| *id);
+        let before = match id {
+            Some(id) => services.slices.insert(key, id),
+            None => services.slices.remove(&key),
         };
-        let id = self.services.id(slice.service);
-        if let Some(before) = held
-            && before != id
-        {
-            self.services
-                .set_origin(before, source, Part::Slice(name.clone()), None);
+        if let Some(before) = before.filter(|before| Some(*before) != id) {
+            services.set_origin(before, source, Part::Slice(name.clone()), None);
         }
-        self.services.slices.insert(key, id);
-        self.services
-            .set_origin(id, source, Part::Slice(name), Some(vec![slice.group]));
+        if let Some((id, group)) = new {
+            services.set_origin(id, source, Part::Slice(name), Some(vec![group]));
+        }
     }
 
     pub(super) fn apply_legacy_backends(

@@ -13,6 +13,7 @@ pub(super) const OWN: SourceId = 0;
 /// Source clusters, own one included: the largest mesh has 511.
 pub(super) const SOURCES_MAX: usize = 512;
 
+#[derive(Default)]
 struct Source {
     name: ClusterName,
     config: Option<ClusterConfig>,
@@ -40,8 +41,7 @@ impl Sources {
             }),
             accepted: Some(cluster_id),
             synced: true,
-            is_evacuated: false,
-            evacuates: Box::default(),
+            ..Source::default()
         };
         Self {
             by_name: HashMap::from([(name, OWN)]),
@@ -60,25 +60,23 @@ impl Sources {
         let id = SourceId::try_from(self.list.len()).ok()?;
         self.list.push(Source {
             name: name.clone(),
-            config: None,
-            accepted: None,
-            synced: false,
-            is_evacuated: false,
-            evacuates: Box::default(),
+            ..Source::default()
         });
         self.by_name.insert(name.clone(), id);
         Some(id)
     }
 
+    fn get(&self, source: SourceId) -> Option<&Source> {
+        self.list.get(usize::from(source))
+    }
+
     pub(super) fn name(&self, source: SourceId) -> &str {
-        self.list
-            .get(usize::from(source))
-            .map_or("", |source| &source.name)
+        self.get(source).map_or("", |source| &source.name)
     }
 
     /// The cluster id under which records of the source are accepted.
     pub(super) fn cluster_id(&self, source: SourceId) -> Option<u16> {
-        self.list.get(usize::from(source))?.accepted
+        self.get(source)?.accepted
     }
 
     /// The cluster id under which records of the cluster of that name are accepted.
@@ -88,16 +86,13 @@ impl Sources {
 
     /// True if backends of the source are read from slices, not from service records.
     pub(super) fn has_slices(&self, source: SourceId) -> bool {
-        self.list
-            .get(usize::from(source))
-            .and_then(|source| source.config)
-            .is_some_and(|config| config.slices)
+        let config = self.get(source).and_then(|source| source.config);
+        config.is_some_and(|config| config.slices)
     }
 
     /// True if new connections are not to go there: by the order of an operator in any cluster.
     pub(super) fn is_evacuated(&self, source: SourceId) -> bool {
-        let source = self.list.get(usize::from(source));
-        source.is_some_and(|source| {
+        self.get(source).is_some_and(|source| {
             let is_ordered = |other: &Source| other.evacuates.contains(&source.name);
             source.is_evacuated
                 || source.config.is_some_and(|config| config.evacuated)
@@ -112,16 +107,10 @@ impl Sources {
         orders: Box<[ClusterName]>,
     ) -> Vec<SourceId> {
         // Orders of the own cluster are records of their own.
-        let Some(entry) = self
-            .list
-            .get_mut(usize::from(source))
-            .filter(|_| source != OWN)
-        else {
+        let entry = self.list.get_mut(usize::from(source));
+        let Some(entry) = entry.filter(|entry| source != OWN && entry.evacuates != orders) else {
             return Vec::new();
         };
-        if entry.evacuates == orders {
-            return Vec::new();
-        }
         let before = std::mem::replace(&mut entry.evacuates, orders.clone());
         let names = before.iter().chain(&orders);
         names.filter_map(|name| self.find(name)).collect()
@@ -171,12 +160,9 @@ impl Sources {
 
     /// True if this made a source complete that was not.
     pub(super) fn mark_synced(&mut self, name: &ClusterName) -> bool {
-        let Some(source) = self.intern(name) else {
-            return false;
-        };
-        self.list
-            .get_mut(usize::from(source))
-            .is_some_and(|entry| !std::mem::replace(&mut entry.synced, true))
+        let source = self.intern(name);
+        let entry = source.and_then(|source| self.list.get_mut(usize::from(source)));
+        entry.is_some_and(|entry| !std::mem::replace(&mut entry.synced, true))
     }
 
     /// The number of a cluster that is known.
@@ -186,10 +172,8 @@ impl Sources {
 
     /// True for the own cluster, and for a peer whose complete copy has been seen.
     pub(super) fn is_synced(&self, name: &str) -> bool {
-        let source = self.by_name.get(name);
-        source
-            .and_then(|id| self.list.get(usize::from(*id)))
-            .is_some_and(|source| source.synced)
+        let source = self.find(name).and_then(|source| self.get(source));
+        source.is_some_and(|source| source.synced)
     }
 
     /// Known peers whose complete copy has not been seen yet.

@@ -7,6 +7,7 @@ use clustermesh_ebpf_abi::{Address, NODES_MAX, NodeAddressValue};
 use crate::kernel::tables;
 use crate::model::Model;
 use crate::model::claims::Claim;
+use crate::model::places::Places;
 use crate::model::sources::{OWN, SourceId};
 use crate::refused::Reason;
 
@@ -30,6 +31,12 @@ impl AddressRank {
         Self::Own,
         Self::Peers,
     ];
+}
+
+impl Default for Places<(AddressRank, Address)> {
+    fn default() -> Self {
+        Self::new(NODE_ADDRESSES_WANTED_MAX)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,9 +63,6 @@ impl Claim for AddressClaim {
     }
     fn same_claimant(&self, other: &Self) -> bool {
         self.index == other.index
-    }
-    fn rank(&self) -> u8 {
-        0
     }
 }
 
@@ -125,14 +129,9 @@ impl Model {
     /// Refuses the addresses that found no place. To be called when a listing is complete, because its order does not
     /// decide which ones stay.
     pub(in crate::model) fn refuse_unplaced_node_addresses(&mut self) {
-        let waiting: Vec<Address> = self
-            .nodes
-            .address_places
-            .waiting()
-            .map(|(_, key)| key)
-            .collect();
+        let waiting: Vec<_> = self.nodes.address_places.waiting().collect();
         // The newest refusals are the ones that are named: those first in line come last.
-        for key in waiting.into_iter().rev() {
+        for (_, key) in waiting.into_iter().rev() {
             self.refuse_node_address(key);
         }
     }
@@ -141,18 +140,13 @@ impl Model {
         let claim = self.nodes.address_claims.of(&key).first().copied();
         let owner = claim.and_then(|claim| {
             let name = self.nodes.names.get(&claim.index)?;
-            Some(format!(
-                " of node {}/{name}",
-                self.sources.name(claim.source)
-            ))
+            let cluster = self.sources.name(claim.source);
+            Some(format!(" of node {cluster}/{name}"))
         });
+        let owner = owner.unwrap_or_default();
         self.refuse(
             Reason::MapFull,
-            format!(
-                "node address {}{}",
-                tables::ip(&key),
-                owner.unwrap_or_default()
-            ),
+            format!("node address {}{owner}", tables::ip(&key)),
             format!(
                 "{NODE_ADDRESSES_WANTED_MAX} addresses of nodes are taken, tunnel ends first: \
                  packets that the node sends from this one are dropped"

@@ -3,18 +3,16 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use clustermesh_api::manifest::ClusterPreference;
 use clustermesh_ebpf_abi::{
     BACKENDS_PER_LIST_MAX, BackendValue, FRONTEND_HERE, FRONTEND_STICKY, FrontendKey, FrontendValue,
 };
 
 use super::{BACKENDS_WANTED_MAX, Choice, FRONTENDS_WANTED_MAX, Model, Origin, Part, ServiceId};
-use crate::kernel::tables::{Key, LIST_ID_NONE, address, ip};
+use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
 use crate::lb::select::{OnDeadNodes, Wish, spread};
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
-use crate::records::PROTOCOL_UDP;
-use crate::records::{ServiceDeclaration, ServicePort};
+use crate::records::{BackendEndpoint, PROTOCOL_UDP, ServiceDeclaration, ServicePort};
 use crate::refused::Reason;
 
 impl Model {
@@ -37,29 +35,17 @@ impl Model {
         let declaration = service.declaration.take();
         let mut kept = Vec::new();
         let mut on_dead_nodes = OnDeadNodes::None;
-        for (key, port) in declaration
-            .iter()
-            .flat_map(|declaration| frontends(declaration))
-        {
+        for (declaration, key, port) in declaration.as_deref().into_iter().flat_map(frontends) {
             if *self.services.owners.entry(key).or_insert(id) != id {
                 self.services.contested.entry(key).or_default().insert(id);
                 self.refuse_frontend(id, key);
                 continue;
             }
-            let global = declaration.as_ref().is_some_and(|d| d.global);
-            let preference = declaration.as_ref().map(|d| &d.clusters);
-            let mut choices = self.candidates(id, port, &key, global, preference);
-            let gets_own = declaration.as_ref().is_some_and(|d| d.inside_gets_own);
-            if gets_own || key.reserved == FRONTEND_HERE {
+            let mut choices = self.candidates(id, declaration, port, &key);
+            if declaration.inside_gets_own || key.reserved == FRONTEND_HERE {
                 choices.retain(|choice| self.is_here(ip(&choice.value.address)));
             }
-            let wish = Wish {
-                global,
-                affinity: declaration.as_ref().map(|d| d.affinity).unwrap_or_default(),
-                min_ready_percent: preference.map_or(0, |p| p.min_ready_percent),
-                own_zone_first: declaration.as_ref().is_some_and(|d| d.own_zone_first),
-            };
-            let (parts, found) = spread(choices, &wish);
+            let (parts, found) = spread(choices, &Wish::of(declaration));
             on_dead_nodes = on_dead_nodes.max(found);
             let chosen = parts.iter().flat_map(|part| &part.backends);
             let mut list: Vec<BackendValue> = chosen.map(|choice| choice.value).collect();
@@ -74,9 +60,9 @@ impl Model {
             }
             list.sort_unstable();
             list.dedup();
-            let list = self.shared_out(list, preference, &parts);
+            let list = self.shared_out(list, &declaration.clusters, &parts);
             let is_left = list.is_empty() && self.services.is_shared(ip(&key.address));
-            let is_sticky = declaration.as_ref().is_some_and(|d| d.is_sticky);
+            let is_sticky = declaration.is_sticky;
             let flags = if is_sticky { FRONTEND_STICKY } else { 0 };
             if !is_left && self.set_frontend(id, key, list, flags) {
                 kept.push(key);
@@ -108,63 +94,38 @@ impl Model {
     pub(super) fn candidates(
         &mut self,
         id: ServiceId,
+        declaration: &ServiceDeclaration,
         port: &ServicePort,
         key: &FrontendKey,
-        global: bool,
-        preference: Option<&ClusterPreference>,
     ) -> Vec<Choice> {
         let Some(service) = self.services.list.get(&id) else {
             return Vec::new();
         };
-        let v4 = ip(&key.address).is_ipv4();
+        let (v4, tag) = (ip(&key.address).is_ipv4(), key.tag());
         let mut choices = Vec::new();
         let mut foreign = None;
         for origin in &service.origins {
-            let local = origin.source == OWN;
-            if !local && !global {
-                continue;
-            }
-            let Some(cluster_id) = usable(&self.sources, origin) else {
+            let Some(choice_of) = self.choices_from(origin, declaration) else {
                 continue;
             };
-            let evacuated = self.sources.is_evacuated(origin.source);
-            let rank = preference.map_or(0, |p| p.rank(self.sources.name(origin.source)));
-            let has_weight = preference.is_some_and(|p| !p.weights.is_empty());
             for group in &origin.groups {
-                let Some(target) = group
-                    .ports
-                    .iter()
-                    .find(|p| p.name == port.name && p.protocol == port.protocol)
+                let mut ports = group.ports.iter();
+                let Some(target) =
+                    ports.find(|p| p.name == port.name && p.protocol == port.protocol)
                 else {
                     continue;
                 };
                 for endpoint in &group.endpoints {
-                    if endpoint.address.is_ipv4() != v4 || self.has_ended(endpoint.address) {
+                    let address = endpoint.address;
+                    if address.is_ipv4() != v4 || self.has_ended(address) {
                         continue;
                     }
-                    if !local && !self.accepted_from(origin.source, endpoint.address) {
-                        foreign = Some((origin.source, endpoint.address));
+                    let Some(mut choice) = choice_of(endpoint, target.port, target.protocol) else {
+                        foreign = Some((origin.source, address));
                         continue;
-                    }
-                    choices.push(Choice {
-                        value: BackendValue {
-                            frontend_tag: key.tag(),
-                            address: address(endpoint.address),
-                            port_be: target.port.to_be_bytes(),
-                            cluster_id,
-                        },
-                        local,
-                        condition: endpoint.condition,
-                        on_dead_node: self.is_given_up(
-                            endpoint.address,
-                            target.port,
-                            target.protocol,
-                        ),
-                        evacuated,
-                        rank,
-                        in_own_zone: endpoint.zone.is_same(self.nodes.own_zone),
-                        has_weight,
-                    });
+                    };
+                    choice.value.frontend_tag = tag;
+                    choices.push(choice);
                 }
             }
         }
@@ -185,6 +146,37 @@ impl Model {
         choices
     }
 
+    /// Returns a function that makes candidates of a record's endpoints, by port and protocol; `None` if the record does
+    /// not count. The function refuses addresses that were not accepted from the record's cluster.
+    pub(super) fn choices_from(
+        &self,
+        origin: &Origin,
+        service: &ServiceDeclaration,
+    ) -> Option<impl Fn(&BackendEndpoint, u16, u8) -> Option<Choice>> {
+        let (source, local) = (origin.source, origin.source == OWN);
+        let cluster_id = usable(&self.sources, origin).filter(|_| local || service.global)?;
+        let evacuated = self.sources.is_evacuated(source);
+        let rank = service.clusters.rank(self.sources.name(source));
+        let has_weight = !service.clusters.weights.is_empty();
+        Some(move |endpoint: &BackendEndpoint, port: u16, protocol: u8| {
+            (local || self.accepted_from(source, endpoint.address)).then(|| Choice {
+                value: BackendValue {
+                    frontend_tag: 0,
+                    address: address(endpoint.address),
+                    port_be: port.to_be_bytes(),
+                    cluster_id,
+                },
+                local,
+                condition: endpoint.condition,
+                on_dead_node: self.is_given_up(endpoint.address, port, protocol),
+                evacuated,
+                rank,
+                in_own_zone: endpoint.zone.is_same(self.nodes.own_zone),
+                has_weight,
+            })
+        })
+    }
+
     /// Makes a frontend use this list; false if the maps have no room for it.
     fn set_frontend(
         &mut self,
@@ -199,16 +191,13 @@ impl Model {
             self.refuse(Reason::TooManyBackends, self.service_object(id), detail);
             list.truncate(most);
         }
-        let held = self
-            .wanted
-            .list_of(&key)
-            .map(|(list_id, l)| (list_id, l.len()));
+        let held = self.wanted.list_of(&key);
         let held_flags = self.wanted.frontends.get(&key).map(|value| value.flags);
-        if held_flags == Some(flags) && self.wanted.list_of(&key).is_some_and(|(_, l)| l == &*list)
-        {
+        if held_flags == Some(flags) && held.is_some_and(|(_, held)| held == list) {
             return true;
         }
-        let held_len = held.map_or(0, |(_, len)| len);
+        let held_len = held.map_or(0, |(_, held)| held.len());
+        let held = held.map(|(list_id, _)| list_id);
         let backends = self.services.backends_wanted - held_len + list.len();
         if backends > BACKENDS_WANTED_MAX
             || (held.is_none() && self.wanted.frontends.len() >= FRONTENDS_WANTED_MAX)
@@ -225,18 +214,13 @@ impl Model {
             self.services.offer_room();
         }
         self.services.has_new_udp_lists |= key.protocol == PROTOCOL_UDP;
-        if let Some((old, _)) = held {
+        if let Some(old) = held {
             self.drop_list(old);
         }
-        let in_kernel = self
-            .actual
-            .list_of(&key)
-            .filter(|(list_id, l)| *l == &*list && !self.wanted.lists.contains_key(list_id))
-            .map(|(list_id, _)| list_id);
-        let list_id = match in_kernel {
-            Some(list_id) => list_id,
-            None if list.is_empty() => LIST_ID_NONE,
-            None => self.services.new_list(&self.wanted, &self.actual),
+        let list_id = match self.actual.list_of(&key) {
+            Some((id, held)) if held == list && !self.wanted.lists.contains_key(&id) => id,
+            _ if list.is_empty() => LIST_ID_NONE,
+            _ => self.services.new_list(&self.wanted, &self.actual),
         };
         let value = FrontendValue {
             list_id,
@@ -254,8 +238,10 @@ impl Model {
 
     /// Whether an address is this node's or one of its pods'.
     fn is_here(&self, address: IpAddr) -> bool {
-        let name = (OWN, self.settings.node.clone());
-        let record = self.nodes.by_name.get(&name).map(|node| &node.record);
+        let record = self
+            .nodes
+            .get(OWN, &self.settings.node)
+            .map(|node| &node.record);
         self.settings.underlay.contains(&address)
             || record.is_some_and(|record| {
                 record.underlay.contains(&address)
@@ -315,19 +301,14 @@ pub(super) fn usable(sources: &Sources, origin: &Origin) -> Option<u16> {
 /// Every virtual address and port of a service; twice where the outside gets other backends than pods do.
 fn frontends(
     declaration: &ServiceDeclaration,
-) -> impl Iterator<Item = (FrontendKey, &ServicePort)> {
+) -> impl Iterator<Item = (&ServiceDeclaration, FrontendKey, &ServicePort)> {
     let has_second = declaration.outside_gets_own && declaration.is_open();
     let seconds = has_second.then_some(FRONTEND_HERE);
     declaration.addresses.iter().flat_map(move |vip| {
         declaration.ports.iter().flat_map(move |port| {
             [0].into_iter().chain(seconds).map(move |reserved| {
-                let key = FrontendKey {
-                    address: address(*vip),
-                    port_be: port.port.to_be_bytes(),
-                    protocol: port.protocol,
-                    reserved,
-                };
-                (key, port)
+                let key = frontend_key(*vip, port.port, port.protocol);
+                (declaration, FrontendKey { reserved, ..key }, port)
             })
         })
     })

@@ -1,12 +1,12 @@
 //! Backends of services without a virtual address: the names of these services lead to them.
 
 use std::collections::BTreeSet;
+use std::iter::repeat;
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::{Address, BackendValue};
+use clustermesh_ebpf_abi::Address;
 
-use super::frontends::usable;
-use super::{Choice, Model, OWN};
+use super::{Choice, Model};
 use crate::dns::{NAMED_BACKENDS_MAX, NamedBackend};
 use crate::kernel::tables::address;
 use crate::lb::select::{Wish, spread};
@@ -21,44 +21,29 @@ impl Model {
         name: &ServiceName,
         declaration: &ServiceDeclaration,
     ) -> Vec<NamedBackend> {
-        let id = self.services.by_name.get(name);
-        let service = id.and_then(|id| self.services.list.get(id));
-        let Some(service) = service.filter(|_| declaration.is_headless) else {
+        let Some(service) = self
+            .services
+            .named(name)
+            .filter(|_| declaration.is_headless)
+        else {
             return Vec::new();
         };
         let (mut named, mut choices) = (Vec::new(), Vec::new());
         for origin in &service.origins {
-            let (source, local) = (origin.source, origin.source == OWN);
-            let cluster_id = usable(&self.sources, origin).filter(|_| local || declaration.global);
-            let Some(cluster_id) = cluster_id else {
+            let Some(choice_of) = self.choices_from(origin, declaration) else {
                 continue;
             };
-            let cluster = self.sources.name(source);
-            for (group, endpoint) in origin.groups.iter().flat_map(|group| {
-                group
-                    .endpoints
-                    .iter()
-                    .map(move |endpoint| (group, endpoint))
-            }) {
+            let cluster = self.sources.name(origin.source);
+            let groups = origin.groups.iter();
+            for (group, endpoint) in groups.flat_map(|of| repeat(of).zip(&of.endpoints)) {
                 let ip = endpoint.address;
-                if self.has_ended(ip) || !(local || self.accepted_from(source, ip)) {
+                // A name has no port, no protocol and no weights.
+                let Some(mut choice) = choice_of(endpoint, 0, 0).filter(|_| !self.has_ended(ip))
+                else {
                     continue;
-                }
-                choices.push(Choice {
-                    value: BackendValue {
-                        frontend_tag: 0,
-                        address: address(ip),
-                        port_be: [0; 2],
-                        cluster_id,
-                    },
-                    local,
-                    condition: endpoint.condition,
-                    on_dead_node: self.is_on_dead_node(ip),
-                    evacuated: self.sources.is_evacuated(source),
-                    rank: declaration.clusters.rank(cluster),
-                    in_own_zone: endpoint.zone.is_same(self.nodes.own_zone),
-                    has_weight: false,
-                });
+                };
+                choice.has_weight = false;
+                choices.push(choice);
                 if endpoint.condition != Condition::Unusable {
                     named.push(NamedBackend {
                         cluster: cluster.to_owned(),
@@ -69,12 +54,7 @@ impl Model {
                 }
             }
         }
-        let wish = Wish {
-            global: declaration.global,
-            affinity: declaration.affinity,
-            min_ready_percent: declaration.clusters.min_ready_percent,
-            own_zone_first: declaration.own_zone_first,
-        };
+        let wish = Wish::of(declaration);
         let (v4, v6): (Vec<Choice>, Vec<Choice>) = choices
             .into_iter()
             .partition(|choice| clustermesh_ebpf_abi::is_v4_mapped(&choice.value.address));

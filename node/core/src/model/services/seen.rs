@@ -6,7 +6,7 @@ use clustermesh_ebpf_abi::FrontendKey;
 
 use super::{Choice, Model};
 use crate::kernel::tables::ip;
-use crate::records::{Condition, ServiceDeclaration, ServiceName};
+use crate::records::{Condition, ServiceName};
 
 /// A backend as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,23 +32,17 @@ pub struct SeenBackend {
 }
 
 impl Model {
-    /// The declaration of a service of this cluster.
-    #[must_use]
-    pub fn declared_service(&self, name: &ServiceName) -> Option<&ServiceDeclaration> {
-        let id = self.services.by_name.get(name)?;
-        self.services.list.get(id)?.declaration.as_deref()
-    }
-
     /// All backends behind a frontend of a service, by address.
     pub fn seen_backends(
         &mut self,
         name: &ServiceName,
         frontend: &FrontendKey,
     ) -> Vec<SeenBackend> {
-        let Some(id) = self.services.by_name.get(name).copied() else {
-            return Vec::new();
-        };
-        let Some(declaration) = self.declared_service(name).cloned() else {
+        let declaration = self
+            .services
+            .named(name)
+            .and_then(|of| of.declaration.clone());
+        let (Some(&id), Some(declaration)) = (self.services.by_name.get(name), declaration) else {
             return Vec::new();
         };
         let is_asked = |port: u16, protocol: u8| {
@@ -58,10 +52,8 @@ impl Model {
         let Some(port) = ports.find(|port| is_asked(port.port, port.protocol)) else {
             return Vec::new();
         };
-        let preference = Some(&declaration.clusters);
-        let choices = self.candidates(id, port, frontend, declaration.global, preference);
-        let list = self.wanted.list_of(frontend);
-        let list = list.map(|(_, list)| list).unwrap_or_default();
+        let choices = self.candidates(id, &declaration, port, frontend);
+        let list = self.wanted.backends_of(frontend);
         let seen = |choice: &Choice| SeenBackend {
             address: ip(&choice.value.address),
             port: u16::from_be_bytes(choice.value.port_be),

@@ -1,17 +1,18 @@
 //! TCP ports that serve, whatever service they belong to.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::Services;
-use crate::records::PROTOCOL_TCP;
-use crate::records::{BackendEndpoint, Condition, EndpointGroup};
+use super::Model;
+use crate::records::{BackendEndpoint, Condition, EndpointGroup, PROTOCOL_TCP};
 
-impl Services {
-    /// TCP backends that serve, of all services that this cluster declares.
-    pub(in crate::model) fn tcp_backends(&self) -> impl Iterator<Item = SocketAddr> {
-        let declared = self.list.values().filter(|s| s.declaration.is_some());
-        let origins = declared.flat_map(|service| &service.origins);
-        origins.flat_map(|origin| &origin.groups).flat_map(serving)
+impl Model {
+    /// Those of `suspects` that are said to serve, in any service that this cluster declares.
+    #[must_use]
+    pub fn serving_among(&self, suspects: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+        let origins = self.services.declarations().flat_map(|(of, _)| &of.origins);
+        let backends = origins.flat_map(|origin| &origin.groups).flat_map(serving);
+        backends.filter(|of| suspects.contains(of)).collect()
     }
 }
 

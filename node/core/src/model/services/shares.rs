@@ -21,10 +21,10 @@ impl Model {
     pub(super) fn shared_out(
         &self,
         list: Vec<BackendValue>,
-        preference: Option<&ClusterPreference>,
+        preference: &ClusterPreference,
         parts: &[Part<Choice>],
     ) -> Vec<BackendValue> {
-        let weights = preference.map(|p| &p.weights).filter(|w| !w.is_empty());
+        let weights = Some(&preference.weights).filter(|w| !w.is_empty());
         if weights.is_none() && parts.len() < 2 {
             return list;
         }

@@ -8,9 +8,8 @@ use clustermesh_ebpf_abi::FrontendKey;
 use super::Model;
 use super::frontends::usable;
 use crate::health::reachability::DeadNodes;
-use crate::kernel::tables::{address, ip};
-use crate::records::PROTOCOL_UDP;
-use crate::records::{Condition, EndpointGroup};
+use crate::kernel::tables::{frontend_key, ip};
+use crate::records::{Condition, EndpointGroup, PROTOCOL_UDP};
 
 impl Model {
     /// True once after the backends of any UDP port have changed.
@@ -28,15 +27,8 @@ impl Model {
         backend: SocketAddr,
         gone: &DeadNodes,
     ) -> bool {
-        let key = FrontendKey {
-            address: address(service.ip()),
-            port_be: service.port().to_be_bytes(),
-            protocol: PROTOCOL_UDP,
-            reserved: 0,
-        };
-        let Some((_, list)) = self.wanted.list_of(&key) else {
-            return false;
-        };
+        let key = frontend_key(service.ip(), service.port(), PROTOCOL_UDP);
+        let list = self.wanted.backends_of(&key);
         let is_chosen = list.iter().any(|held| {
             ip(&held.address) == backend.ip() && held.port_be == backend.port().to_be_bytes()
         });
@@ -58,13 +50,10 @@ impl Model {
 
     fn is_on(&self, backend: IpAddr, nodes: &DeadNodes) -> bool {
         let index = self.node_of(backend);
-        let mut named = self.nodes.by_name.iter();
-        !nodes.is_empty()
-            && named.any(|((source, name), node)| {
-                node.index.is_some()
-                    && node.index == index
-                    && nodes.contains(self.sources.name(*source), name)
-            })
+        let mut named = nodes
+            .iter()
+            .filter_map(|(cluster, node)| self.node_named(cluster, node));
+        index.is_some() && named.any(|node| node.index == index)
     }
 }
 
