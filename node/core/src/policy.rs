@@ -45,13 +45,11 @@ pub use cluster::TierSpec;
 pub use compile::{Compiled, RANGES_PER_IDENTITY_MAX, Room, TooLarge};
 pub use host::Host;
 pub use judge::{ALL_PORTS, Judgement, Ports};
-pub use names::{
-    API_SERVER_NAME, Answered, KnownAddress, KnownNames, KnownService, answered, names_service,
-};
+pub use names::{API_SERVER_NAME, Answered, KnownAddress, KnownNames, answered};
+pub(crate) use names::{KnownService, names_service};
 pub use nodes::PolicyNode;
 pub use preview::{Outcome, Preview, Speaker, Talk};
 pub use tables::{PolicyStep, PolicyTables};
-pub use verdict::asked_port;
 
 /// Namespace and name of a policy.
 pub type PolicyName = ServiceName;
@@ -316,6 +314,21 @@ impl PolicyRecords {
             .map(|(name, spec)| (name, &**spec))
     }
 
+    /// The policies outside tiers by which pods with these labels drop whatever no rule allows.
+    fn closing<'a>(
+        &'a self,
+        subject: &'a Subject,
+        direction: PolicyType,
+    ) -> impl Iterator<Item = PolicyRef> {
+        let kubernetes = self
+            .selecting(subject)
+            .filter(move |(_, spec)| spec.is_for(direction));
+        let cilium = self.selecting_of_cilium(subject);
+        let cilium = cilium.filter(move |(_, _, rule)| rule.is_default_deny(direction));
+        let kubernetes = kubernetes.map(|(name, _)| PolicyRef::of_kubernetes(name));
+        kubernetes.chain(cilium.map(|(name, _, _)| PolicyRef::of_cilium(name)))
+    }
+
     /// `POLICED_*` bits of pods with these labels.
     #[must_use]
     pub fn policed(&self, subject: &Subject) -> u32 {
@@ -362,14 +375,7 @@ impl PolicyRecords {
         }
         let mut is_denied = !policies.is_empty();
         if let Some(subject) = own.filter(|_| !is_denied) {
-            let selecting = self
-                .selecting(subject)
-                .filter(|(_, spec)| spec.is_for(attempt.direction));
-            policies.extend(selecting.map(|(name, _)| PolicyRef::of_kubernetes(name)));
-            let selecting = self
-                .selecting_of_cilium(subject)
-                .filter(|(_, _, rule)| rule.is_default_deny(attempt.direction));
-            policies.extend(selecting.map(|(name, _, _)| PolicyRef::of_cilium(name)));
+            policies.extend(self.closing(subject, attempt.direction));
         }
         if policies.is_empty() {
             policies.extend(denied_in(ClusterPolicyTier::Baseline));

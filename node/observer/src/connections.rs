@@ -13,7 +13,7 @@ use clustermesh_node_core::records::PROTOCOL_TCP;
 /// Connections that are remembered. Of more, those without packets for longest are forgotten.
 pub const CONNECTIONS_MAX: usize = 32_768;
 /// Kinds of packets that are remembered.
-const SIGHTS_MAX: usize = 65_536;
+const KINDS_MAX: usize = 65_536;
 /// Probes of the agent that are remembered. Their answers come within a second.
 const PROBES_MAX: usize = 8_192;
 /// UDP has no flags that mark a beginning. A connection that is first seen within this time after the first record may
@@ -22,7 +22,7 @@ const UNKNOWN_NS: u64 = 2_000_000_000;
 
 /// A connection as its first packet went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Way {
+struct Tuple {
     source: Address,
     destination: Address,
     source_port_be: [u8; 2],
@@ -30,7 +30,7 @@ struct Way {
     protocol: u8,
 }
 
-impl Way {
+impl Tuple {
     fn of(record: &FlowRecord) -> Self {
         Self {
             source: record.source,
@@ -41,7 +41,7 @@ impl Way {
         }
     }
 
-    fn back(self) -> Self {
+    fn reversed(self) -> Self {
         Self {
             source: self.destination,
             destination: self.source,
@@ -54,8 +54,8 @@ impl Way {
 
 /// Packets that look the same to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Sight {
-    way: Way,
+struct PacketKind {
+    tuple: Tuple,
     hook: u8,
     verdict: u8,
     path_or_reason: u16,
@@ -67,19 +67,19 @@ struct Sight {
 #[derive(Debug)]
 pub struct Connections {
     /// Whether the side that sent the first packet is known to have begun.
-    ways: Recent<Way, bool>,
+    tuples: Recent<Tuple, bool>,
     /// When something like this was last shown, nanoseconds since the boot.
-    shown: Recent<Sight, u64>,
+    shown: Recent<PacketKind, u64>,
     /// Connections by which the agent has probed a port.
-    probes: Recent<Way, ()>,
+    probes: Recent<Tuple, ()>,
     began_ns: Option<u64>,
 }
 
 impl Default for Connections {
     fn default() -> Self {
         Self {
-            ways: Recent::new(CONNECTIONS_MAX),
-            shown: Recent::new(SIGHTS_MAX),
+            tuples: Recent::new(CONNECTIONS_MAX),
+            shown: Recent::new(KINDS_MAX),
             probes: Recent::new(PROBES_MAX),
             began_ns: None,
         }
@@ -97,23 +97,23 @@ impl Connections {
         if record.protocol != PROTOCOL_TCP {
             return false;
         }
-        let way = Way::of(record);
+        let tuple = Tuple::of(record);
         let is_probes = if is_sent {
-            self.probes.insert(way, ());
+            self.probes.insert(tuple, ());
             true
         } else if record.hook == HOOK_FROM_HOST {
             // Another program has the port now.
-            self.probes.forget(&way);
+            self.probes.forget(&tuple);
             false
         } else {
-            self.probes.get(&way.back()).is_some()
+            self.probes.get(&tuple.reversed()).is_some()
         };
         is_probes && record.verdict == VERDICT_FORWARDED
     }
 
     /// Whether the packet goes to the side that began; `None` = nobody knows.
     pub fn is_reply(&mut self, record: &FlowRecord) -> Option<bool> {
-        let way = Way::of(record);
+        let tuple = Tuple::of(record);
         let began_ns = *self.began_ns.get_or_insert(record.time_ns);
         match record.protocol {
             // Echo requests and their answers.
@@ -125,24 +125,24 @@ impl Connections {
             6 if TcpFlag::Syn.is_in(record) => {
                 let is_reply = TcpFlag::Ack.is_in(record);
                 let (first, other) = if is_reply {
-                    (way.back(), way)
+                    (tuple.reversed(), tuple)
                 } else {
-                    (way, way.back())
+                    (tuple, tuple.reversed())
                 };
-                self.ways.forget(&other);
-                self.ways.insert(first, true);
+                self.tuples.forget(&other);
+                self.tuples.insert(first, true);
                 Some(is_reply)
             }
             6 | 17 | 132 => {
-                if let Some(is_known) = self.ways.get(&way) {
+                if let Some(is_known) = self.tuples.get(&tuple) {
                     return is_known.then_some(false);
                 }
-                if let Some(is_known) = self.ways.get(&way.back()) {
+                if let Some(is_known) = self.tuples.get(&tuple.reversed()) {
                     return is_known.then_some(true);
                 }
                 let is_young = record.time_ns.saturating_sub(began_ns) >= UNKNOWN_NS;
                 let is_known = record.protocol != 6 && is_young;
-                self.ways.insert(way, is_known);
+                self.tuples.insert(tuple, is_known);
                 is_known.then_some(false)
             }
             _ => None,
@@ -155,8 +155,8 @@ impl Connections {
             return true;
         }
         let marks = TcpFlag::Syn as u8 | TcpFlag::Fin as u8 | TcpFlag::Rst as u8;
-        let sight = Sight {
-            way: Way::of(record),
+        let packet = PacketKind {
+            tuple: Tuple::of(record),
             hook: record.hook,
             verdict: record.verdict,
             path_or_reason: record.path_or_reason,
@@ -165,11 +165,11 @@ impl Connections {
                 _ => record.flags_or_type,
             },
         };
-        let last_ns = self.shown.get(&sight);
+        let last_ns = self.shown.get(&packet);
         let is_news =
             last_ns.is_none_or(|last_ns| record.time_ns.saturating_sub(last_ns) >= quiet_ns);
         if is_news {
-            self.shown.insert(sight, record.time_ns);
+            self.shown.insert(packet, record.time_ns);
         }
         is_news
     }

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::hubble::flow::layer4::Protocol;
-use clustermesh_api::hubble::flow::{
-    Endpoint, EventTypeFilter, Flow, FlowFilter, Service, TcpFlags,
-};
+use clustermesh_api::hubble::flow::{EventTypeFilter, Flow, FlowFilter, TcpFlags};
 use clustermesh_api::hubble::observer::GetFlowsRequest;
 use ipnetwork::IpNetwork;
+
+use crate::sides::{FlowSide, sides};
+use crate::unix_ns;
 
 /// Values in all filters of one request: each flow is compared with each.
 pub const FILTER_VALUES_MAX: usize = 1_024;
@@ -96,8 +96,7 @@ impl Query {
     }
 
     /// True if nothing that is seen at this time or earlier is wanted.
-    #[must_use]
-    pub fn begins_after(&self, time_unix_ns: u64) -> bool {
+    pub(super) fn begins_after(&self, time_unix_ns: u64) -> bool {
         self.since_unix_ns.is_some_and(|since| time_unix_ns < since)
     }
 
@@ -110,8 +109,7 @@ impl Query {
     /// True if the time is in the range that is asked for.
     #[must_use]
     pub fn covers(&self, time_unix_ns: u64) -> bool {
-        let is_late_enough = self.since_unix_ns.is_none_or(|since| time_unix_ns >= since);
-        is_late_enough && !self.ends_before(time_unix_ns)
+        !self.begins_after(time_unix_ns) && !self.ends_before(time_unix_ns)
     }
 
     /// True if the filters let the flow through.
@@ -127,20 +125,19 @@ fn any<T>(values: &[T], fits: impl FnMut(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(fits)
 }
 
+fn is_among(values: &[i32], value: i32) -> bool {
+    any(values, |wanted| *wanted == value)
+}
+
 #[derive(Clone, Debug, Default)]
 struct Filter {
     source: Side,
     destination: Side,
-    verdicts: Vec<i32>,
-    drop_reasons: Vec<i32>,
-    ip_versions: Vec<i32>,
     /// IP protocol numbers.
     protocols: Vec<u8>,
     nodes: Vec<NodePattern>,
-    events: Vec<EventTypeFilter>,
-    directions: Vec<i32>,
-    replies: Vec<bool>,
-    tcp_flags: Vec<TcpFlags>,
+    /// For the values that need no parsing.
+    request: FlowFilter,
     /// How many there are in all.
     values: usize,
 }
@@ -157,16 +154,6 @@ struct Side {
     services: Vec<PodPattern>,
     /// In lower case; `*` stands for any text.
     names: Vec<String>,
-}
-
-/// One end of a flow.
-#[derive(Clone, Copy)]
-struct Told<'a> {
-    end: Option<&'a Endpoint>,
-    address: &'a str,
-    port: Option<u32>,
-    service: Option<&'a Service>,
-    names: &'a [String],
 }
 
 impl Filter {
@@ -220,50 +207,28 @@ impl Filter {
         Ok(Self {
             source,
             destination,
-            verdicts: filter.verdict.clone(),
-            drop_reasons: filter.drop_reason_desc.clone(),
-            ip_versions: filter.ip_version.clone(),
             protocols,
             nodes,
-            events: filter.event_type.clone(),
-            directions: filter.traffic_direction.clone(),
-            replies: filter.reply.clone(),
-            tcp_flags: filter.tcp_flags.clone(),
+            request: filter.clone(),
             values,
         })
     }
 
     fn matches(&self, flow: &Flow) -> bool {
-        let (protocol, source_port, destination_port) = ports(flow);
-        let ip = flow.ip.as_ref();
-        let source = ip.map_or("", |ip| ip.source.as_str());
-        let destination = ip.map_or("", |ip| ip.destination.as_str());
-        let version = ip.map_or(0, |ip| ip.ip_version);
-        any(&self.verdicts, |verdict| *verdict == flow.verdict)
-            && any(&self.drop_reasons, |reason| {
-                *reason == flow.drop_reason_desc
-            })
-            && any(&self.ip_versions, |wanted| *wanted == version)
+        let (protocol, source, destination) = sides(flow);
+        let version = flow.ip.as_ref().map_or(0, |ip| ip.ip_version);
+        let request = &self.request;
+        is_among(&request.verdict, flow.verdict)
+            && is_among(&request.drop_reason_desc, flow.drop_reason_desc)
+            && is_among(&request.ip_version, version)
+            && is_among(&request.traffic_direction, flow.traffic_direction)
             && any(&self.protocols, |wanted| Some(*wanted) == protocol)
             && any(&self.nodes, |node| node.fits(&flow.node_name))
-            && any(&self.events, |wanted| is_event(wanted, flow))
-            && any(&self.directions, |wanted| *wanted == flow.traffic_direction)
-            && any(&self.replies, |wanted| Some(*wanted) == flow.is_reply)
-            && any(&self.tcp_flags, |wanted| has_flags(wanted, flow))
-            && self.source.matches(Told {
-                end: flow.source.as_ref(),
-                address: source,
-                port: source_port,
-                service: flow.source_service.as_ref(),
-                names: &flow.source_names,
-            })
-            && self.destination.matches(Told {
-                end: flow.destination.as_ref(),
-                address: destination,
-                port: destination_port,
-                service: flow.destination_service.as_ref(),
-                names: &flow.destination_names,
-            })
+            && any(&request.event_type, |wanted| is_event(wanted, flow))
+            && any(&request.reply, |wanted| Some(*wanted) == flow.is_reply)
+            && any(&request.tcp_flags, |wanted| has_flags(wanted, flow))
+            && self.source.matches(source)
+            && self.destination.matches(destination)
     }
 }
 
@@ -280,24 +245,24 @@ impl Side {
             + self.names.len()
     }
 
-    fn matches(&self, told: Told<'_>) -> bool {
-        let Some(end) = told.end else {
+    fn matches(&self, side: FlowSide<'_>) -> bool {
+        let Some(end) = side.end else {
             return self.values() == 0;
         };
         any(&self.identities, |identity| *identity == end.identity)
-            && any(&self.ports, |wanted| Some(*wanted) == told.port)
+            && any(&self.ports, |wanted| Some(*wanted) == side.port)
             && any(&self.clusters, |cluster| *cluster == end.cluster_name)
             && any(&self.pods, |pod| pod.fits(&end.namespace, &end.pod_name))
             && any(&self.services, |wanted| {
-                let service = told.service;
+                let service = side.service;
                 service.is_some_and(|service| wanted.fits(&service.namespace, &service.name))
             })
             && any(&self.names, |wanted| {
-                told.names.iter().any(|name| is_like(name, wanted))
+                side.names.iter().any(|name| is_like(name, wanted))
             })
             && any(&self.labels, |selector| selector.fits(&end.labels))
             && any(&self.addresses, |network| {
-                let address = told.address.parse::<IpAddr>();
+                let address = side.address.parse::<IpAddr>();
                 address.is_ok_and(|address| network.contains(address))
             })
     }
@@ -323,23 +288,6 @@ fn has_flags(wanted: &TcpFlags, flow: &Flow) -> bool {
     let held = all(&tcp.flags.unwrap_or_default());
     let mut pairs = all(wanted).into_iter().zip(held);
     pairs.all(|(wanted, held)| held || !wanted)
-}
-
-/// IP protocol number, source port, destination port.
-fn ports(flow: &Flow) -> (Option<u8>, Option<u32>, Option<u32>) {
-    let protocol = flow.l4.as_ref().and_then(|l4| l4.protocol.as_ref());
-    match protocol {
-        Some(Protocol::Tcp(tcp)) => (Some(6), Some(tcp.source_port), Some(tcp.destination_port)),
-        Some(Protocol::Udp(udp)) => (Some(17), Some(udp.source_port), Some(udp.destination_port)),
-        Some(Protocol::Sctp(sctp)) => (
-            Some(132),
-            Some(sctp.source_port),
-            Some(sctp.destination_port),
-        ),
-        Some(Protocol::IcmPv4(_)) => (Some(1), None, None),
-        Some(Protocol::IcmPv6(_)) => (Some(58), None, None),
-        None => (None, None, None),
-    }
 }
 
 /// The first filter that is set and that we do not have: to ignore it would give the client flows that it excluded.
@@ -491,7 +439,7 @@ fn selector(text: &str) -> Result<Selector, &'static str> {
         })
     };
     let requirements: Result<Vec<_>, _> = text.split(',').map(requirement).collect();
-    Ok(Selector(requirements?))
+    requirements.map(Selector)
 }
 
 impl Selector {
@@ -553,11 +501,4 @@ fn is_like(text: &str, pattern: &str) -> bool {
         }
     }
     text.ends_with(end)
-}
-
-/// Times before 1970 are 1970.
-fn unix_ns(time: &Timestamp) -> u64 {
-    let seconds = u64::try_from(time.seconds).unwrap_or(0);
-    let nanos = u64::try_from(time.nanos).unwrap_or(0);
-    seconds.saturating_mul(1_000_000_000).saturating_add(nanos)
 }

@@ -175,11 +175,13 @@ impl History {
     /// Number of the oldest flow that is kept.
     #[must_use]
     pub fn oldest(&self) -> u64 {
-        let first = self
-            .packed
-            .front()
-            .map_or(self.first_open(), |part| part.first());
-        first + (self.held - self.kept()) as u64
+        self.first_held() + (self.held - self.kept()) as u64
+    }
+
+    /// Number of the first flow of the oldest part, which may have more than are kept.
+    fn first_held(&self) -> u64 {
+        let oldest = self.packed.front();
+        oldest.map_or(self.first_open(), |part| part.first())
     }
 
     /// Flows from number `from` on, as many as are kept together.
@@ -234,10 +236,7 @@ impl History {
         Unsaved {
             packed: packed.cloned().collect(),
             open: (self.first_open(), self.open.clone()),
-            oldest: self
-                .packed
-                .front()
-                .map_or(self.first_open(), |part| part.first()),
+            oldest: self.first_held(),
         }
     }
 
@@ -261,12 +260,8 @@ fn flows_since(part: &Packed, since_unix_ns: u64) -> f64 {
     let all_ns = newest.saturating_sub(oldest).max(1);
     let recent_ns = newest.saturating_sub(since_unix_ns).min(all_ns);
     let is_all = oldest >= since_unix_ns;
-    let share = if is_all {
-        1.0
-    } else {
-        recent_ns as f64 / all_ns as f64
-    };
-    part.flows() as f64 * share
+    let recent_ns = if is_all { all_ns } else { recent_ns };
+    part.flows() as f64 * (recent_ns as f64 / all_ns as f64)
 }
 
 impl Piece {
@@ -389,7 +384,7 @@ impl<'a> LookBack<'a> {
 }
 
 /// Chooses among flows for one client, in the order in which they came.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Selection {
     query: Query,
     lost: u64,
@@ -403,9 +398,7 @@ impl Selection {
     pub fn new(query: Query) -> Self {
         Self {
             query,
-            lost: 0,
-            missed: 0,
-            chosen: 0,
+            ..Self::default()
         }
     }
 

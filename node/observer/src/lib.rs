@@ -8,6 +8,7 @@ mod otlp;
 mod outside;
 mod packed;
 mod services;
+mod sides;
 mod tally;
 mod transport;
 
@@ -29,7 +30,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_node_core::policy::{Attempt, Denial, Subject, asked_port};
+use clustermesh_node_core::policy::{Attempt, Denial, Subject};
 use clustermesh_node_core::records::{PodName, ServiceName};
 
 pub use connections::{CONNECTIONS_MAX, Connections};
@@ -144,26 +145,12 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
 /// Returns the connection that network policies judged, if they dropped the packet, or would drop it.
 #[must_use]
 pub fn policy_attempt(record: &FlowRecord) -> Option<Attempt> {
-    let (direction, own, other) = match record.policy_direction {
-        DIRECTION_INGRESS => (
-            PolicyType::Ingress,
-            record.destination_identity,
-            record.source_identity,
-        ),
-        DIRECTION_EGRESS => (
-            PolicyType::Egress,
-            record.source_identity,
-            record.destination_identity,
-        ),
+    let direction = match record.policy_direction {
+        DIRECTION_INGRESS => PolicyType::Ingress,
+        DIRECTION_EGRESS => PolicyType::Egress,
         _ => return None,
     };
-    Some(Attempt {
-        direction,
-        own,
-        other,
-        protocol: record.protocol,
-        port: asked_port(record),
-    })
+    Some(Attempt::of_record(record, direction))
 }
 
 /// Adds to a dropped flow which policies select the pod, and what one of them would have to allow.
@@ -366,6 +353,13 @@ pub fn timestamp(unix_ns: u64) -> Timestamp {
         seconds: i64::try_from(unix_ns / SECOND_NS).unwrap_or(i64::MAX),
         nanos: i32::try_from(unix_ns % SECOND_NS).unwrap_or(0),
     }
+}
+
+/// The inverse of [`timestamp`]. Times before 1970 are 1970.
+fn unix_ns(time: &Timestamp) -> u64 {
+    let seconds = u64::try_from(time.seconds).unwrap_or(0);
+    let nanos = u64::try_from(time.nanos).unwrap_or(0);
+    seconds.saturating_mul(1_000_000_000).saturating_add(nanos)
 }
 
 #[cfg(test)]

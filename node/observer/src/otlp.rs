@@ -1,11 +1,13 @@
 //! Flows as log records of OpenTelemetry, with the names of its semantic conventions where there are some.
 
-use clustermesh_api::hubble::flow::layer4::Protocol;
-use clustermesh_api::hubble::flow::{Endpoint, Flow, IpVersion, Service, Verdict};
+use clustermesh_api::hubble::flow::{Flow, IpVersion, Verdict};
 use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_api::otlp::any_value::Value;
 use clustermesh_api::otlp::{AnyValue, KeyValue, LogRecord, Resource, SeverityNumber};
+
+use crate::sides::{FlowSide, sides};
+use crate::unix_ns;
 
 /// The node that sends; its name is `CLUSTER/NODE`.
 #[must_use]
@@ -25,9 +27,6 @@ pub fn log_resource(node_name: &str, version: &str) -> Resource {
 /// Makes a log record of an observer's message; `None` if the message is empty.
 #[must_use]
 pub fn log_record(message: &GetFlowsResponse, now_unix_ns: u64) -> Option<LogRecord> {
-    let time = message.time.unwrap_or_default();
-    let seconds = u64::try_from(time.seconds).unwrap_or(0);
-    let nanos = u64::try_from(time.nanos).unwrap_or(0);
     let (severity, body, attributes) = match message.response_types.as_ref()? {
         ResponseTypes::Flow(flow) => {
             let severity = match flow.verdict() {
@@ -42,7 +41,7 @@ pub fn log_record(message: &GetFlowsResponse, now_unix_ns: u64) -> Option<LogRec
         }
     };
     Some(LogRecord {
-        time_unix_nano: seconds.saturating_mul(1_000_000_000).saturating_add(nanos),
+        time_unix_nano: unix_ns(&message.time.unwrap_or_default()),
         severity_number: severity.into(),
         severity_text: match severity {
             SeverityNumber::Warn => "WARN".to_owned(),
@@ -78,23 +77,17 @@ impl Attributes {
         });
     }
 
-    fn end(
-        &mut self,
-        side: &str,
-        end: Option<&Endpoint>,
-        service: Option<&Service>,
-        names: &[String],
-    ) {
-        if let Some(end) = end {
+    fn end(&mut self, side: &str, of: FlowSide<'_>) {
+        if let Some(end) = of.end {
             self.text(format!("{side}.k8s.cluster.name"), &end.cluster_name);
             self.text(format!("{side}.k8s.namespace.name"), &end.namespace);
             self.text(format!("{side}.k8s.pod.name"), &end.pod_name);
         }
-        if let Some(service) = service {
+        if let Some(service) = of.service {
             let name = format!("{}/{}", service.namespace, service.name);
             self.text(format!("{side}.k8s.service.name"), &name);
         }
-        if let Some(name) = names.first() {
+        if let Some(name) = of.names.first() {
             self.text(format!("{side}.domain"), name);
         }
     }
@@ -102,17 +95,17 @@ impl Attributes {
 
 fn attributes(flow: &Flow) -> Attributes {
     let mut attributes = Attributes::default();
-    let protocol = flow.l4.as_ref().and_then(|l4| l4.protocol.as_ref());
-    let (transport, ports) = match protocol {
-        Some(Protocol::Tcp(tcp)) => ("tcp", Some((tcp.source_port, tcp.destination_port))),
-        Some(Protocol::Udp(udp)) => ("udp", Some((udp.source_port, udp.destination_port))),
-        Some(Protocol::Sctp(sctp)) => ("sctp", Some((sctp.source_port, sctp.destination_port))),
-        Some(Protocol::IcmPv4(_) | Protocol::IcmPv6(_)) => ("icmp", None),
-        None => ("", None),
+    let (protocol, source, destination) = sides(flow);
+    let transport = match protocol {
+        Some(6) => "tcp",
+        Some(17) => "udp",
+        Some(132) => "sctp",
+        Some(_) => "icmp",
+        None => "",
     };
+    attributes.text("source.address", source.address);
+    attributes.text("destination.address", destination.address);
     if let Some(ip) = &flow.ip {
-        attributes.text("source.address", &ip.source);
-        attributes.text("destination.address", &ip.destination);
         let version = match ip.ip_version() {
             IpVersion::IPv4 => "ipv4",
             IpVersion::IPv6 => "ipv6",
@@ -120,25 +113,15 @@ fn attributes(flow: &Flow) -> Attributes {
         };
         attributes.text("network.type", version);
     }
-    if let Some((source, destination)) = ports {
+    if let Some((source, destination)) = source.port.zip(destination.port) {
         for (key, port) in [("source.port", source), ("destination.port", destination)] {
             let value = Some(Value::IntValue(port.into()));
             attributes.add(key, AnyValue { value });
         }
     }
     attributes.text("network.transport", transport);
-    attributes.end(
-        "source",
-        flow.source.as_ref(),
-        flow.source_service.as_ref(),
-        &flow.source_names,
-    );
-    attributes.end(
-        "destination",
-        flow.destination.as_ref(),
-        flow.destination_service.as_ref(),
-        &flow.destination_names,
-    );
+    attributes.end("source", source);
+    attributes.end("destination", destination);
     attributes.text("hubble.verdict", flow.verdict().as_str_name());
     if flow.verdict() == Verdict::Dropped {
         let reason = flow.drop_reason_desc();

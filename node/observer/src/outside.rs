@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use clustermesh_node_core::dns::addresses_in;
 use hickory_proto::op::{Message, ResponseCode};
-use hickory_proto::rr::RData;
 
 use crate::connections::Recent;
 
@@ -32,15 +32,7 @@ impl OutsideNames {
         let Some(question) = message.queries.first() else {
             return;
         };
-        let addresses = message
-            .answers
-            .iter()
-            .filter_map(|record| match &record.data {
-                RData::A(v4) => Some(IpAddr::V4(v4.0)),
-                RData::AAAA(v6) => Some(IpAddr::V6(v6.0)),
-                _ => None,
-            });
-        let mut addresses = addresses.take(OF_ONE_ANSWER_MAX).peekable();
+        let mut addresses = addresses_in(&message).take(OF_ONE_ANSWER_MAX).peekable();
         if addresses.peek().is_none() {
             return;
         }
@@ -76,7 +68,6 @@ pub fn dns_words(answer: &[u8]) -> Option<DnsWords> {
     let message = Message::from_vec(answer).ok()?;
     let asked = message.queries.first()?.query_type.into();
     let records = || message.answers.iter().take(OF_ONE_ANSWER_MAX);
-    let is_address = |data: &RData| matches!(data, RData::A(_) | RData::AAAA(_));
     Some(DnsWords {
         asked,
         code: match message.metadata.response_code {
@@ -88,7 +79,7 @@ pub fn dns_words(answer: &[u8]) -> Option<DnsWords> {
             ResponseCode::Refused => "Query Refused",
             _ => "Unknown",
         },
-        addresses: records().filter(|record| is_address(&record.data)).count(),
+        addresses: records().filter_map(|of| of.data.ip_addr()).count(),
         types: records()
             .map(|record| record.record_type().into())
             .collect(),
@@ -101,7 +92,7 @@ mod tests {
 
     use hickory_proto::op::{OpCode, Query};
     use hickory_proto::rr::rdata::{A, CNAME};
-    use hickory_proto::rr::{Name, Record, RecordType};
+    use hickory_proto::rr::{Name, RData, Record, RecordType};
 
     use super::*;
 

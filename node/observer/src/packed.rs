@@ -3,7 +3,6 @@
 //! Repeated values are written once and have a number from then on: texts, ends of connections, kinds of packets. Each
 //! part can be read by itself. It begins with a checksum, because the machine may stop while a file is written.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -158,20 +157,13 @@ fn unpack(bytes: &[u8]) -> Result<(u64, Vec<Seen>), PackedError> {
     reader.all().ok_or(PackedError::Damaged)
 }
 
-/// Properties that packets of the same kind share.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Kind {
-    path_or_reason: u16,
-    flags_or_type: u8,
-    protocol: u8,
-    hook: u8,
-    verdict: u8,
-    policy_direction: u8,
-}
+/// Properties that packets of the same kind share: path or drop reason; then flags or type, protocol, hook, verdict and
+/// policy direction.
+type Kind = (u16, [u8; 5]);
 
 /// An address with what is known of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Known<'a> {
+struct Endpoint<'a> {
     address: Address,
     identity: u32,
     pod: Option<&'a PodName>,
@@ -189,31 +181,13 @@ const HAS_SOURCE_SERVICE: u64 = 1 << 3;
 const HAS_DESTINATION_SERVICE: u64 = 1 << 4;
 
 /// Numbers of values, in the order in which they came.
-#[derive(Debug)]
-struct Numbers<T>(HashMap<T, u64>);
-
-impl<T> Default for Numbers<T> {
-    fn default() -> Self {
-        Self(HashMap::new())
-    }
-}
-
-impl<T: Eq + Hash> Numbers<T> {
-    /// The value's number, and whether it is a new one.
-    fn of(&mut self, value: T) -> (u64, bool) {
-        let next = self.0.len() as u64;
-        match self.0.entry(value) {
-            Entry::Occupied(held) => (*held.get(), false),
-            Entry::Vacant(place) => (*place.insert(next), true),
-        }
-    }
-}
+type Numbers<T> = HashMap<T, u64>;
 
 #[derive(Default)]
 struct Writer<'a> {
     bytes: Vec<u8>,
     texts: Numbers<&'a str>,
-    ends: Numbers<Known<'a>>,
+    ends: Numbers<Endpoint<'a>>,
     services: Numbers<&'a ServiceName>,
     kinds: Numbers<Kind>,
 }
@@ -221,34 +195,33 @@ struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Seven bits a byte, the lowest first.
     fn number(&mut self, mut value: u64) {
-        loop {
-            let low = value.to_le_bytes()[0] & 0x7f;
+        while value >= 0x80 {
+            self.bytes.push(value.to_le_bytes()[0] | 0x80);
             value >>= 7;
-            if value == 0 {
-                self.bytes.push(low);
-                return;
-            }
-            self.bytes.push(low | 0x80);
         }
+        self.bytes.push(value.to_le_bytes()[0]);
+    }
+
+    /// Writes the number of a value in one of the tables. True if the value is new, so that it must follow.
+    fn is_new<T: Eq + Hash>(&mut self, table: fn(&mut Self) -> &mut Numbers<T>, value: T) -> bool {
+        let next = table(self).len() as u64;
+        let number = *table(self).entry(value).or_insert(next);
+        self.number(number);
+        number == next
     }
 
     fn text(&mut self, text: &'a str) {
-        let (number, is_new) = self.texts.of(text);
-        self.number(number);
-        if is_new {
+        if self.is_new(|own| &mut own.texts, text) {
             self.number(text.len() as u64);
             self.bytes.extend_from_slice(text.as_bytes());
         }
     }
 
-    fn end(&mut self, end: Known<'a>) {
-        let (number, is_new) = self.ends.of(end);
-        self.number(number);
-        if !is_new {
+    fn end(&mut self, end: Endpoint<'a>) {
+        if !self.is_new(|own| &mut own.ends, end) {
             return;
         }
         let address = ip(&end.address);
-        let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
         self.number(
             bit(end.pod.is_some(), HAS_POD)
                 | bit(end.outside.is_some(), HAS_OUTSIDE)
@@ -270,57 +243,41 @@ impl<'a> Writer<'a> {
     }
 
     fn service(&mut self, service: &'a ServiceName) {
-        let (number, is_new) = self.services.of(service);
-        self.number(number);
-        if is_new {
+        if self.is_new(|own| &mut own.services, service) {
             self.text(&service.namespace);
             self.text(&service.name);
         }
     }
 
     fn kind(&mut self, record: &FlowRecord) {
-        let kind = Kind {
-            path_or_reason: record.path_or_reason,
-            flags_or_type: record.flags_or_type,
-            protocol: record.protocol,
-            hook: record.hook,
-            verdict: record.verdict,
-            policy_direction: record.policy_direction,
-        };
-        let (number, is_new) = self.kinds.of(kind);
-        self.number(number);
-        if is_new {
-            self.number(kind.path_or_reason.into());
-            self.bytes.extend_from_slice(&[
-                kind.flags_or_type,
-                kind.protocol,
-                kind.hook,
-                kind.verdict,
-                kind.policy_direction,
-            ]);
+        let bytes = [
+            record.flags_or_type,
+            record.protocol,
+            record.hook,
+            record.verdict,
+            record.policy_direction,
+        ];
+        if self.is_new(|own| &mut own.kinds, (record.path_or_reason, bytes)) {
+            self.number(record.path_or_reason.into());
+            self.bytes.extend_from_slice(&bytes);
         }
     }
 
     fn flow(&mut self, seen: &'a Seen, before_unix_ns: u64) {
         let record = &seen.record;
-        let mut head = match seen.is_reply {
-            None => 0,
-            Some(false) => 1,
-            Some(true) => 2,
-        };
-        for (is_set, bit) in [
-            (seen.lost_before > 0, HAS_LOSS),
-            (seen.source.service.is_some(), HAS_SOURCE_SERVICE),
-            (seen.destination.service.is_some(), HAS_DESTINATION_SERVICE),
-        ] {
-            if is_set {
-                head |= bit;
-            }
-        }
-        self.number(head);
+        self.number(
+            seen.is_reply.map_or(0, |is_reply| 1 + u64::from(is_reply))
+                | bit(seen.lost_before > 0, HAS_LOSS)
+                | bit(seen.source.service.is_some(), HAS_SOURCE_SERVICE)
+                | bit(seen.destination.service.is_some(), HAS_DESTINATION_SERVICE),
+        );
         self.number(folded(seen.time_unix_ns.wrapping_sub(before_unix_ns)));
-        self.end(known(&seen.source, record.source, record.source_identity));
-        self.end(known(
+        self.end(endpoint(
+            &seen.source,
+            record.source,
+            record.source_identity,
+        ));
+        self.end(endpoint(
             &seen.destination,
             record.destination,
             record.destination_identity,
@@ -339,8 +296,12 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn known(end: &End, address: Address, identity: u32) -> Known<'_> {
-    Known {
+const fn bit(is_set: bool, bit: u64) -> u64 {
+    if is_set { bit } else { 0 }
+}
+
+fn endpoint(end: &End, address: Address, identity: u32) -> Endpoint<'_> {
+    Endpoint {
         address,
         identity,
         pod: end.pod.as_deref(),
@@ -403,32 +364,31 @@ impl Reader<'_> {
         None
     }
 
-    /// A number of something that has `known` values. `None` inside: a new one follows.
-    fn place(&mut self, known: usize) -> Option<Option<usize>> {
+    /// Reads the number of a value in one of the tables. After the next free number, `read` takes the new value.
+    fn numbered<T: Clone>(
+        &mut self,
+        table: fn(&mut Self) -> &mut Vec<T>,
+        read: fn(&mut Self) -> Option<T>,
+    ) -> Option<T> {
         let number = usize::try_from(self.number()?).ok()?;
-        match number.cmp(&known) {
-            std::cmp::Ordering::Less => Some(Some(number)),
-            std::cmp::Ordering::Equal => Some(None),
-            std::cmp::Ordering::Greater => None,
+        if number == table(self).len() {
+            let value = read(self)?;
+            table(self).push(value);
         }
+        table(self).get(number).cloned()
     }
 
     fn text(&mut self) -> Option<Arc<str>> {
-        if let Some(number) = self.place(self.texts.len())? {
-            return self.texts.get(number).cloned();
-        }
-        let length = usize::try_from(self.number()?).ok()?;
-        let (text, rest) = self.rest.split_at_checked(length)?;
-        self.rest = rest;
-        let text: Arc<str> = std::str::from_utf8(text).ok()?.into();
-        self.texts.push(Arc::clone(&text));
-        Some(text)
+        self.numbered(|own| &mut own.texts, Self::new_text)
     }
 
-    fn end(&mut self) -> Option<(Address, u32, End)> {
-        if let Some(number) = self.place(self.ends.len())? {
-            return self.ends.get(number).cloned();
-        }
+    fn new_text(&mut self) -> Option<Arc<str>> {
+        let length = usize::try_from(self.number()?).ok()?;
+        let text = self.rest.split_off(..length)?;
+        Some(std::str::from_utf8(text).ok()?.into())
+    }
+
+    fn new_end(&mut self) -> Option<(Address, u32, End)> {
         let head = self.number()?;
         let address = if head & IS_V4 != 0 {
             v4_mapped(self.bytes()?)
@@ -447,47 +407,28 @@ impl Reader<'_> {
         if head & HAS_OUTSIDE != 0 {
             end.outside = Some(self.text()?);
         }
-        let end = (address, identity, end);
-        self.ends.push(end.clone());
-        Some(end)
+        Some((address, identity, end))
     }
 
-    fn service(&mut self) -> Option<Arc<ServiceName>> {
-        if let Some(number) = self.place(self.services.len())? {
-            return self.services.get(number).cloned();
-        }
-        let service = Arc::new(ServiceName {
+    fn new_service(&mut self) -> Option<Arc<ServiceName>> {
+        Some(Arc::new(ServiceName {
             namespace: (&*self.text()?).into(),
             name: (&*self.text()?).into(),
-        });
-        self.services.push(Arc::clone(&service));
-        Some(service)
+        }))
     }
 
-    fn kind(&mut self) -> Option<Kind> {
-        if let Some(number) = self.place(self.kinds.len())? {
-            return self.kinds.get(number).copied();
-        }
-        let path_or_reason = u16::try_from(self.number()?).ok()?;
-        let [flags_or_type, protocol, hook, verdict, policy_direction] = self.bytes()?;
-        let kind = Kind {
-            path_or_reason,
-            flags_or_type,
-            protocol,
-            hook,
-            verdict,
-            policy_direction,
-        };
-        self.kinds.push(kind);
-        Some(kind)
+    fn new_kind(&mut self) -> Option<Kind> {
+        Some((u16::try_from(self.number()?).ok()?, self.bytes()?))
     }
 
     fn flow(&mut self, before_unix_ns: u64) -> Option<Seen> {
         let head = self.number()?;
         let time_unix_ns = before_unix_ns.wrapping_add(unfolded(self.number()?));
-        let (source, source_identity, mut source_end) = self.end()?;
-        let (destination, destination_identity, mut destination_end) = self.end()?;
-        let kind = self.kind()?;
+        let mut end = || self.numbered(|own| &mut own.ends, Self::new_end);
+        let (source, source_identity, mut source_end) = end()?;
+        let (destination, destination_identity, mut destination_end) = end()?;
+        let (path_or_reason, kind) = self.numbered(|own| &mut own.kinds, Self::new_kind)?;
+        let [flags_or_type, protocol, hook, verdict, policy_direction] = kind;
         let source_port = u16::try_from(self.number()?).ok()?;
         let destination_port = u16::try_from(self.number()?).ok()?;
         let length_bytes = u32::try_from(self.number()?).ok()?;
@@ -500,7 +441,7 @@ impl Reader<'_> {
             (&mut destination_end, HAS_DESTINATION_SERVICE),
         ] {
             if head & bit != 0 {
-                end.service = Some(self.service()?);
+                end.service = Some(self.numbered(|own| &mut own.services, Self::new_service)?);
             }
         }
         Some(Seen {
@@ -511,16 +452,16 @@ impl Reader<'_> {
                 source,
                 destination,
                 source_identity,
-                path_or_reason: kind.path_or_reason,
-                flags_or_type: kind.flags_or_type,
+                path_or_reason,
+                flags_or_type,
                 lost_before: 0,
                 length_bytes,
                 source_port_be: source_port.to_be_bytes(),
                 destination_port_be: destination_port.to_be_bytes(),
-                protocol: kind.protocol,
-                hook: kind.hook,
-                verdict: kind.verdict,
-                policy_direction: kind.policy_direction,
+                protocol,
+                hook,
+                verdict,
+                policy_direction,
                 destination_identity,
             },
             source: source_end,

@@ -34,14 +34,9 @@ impl ServicePorts {
             };
             let at = address(at);
             let key = (at, port.to_be_bytes(), protocol);
-            ports
-                .ports
-                .entry(key)
-                .or_insert_with(|| Arc::clone(&service));
-            ports
-                .addresses
-                .entry(at)
-                .or_insert_with(|| Arc::clone(&service));
+            let shared = || Arc::clone(&service);
+            ports.ports.entry(key).or_insert_with(shared);
+            ports.addresses.entry(at).or_insert_with(shared);
             last = Some(service);
         }
         ports

@@ -21,38 +21,19 @@ const CLIENT_PORTS_BEGIN: u16 = 32_768;
 /// Ports between two ends that a report names. Otherwise one pod that scans ports would hide what all others do.
 const PORTS_PER_ENDS_MAX: usize = 16;
 
-/// The end of a connection: its cluster, namespace and name, as [`FlowEnd`] has them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Place {
-    cluster: String,
-    namespace: String,
-    name: String,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Ends {
-    source: Place,
-    destination: Place,
-}
+/// Source and destination of a connection.
+type Ends = (FlowEnd, FlowEnd);
 
 /// Protocol of IP, and port. ICMPv6 counts as ICMP.
 type Port = (u8, u16);
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Counts {
-    flows: u64,
-    dropped: u64,
-    audited: u64,
-    /// Why the latest one was dropped.
-    reason: &'static str,
-}
-
 /// Flows since the last report, by their ends.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Tally {
     /// The node's own cluster.
     cluster: Box<str>,
-    ends: HashMap<Ends, HashMap<Port, Counts>>,
+    /// Each pair has only its counts until it is reported.
+    ends: HashMap<Ends, HashMap<Port, FlowPair>>,
     /// Number of all ports of all ends.
     pairs: usize,
     /// Flows that found no place.
@@ -74,9 +55,7 @@ impl Tally {
     pub fn new(cluster: &str) -> Self {
         Self {
             cluster: cluster.into(),
-            ends: HashMap::new(),
-            pairs: 0,
-            others: 0,
+            ..Self::default()
         }
     }
 
@@ -95,10 +74,10 @@ impl Tally {
         let source = if is_forged(record) {
             outside("outside")
         } else {
-            self.place(&seen.source, &record.source, record.source_identity, names)
+            self.end(&seen.source, &record.source, record.source_identity, names)
         };
         let identity = record.destination_identity;
-        let destination = self.place(&seen.destination, &record.destination, identity, names);
+        let destination = self.end(&seen.destination, &record.destination, identity, names);
         let is_of_mesh = !source.cluster.is_empty() || !destination.cluster.is_empty();
         if !is_of_mesh && !is_dropped && !is_audited {
             // Nodes check each other all the time.
@@ -109,20 +88,15 @@ impl Tally {
             other => other,
         };
         let (ends, port) = if seen.is_reply == Some(true) {
-            let ends = Ends {
-                source: destination,
-                destination: source,
-            };
-            (ends, u16::from_be_bytes(record.source_port_be))
+            (
+                (destination, source),
+                u16::from_be_bytes(record.source_port_be),
+            )
         } else {
-            let ends = Ends {
-                source,
-                destination,
-            };
             let port = u16::from_be_bytes(record.destination_port_be);
-            // This may be an answer to a client, whose port is another one each time.
+            // This may be a reply to a client, whose port is another one each time.
             let is_unclear = seen.is_reply.is_none() && port >= CLIENT_PORTS_BEGIN;
-            (ends, if is_unclear { 0 } else { port })
+            ((source, destination), if is_unclear { 0 } else { port })
         };
         let Some(counts) = self.counts(ends, (protocol, port)) else {
             self.others += 1;
@@ -133,12 +107,13 @@ impl Tally {
         counts.audited += u64::from(is_audited);
         if is_dropped {
             let reason = DropReason::ALL.get(usize::from(record.path_or_reason));
-            counts.reason = reason.copied().map_or("unknown reason", DropReason::name);
+            let reason = reason.copied().map_or("unknown reason", DropReason::name);
+            reason.clone_into(&mut counts.reason);
         }
     }
 
     /// Counts of a pair. `None`: there is no room for one more.
-    fn counts(&mut self, ends: Ends, port: Port) -> Option<&mut Counts> {
+    fn counts(&mut self, ends: Ends, port: Port) -> Option<&mut FlowPair> {
         let is_full = self.pairs >= MAX_FLOW_PAIRS_PER_REPORT;
         if is_full && !self.ends.contains_key(&ends) {
             return None;
@@ -166,33 +141,30 @@ impl Tally {
         if self.ends.is_empty() && others == 0 {
             return None;
         }
-        let pairs = self.ends.drain().flat_map(|(ends, ports)| {
-            ports
-                .into_iter()
-                .map(move |((protocol, port), counts)| FlowPair {
-                    source: Some(ends.source.clone().into()),
-                    destination: Some(ends.destination.clone().into()),
-                    protocol: protocol.into(),
-                    port: port.into(),
-                    flows: counts.flows,
-                    dropped: counts.dropped,
-                    audited: counts.audited,
-                    reason: counts.reason.to_owned(),
-                })
-        });
-        Some(ReportFlows {
-            pairs: pairs.collect(),
-            others,
-        })
+        let mut pairs = Vec::new();
+        for ((source, destination), ports) in self.ends.drain() {
+            pairs.extend(
+                ports
+                    .into_iter()
+                    .map(|((protocol, port), counts)| FlowPair {
+                        source: Some(source.clone()),
+                        destination: Some(destination.clone()),
+                        protocol: protocol.into(),
+                        port: port.into(),
+                        ..counts
+                    }),
+            );
+        }
+        Some(ReportFlows { pairs, others })
     }
 
     /// Names an end by its service, else by the workload in the pod's labels, else by the pod.
-    fn place(&self, end: &End, address: &Address, identity: u32, names: &FlowNames<'_>) -> Place {
+    fn end(&self, end: &End, address: &Address, identity: u32, names: &FlowNames<'_>) -> FlowEnd {
         let service = end.service.as_deref();
         let Some(pod) = end.pod.as_deref() else {
             return match (service, &end.outside, identity) {
                 // The virtual address of a service without a backend.
-                (Some(service), ..) => Place {
+                (Some(service), ..) => FlowEnd {
                     cluster: self.cluster.to_string(),
                     namespace: service.namespace.to_string(),
                     name: service.name.to_string(),
@@ -210,7 +182,7 @@ impl Tally {
             Some(service) => &*service.name,
             None => workload(identity, names).unwrap_or(&pod.name),
         };
-        Place {
+        FlowEnd {
             cluster: pod.cluster.to_string(),
             namespace: pod.namespace.to_string(),
             name: name.to_owned(),
@@ -228,20 +200,10 @@ fn workload<'a>(identity: u32, names: &FlowNames<'a>) -> Option<&'a str> {
 }
 
 /// An end without a cluster.
-fn outside(name: &str) -> Place {
-    Place {
+fn outside(name: &str) -> FlowEnd {
+    FlowEnd {
         name: name.to_owned(),
-        ..Place::default()
-    }
-}
-
-impl From<Place> for FlowEnd {
-    fn from(place: Place) -> Self {
-        Self {
-            cluster: place.cluster,
-            namespace: place.namespace,
-            name: place.name,
-        }
+        ..FlowEnd::default()
     }
 }
 

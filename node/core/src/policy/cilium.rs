@@ -98,21 +98,12 @@ impl Peers<'_> {
 
     /// Identities that are of no pod. The pod's own node needs one only if it is judged. Otherwise it is always let in.
     fn reserved(&self, is_node_judged: bool) -> Vec<u32> {
-        let is_cluster = self.has(CiliumEntity::Cluster);
+        let has = |entity| self.has(CiliumEntity::Cluster) || self.has(entity);
         let all = [
-            (
-                IDENTITY_HOST,
-                is_node_judged && (is_cluster || self.has(CiliumEntity::Host)),
-            ),
+            (IDENTITY_HOST, is_node_judged && has(CiliumEntity::Host)),
             (IDENTITY_WORLD, self.has(CiliumEntity::World)),
-            (
-                IDENTITY_REMOTE_NODE,
-                is_cluster || self.has(CiliumEntity::RemoteNode),
-            ),
-            (
-                IDENTITY_HEALTH,
-                is_cluster || self.has(CiliumEntity::Health),
-            ),
+            (IDENTITY_REMOTE_NODE, has(CiliumEntity::RemoteNode)),
+            (IDENTITY_HEALTH, has(CiliumEntity::Health)),
         ];
         let meant = all.into_iter().filter(|(_, is_meant)| *is_meant);
         meant.map(|(identity, _)| identity).collect()
@@ -180,10 +171,7 @@ impl PolicyRecords {
             }
             let api_server = CiliumEntity::KubeApiserver;
             if !everybody && peers.has(api_server) && api_server.is_enforced(side.direction) {
-                let nobody = |_: &Subject| Meant::Not;
-                let mut server = subjects.rule(side.direction, &ports, false, &[], nobody);
-                server.ports.clone_from(&rule.ports);
-                server.is_deny = side.is_deny;
+                let mut server = rule.without_peers();
                 // Most often it has the address of a node, which is not outside.
                 let addresses = self.names.of(API_SERVER_NAME);
                 if side.is_deny {
@@ -196,18 +184,11 @@ impl PolicyRecords {
             }
             let nodes: Vec<&LabelSelector> = side.nodes.into_iter().flatten().collect();
             if !everybody && !nodes.is_empty() {
-                let nobody = |_: &Subject| Meant::Not;
-                let mut named = subjects.rule(side.direction, &ports, false, &[], nobody);
-                named.ports.clone_from(&rule.ports);
-                named.is_deny = side.is_deny;
-                if nodes
-                    .iter()
-                    .any(|labels| **labels == LabelSelector::default())
-                {
+                let mut named = rule.without_peers();
+                if nodes.contains(&&LabelSelector::default()) {
+                    let own = self.is_node_judged.then_some(IDENTITY_HOST);
                     named.others.push(IDENTITY_REMOTE_NODE);
-                    named
-                        .others
-                        .extend(self.is_node_judged.then_some(IDENTITY_HOST));
+                    named.others.extend(own);
                 } else {
                     named.blocks = self.ranges_of_nodes(&nodes, side.is_deny);
                 }
@@ -218,9 +199,7 @@ impl PolicyRecords {
                 .flat_map(|service| self.names.of_service(service))
                 .collect();
             if !addresses.is_empty() {
-                let nobody = |_: &Subject| Meant::Not;
-                let mut backends = subjects.rule(side.direction, &ports, false, &[], nobody);
-                backends.ports.clone_from(&rule.ports);
+                let mut backends = rule.without_peers();
                 // Most often these are pods.
                 backends.addresses = addresses;
                 rules.push(backends);

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::{
     CiliumName, ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyPeer,
-    ClusterPolicyRule, ClusterPolicyTier, LabelSelector, PolicyPeer, PolicyPort, PolicyType,
-    PortNumberOrName,
+    ClusterPolicyRule, ClusterPolicyTier, LabelSelector, PolicyPeer, PolicyType,
 };
 use clustermesh_ebpf_abi::{IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
 use ipnetwork::IpNetwork;
@@ -52,10 +51,7 @@ impl PolicyRecords {
             for rule in spec.rules(direction) {
                 let pods = pods_of(&rule);
                 let ports = rule.ports();
-                let meant = |subject: &Subject| {
-                    let peers = pods.iter().filter(|peer| subject.is_peer("", peer));
-                    peers.map(Meant::by_peer).max().unwrap_or(Meant::Not)
-                };
+                let meant = |subject: &Subject| Meant::by_peers(&pods, "", subject);
                 let selectors = pods.iter().map(|peer| peer.pod_selector.as_ref());
                 let among = subjects.among(None, selectors);
                 let mut compiled = subjects.rule(direction, &ports, false, &among, meant);
@@ -63,11 +59,10 @@ impl PolicyRecords {
                     compiled.others.push(IDENTITY_REMOTE_NODE);
                 }
                 compiled.blocks = self.ranges_in_tiers(&rule);
+                let mut named = compiled.without_peers();
                 rules.push((rule.action, compiled));
                 let names = names_of(&rule);
                 if !names.is_empty() {
-                    let nobody = |_: &Subject| Meant::Not;
-                    let mut named = subjects.rule(direction, &ports, false, &[], nobody);
                     named.is_for_outside = true;
                     named.addresses = self.names.meant_by(&names).into_iter().collect();
                     rules.push((rule.action, named));
@@ -116,7 +111,7 @@ impl PolicyRecords {
         let has_port = |asked_one: Option<&Subject>| {
             !asked.has_port
                 || is_port_of(&ports, attempt)
-                || asked_one.is_some_and(|subject| subject.calls(&ports, attempt))
+                || asked_one.is_some_and(|subject| subject.has_named_port(&ports, attempt))
         };
         let asked_one = match attempt.direction {
             PolicyType::Ingress => Some(own),
@@ -157,21 +152,6 @@ impl Subject {
             }
             (None, None) => false,
         }
-    }
-
-    /// Whether one of its ports has the name that a rule gives, and is the one that is asked.
-    fn calls(&self, ports: &[PolicyPort], attempt: &Attempt) -> bool {
-        let mut own = self.named_ports.iter();
-        own.any(|(name, protocol, number)| {
-            let is_named = |port: &PolicyPort| match &port.port {
-                Some(PortNumberOrName::Name(wanted)) => {
-                    **wanted == **name && port.protocol == *protocol
-                }
-                _ => false,
-            };
-            (protocol.number(), *number) == (attempt.protocol, attempt.port)
-                && ports.iter().any(is_named)
-        })
     }
 }
 

@@ -7,15 +7,16 @@ mod subjects;
 mod tiers;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use crate::kernel::tables;
 use clustermesh_api::manifest::{IpBlock, NetworkPolicySpec, PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BLOCKS_MAX, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_OUTSIDE,
     IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICY_ENTRIES_MAX, PolicedValue,
     PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
-use ipnetwork::{IpNetwork, Ipv4Network};
+use ipnetwork::IpNetwork;
 
 use super::meant::Meant;
 use super::tables::PolicyTables;
@@ -23,10 +24,10 @@ use super::{
     DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, Subject, direction_number, policed_bit,
 };
 use alike::Alike;
-use prefixes::PortPrefix;
 use tiers::{Looks, TierRules};
 
-pub(super) use prefixes::{icmp_prefixes, is_port_of};
+pub(super) use ports::PortSet;
+pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of};
 pub(super) use subjects::Subjects;
 
 /// Ranges that the policies of one identity may name, holes included: each is compared with each.
@@ -115,6 +116,26 @@ impl Rule {
             ports: Vec::new(),
             ..Self::open(PolicyType::Ingress)
         }
+    }
+
+    /// The same rule without peers, for addresses inside and outside the mesh.
+    pub(super) fn without_peers(&self) -> Self {
+        Self {
+            is_deny: self.is_deny,
+            others: Vec::new(),
+            ports: self.ports.clone(),
+            names: self.names.clone(),
+            ..Self::open(self.direction)
+        }
+    }
+
+    /// Its ports in the policy of pods with these labels.
+    fn ports_for(&self, subject: &Subject) -> Vec<PortPrefix> {
+        let mut ports = self.ports.clone();
+        if self.direction == PolicyType::Ingress {
+            ports.extend(subject.ports_named(&self.names));
+        }
+        ports
     }
 
     fn has_ranges(&self) -> bool {
@@ -255,8 +276,7 @@ impl PolicyRecords {
                     },
                 };
                 let first = firsts.get(&alike).and_then(|place| shares.get(*place));
-                let is_copied = first.is_some_and(|first| share.copy(first));
-                if !is_copied {
+                if !first.is_some_and(|first| share.copy(first)) {
                     for direction in DIRECTIONS {
                         if is_in_tiers(direction) {
                             let is_closed = is_closed(direction);
@@ -312,11 +332,7 @@ fn rules_of(subjects: &Subjects<'_>, namespace: &str, spec: &NetworkPolicySpec) 
     let mut rules = Vec::new();
     for direction in DIRECTIONS.into_iter().filter(|d| spec.is_for(*d)) {
         for (ports, peers) in spec.rules(direction) {
-            let meant = |subject: &Subject| {
-                let peers = peers.iter();
-                let peers = peers.filter(|peer| subject.is_peer(namespace, peer));
-                peers.map(Meant::by_peer).max().unwrap_or(Meant::Not)
-            };
+            let meant = |subject: &Subject| Meant::by_peers(peers, namespace, subject);
             let is_near = peers.iter().all(|peer| peer.namespace_selector.is_none());
             let pods = peers.iter().filter(|peer| peer.ip_block.is_none());
             let selectors = pods.map(|peer| peer.pod_selector.as_ref());
@@ -344,9 +360,7 @@ impl Share {
             ranges.extend(holes.iter().chain([whole]));
             if has_mapped_v4(whole) {
                 // In the kernel's map an IPv4 address has the form of an IPv6 one, and would be in this range.
-                ranges.extend(
-                    Ipv4Network::new(std::net::Ipv4Addr::UNSPECIFIED, 0).map(IpNetwork::V4),
-                );
+                ranges.extend(IpNetwork::new(Ipv4Addr::UNSPECIFIED.into(), 0));
             }
             if ranges.len() > RANGES_PER_IDENTITY_MAX {
                 self.is_cut = true;
@@ -382,10 +396,7 @@ impl Share {
         for rule in rules {
             let direction = direction_number(rule.direction);
             let kind = direction | if rule.is_deny { DIRECTION_DENIES } else { 0 };
-            let mut ports = rule.ports.clone();
-            if rule.direction == PolicyType::Ingress {
-                ports.extend(subject.ports_named(&rule.names));
-            }
+            let ports = rule.ports_for(subject);
             for other in &rule.others {
                 self.add(kind, *other, &ports);
             }
@@ -445,18 +456,14 @@ impl Rule {
 }
 
 fn has_mapped_v4(range: &IpNetwork) -> bool {
-    let first = IpAddr::V6(std::net::Ipv4Addr::UNSPECIFIED.to_ipv6_mapped());
+    let first = IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped());
     !range.is_ipv4() && range.contains(first)
 }
 
 fn block_key(own: u32, range: IpNetwork) -> BlockKey {
-    let (address, before) = match range.network() {
-        IpAddr::V4(v4) => (v4.to_ipv6_mapped(), V4_MAPPED_BITS),
-        IpAddr::V6(v6) => (v6, 0),
-    };
     BlockKey {
-        prefix_len_bits: BLOCK_BASE_BITS + before + u32::from(range.prefix()),
+        prefix_len_bits: BLOCK_BASE_BITS + tables::prefix_bits(range),
         own,
-        address: address.octets(),
+        address: tables::address(range.network()),
     }
 }

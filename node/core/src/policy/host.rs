@@ -2,6 +2,7 @@
 //! kernel's programs see only the mesh's part of that.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::iter::repeat;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clustermesh_api::manifest::{
@@ -14,7 +15,7 @@ use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId
 use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
-use super::{CiliumRules, DIRECTIONS, PolicyRecords, PolicyRef};
+use super::{DIRECTIONS, PolicyName, PolicyRecords, PolicyRef};
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 
 /// A node, and everything that passes whatever policies say.
@@ -104,12 +105,22 @@ impl PolicyRecords {
 
     /// Rules of all policies for a node itself.
     fn rules_for_node(&self, cluster: &str, name: &str) -> Vec<&CiliumRule> {
-        let node = self.nodes.iter().find(|node| node.is(cluster, name));
-        let is_for = |nodes: &LabelSelector| node.is_some_and(|node| node.is_subject_to(nodes));
-        let rules = self.cilium.values().flat_map(|rules| rules.iter());
-        rules
-            .filter(|rule| rule.node_selector.as_ref().is_some_and(is_for))
+        self.selecting_node(cluster, name)
+            .map(|(_, rule)| rule)
             .collect()
+    }
+
+    fn selecting_node(
+        &self,
+        cluster: &str,
+        name: &str,
+    ) -> impl Iterator<Item = (&PolicyName, &CiliumRule)> {
+        let node = self.nodes.iter().find(|node| node.is(cluster, name));
+        let is_for =
+            move |nodes: &LabelSelector| node.is_some_and(|node| node.is_subject_to(nodes));
+        let policies = self.cilium.iter();
+        let rules = policies.flat_map(|(name, rules)| repeat(name).zip(rules.iter()));
+        rules.filter(move |(_, rule)| rule.node_selector.as_ref().is_some_and(is_for))
     }
 
     /// Whether policies decide what comes to a node itself, or what it sends.
@@ -144,16 +155,8 @@ impl PolicyRecords {
     /// Returns the policies for a node itself.
     #[must_use]
     pub fn for_node(&self, cluster: &str, name: &str) -> Vec<PolicyRef> {
-        let node = self.nodes.iter().find(|node| node.is(cluster, name));
-        let is_for = |nodes: &LabelSelector| node.is_some_and(|node| node.is_subject_to(nodes));
-        let has_rule = |rules: &CiliumRules| {
-            let mut selectors = rules.iter().filter_map(|rule| rule.node_selector.as_ref());
-            selectors.any(is_for)
-        };
-        let policies = self.cilium.iter().filter(|(_, rules)| has_rule(rules));
-        policies
-            .map(|(name, _)| PolicyRef::of_cilium(name))
-            .collect()
+        let names: BTreeSet<_> = self.selecting_node(cluster, name).map(|of| of.0).collect();
+        names.into_iter().map(PolicyRef::of_cilium).collect()
     }
 
     fn sets(&self, host: &Host<'_>) -> Vec<Set> {

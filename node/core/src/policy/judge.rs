@@ -1,19 +1,21 @@
 //! Judges one connection by the entries to which policies are compiled.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
-    CiliumEgress, ClusterPolicyAction, ClusterPolicyTier, NetworkPolicySpec, PolicyType,
+    CiliumEgress, ClusterPolicyAction, ClusterPolicyTier, KIND_NETWORK_POLICY, NetworkPolicySpec,
+    PolicyType,
 };
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_OUTSIDE, IDENTITY_ANY, IDENTITY_HEALTH,
     IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, POLICED_BLOCKS, POLICED_DENIES,
-    POLICY_PORT_BITS, POLICY_PROTOCOL_BITS, all_of_cluster,
+    all_of_cluster,
 };
 
 use super::cluster::Asked;
+use super::compile::{PortPrefix, PortSet};
 use super::{
     Attempt, Compiled, DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, PolicyTables, Room,
     Subject, direction_number, policed_bit,
@@ -73,14 +75,7 @@ impl PolicyRecords {
         let sides = [attempt.own, attempt.other].into_iter();
         let sides = sides.filter_map(|side| Some((side, self.subjects.get(&side)?.clone())));
         // The policies that are for this direction, with the labels of the two sides alone.
-        let mut all = Self {
-            subjects: sides.collect(),
-            names: Arc::clone(&self.names),
-            groups: Arc::clone(&self.groups),
-            nodes: Arc::clone(&self.nodes),
-            is_node_judged: self.is_node_judged,
-            ..Self::default()
-        };
+        let mut all = self.without_policies(sides.collect());
         let mut selecting = Vec::new();
         for (name, spec) in self.selecting(subject) {
             if spec.is_for(attempt.direction) {
@@ -128,9 +123,10 @@ impl PolicyRecords {
                 ..Judgement::default()
             });
         }
-        let is_meant = |ports: &[Ports]| {
+        let is_meant = |ports: PortSet| {
+            let ports = ports.ranges_of(attempt.protocol);
             if has_port {
-                has(ports, attempt.port)
+                has(&ports, attempt.port)
             } else {
                 !ports.is_empty()
             }
@@ -138,10 +134,10 @@ impl PolicyRecords {
         let (mut allowing, mut denying) = (Vec::new(), Vec::new());
         for policy in &selecting {
             let tables = all.alone(policy, subject).compiled_for(attempt.own).tables;
-            if is_meant(&tables.ports_named(attempt, address, true)) {
+            if is_meant(tables.ports_named(attempt, address, true)) {
                 denying.push(policy.clone());
             }
-            if is_meant(&tables.ports_named(attempt, address, false)) {
+            if is_meant(tables.ports_named(attempt, address, false)) {
                 allowing.push(policy.clone());
             }
         }
@@ -150,10 +146,7 @@ impl PolicyRecords {
             address: Some(address),
             has_port,
         };
-        let is_closed = !all.policies.is_empty()
-            || all
-                .selecting_of_cilium(subject)
-                .any(|(_, _, rule)| rule.is_default_deny(attempt.direction));
+        let is_closed = all.closing(subject, attempt.direction).next().is_some();
         let first = all.decision(ClusterPolicyTier::Admin, subject, asked);
         if first.is_some() && has_port {
             // Others are not asked.
@@ -186,11 +179,15 @@ impl PolicyRecords {
 
     /// One of the policies, beside one that allows nothing: otherwise a policy that only denies would open all else.
     fn alone(&self, policy: &PolicyRef, subject: &Subject) -> Self {
-        let is_it = |found: PolicyRef| found == *policy;
-        let policies = self.policies.iter();
-        let policies = policies.filter(|(name, _)| is_it(PolicyRef::of_kubernetes(name)));
-        let cilium = self.cilium.iter();
-        let cilium = cilium.filter(|(name, _)| is_it(PolicyRef::of_cilium(name)));
+        let mut alone = self.without_policies(self.subjects.clone());
+        let name = policy.name.clone();
+        if policy.kind == KIND_NETWORK_POLICY {
+            let spec = self.policies.get(&name).cloned();
+            alone.policies.extend(spec.map(|spec| (name, spec)));
+        } else {
+            let rules = self.cilium.get(&name).cloned();
+            alone.cilium.extend(rules.map(|rules| (name, rules)));
+        }
         let nothing = NetworkPolicySpec {
             policy_types: DIRECTIONS.to_vec(),
             ..NetworkPolicySpec::default()
@@ -200,18 +197,19 @@ impl PolicyRecords {
             namespace: subject.namespace.clone(),
             name: "".into(),
         };
-        let policies = policies.map(|(name, spec)| (name.clone(), Arc::clone(spec)));
+        alone.policies.insert(unnamed, Arc::new(nothing));
+        alone
+    }
+
+    /// The records to which policies refer, with other identities.
+    fn without_policies(&self, subjects: HashMap<u32, Subject>) -> Self {
         Self {
-            policies: policies.chain([(unnamed, Arc::new(nothing))]).collect(),
-            cilium: cilium
-                .map(|(name, rules)| (name.clone(), Arc::clone(rules)))
-                .collect(),
-            tiers: BTreeMap::new(),
-            subjects: self.subjects.clone(),
+            subjects,
             names: Arc::clone(&self.names),
             groups: Arc::clone(&self.groups),
             nodes: Arc::clone(&self.nodes),
             is_node_judged: self.is_node_judged,
+            ..Self::default()
         }
     }
 
@@ -256,25 +254,24 @@ impl PolicyRecords {
 impl PolicyTables {
     /// Ports to which a connection with the protocol of `attempt` may be made, as the kernel's programs decide it
     /// (`ebpf/programs/src/policy.rs`). `address` is the other side's.
-    #[must_use]
-    pub fn open_ports(&self, attempt: &Attempt, address: IpAddr) -> Vec<Ports> {
+    fn open_ports(&self, attempt: &Attempt, address: IpAddr) -> Vec<Ports> {
         let flags = self.flags_of(attempt.own);
         if flags & policed_bit(attempt.direction) == 0 {
             return vec![ALL_PORTS];
         }
-        let allowed = self.ports_named(attempt, address, false);
-        if flags & POLICED_DENIES == 0 {
-            return allowed;
+        let mut open = self.ports_named(attempt, address, false);
+        if flags & POLICED_DENIES != 0 {
+            open = open.minus(&self.ports_named(attempt, address, true));
         }
-        without(allowed, &self.ports_named(attempt, address, true))
+        open.ranges_of(attempt.protocol)
     }
 
     fn flags_of(&self, own: u32) -> u32 {
         self.policed.get(&own).map_or(0, |value| value.flags)
     }
 
-    /// Ports that entries of one kind name, in order: those that deny, or those that allow.
-    fn ports_named(&self, attempt: &Attempt, address: IpAddr, denies: bool) -> Vec<Ports> {
+    /// Ports that entries of one kind name: those that deny, or those that allow.
+    fn ports_named(&self, attempt: &Attempt, address: IpAddr, denies: bool) -> PortSet {
         let range = (self.flags_of(attempt.own) & POLICED_BLOCKS != 0)
             .then(|| self.smallest_range(attempt.own, address))
             .flatten();
@@ -291,59 +288,22 @@ impl PolicyTables {
                     && Some(other) == range
             }
         };
-        let entries = self.entries.keys().filter(|key| {
-            key.own == attempt.own && is_meant(key.direction, key.other) && {
-                // One entry may stand for several protocols.
-                let free_bits = POLICY_PROTOCOL_BITS.saturating_sub(key.prefix_len_bits);
-                u32::from(key.protocol ^ attempt.protocol) >> free_bits == 0
-            }
-        });
-        let mut named: Vec<Ports> = entries
-            .map(|key| {
-                if key.prefix_len_bits <= POLICY_PROTOCOL_BITS {
-                    return ALL_PORTS;
-                }
-                let free_bits = POLICY_PORT_BITS.saturating_sub(key.prefix_len_bits);
-                let first = u16::from_be_bytes(key.port_be);
-                (first, first | !u16::MAX.checked_shl(free_bits).unwrap_or(0))
-            })
-            .collect();
-        named.sort_unstable();
-        let mut merged: Vec<Ports> = Vec::new();
-        for (first, last) in named {
-            match merged.last_mut() {
-                Some(held) if first <= held.1.saturating_add(1) => held.1 = held.1.max(last),
-                _ => merged.push((first, last)),
-            }
-        }
-        merged
+        let entries = self.entries.keys();
+        let entries =
+            entries.filter(|key| key.own == attempt.own && is_meant(key.direction, key.other));
+        PortSet::of(&entries.map(PortPrefix::of_key).collect::<Vec<_>>())
     }
 
     /// How entries name the smallest range that has an address.
     pub(super) fn smallest_range(&self, own: u32, address: IpAddr) -> Option<u32> {
-        let address = u128::from_be_bytes(tables::address(address));
+        let address = tables::address(address);
         let ranges = self.blocks.iter().filter(|(key, _)| {
             let bits = key.prefix_len_bits.saturating_sub(BLOCK_BASE_BITS);
-            let differing = address ^ u128::from_be_bytes(key.address);
-            let free_bits = u128::BITS.saturating_sub(bits);
-            key.own == own && differing.checked_shr(free_bits).unwrap_or(0) == 0
+            key.own == own && tables::masked(address, bits) == key.address
         });
         let smallest = ranges.max_by_key(|(key, _)| key.prefix_len_bits);
         smallest.map(|(_, value)| value.other)
     }
-}
-
-/// Cuts some ranges out of others.
-fn without(mut ports: Vec<Ports>, taken: &[Ports]) -> Vec<Ports> {
-    for (first, last) in taken {
-        let pieces = ports.into_iter().flat_map(|(from, to)| {
-            let below = first.checked_sub(1).map(|end| (from, to.min(end)));
-            let above = last.checked_add(1).map(|start| (from.max(start), to));
-            below.into_iter().chain(above)
-        });
-        ports = pieces.filter(|(from, to)| from <= to).collect();
-    }
-    ports
 }
 
 #[cfg(test)]
@@ -352,6 +312,10 @@ mod tests {
 
     #[test]
     fn a_denied_port_leaves_a_hole() {
+        let tcp = |ranges: &[Ports]| {
+            let sets = ranges.iter().map(|range| PortSet::range(6, *range));
+            sets.fold(PortSet::default(), |all, set| all.union(&set))
+        };
         for (taken, left) in [
             (vec![], vec![(0, 100), (200, 300)]),
             (vec![(22, 22)], vec![(0, 21), (23, 100), (200, 300)]),
@@ -359,7 +323,9 @@ mod tests {
             (vec![(0, 100), (300, u16::MAX)], vec![(200, 299)]),
             (vec![ALL_PORTS], vec![]),
         ] {
-            assert_eq!(without(vec![(0, 100), (200, 300)], &taken), left);
+            let open = tcp(&[(0, 100), (200, 300)]).minus(&tcp(&taken));
+            assert_eq!(open.ranges_of(6), left);
+            assert_eq!(open.ranges_of(17), []);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Rules for all pods of a cluster: one entry of the kernel's map stands for them.
 
+use super::Subject;
 use clustermesh_api::manifest::{LabelOperator, LabelSelector, PolicyPeer, cilium_label_key};
 use clustermesh_api::records::CLUSTER_LABEL;
 
@@ -15,8 +16,14 @@ pub(super) enum Meant {
 }
 
 impl Meant {
+    /// How the peers of a rule in `namespace` mean pods with these labels.
+    pub(super) fn by_peers(peers: &[PolicyPeer], namespace: &str, subject: &Subject) -> Self {
+        let peers = peers.iter().filter(|peer| subject.is_peer(namespace, peer));
+        peers.map(Self::by_peer).max().unwrap_or(Self::Not)
+    }
+
     /// How a peer means those that it names.
-    pub(super) fn by_peer(peer: &PolicyPeer) -> Self {
+    fn by_peer(peer: &PolicyPeer) -> Self {
         // Namespaces may have any label, also one that is called like the cluster's.
         let has_all_namespaces = peer.namespace_selector == Some(LabelSelector::default());
         let pods = peer.pod_selector.as_ref();

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::{CiliumName, CiliumService, cilium_label_key};
 use hickory_proto::op::{Message, MessageType, ResponseCode};
-use hickory_proto::rr::RData;
 use serde::{Deserialize, Serialize};
 
 use crate::records::ServiceName;
@@ -103,7 +102,7 @@ impl KnownNames {
 
     /// The same, and the services that policies name.
     #[must_use]
-    pub fn with_services(self, services: BTreeMap<ServiceName, KnownService>) -> Self {
+    pub(crate) fn with_services(self, services: BTreeMap<ServiceName, KnownService>) -> Self {
         Self { services, ..self }
     }
 
@@ -143,14 +142,11 @@ impl KnownNames {
         }
         let mut has_news = false;
         for address in &answer.addresses {
-            let held = of_name.insert(
-                *address,
-                Held {
-                    until,
-                    is_latest: true,
-                },
-            );
-            has_news |= held.is_none();
+            let held = Held {
+                until,
+                is_latest: true,
+            };
+            has_news |= of_name.insert(*address, held).is_none();
         }
         while of_name.len() > ADDRESSES_PER_NAME_MAX {
             let oldest = of_name.iter().min_by_key(|(_, held)| held.until);
@@ -209,13 +205,8 @@ impl KnownNames {
         }
         let is_meant = |name: &str| names.iter().any(|wanted| wanted.matches(name));
         let meant = self.by_name.iter().filter(|(name, _)| is_meant(name));
-        let mut addresses: Vec<(u64, IpAddr)> = meant
-            .flat_map(|(_, addresses)| {
-                addresses
-                    .iter()
-                    .map(|(address, held)| (held.until, *address))
-            })
-            .collect();
+        let all = meant.flat_map(|(_, addresses)| addresses);
+        let mut addresses: Vec<_> = all.map(|(ip, held)| (held.until, *ip)).collect();
         addresses.sort_unstable_by(|a, b| b.cmp(a));
         addresses.truncate(ADDRESSES_PER_RULE_MAX);
         addresses.into_iter().map(|(_, address)| address).collect()
@@ -257,15 +248,7 @@ pub fn answered(answer: &[u8]) -> Option<Answered> {
     let is_answer = message.metadata.message_type == MessageType::Response
         && message.metadata.response_code == ResponseCode::NoError;
     let question = message.queries.first().filter(|_| is_answer)?;
-    let addresses = message
-        .answers
-        .iter()
-        .filter_map(|record| match &record.data {
-            RData::A(address) => Some(IpAddr::V4(address.0)),
-            RData::AAAA(address) => Some(IpAddr::V6(address.0)),
-            _ => None,
-        });
-    let addresses: Vec<IpAddr> = addresses.collect();
+    let addresses: Vec<IpAddr> = crate::dns::addresses_in(&message).collect();
     if addresses.is_empty() {
         return None;
     }
@@ -282,7 +265,7 @@ mod tests {
 
     use hickory_proto::op::{OpCode, Query};
     use hickory_proto::rr::rdata::{A, CNAME};
-    use hickory_proto::rr::{Name, Record, RecordType};
+    use hickory_proto::rr::{Name, RData, Record, RecordType};
 
     use super::*;
 

@@ -107,8 +107,7 @@ impl PolicyRecords {
     }
 
     /// Whether rules name nodes by their labels.
-    #[must_use]
-    pub fn name_nodes(&self) -> bool {
+    pub(crate) fn name_nodes(&self) -> bool {
         let mut rules = self.cilium.values().flat_map(|rules| rules.iter());
         rules.any(|rule| rule.names_nodes()) || self.tiers.values().any(|spec| spec.names_nodes())
     }

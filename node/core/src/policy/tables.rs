@@ -12,6 +12,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::kernel::plan::Entries::{self, Delete, Upsert};
 use crate::kernel::plan::changes;
+use crate::kernel::tables::masked;
 
 /// The contents of the kernel's maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -196,9 +197,7 @@ impl PolicyTables {
     pub(super) fn around(&self, range: &BlockKey) -> Option<u32> {
         let mut larger = (BLOCK_BASE_BITS..range.prefix_len_bits).rev();
         larger.find_map(|prefix_len_bits| {
-            let free_bits = u128::BITS - (prefix_len_bits - BLOCK_BASE_BITS);
-            let mask = u128::MAX.checked_shl(free_bits).unwrap_or(0);
-            let address = (u128::from_be_bytes(range.address) & mask).to_be_bytes();
+            let address = masked(range.address, prefix_len_bits - BLOCK_BASE_BITS);
             let key = BlockKey {
                 prefix_len_bits,
                 address,

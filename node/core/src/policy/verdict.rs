@@ -88,54 +88,43 @@ impl PolicyTables {
         {
             return;
         }
-        let dropped = judged(record)
-            .into_iter()
-            .flatten()
-            .find(|(attempt, address)| !self.passes(attempt, *address));
-        if let Some((attempt, _)) = dropped {
-            record.verdict = VERDICT_AUDITED;
-            record.policy_direction = direction_number(attempt.direction);
+        let is_sent_here = matches!(record.hook, HOOK_FROM_POD | HOOK_FROM_HOST);
+        let comes_here = matches!(
+            TrafficPath::ALL.get(usize::from(record.path_or_reason)),
+            Some(TrafficPath::Local | TrafficPath::TunnelIn | TrafficPath::DirectIn)
+        );
+        for (is_enforced_here, direction, other) in [
+            (is_sent_here, PolicyType::Egress, record.destination),
+            (comes_here, PolicyType::Ingress, record.source),
+        ] {
+            let attempt = Attempt::of_record(record, direction);
+            if is_enforced_here && !self.passes(&attempt, tables::ip(&other)) {
+                record.verdict = VERDICT_AUDITED;
+                record.policy_direction = direction_number(direction);
+                return;
+            }
         }
     }
 }
 
-/// The port by which policies judge a packet: of an ICMP message its type.
-#[must_use]
-pub fn asked_port(record: &FlowRecord) -> u16 {
-    match record.protocol {
-        1 | 58 => record.flags_or_type.into(),
-        _ => u16::from_be_bytes(record.destination_port_be),
-    }
-}
-
-/// Returns the attempts that policies of this node judge when a packet passes, each with the other side's address. One
-/// is that of a pod that sends, the other that of a pod that receives.
-fn judged(record: &FlowRecord) -> [Option<(Attempt, IpAddr)>; 2] {
-    let (source, destination) = (record.source_identity, record.destination_identity);
-    let attempt = |direction, own, other, address| {
-        let attempt = Attempt {
+impl Attempt {
+    /// A packet as its sender's policies see it (egress), or its receiver's (ingress).
+    #[must_use]
+    pub fn of_record(record: &FlowRecord, direction: PolicyType) -> Self {
+        let (own, other) = match direction {
+            PolicyType::Ingress => (record.destination_identity, record.source_identity),
+            PolicyType::Egress => (record.source_identity, record.destination_identity),
+        };
+        Self {
             direction,
             own,
             other,
             protocol: record.protocol,
-            port: asked_port(record),
-        };
-        (attempt, tables::ip(address))
-    };
-    let is_sent_here = matches!(record.hook, HOOK_FROM_POD | HOOK_FROM_HOST);
-    let path = TrafficPath::ALL.get(usize::from(record.path_or_reason));
-    let comes_here = matches!(
-        path,
-        Some(TrafficPath::Local | TrafficPath::TunnelIn | TrafficPath::DirectIn)
-    );
-    [
-        is_sent_here.then(|| {
-            let to = &record.destination;
-            attempt(PolicyType::Egress, source, destination, to)
-        }),
-        comes_here.then(|| {
-            let from = &record.source;
-            attempt(PolicyType::Ingress, destination, source, from)
-        }),
-    ]
+            // Policies take the type of an ICMP message for its port.
+            port: match record.protocol {
+                1 | 58 => record.flags_or_type.into(),
+                _ => u16::from_be_bytes(record.destination_port_be),
+            },
+        }
+    }
 }

@@ -99,3 +99,75 @@ fn a_file_that_was_not_written_whole_is_noticed() {
     let empty = Packed::read(vec![0; bytes.len()]);
     assert_eq!(empty.unwrap_err(), PackedError::Format);
 }
+
+#[test]
+fn the_stored_bytes_are_those_of_the_releases() {
+    let source = End {
+        pod: Some(Arc::new(PodName {
+            cluster: "e".into(),
+            namespace: "n".into(),
+            name: "p".into(),
+        })),
+        ..End::default()
+    };
+    let destination = End {
+        pod: None,
+        service: Some(Arc::new(ServiceName {
+            namespace: "n".into(),
+            name: "s".into(),
+        })),
+        outside: Some("o".into()),
+    };
+    let first = Seen {
+        time_unix_ns: 100,
+        lost_before: 3,
+        record: FlowRecord {
+            time_ns: 0,
+            source: v4_mapped([10, 0, 0, 1]),
+            destination: [9; 16],
+            source_identity: 300,
+            path_or_reason: 2,
+            flags_or_type: 0x12,
+            lost_before: 0,
+            length_bytes: 128,
+            source_port_be: [0, 127],
+            destination_port_be: [0, 80],
+            protocol: 6,
+            hook: 1,
+            verdict: 4,
+            policy_direction: 5,
+            destination_identity: 2,
+        },
+        source,
+        destination,
+        is_reply: Some(true),
+    };
+    let second = Seen {
+        time_unix_ns: 99,
+        lost_before: 0,
+        is_reply: None,
+        ..first.clone()
+    };
+    let stored: [&[u8]; 9] = [
+        // First number and count; bits and time of the first flow.
+        &[7, 2, 0b1_0110, 0xc8, 1],
+        // The source, with its pod.
+        &[0, 0b101, 10, 0, 0, 1, 0xac, 2],
+        &[0, 1, b'e', 1, 1, b'n', 2, 1, b'p'],
+        // The destination, with its DNS name.
+        &[1, 0b010],
+        &[9; 16],
+        &[2, 3, 1, b'o'],
+        // Kind, ports, length and losses.
+        &[0, 2, 0x12, 6, 1, 4, 5, 127, 80, 0x80, 1, 3],
+        // The service.
+        &[0, 1, 4, 1, b's'],
+        // The second flow only refers to these.
+        &[0b1_0000, 1, 0, 1, 0, 127, 80, 0x80, 1, 0],
+    ];
+    let flows = [first, second];
+    let packed = Packed::new(7, &flows);
+    assert_eq!(packed.bytes()[..4], *b"CMF1");
+    assert_eq!(packed.bytes()[8..], stored.concat());
+    assert_eq!(packed.unpack(), flows);
+}

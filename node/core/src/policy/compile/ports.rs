@@ -3,6 +3,7 @@
 use clustermesh_ebpf_abi::{POLICY_BASE_BITS, POLICY_PORT_BITS};
 
 use super::PortPrefix;
+use crate::policy::Ports;
 
 /// Bits of a protocol and a port together, as the trie has them.
 const BITS: u32 = POLICY_PORT_BITS - POLICY_BASE_BITS;
@@ -10,23 +11,42 @@ const BITS: u32 = POLICY_PORT_BITS - POLICY_BASE_BITS;
 /// Ranges of numbers that have the protocol above the port: each one's first, and the one after its last. They are in order and
 /// do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PortSet(Vec<(u32, u32)>);
+pub(in crate::policy) struct PortSet(Vec<(u32, u32)>);
 
 impl PortSet {
     /// Every port of every protocol.
-    pub(super) fn all() -> Self {
+    pub(in crate::policy) fn all() -> Self {
         Self(vec![(0, 1 << BITS)])
     }
 
     /// The ports of some prefixes.
-    pub(super) fn of(prefixes: &[PortPrefix]) -> Self {
+    pub(in crate::policy) fn of(prefixes: &[PortPrefix]) -> Self {
         let ranges = prefixes.iter().map(|prefix| {
-            let [high, low] = prefix.port.to_be_bytes();
-            let first = u32::from_be_bytes([0, prefix.protocol, high, low]);
+            let first = number(prefix.protocol, prefix.port);
             let free_bits = POLICY_PORT_BITS.saturating_sub(prefix.prefix_len_bits);
             (first, first + (1 << free_bits.min(BITS)))
         });
         Self::merged(ranges.collect())
+    }
+
+    /// The ports of one protocol from `first` to `last`.
+    pub(in crate::policy) fn range(protocol: u8, (first, last): Ports) -> Self {
+        let (first, end) = (number(protocol, first), number(protocol, last) + 1);
+        Self((first < end).then_some((first, end)).into_iter().collect())
+    }
+
+    /// The ranges of one protocol's ports, in order.
+    pub(in crate::policy) fn ranges_of(&self, protocol: u8) -> Vec<Ports> {
+        let port = |number: u32| {
+            let [_, _, high, low] = number.to_be_bytes();
+            u16::from_be_bytes([high, low])
+        };
+        let own = self
+            .and(&Self::range(protocol, (0, u16::MAX)))
+            .0
+            .into_iter();
+        own.map(|(first, end)| (port(first), port(end - 1)))
+            .collect()
     }
 
     fn merged(mut ranges: Vec<(u32, u32)>) -> Self {
@@ -42,12 +62,12 @@ impl PortSet {
     }
 
     /// Ports of either.
-    pub(super) fn union(&self, other: &Self) -> Self {
+    pub(in crate::policy) fn union(&self, other: &Self) -> Self {
         Self::merged(self.0.iter().chain(&other.0).copied().collect())
     }
 
     /// Ports that the other set lacks.
-    pub(super) fn minus(&self, other: &Self) -> Self {
+    pub(in crate::policy) fn minus(&self, other: &Self) -> Self {
         let mut left = Vec::new();
         for (first, end) in &self.0 {
             let (mut next, end) = (*first, *end);
@@ -71,12 +91,12 @@ impl PortSet {
     }
 
     /// Ports of both.
-    pub(super) fn and(&self, other: &Self) -> Self {
+    pub(in crate::policy) fn and(&self, other: &Self) -> Self {
         self.minus(&self.minus(other))
     }
 
     /// The fewest prefixes that are together the set. One may stand for several protocols.
-    pub(super) fn prefixes(&self) -> Vec<PortPrefix> {
+    pub(in crate::policy) fn prefixes(&self) -> Vec<PortPrefix> {
         let mut prefixes = Vec::new();
         for (first, end) in &self.0 {
             let mut next = *first;
@@ -96,6 +116,10 @@ impl PortSet {
         }
         prefixes
     }
+}
+
+fn number(protocol: u8, port: u16) -> u32 {
+    (u32::from(protocol) << u16::BITS) | u32::from(port)
 }
 
 #[cfg(test)]

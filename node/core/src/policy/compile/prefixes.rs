@@ -1,9 +1,10 @@
 //! Ports of policies as prefixes, which is how the kernel's trie has them.
 
 use clustermesh_api::manifest::{PolicyPort, PolicyProtocol, PortNumberOrName};
-use clustermesh_ebpf_abi::{POLICY_BASE_BITS, POLICY_PORT_BITS, POLICY_PROTOCOL_BITS};
+use clustermesh_ebpf_abi::{POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey};
 
-use crate::policy::{Attempt, Subject};
+use super::PortSet;
+use crate::policy::{ALL_PORTS, Attempt, Subject};
 
 /// Ports as the trie has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,6 +22,15 @@ impl PortPrefix {
         port: 0,
     };
 
+    /// The ports that an entry is for.
+    pub(in crate::policy) const fn of_key(key: &PolicyKey) -> Self {
+        Self {
+            prefix_len_bits: key.prefix_len_bits,
+            protocol: key.protocol,
+            port: u16::from_be_bytes(key.port_be),
+        }
+    }
+
     pub(super) const fn one(protocol: PolicyProtocol, port: u16) -> Self {
         Self {
             prefix_len_bits: POLICY_PORT_BITS,
@@ -31,6 +41,17 @@ impl PortPrefix {
 }
 
 impl Subject {
+    /// Whether an attempt goes to a port of these pods that a rule names.
+    pub(in crate::policy) fn has_named_port(
+        &self,
+        ports: &[PolicyPort],
+        attempt: &Attempt,
+    ) -> bool {
+        let asked = (attempt.protocol, attempt.port);
+        self.ports_named(&names_of(ports))
+            .any(|own| (own.protocol, own.port) == asked)
+    }
+
     /// Its ports that have these names.
     pub(super) fn ports_named<'a>(
         &'a self,
@@ -58,35 +79,19 @@ pub(super) fn port_prefixes(ports: &[PolicyPort]) -> Vec<PortPrefix> {
     if ports.is_empty() {
         return vec![PortPrefix::ALL];
     }
-    let mut prefixes = Vec::new();
-    for port in ports {
-        let protocol = port.protocol.number();
-        let number = |number: i64| u16::try_from(number).ok();
-        let (first, last) = match (&port.port, port.end_port) {
-            (None, _) => {
-                prefixes.push(PortPrefix {
-                    prefix_len_bits: POLICY_PROTOCOL_BITS,
-                    protocol,
-                    port: 0,
-                });
-                continue;
-            }
-            (Some(PortNumberOrName::Number(first)), None) => (number(*first), number(*first)),
-            (Some(PortNumberOrName::Number(first)), Some(last)) => {
-                (number(*first), number(last.into()))
+    let prefixes = |port: &PolicyPort| {
+        let range = match port.port {
+            None => ALL_PORTS,
+            Some(PortNumberOrName::Number(first)) => {
+                let last = port.end_port.map_or(first, i64::from);
+                (u16::try_from(first).ok()?, u16::try_from(last).ok()?)
             }
             // See `names_of`.
-            (Some(PortNumberOrName::Name(_)), _) => continue,
+            Some(PortNumberOrName::Name(_)) => return None,
         };
-        if let (Some(first), Some(last)) = (first, last) {
-            prefixes.extend(range(first, last).map(|(port, free_bits)| PortPrefix {
-                prefix_len_bits: POLICY_PORT_BITS - free_bits,
-                protocol,
-                port,
-            }));
-        }
-    }
-    prefixes
+        Some(PortSet::range(port.protocol.number(), range).prefixes())
+    };
+    ports.iter().filter_map(prefixes).flatten().collect()
 }
 
 /// Types of ICMP messages, which the kernel's programs take for ports.
@@ -101,29 +106,10 @@ pub(in crate::policy) fn icmp_prefixes(types: &[(u8, u8)]) -> Vec<PortPrefix> {
 
 /// Whether an attempt goes to one of these ports. Names count as none.
 pub(in crate::policy) fn is_port_of(ports: &[PolicyPort], attempt: &Attempt) -> bool {
-    port_prefixes(ports).iter().any(|prefix| {
-        let port_bits = prefix.prefix_len_bits.saturating_sub(POLICY_PROTOCOL_BITS);
-        let differing = u32::from(prefix.port ^ attempt.port);
-        prefix.prefix_len_bits == POLICY_BASE_BITS
-            || (prefix.protocol == attempt.protocol && differing >> (u16::BITS - port_bits) == 0)
-    })
-}
-
-/// The fewest prefixes that are together a range: each one's first port, and how many of its bits do not count.
-fn range(first: u16, last: u16) -> impl Iterator<Item = (u16, u32)> {
-    let (mut next, last) = (u32::from(first), u32::from(last));
-    std::iter::from_fn(move || {
-        if next > last {
-            return None;
-        }
-        let mut free_bits = next.trailing_zeros().min(u16::BITS);
-        while next + (1 << free_bits) - 1 > last {
-            free_bits -= 1;
-        }
-        let port = u16::try_from(next).ok()?;
-        next += 1 << free_bits;
-        Some((port, free_bits))
-    })
+    let ranges = PortSet::of(&port_prefixes(ports)).ranges_of(attempt.protocol);
+    ranges
+        .iter()
+        .any(|(first, last)| (*first..=*last).contains(&attempt.port))
 }
 
 #[cfg(test)]
@@ -140,9 +126,9 @@ mod tests {
             (65535, 65535),
         ] {
             let mut next = u32::from(first);
-            for (port, free_bits) in range(first, last) {
-                assert_eq!(u32::from(port), next);
-                next += 1 << free_bits;
+            for prefix in PortSet::range(6, (first, last)).prefixes() {
+                assert_eq!((prefix.protocol, u32::from(prefix.port)), (6, next));
+                next += 1 << (POLICY_PORT_BITS - prefix.prefix_len_bits);
             }
             assert_eq!(next, u32::from(last) + 1);
         }

@@ -25,10 +25,7 @@ pub(in crate::policy) struct Subjects<'a> {
 
 impl<'a> Subjects<'a> {
     pub(super) fn new(subjects: &'a HashMap<u32, Subject>) -> Self {
-        let all: Vec<(u32, &Subject)> = subjects
-            .iter()
-            .map(|(identity, subject)| (*identity, subject))
-            .collect();
+        let all: Listed<'_> = subjects.iter().map(|(id, of)| (*id, of)).collect();
         let mut by_namespace: HashMap<&str, Listed<'_>> = HashMap::new();
         for &(identity, subject) in &all {
             let of_one = by_namespace.entry(subject.namespace()).or_default();
@@ -99,9 +96,7 @@ impl<'a> Subjects<'a> {
             None => &self.all,
         }
     }
-}
 
-impl Subjects<'_> {
     /// A rule that allows ports of, or to, everybody or those of certain groups that are meant.
     pub(in crate::policy) fn rule(
         &self,
@@ -135,15 +130,11 @@ impl Subjects<'_> {
             }
         }
         Rule {
-            direction,
-            is_deny: false,
             others: others.into_iter().collect(),
-            blocks: Vec::new(),
-            addresses: BTreeSet::new(),
-            is_for_outside: false,
             ports: port_prefixes(ports),
             names,
             ports_of_others,
+            ..Rule::open(direction)
         }
     }
 }

@@ -123,20 +123,11 @@ struct Judge<'a> {
 }
 
 impl<'a> Judge<'a> {
-    fn new(
-        subject: &Subject,
-        direction: PolicyType,
-        rules: &'a [Ranked<'a>],
-        is_closed: bool,
-    ) -> Self {
+    fn new(subject: &Subject, rules: &'a [Ranked<'a>], is_closed: bool) -> Self {
         let mut by_other: HashMap<u32, Vec<Naming>> = HashMap::new();
         let mut all_ports = Vec::with_capacity(rules.len());
         for (place, Ranked { rule, .. }) in rules.iter().enumerate() {
-            let mut ports = rule.ports.clone();
-            if direction == PolicyType::Ingress {
-                ports.extend(subject.ports_named(&rule.names));
-            }
-            all_ports.push(PortSet::of(&ports));
+            all_ports.push(PortSet::of(&rule.ports_for(subject)));
             for other in &rule.others {
                 by_other.entry(*other).or_default().push((place, None));
             }
@@ -171,11 +162,8 @@ impl<'a> Judge<'a> {
         let covering = covering.iter().copied();
         let covering = covering.filter(|place| is_outside || is_for_pods(place));
         let mut meant: BTreeMap<usize, PortSet> = BTreeMap::new();
-        for (place, port) in naming
-            .iter()
-            .copied()
-            .chain(covering.map(|place| (place, None)))
-        {
+        let covering = covering.map(|place| (place, None));
+        for (place, port) in naming.iter().copied().chain(covering) {
             let ports = match port {
                 Some(port) => PortSet::of(&[port]),
                 None => self.ports.get(place).cloned().unwrap_or_default(),
@@ -246,7 +234,7 @@ impl Share {
         let rules = rules.iter().copied();
         let rules = rules.filter(|ranked| ranked.rule.direction == direction);
         let rules: Vec<Ranked<'_>> = rules.collect();
-        let judge = Judge::new(subject, direction, &rules, is_closed);
+        let judge = Judge::new(subject, &rules, is_closed);
         let kind = direction_number(direction);
         // Ranges that the same rules have.
         let mut ranges: BTreeMap<Vec<usize>, Vec<u32>> = BTreeMap::new();
@@ -266,12 +254,7 @@ impl Share {
             of_clusters.entry(naming).or_default().push(*cluster);
         }
         let mut of_pods: BTreeMap<(u32, Vec<Naming>), Vec<u32>> = BTreeMap::new();
-        for identity in judge
-            .by_other
-            .keys()
-            .copied()
-            .filter(|other| is_pod(*other))
-        {
+        for &identity in judge.by_other.keys().filter(|other| is_pod(**other)) {
             let cluster = all_of_cluster(identity);
             let naming = judge.naming(&[IDENTITY_ANY, cluster, identity]);
             of_pods.entry((cluster, naming)).or_default().push(identity);
