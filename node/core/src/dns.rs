@@ -1,7 +1,7 @@
 //! Names of services that hold in the whole mesh, and answers to DNS queries about them.
 //!
 //! A global service is `SERVICE.NAMESPACE.svc.clusterset.local` in every cluster that declares it (KEP-1645). The name
-//! leads to the virtual address in the own cluster, or without one to the backends themselves. Each of those then has a
+//! leads to the VIP in the own cluster, or without one to the backends themselves. Each of those then has a
 //! name of its own, with its cluster: `POD.CLUSTER.SERVICE.NAMESPACE.svc.clusterset.local`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,11 +37,11 @@ pub struct NamedService {
     pub namespace: String,
     /// Name.
     pub name: String,
-    /// Virtual addresses.
+    /// VIPs.
     pub addresses: Vec<IpAddr>,
     /// Ports that have a name.
     pub ports: Vec<NamedPort>,
-    /// Of a service without virtual addresses.
+    /// Of a service without VIPs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backends: Vec<NamedBackend>,
 }
@@ -95,7 +95,7 @@ pub struct NamedPort {
     pub name: String,
     /// It is UDP, not TCP.
     pub is_udp: bool,
-    /// Port of the virtual address, or else of the backends.
+    /// Port of the VIP, or else of the backends.
     pub port: u16,
 }
 
@@ -119,7 +119,7 @@ impl Names {
         names
     }
 
-    /// The names of those declared services that are global. `backends` gives those of one without virtual addresses.
+    /// The names of those declared services that are global. `backends` gives those of one without VIPs.
     pub fn of_declared<'a>(
         services: impl IntoIterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
         backends: impl Fn(&ServiceName, &ServiceDeclaration) -> Vec<NamedBackend>,
@@ -421,7 +421,7 @@ fn fill(response: &mut Message, names: Option<&Names>, question: &Query, labels:
     }
 }
 
-/// Returns the names to which a service's ports belong: its own one, or without a virtual address those of its
+/// Returns the names to which a service's ports belong: its own one, or without a VIP those of its
 /// backends.
 fn targets(service_name: &Name, service: &NamedService) -> Vec<(Name, Vec<IpAddr>)> {
     if service.backends.is_empty() {

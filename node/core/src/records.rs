@@ -76,7 +76,7 @@ pub struct NodeRecord {
     pub device_address: Option<IpAddr>,
     /// Its part as an egress gateway, by its own record.
     pub egress: Option<Box<NodeEgress>>,
-    /// Its cluster has the same pod range: its pods are known by stand-in addresses.
+    /// Its cluster has the same pod range: its pods are known by mapped addresses.
     pub has_stand_ins: bool,
     /// Its zone.
     pub zone: Zone,
@@ -196,7 +196,7 @@ pub struct ClusterConfig {
 /// A service of this cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceDeclaration {
-    /// Virtual addresses.
+    /// VIPs.
     pub addresses: Vec<IpAddr>,
     /// Ports.
     pub ports: Vec<ServicePort>,
@@ -212,26 +212,26 @@ pub struct ServiceDeclaration {
     pub clusters: ClusterPreference,
     /// Each node prefers backends of its own zone.
     pub own_zone_first: bool,
-    /// It has no virtual address: its name leads to its backends.
+    /// It has no VIP: its name leads to its backends.
     pub is_headless: bool,
     /// Checks that each backend has to pass; empty: each port has to take connections.
     pub checks: Vec<Arc<DeclaredCheck>>,
     /// Ports of every node that lead to it.
     pub node_ports: Vec<NodePort>,
-    /// Addresses besides its own by which the outside reaches it.
+    /// Addresses besides its own by which external traffic reaches it.
     pub external_addresses: Vec<IpAddr>,
     /// A client keeps its backend.
     pub is_sticky: bool,
     /// Pods and nodes get backends of their own node only.
     pub inside_gets_own: bool,
-    /// The outside gets backends of the node by which it comes.
+    /// External traffic gets backends of the node by which it comes.
     pub outside_gets_own: bool,
     /// Port on which each node says whether it has backends.
     pub health_port: Option<u16>,
 }
 
 impl ServiceDeclaration {
-    /// True if the outside has a way to it.
+    /// True if external traffic can reach it.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.node_ports.is_empty() || !self.external_addresses.is_empty()
@@ -288,7 +288,7 @@ pub struct ServicePort {
     pub name: Box<str>,
     /// IP protocol number.
     pub protocol: u8,
-    /// Port of the virtual address.
+    /// Port of the VIP.
     pub port: u16,
     /// Port of the workloads.
     pub target_port: u16,

@@ -1,4 +1,4 @@
-//! Explains what happens to a connection: allowed or dropped, by which policy, to which backend, by which way.
+//! Explains what happens to a connection: allowed or dropped, by which policy, to which backend, by which path.
 //!
 //! The records of a store go into a [`clustermesh_node_core::Model`] as on the node that sends. Answers are read from the tables that
 //! it wants in the kernel, and from the compiled policies. So there are no rules here that nodes do not follow.
@@ -102,7 +102,7 @@ impl Verdict {
             .unwrap_or(Self::Allowed)
     }
 
-    /// The verdict on a connection that takes one of these ways. Without any way nobody answers.
+    /// The verdict on a connection that takes one of these paths. Without any path nobody answers.
     fn of_ways(mut verdicts: impl Iterator<Item = Self>) -> Self {
         let Some(first) = verdicts.next() else {
             return Self::Dropped;
@@ -182,7 +182,7 @@ impl fmt::Display for Side {
 pub enum Stage {
     /// Egress policies, on the sender's node.
     Leave,
-    /// The way to the receiver.
+    /// The path to the receiver.
     Travel,
     /// Ingress policies, on the receiver's node.
     Enter,
@@ -227,7 +227,7 @@ pub struct Step {
     pub text: String,
 }
 
-/// The way to one receiver.
+/// The path to one receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Way {
@@ -245,7 +245,7 @@ pub struct Way {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Explanation {
-    /// The verdict on all ways together.
+    /// The verdict on all paths together.
     pub verdict: Verdict,
     /// The side that opens the connection.
     pub source: Side,

@@ -32,13 +32,13 @@ pub struct BackendAnswer {
     pub text: String,
 }
 
-/// The service behind a virtual address and port.
+/// The service behind a VIP and port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceAnswer {
     /// `NAMESPACE/NAME`.
     pub name: String,
-    /// The virtual address.
+    /// The VIP.
     pub address: IpAddr,
     /// The service's port; `None`: it has no such one.
     pub port: Option<u16>,

@@ -1,4 +1,4 @@
-//! The stages that a packet passes: policies of its sender, the way, policies of its receiver.
+//! The stages that a packet passes: policies of its sender, the path, policies of its receiver.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ const PROTOCOL_ICMPV6: u8 = 58;
 const PING: u16 = 8;
 const PING_V6: u16 = 128;
 
-/// Said of packets that netfilter judges.
+/// Said of packets that netfilter filters.
 const FOR_NODE: &str = "a network policy is for this node itself; `nft list table inet clustermesh_host` \
                         there has its rules";
 
@@ -79,7 +79,7 @@ impl Way {
     }
 }
 
-/// The way of a connection that somebody outside the mesh opens.
+/// The path of a connection that somebody outside the mesh opens.
 pub(super) fn from_outside(
     worlds: &[World],
     from: &Side,
@@ -97,7 +97,7 @@ pub(super) fn from_outside(
 }
 
 impl View<'_> {
-    /// The way of a connection that somebody on this node opens.
+    /// The path of a connection that somebody on this node opens.
     pub(super) fn way(&self, from: &Side, to: &Side, port: Option<u16>) -> Way {
         let mut steps = vec![self.leave(from, to, port), self.travel(from, to)];
         if to.kind != Kind::Outside {
@@ -331,7 +331,7 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
     audited(step, enforcement)
 }
 
-/// Nodes with all policies on trial only report what these would drop.
+/// Nodes with all policies in audit mode only report what these would drop.
 fn audited(step: Step, enforcement: Enforcement) -> Step {
     if !enforcement.is_on_trial || step.verdict == Verdict::Allowed {
         return step;
@@ -343,7 +343,7 @@ fn audited(step: Step, enforcement: Enforcement) -> Step {
     }
 }
 
-/// Why policies do not judge what a side sends or gets.
+/// Why policies do not apply to what a side sends or gets.
 fn exemption(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
     if own.address == other.address {
         Some("it always reaches itself")
@@ -385,7 +385,7 @@ fn attempt(
     }
 }
 
-/// Judges a connection by the policies of its cluster.
+/// Evaluates a connection by the policies of its cluster.
 fn evaluated(
     policies: &PolicyRecords,
     own: &Side,

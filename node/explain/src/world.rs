@@ -33,7 +33,7 @@ pub struct Sending {
 pub struct Enforcement {
     /// Policies are also for what the node itself sends to its pods.
     pub is_for_node: bool,
-    /// All policies are on trial there.
+    /// All policies are in audit mode there.
     pub is_on_trial: bool,
     /// Policies for the node itself are in force.
     pub has_host_firewall: bool,

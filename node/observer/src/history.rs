@@ -26,7 +26,7 @@ pub struct History {
     open: Vec<Seen>,
     /// In both.
     held: usize,
-    /// The oldest make room.
+    /// The oldest are evicted.
     flows_max: usize,
     /// Number of the next flow.
     next: u64,
@@ -100,11 +100,11 @@ impl History {
         self.next = part.end();
         self.held += part.flows();
         self.packed.push_back(Arc::new(part));
-        self.make_room();
+        self.evict();
     }
 
     /// Drops the oldest part when the others have enough flows.
-    fn make_room(&mut self) {
+    fn evict(&mut self) {
         while let Some(oldest) = self.packed.front()
             && self.held - oldest.flows() >= self.flows_max
         {
@@ -124,7 +124,7 @@ impl History {
             self.open.clear();
             self.add(part);
         } else {
-            self.make_room();
+            self.evict();
         }
     }
 
@@ -303,7 +303,7 @@ pub struct Answer {
     pub lost: u64,
     /// Lost because the client is slow.
     pub missed: u64,
-    /// `None` if there is only a loss to tell.
+    /// `None` if there is only a loss to report.
     pub flow: Option<Flow>,
     /// The attempt that policies did not allow: [`super::explain`] adds it to the flow.
     pub denied: Option<Attempt>,
@@ -374,7 +374,7 @@ impl<'a> LookBack<'a> {
         self.left > 0 && !self.query.begins_after(newest_unix_ns)
     }
 
-    /// Looks at a flow. `describe` makes its message, if that is needed to judge it.
+    /// Evaluates a flow. `describe` makes its message, if that is needed for the filters.
     pub fn look(&mut self, number: u64, seen: &Seen, describe: impl FnOnce() -> Flow) {
         if self.left > 0 && self.query.covers(seen.time_unix_ns) && self.query.admits(&describe()) {
             self.begin = number;
@@ -402,7 +402,7 @@ impl Selection {
         }
     }
 
-    /// Looks at a flow. `describe` makes its message, if that is needed to judge it.
+    /// Evaluates a flow. `describe` makes its message, if that is needed for the filters.
     pub fn judge(&mut self, seen: &Seen, describe: impl FnOnce() -> Flow) -> Option<Answer> {
         if !self.query.covers(seen.time_unix_ns) {
             return None;

@@ -63,7 +63,7 @@ pub struct End {
 /// A flow record, and what was known of it when it came.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// When the kernel programs saw it, nanoseconds since 1970.
+    /// When the eBPF programs saw it, nanoseconds since 1970.
     pub time_unix_ns: u64,
     /// Records that were lost just before it.
     pub lost_before: u64,
@@ -83,7 +83,7 @@ struct Outcome {
     event: CiliumEventType,
     reason: HubbleReason,
     point: TraceObservationPoint,
-    /// Of a drop: the exact reason. Hubble knows fewer reasons. Also said where policies on trial would drop it.
+    /// Of a drop: the exact reason. Hubble knows fewer reasons. Also said where policies in audit mode would drop it.
     own_name: Option<&'static str>,
 }
 
@@ -142,7 +142,7 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
     }
 }
 
-/// Returns the connection that network policies judged, if they dropped the packet, or would drop it.
+/// Returns the connection that network policies evaluated, if they dropped the packet, or would drop it.
 #[must_use]
 pub fn policy_attempt(record: &FlowRecord) -> Option<Attempt> {
     let direction = match record.policy_direction {
@@ -333,7 +333,7 @@ fn is_forged(record: &FlowRecord) -> bool {
         )
 }
 
-/// Out of a pod or into one; for a policy's drop the side that it judged.
+/// Out of a pod or into one; for a policy's drop the side that it evaluated.
 fn direction(record: &FlowRecord) -> TrafficDirection {
     match (record.policy_direction, record.hook) {
         (DIRECTION_INGRESS, _) => TrafficDirection::Ingress,

@@ -1,4 +1,4 @@
-//! The nodes of a cluster, as `hubble-relay` is told of them.
+//! The nodes of a cluster, as they are reported to `hubble-relay`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use clustermesh_api::hubble::peer::{ChangeNotification, ChangeNotificationType, Tls};
 use clustermesh_api::names::hubble_server_name;
 
-/// The nodes that one client was told of.
+/// The nodes that were reported to one client.
 #[derive(Debug)]
 pub struct Members {
     cluster: Box<str>,
     port: u16,
-    told: BTreeMap<Box<str>, IpAddr>,
+    reported: BTreeMap<Box<str>, IpAddr>,
 }
 
 impl Members {
@@ -21,20 +21,20 @@ impl Members {
         Self {
             cluster: cluster.into(),
             port,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
         }
     }
 
     /// Returns the changes since the last call, for the client: nodes that are gone come first.
     pub fn changes(&mut self, now: BTreeMap<Box<str>, IpAddr>) -> Vec<ChangeNotification> {
-        let before = std::mem::replace(&mut self.told, now);
+        let before = std::mem::replace(&mut self.reported, now);
         let gone = before
             .iter()
-            .filter(|(name, _)| !self.told.contains_key(*name))
+            .filter(|(name, _)| !self.reported.contains_key(*name))
             .map(|(name, address)| {
                 self.change(name, *address, ChangeNotificationType::PeerDeleted)
             });
-        let others = self.told.iter().filter_map(|(name, address)| {
+        let others = self.reported.iter().filter_map(|(name, address)| {
             let change = match before.get(name) {
                 Some(held) if held == address => return None,
                 Some(_) => ChangeNotificationType::PeerUpdated,

@@ -1,4 +1,4 @@
-//! Sums up flows by who speaks to whom, for the server.
+//! Aggregates flows by source and destination, for the server.
 
 use std::collections::HashMap;
 
@@ -112,7 +112,7 @@ impl Tally {
         }
     }
 
-    /// Counts of a pair. `None`: there is no room for one more.
+    /// Counts of a pair. `None`: the report is full.
     fn counts(&mut self, ends: Ends, port: Port) -> Option<&mut FlowPair> {
         let is_full = self.pairs >= MAX_FLOW_PAIRS_PER_REPORT;
         if is_full && !self.ends.contains_key(&ends) {
@@ -163,7 +163,7 @@ impl Tally {
         let service = end.service.as_deref();
         let Some(pod) = end.pod.as_deref() else {
             return match (service, &end.outside, identity) {
-                // The virtual address of a service without a backend.
+                // The VIP of a service without a backend.
                 (Some(service), ..) => FlowEnd {
                     cluster: self.cluster.to_string(),
                     namespace: service.namespace.to_string(),

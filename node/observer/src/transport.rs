@@ -69,7 +69,7 @@ pub(super) fn layer4(record: &FlowRecord) -> Option<Layer4> {
         6 => Protocol::Tcp(Tcp {
             source_port,
             destination_port,
-            // Packets that never had a look at their header have none.
+            // Packets whose header was not parsed have none.
             flags: (record.flags_or_type != 0).then(|| TcpFlags {
                 fin: has(TcpFlag::Fin),
                 syn: has(TcpFlag::Syn),

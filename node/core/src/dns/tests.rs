@@ -37,7 +37,7 @@ fn names() -> Names {
     Names::of_declared(services, |_, _| Vec::new())
 }
 
-/// A database without a virtual address: two pods here, one of which is not ready, and one in the west.
+/// A database without a VIP: two pods here, one of which is not ready, and one in the west.
 fn headless() -> Names {
     let (name, mut declaration) = declared("db", true);
     declaration.addresses.clear();

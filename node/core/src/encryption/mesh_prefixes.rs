@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::kernel::tables;
 use crate::settings::EncryptionSettings;
 
-/// Prefixes that are learnt at most: the rest of the map is room for the operator's, and for those not removed yet.
+/// Prefixes that are learnt at most: the rest of the map is capacity for the operator's, and for those not removed yet.
 pub const MESH_PREFIXES_LEARNT_MAX: usize = MESH_PREFIXES_MAX as usize / 8 * 7;
 /// A prefix that complete records do not name stays so long, milliseconds.
 pub const MESH_PREFIX_GRACE_MS: u64 = 600_000;
@@ -48,7 +48,7 @@ pub struct FixedPrefixes<'a> {
     pub cluster: &'a str,
     /// Its pod CIDRs.
     pub ranges: &'a [IpNetwork],
-    /// Its virtual addresses of services.
+    /// Its ranges of VIPs.
     pub services: &'a [IpNetwork],
     /// Prefixes that the operator lists.
     pub listed: &'a [IpNetwork],

@@ -11,12 +11,12 @@ pub const FRAME_BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 5;
 /// Size of WireGuard's first message, bytes. Keepalives are smaller, and nobody answers them.
 const HANDSHAKE_BYTES: u64 = 148;
-/// Time limit for the first answer of a peer. A device asks every five seconds, so its second question takes the relay.
+/// Time limit for the first answer of a peer. A device retries every five seconds, so its second handshake takes the relay.
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(3);
 /// Time limit for later answers. A peer answers data within ten seconds. After 15 seconds, the device begins a new
 /// handshake, which may find the peer at another address.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// Time in which the other node also notices that the direct way works.
+/// Time in which the other node also notices that the direct path works.
 const SETTLES_WITHIN: Duration = Duration::from_secs(3);
 /// Time after which a peer may have left the relay on which it was heard. Nodes behind a NAT send every 25 seconds.
 const HEARD_MAX: Duration = Duration::from_secs(30);
@@ -72,7 +72,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Returns whether the datagram belongs to a handshake. The device uses the way on which that arrives first.
+/// Returns whether the datagram belongs to a handshake. The device uses the path on which that arrives first.
 #[must_use]
 pub const fn is_handshake(datagram: &[u8]) -> bool {
     matches!(datagram, [1 | 2, 0, 0, 0, ..])
@@ -98,7 +98,7 @@ pub struct PeerCounts {
 /// The next step for one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// The direct way does not work: the device must send to the relay from now on.
+    /// The direct path does not work: the device must send to the relay from now on.
     pub takes_relay: bool,
     /// Data that still comes from the relay must be dropped. The device answers to the address from which it last heard
     /// the peer, so late data would lead it back to the relay.
@@ -107,7 +107,7 @@ pub struct Verdict {
     pub leaves_relay: bool,
 }
 
-/// The way to one peer, as it was seen so far.
+/// The path to one peer, as it was seen so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerWay {
     /// Counters when the peer was last heard.
@@ -119,7 +119,7 @@ pub struct PeerWay {
 }
 
 impl PeerWay {
-    /// Judges the present state, about once a second. `now` is the time since any fixed moment. `is_relayed`: the
+    /// Evaluates the present state, about once a second. `now` is the time since any fixed moment. `is_relayed`: the
     /// device sends to the relay. `has_relay`: a relay is connected.
     pub fn judge(
         &mut self,

@@ -1,6 +1,6 @@
 //! When this node's WireGuard key gives way to the next one.
 //!
-//! Keys are counted by epochs, in step over the whole mesh: a device speaks with keys of its own epoch only. A node
+//! Keys are counted by epochs, in step over the whole mesh: a device uses keys of its own epoch only. A node
 //! that begins an epoch runs a second device with the next key beside the first one. Others see that in its record and
 //! follow. From then on both devices of every node take packets. A node sends to another one through the new device
 //! once the two have shaken hands there. The old device goes when nobody uses it any more.
@@ -100,7 +100,7 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
     if let Some(next) = own.next {
         // It has finished this change and a later one: no key is left that it and this node have.
         let has_passed = |peer: &PeerKeys| peer.oldest > next;
-        // So did the mesh, while this node was away. A peer that is still away was left behind by all.
+        // So did the mesh, while this node was down. A peer that is still down was left behind by all.
         let is_over = peers.iter().any(|peer| peer.is_own && has_passed(peer));
         let is_through = |peer: &PeerKeys| {
             has_passed(peer) || (peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::lb::external::HostPort;
 use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 
-/// Versions of the specification that the plugin speaks, oldest first.
+/// Versions of the specification that the plugin supports, oldest first.
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// Longest container id, bytes.
 pub const CONTAINER_ID_BYTES_MAX: usize = 256;
@@ -53,7 +53,7 @@ pub mod code {
 #[error("{msg}: {details} (code {code})")]
 #[serde(rename_all = "camelCase")]
 pub struct CniError {
-    /// Version of the specification that the caller speaks.
+    /// Version of the specification that the caller uses.
     pub cni_version: String,
     /// See [`code`].
     pub code: u32,
@@ -84,7 +84,7 @@ impl CniError {
     }
 }
 
-/// The newest version that the plugin speaks.
+/// The newest version that the plugin supports.
 #[must_use]
 pub const fn newest() -> &'static str {
     VERSIONS[VERSIONS.len() - 1]
@@ -122,7 +122,7 @@ pub struct Config {
     pub plugin: String,
     /// Path of the agent's socket; absent = the default.
     pub socket: Option<String>,
-    /// Folder for DELs that came while the agent was down; absent = the default.
+    /// Directory for DELs that came while the agent was down; absent = the default.
     pub queue_dir: Option<String>,
     /// Result of ADD as the runtime has kept it; only CHECK looks into it. Whatever it is, a container can be detached.
     pub prev_result: Option<serde_json::Value>,
@@ -492,7 +492,7 @@ impl Config {
     ///
     /// # Errors
     /// [`code::DECODING_FAILURE`] for what is not JSON of this shape or too large,
-    /// [`code::INCOMPATIBLE_VERSION`] for a version that the plugin does not speak.
+    /// [`code::INCOMPATIBLE_VERSION`] for a version that the plugin does not support.
     pub fn from_json(json: &[u8]) -> Result<Self, CniError> {
         let failure = |details: String| {
             CniError::new(

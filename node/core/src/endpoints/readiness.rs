@@ -1,7 +1,7 @@
-//! Readiness of local endpoints' ports: what to look at, and what the outcomes mean.
+//! Readiness of local endpoints' ports: what to probe, and what the outcomes mean.
 //!
 //! A port of a service that declares checks is ready when all of them pass, and nothing else is tried there. Every
-//! other port is looked at for itself. TCP: it must take connections. UDP: a program must have it.
+//! other port is probed for itself. TCP: it must take connections. UDP: a program must have it.
 //!
 //! Either hangs if the queue of its program does not become shorter for [`HANGS_AFTER_MS`]. Such a backend is used only
 //! while no other one is ready.
@@ -26,8 +26,8 @@ pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
 pub const TARGETS_MAX: usize = 1 << 14;
 /// A program that takes nothing of what waits for it hangs after this, milliseconds.
 pub const HANGS_AFTER_MS: u64 = 2_000;
-/// Looks that must find this, at least.
-const HANGS_LOOKS_MIN: u32 = 3;
+/// Probes that must find this, at least.
+const HANGS_PROBES_MIN: u32 = 3;
 /// The problem that is reported for a port that hangs.
 const HANGS: &str = "the program does not take what waits for it";
 
@@ -42,12 +42,12 @@ pub struct Target {
     pub protocol: u8,
 }
 
-/// Something that is looked at again and again.
+/// Something that is probed again and again.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Job {
     /// Address of the endpoint.
     pub address: IpAddr,
-    /// The port or check to look at.
+    /// The port or check to probe.
     pub look: Look,
 }
 
@@ -65,7 +65,7 @@ pub enum Look {
     Declared(Arc<DeclaredCheck>),
 }
 
-/// The result of a look.
+/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// It answers.
@@ -102,29 +102,29 @@ enum Verdict {
 struct Queue {
     waiting: u32,
     since_ms: u64,
-    looks: u32,
+    probes: u32,
 }
 
 impl Queue {
     /// True if the program has taken nothing for too long: its queue has not become shorter.
     fn hangs(&mut self, waiting: Option<u32>, now_ms: u64) -> bool {
         let waiting = waiting.unwrap_or_default();
-        if waiting == 0 || waiting < self.waiting || self.looks == 0 {
-            self.looks = 0;
+        if waiting == 0 || waiting < self.waiting || self.probes == 0 {
+            self.probes = 0;
             self.since_ms = now_ms;
         }
         self.waiting = waiting;
         if waiting == 0 {
             return false;
         }
-        self.looks = self.looks.saturating_add(1);
-        self.looks >= HANGS_LOOKS_MIN && now_ms.saturating_sub(self.since_ms) >= HANGS_AFTER_MS
+        self.probes = self.probes.saturating_add(1);
+        self.probes >= HANGS_PROBES_MIN && now_ms.saturating_sub(self.since_ms) >= HANGS_AFTER_MS
     }
 }
 
 #[derive(Clone, Debug, Default)]
 struct JobState {
-    /// `None` until it was looked at.
+    /// `None` until it was probed.
     verdict: Option<Verdict>,
     failures: u32,
     due_ms: u64,
@@ -147,7 +147,7 @@ impl JobState {
             Outcome::Fails(problem) => {
                 self.failures = self.failures.saturating_add(1);
                 let counts = self.failures >= FAILURE_THRESHOLD || self.verdict.is_none();
-                // The first reason stays: a port that fails in changing ways is not told of again and again.
+                // The first reason stays: a port that fails in changing ways is not reported again and again.
                 let is_known = matches!(self.verdict, Some(Verdict::Fails(_)));
                 if !counts || is_known {
                     return false;
@@ -204,7 +204,7 @@ impl Probes {
             let port = self.ports.entry(target).or_default();
             if port.jobs != jobs {
                 port.jobs = jobs;
-                self.judge(target);
+                self.evaluate(target);
             }
         }
     }
@@ -241,11 +241,11 @@ impl Probes {
         let has_changed = state.take(outcome, now_ms);
         state.is_running = false;
         let is_doubtful = state.failures > 0 && state.failures < FAILURE_THRESHOLD;
-        let may_hang = state.failures == 0 && state.queue.looks > 0;
+        let may_hang = state.failures == 0 && state.queue.probes > 0;
         let wait_ms = if is_doubtful {
             interval_ms / 4
         } else if may_hang && state.verdict != Some(Verdict::Hangs) {
-            // While a busy program takes some, others come: a few looks do not tell it from one that hangs.
+            // While a busy program takes some, others come: a few probes do not tell it from one that hangs.
             interval_ms.min(HANGS_AFTER_MS / 8)
         } else {
             interval_ms
@@ -256,13 +256,13 @@ impl Probes {
             let of_job = ports.filter(|(_, port)| port.jobs.contains(job));
             let targets: Vec<Target> = of_job.map(|(target, _)| *target).collect();
             for target in targets {
-                self.judge(target);
+                self.evaluate(target);
             }
         }
     }
 
     /// Draws the conclusion for a port, once all its jobs were done.
-    fn judge(&mut self, target: Target) {
+    fn evaluate(&mut self, target: Target) {
         let Some(port) = self.ports.get_mut(&target) else {
             return;
         };

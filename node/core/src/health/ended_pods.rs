@@ -8,8 +8,8 @@ use std::net::IpAddr;
 
 use crate::health::reachability::Probe;
 
-/// Each pod is asked this often, milliseconds.
-pub const ASK_EVERY_MS: u64 = 1_000;
+/// Each pod is probed this often, milliseconds.
+pub const PROBE_EVERY_MS: u64 = 1_000;
 /// Requests that one call of [`AbsentPods::poll`] gives at most.
 pub const PROBES_PER_POLL_MAX: usize = 25;
 
@@ -20,7 +20,7 @@ struct Pod {
     is_absent: bool,
 }
 
-/// Backends on other nodes that are asked, and which of them have no pod.
+/// Backends on other nodes that are probed, and which of them have no pod.
 #[derive(Debug, Default)]
 pub struct AbsentPods {
     pods: HashMap<IpAddr, Pod>,
@@ -64,14 +64,14 @@ impl AbsentPods {
                 self.waiting.remove(&before);
             }
             self.waiting.insert(sequence, address);
-            self.due.push_back((now_ms + ASK_EVERY_MS, address));
+            self.due.push_back((now_ms + PROBE_EVERY_MS, address));
             probes.push(Probe { address, sequence });
         }
         probes
     }
 
     /// Takes an answer from `address`. `is_absent` says that the node answered, because it has no such pod. True if
-    /// that is news.
+    /// that is a change.
     pub fn heard(&mut self, sequence: u16, address: IpAddr, is_absent: bool) -> bool {
         if self.waiting.get(&sequence) != Some(&address) {
             return false;
@@ -102,7 +102,7 @@ mod tests {
         pods.set_targets(&addresses(4..6));
         let probes = pods.poll(0);
         assert_eq!(probes.len(), 2);
-        assert_eq!(pods.poll(ASK_EVERY_MS - 1), []);
+        assert_eq!(pods.poll(PROBE_EVERY_MS - 1), []);
         let gone = &probes[0];
         // A router on the way means nothing.
         assert!(!pods.heard(gone.sequence, [10, 1, 1, 1].into(), true));
@@ -111,7 +111,7 @@ mod tests {
         assert!(!pods.heard(probes[1].sequence, probes[1].address, false));
         assert_eq!(pods.absent(), [gone.address].into());
         // Silence changes nothing; another pod has the address later.
-        let again = pods.poll(ASK_EVERY_MS);
+        let again = pods.poll(PROBE_EVERY_MS);
         assert_eq!((again.len(), pods.absent().len()), (2, 1));
         let other = again.iter().find(|probe| probe.address == gone.address);
         pods.heard(other.unwrap().sequence, gone.address, false);

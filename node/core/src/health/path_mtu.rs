@@ -265,7 +265,7 @@ impl PathMtu {
                     turn,
                 });
             }
-            // The node or the whole path is away: that says nothing of sizes.
+            // The node or the whole path is down: that says nothing of sizes.
             Some(Question::Anybody { .. }) | None => {
                 self.question = None;
                 self.has_answered = false;

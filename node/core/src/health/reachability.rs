@@ -26,7 +26,7 @@ pub const INTERVAL_MS_MAX: u64 = 60_000;
 /// So many requests to a node that was never heard follow each other at half the interval. The first ones may come too early:
 /// before the routes are there, or before the node knows this one.
 const EAGER_MAX: usize = 10;
-/// Other nodes are asked once in so many intervals.
+/// Other nodes are probed once in so many intervals.
 const SPARE_INTERVALS: u64 = 6;
 /// Silence of so many intervals is death.
 pub const SILENCE_INTERVALS: u64 = 3;
@@ -109,14 +109,14 @@ impl FromIterator<NodeName> for DeadNodes {
     }
 }
 
-/// A node to ask.
+/// A node to probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// The node.
     pub name: NodeName,
-    /// Address at which it is asked.
+    /// Address at which it is probed.
     pub address: IpAddr,
-    /// Somebody here depends on it: it is asked often.
+    /// Somebody here depends on it: it is probed often.
     pub is_needed: bool,
     /// An address there that no pod has, if connections to it are refused as long as the node lives.
     pub door: Option<IpAddr>,
@@ -137,7 +137,7 @@ pub struct KnownNode {
     /// The node.
     #[serde(flatten)]
     pub name: NodeName,
-    /// Address at which it was asked.
+    /// Address at which it was probed.
     pub address: IpAddr,
     /// It did not answer any more.
     pub is_dead: bool,
@@ -198,7 +198,7 @@ struct Node {
     round_trip_ms: u64,
     deaths: u32,
     died_ms: u64,
-    /// The last sign of life, or when it was first asked.
+    /// The last sign of life, or when it was first probed.
     heard_ms: u64,
     /// It has answered an echo request.
     is_proven: bool,
@@ -249,7 +249,7 @@ impl Node {
         }
     }
 
-    /// Asks again soon when the first answer is overdue.
+    /// Probes again soon when the first answer is overdue.
     fn hurry(&mut self, now_ms: u64, interval_ms: u64) {
         if self.life == Life::Alive
             && let Some((_, sent_ms)) = self.unanswered.back()
@@ -265,7 +265,7 @@ impl Node {
     }
 
     /// Draws the conclusions of silence; true if the node has died.
-    fn judge(&mut self, now_ms: u64, interval_ms: u64, patience: Patience) -> bool {
+    fn evaluate(&mut self, now_ms: u64, interval_ms: u64, patience: Patience) -> bool {
         let overdue_ms = self.overdue_ms(now_ms);
         let sent = self.unanswered.iter().map(|(_, sent_ms)| *sent_ms);
         let lost = sent.filter(|sent_ms| *sent_ms <= overdue_ms).count();
@@ -342,7 +342,7 @@ pub struct Reachability {
 }
 
 impl Reachability {
-    /// Nodes that host backends are asked every `interval_ms`. `known` are those that an earlier run has heard.
+    /// Nodes that host backends are probed every `interval_ms`. `known` are those that an earlier run has heard.
     #[must_use]
     pub fn new(interval_ms: u64, first_sequence: u16, known: Vec<KnownNode>) -> Self {
         Self {
@@ -418,7 +418,7 @@ impl Reachability {
                 *sent_ms += held_up_ms;
             }
             node.heard_ms += held_up_ms;
-            self.has_news |= node.judge(now_ms, self.interval_ms, self.patience);
+            self.has_news |= node.evaluate(now_ms, self.interval_ms, self.patience);
             node.hurry(now_ms, self.interval_ms);
         }
         self.gather(now_ms);
@@ -466,7 +466,7 @@ impl Reachability {
         pause_ms.max(PAUSE_MS_MIN)
     }
 
-    /// Asks living nodes a little early if another one is due. From then on they are asked together, and the process wakes up
+    /// Probes living nodes a little early if another one is due. From then on they are probed together, and the process wakes up
     /// once for all of them. Requests to many nodes stay spread.
     fn gather(&mut self, now_ms: u64) {
         let is_calm = |node: &Node| node.life == Life::Alive && node.unanswered.is_empty();
@@ -481,7 +481,7 @@ impl Reachability {
         }
     }
 
-    /// The nodes to ask now. If more are due than can be asked, those that are needed do not wait for the others.
+    /// The nodes to probe now. If more are due than can be probed, those that are needed do not wait for the others.
     fn due(&self, now_ms: u64) -> Vec<NodeName> {
         let due = |is_needed: bool| -> Vec<_> {
             let nodes = self.nodes.iter();

@@ -110,7 +110,7 @@ pub enum Step {
     Ipcache(Entries<IpcacheKey, IpcacheValue>),
     /// Backends.
     Backends(Entries<BackendKey, BackendValue>),
-    /// Virtual addresses and ports.
+    /// VIPs and ports.
     Frontends(Entries<FrontendKey, FrontendValue>),
 }
 
@@ -131,7 +131,7 @@ impl Step {
     }
 
     /// Whether the step is safe although `missed`, an earlier one, was not made or only in part. A step is safe if it
-    /// removes entries to which nothing refers. So a full map does not prevent removals, which may make room.
+    /// removes entries to which nothing refers. So a full map does not prevent removals, which may free capacity.
     #[must_use]
     pub fn may_follow_missed(&self, missed: &Self) -> bool {
         use Step::{Backends, Frontends, Ipcache, NodeAddresses, Nodes};

@@ -1,4 +1,4 @@
-//! The contents of the kernel maps as plain values: what is wanted and what is there have the same type.
+//! The contents of the eBPF maps as plain values: what is wanted and what is there have the same type.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ pub struct Tables {
     pub node_addresses: HashMap<Address, NodeAddressValue>,
     /// Address prefix → identity and node.
     pub ipcache: HashMap<IpcacheKey, IpcacheValue>,
-    /// Virtual address and port → list.
+    /// VIP and port → list.
     pub frontends: HashMap<FrontendKey, FrontendValue>,
     /// Complete backend lists by number.
     pub lists: HashMap<u32, Box<[BackendValue]>>,
@@ -39,7 +39,7 @@ pub enum Key {
     NodeAddress(Address),
     /// Address prefix.
     Ipcache(IpcacheKey),
-    /// Virtual address and port.
+    /// VIP and port.
     Frontend(FrontendKey),
     /// Number of a backend list, complete or not.
     List(u32),

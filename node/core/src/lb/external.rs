@@ -1,6 +1,6 @@
-//! Node ports, external and virtual addresses, as the kernel programs look them up for each packet.
+//! Node ports, external addresses and VIPs, as the eBPF programs look them up for each packet.
 //!
-//! They use the backend lists of their service's virtual address. The kernel programs also need the virtual address
+//! They use the backend lists of their service's VIP. The eBPF programs also need the VIP
 //! behind such a port or address. And they need a table for each list, which assigns connections to backends
 //! ([`crate::lb::maglev`]).
 
@@ -35,7 +35,7 @@ pub const SOURCE_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 pub struct Entrance {
     /// Its addresses on the underlay, which have the node ports.
     pub addresses: Vec<IpAddr>,
-    /// Addresses that replace the client's, so that answers come back here; at most one for each family. A family
+    /// SNAT addresses, so that replies come back here; at most one for each family. A family
     /// without one is not served.
     pub sources: Vec<IpAddr>,
 }
@@ -48,14 +48,14 @@ impl Entrance {
     }
 }
 
-/// Contents of the kernel maps for such ports and addresses.
+/// Contents of the eBPF maps for such ports and addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outside {
-    /// The ports and addresses, each with its virtual address.
+    /// The ports and addresses, each with its VIP.
     pub frontends: BTreeMap<FrontendKey, OutsideValue>,
     /// Numbers of the backend lists that have a table.
     pub lists: BTreeSet<u32>,
-    /// Ways in for which the map has no room.
+    /// Frontends for which the map has no capacity.
     pub left_out: usize,
 }
 
@@ -130,7 +130,7 @@ pub fn outside<'a>(
     outside
 }
 
-/// Ports and addresses of a family by which the outside reaches a port of a service, with `OUTSIDE_*` bits.
+/// Ports and addresses of a family by which external traffic reaches a port of a service, with `OUTSIDE_*` bits.
 fn external_frontends(
     service: &ServiceDeclaration,
     port: &ServicePort,
@@ -158,7 +158,7 @@ fn external_frontends(
         .collect()
 }
 
-/// Backends on this node, for a service that gives the outside only those.
+/// Backends on this node, for a service that gives external traffic only those.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalBackends {
     /// The service.
@@ -167,7 +167,7 @@ pub struct LocalBackends {
     pub count: usize,
 }
 
-/// Ports on which load-balancers outside ask whether to send anything for a service to this node.
+/// Ports on which external load balancers ask whether to send anything for a service to this node.
 #[must_use]
 pub fn health_ports<'a>(
     services: impl Iterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,

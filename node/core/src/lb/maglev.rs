@@ -1,4 +1,4 @@
-//! The tables of Maglev, which choose the backend of a connection from outside (Eisenbud et al., "Maglev: A Fast and
+//! The tables of Maglev, which choose the backend of an external connection (Eisenbud et al., "Maglev: A Fast and
 //! Reliable Software Network Load Balancer", 3.4).
 //!
 //! Every node makes the same table of the same backends, in whatever order they stand. So a client that comes by
@@ -37,7 +37,7 @@ impl Permutation {
 }
 
 /// The table of a backend list: for each slot a place in the list. Backends take turns, so that each has as many slots
-/// as any other, or one less. Of more than [`MAGLEV_SLOTS`] backends only so many get connections from outside.
+/// as any other, or one less. Of more than [`MAGLEV_SLOTS`] backends only so many get external connections.
 #[must_use]
 pub fn table(backends: &[BackendValue]) -> MaglevValue {
     let mut copies: HashMap<&BackendValue, u32> = HashMap::new();

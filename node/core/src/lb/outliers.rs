@@ -1,27 +1,27 @@
 //! Backends that refuse connections although they are said to be ready.
 //!
 //! The agent beside a backend says whether it serves, and servers pass that on. A program may end while one of these is
-//! away. Then the nodes whose connections fail find out by themselves. They look at the backend, and give it up when it
-//! refuses [`REFUSALS_MIN`] looks in a row. Only refusals count. A policy may keep this node's looks from a backend
+//! down. Then the nodes whose connections fail find out by themselves. They probe the backend, and give it up when it
+//! refuses [`REFUSALS_MIN`] probes in a row. Only refusals count. A policy may keep this node's probes from a backend
 //! that serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Backends that are looked at, at most; failures at others are left to the agents beside them.
+/// Backends that are probed, at most; failures at others are left to the agents beside them.
 pub const SUSPECTS_MAX: usize = 256;
 /// Refusals in a row after which a backend gets no new connections.
 pub const REFUSALS_MIN: u32 = 2;
-/// Time between two looks at a backend in doubt, milliseconds.
+/// Time between two probes of a backend in doubt, milliseconds.
 const DOUBT_MS: u64 = 100;
-/// Time between two looks at a backend that refuses, milliseconds.
+/// Time between two probes of a backend that refuses, milliseconds.
 const REFUSING_MS: u64 = 1_000;
 /// A backend that has not refused is left alone for so long, whatever fails there, milliseconds.
 const CALM_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Suspect {
-    /// `None` while a look is under way.
+    /// `None` while a probe is under way.
     due_ms: Option<u64>,
     /// In a row.
     refusals: u32,
@@ -35,7 +35,7 @@ impl Suspect {
     }
 }
 
-/// Backends at which connections have failed, and the results of looks at them.
+/// Backends at which connections have failed, and the results of probes of them.
 #[derive(Debug, Default)]
 pub struct Refusals {
     suspects: BTreeMap<SocketAddr, Suspect>,
@@ -59,7 +59,7 @@ impl Refusals {
         self.suspects.retain(|_, held| !is_over(held));
     }
 
-    /// Backends to look at now; [`Self::looked`] wants the outcome of each.
+    /// Backends to probe now; [`Self::looked`] wants the outcome of each.
     pub fn take_due(&mut self, now_ms: u64) -> Vec<SocketAddr> {
         self.forget_calm(now_ms);
         let mut due = Vec::new();
@@ -72,7 +72,7 @@ impl Refusals {
         due
     }
 
-    /// The outcome of a look; `None`: nobody said anything. True if the backend is given up now, or taken back.
+    /// The outcome of a probe; `None`: nobody said anything. True if the backend is given up now, or taken back.
     pub fn looked(&mut self, backend: SocketAddr, refused: Option<bool>, now_ms: u64) -> bool {
         let Some(held) = self.suspects.get_mut(&backend) else {
             return false;
@@ -106,7 +106,7 @@ impl Refusals {
         self.refusing().len() != before
     }
 
-    /// All that are looked at.
+    /// All that are probed.
     #[must_use]
     pub fn suspects(&self) -> BTreeSet<SocketAddr> {
         self.suspects.keys().copied().collect()

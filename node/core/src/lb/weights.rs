@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clustermesh_ebpf_abi::BACKENDS_PER_LIST_MAX;
 
-/// Fewest places of a list with weights. More places are more exact and take more room.
+/// Fewest places of a list with weights. More places are more exact and take more capacity.
 const PLACES_MIN: u64 = 128;
 /// Most places, where there are many backends.
 const PLACES_MAX: u64 = 2_048;

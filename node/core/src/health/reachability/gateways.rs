@@ -16,7 +16,7 @@ use super::{
     Reachability,
 };
 
-/// Gateways are asked this many times as often as other nodes that are needed.
+/// Gateways are probed this many times as often as other nodes that are needed.
 const TIMES_AS_OFTEN: u64 = 2;
 /// Longest time between two calls of [`Reachability::poll`] on a machine that is not overloaded, milliseconds.
 pub const TICK_MS: u64 = 50;
@@ -60,7 +60,7 @@ impl Reachability {
         }
     }
 
-    /// Asks egress gateways. Other nodes that are needed are asked every `interval_ms`.
+    /// Probes egress gateways. Other nodes that are needed are probed every `interval_ms`.
     #[must_use]
     pub fn of_gateways(interval_ms: u64, first_sequence: u16) -> Self {
         let interval_ms = (interval_ms / TIMES_AS_OFTEN).max(INTERVAL_MS_MIN);

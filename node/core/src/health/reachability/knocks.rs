@@ -1,21 +1,21 @@
 //! Nodes that have never answered an echo request: are they dead, or does their host not answer any?
 //!
 //! Our programs refuse connections to addresses of the node's pod CIDR that no pod has, whatever the host's settings
-//! say. So a connection is tried there. A refusal is a sign of life. The node is dead after `LOST_MIN` tries in a row
+//! say. So a connection is tried there. A refusal is a sign of life. The node is dead after `LOST_MIN` TCP probes in a row
 //! without one.
 
 use std::net::IpAddr;
 
 use super::{EAGER_MAX, Life, NodeName, Reachability, SPARE_INTERVALS};
 
-/// Tries in a row without a sign of life that make a death.
+/// TCP probes in a row without a sign of life that make a death.
 const LOST_MIN: u32 = 3;
-/// Unanswered echo requests before the first try.
+/// Unanswered echo requests before the first TCP probe.
 const UNANSWERED_MIN: usize = EAGER_MAX;
-/// Tries that are under way at most.
+/// TCP probes that are under way at most.
 const RUNNING_MAX: usize = 50;
 
-/// A connection to try.
+/// A TCP probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Knock {
     /// The node.
@@ -24,7 +24,7 @@ pub struct Knock {
     pub address: IpAddr,
 }
 
-/// The state of these tries for one node.
+/// The state of these TCP probes for one node.
 #[derive(Debug, Default)]
 pub(super) struct Knocking {
     /// `None`: the node may refuse nothing.
@@ -35,7 +35,7 @@ pub(super) struct Knocking {
 }
 
 impl Reachability {
-    /// Connections to try now; [`Self::knocked`] wants the outcome of each.
+    /// TCP probes to send now; [`Self::knocked`] wants the outcome of each.
     pub fn take_knocks(&mut self, now_ms: u64) -> Vec<Knock> {
         let running = self.nodes.values().filter(|node| node.knocking.is_running);
         let room = RUNNING_MAX.saturating_sub(running.count());

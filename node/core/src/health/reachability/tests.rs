@@ -155,7 +155,7 @@ fn in_a_large_mesh_nodes_that_are_needed_do_not_wait_for_the_others() {
     world.core.set_targets(targets, 0);
     let sent = world.sent;
     world.run(20_000, |_, _| true);
-    // The others are asked, too, but not as many at once as there are.
+    // The others are probed, too, but not as many at once as there are.
     assert_eq!(world.core.known().len(), 3_000);
     assert!(world.sent - sent < 5_000, "{}", world.sent - sent);
     let took_ms = world.until_dead(1, |to, _| to != address(2));
