@@ -1,7 +1,7 @@
 //! Faults that a gateway had when another one took its place.
 //!
-//! If gateways share an address, only its holder looks for a way out. The others remember for a while that they had
-//! none. Otherwise all would hand the address on to each other as long as the outside does not answer. Each time, its
+//! If gateways share an address, only its holder checks the destinations. The others remember for a while that their
+//! checks failed. Otherwise all would hand the address on to each other as long as the outside does not answer. Each time, its
 //! connections would break.
 
 use std::collections::BTreeMap;

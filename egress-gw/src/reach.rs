@@ -9,13 +9,13 @@ use clustermesh_process::dial;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::{Duty, Needs};
+use crate::{Duty, Needs, every};
 
 /// Pause between two checks of each policy.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Longest wait for an answer from a port.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// Failed checks in a row before the gateway reports that it has no way out.
+/// Failed checks in a row before the gateway reports that the destinations are unreachable.
 const LOST_MIN: u32 = 2;
 /// Successful checks in a row before it takes that back.
 const FOUND_MIN: u32 = 3;
@@ -27,30 +27,24 @@ const DISCARD_PORT: u16 = 9;
 /// A port, and the address from which it is tried.
 type Check = (Option<IpAddr>, SocketAddr);
 
-/// Reports the policies that have no way out, with the reasons. Does not end.
-pub(crate) async fn follow(
+/// Reports the policies whose destinations are unreachable, with the reasons. Does not end.
+pub(crate) async fn run(
     duties: watch::Receiver<Option<Duty>>,
-    told: watch::Sender<BTreeMap<String, String>>,
+    publish: watch::Sender<BTreeMap<String, String>>,
 ) {
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut checks = every(CHECK_EVERY);
     let mut ledger = Ledger::default();
     loop {
-        looks.tick().await;
+        checks.tick().await;
         let duty = duties.borrow().clone().unwrap_or_default();
         let answering = answering(&duty).await;
-        // An address that is still to come is no fault of the way out.
+        // An address that is still to come is no fault of the route.
         let policies = duty.policies.iter();
         let served = policies.filter(|(_, needs)| needs.addresses.iter().all(|ip| is_here(*ip)));
         let outcomes =
-            served.map(|(name, needs)| (name.as_str(), judge(needs, leads_out, &answering)));
+            served.map(|(name, needs)| (name.as_str(), evaluate(needs, has_route, &answering)));
         ledger.note(outcomes);
-        told.send_if_modified(|held| {
-            let lost = ledger.lost();
-            let is_news = *held != lost;
-            *held = lost;
-            is_news
-        });
+        publish.send_if_modified(|held| std::mem::replace(held, ledger.lost()) != *held);
     }
 }
 
@@ -59,13 +53,13 @@ fn check(needs: &Needs, to: SocketAddr) -> Check {
     (own.find(|own| own.is_ipv4() == to.is_ipv4()), to)
 }
 
-/// Why a policy has no way out, if it has none.
-fn judge(
+/// Why the destinations of a policy are unreachable, if they are.
+fn evaluate(
     needs: &Needs,
-    leads_out: impl Fn(IpAddr) -> bool,
+    has_route: impl Fn(IpAddr) -> bool,
     answering: &BTreeSet<Check>,
 ) -> Option<String> {
-    if !needs.outside.is_empty() && !needs.outside.iter().any(|ip| leads_out(*ip)) {
+    if !needs.outside.is_empty() && !needs.outside.iter().any(|ip| has_route(*ip)) {
         return Some("this machine has no route to any of its destinations".to_owned());
     }
     let mut checks = needs.checks.iter();
@@ -81,7 +75,7 @@ fn is_here(ip: IpAddr) -> bool {
 }
 
 /// True if the machine has a route there. Nothing is sent.
-fn leads_out(ip: IpAddr) -> bool {
+fn has_route(ip: IpAddr) -> bool {
     let any: IpAddr = if ip.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -115,7 +109,7 @@ async fn answering(duty: &Duty) -> BTreeSet<Check> {
 /// Whether a port answers. A refused connection counts, too, because it shows that the address is reached.
 async fn answers(own: Option<IpAddr>, to: SocketAddr) -> bool {
     let connection = async {
-        // A machine that a policy selects must not check its own way out through another gateway.
+        // A machine that a policy selects must not check its own routes through another gateway.
         let socket = dial::socket_for(to)?;
         if let Some(own) = own {
             socket.bind((own, 0).into())?;
@@ -143,7 +137,7 @@ struct Entry {
 }
 
 impl Ledger {
-    /// Records a check of each policy: the reason why it has no way out, or `None`. Forgets all other policies.
+    /// Records a check of each policy: the reason why it failed, or `None`. Forgets all other policies.
     fn note<'a>(&mut self, outcomes: impl Iterator<Item = (&'a str, Option<String>)>) {
         let mut before = std::mem::take(&mut self.0);
         for (policy, cause) in outcomes {
@@ -193,16 +187,16 @@ mod tests {
         };
         let answering = BTreeSet::from([(Some(ip("198.51.100.7")), to)]);
         let one = |seen: IpAddr| seen == ip("192.0.2.1");
-        assert_eq!(judge(&needs, one, &answering), None);
-        let cause = judge(&needs, |_| false, &answering).unwrap();
+        assert_eq!(evaluate(&needs, one, &answering), None);
+        let cause = evaluate(&needs, |_| false, &answering).unwrap();
         assert!(cause.contains("no route"), "{cause}");
-        let cause = judge(&needs, one, &BTreeSet::new()).unwrap();
+        let cause = evaluate(&needs, one, &BTreeSet::new()).unwrap();
         assert!(cause.contains("203.0.113.9:443"), "{cause}");
         let unasked = Needs {
             checks: Vec::new(),
             ..needs
         };
-        assert_eq!(judge(&unasked, one, &BTreeSet::new()), None);
+        assert_eq!(evaluate(&unasked, one, &BTreeSet::new()), None);
     }
 
     #[test]
@@ -238,6 +232,6 @@ mod tests {
         // An address that this machine does not have.
         assert!(!answers(Some(ip("198.51.100.7")), taken).await);
         assert!(!is_here(ip("198.51.100.7")) && is_here(ip("127.0.0.1")));
-        assert!(leads_out(ip("127.0.0.1")));
+        assert!(has_route(ip("127.0.0.1")));
     }
 }

@@ -1,11 +1,11 @@
 //! The gateway's nftables table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use clustermesh_ebpf_abi::{
+use clustermesh_ebpf::abi::{
     EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_MARK_BIT, HOMEWARDS_MARK,
 };
 use clustermesh_nftables::Protocol::{Tcp, Udp};
@@ -13,6 +13,7 @@ use clustermesh_nftables::{
     self as nftables, Batch, Chain, End, Flow, Hook, Ip, Rule, Set, TableId, ct, priority,
 };
 
+use crate::Numbers;
 use crate::shares::Greedy;
 
 /// The table.
@@ -35,8 +36,7 @@ const GREEDY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Contents of the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
-    /// Sets of source addresses, each with its number in the packets' marks.
-    pub addresses: BTreeMap<Vec<IpAddr>, u8>,
+    pub addresses: Numbers,
     /// Ports that connections may get; `None` = any. Answers to a port that is a service's would be taken for its clients'
     /// packets.
     pub ports: Option<RangeInclusive<u16>>,
@@ -60,9 +60,8 @@ impl Table {
     }
 }
 
-/// Replaces the table's rules, in one step. The greedy pods stay.
-#[must_use]
-pub fn table(table: &Table) -> Batch {
+/// Returns the table with empty sets. [`greedy`] fills them.
+pub fn table(table: &Table) -> nftables::Table {
     let from_pods = || Rule::new().iif(FROM_PODS);
     let mask = EGRESS_MARK_BIT | EGRESS_ADDRESS_MASK;
     let mut leaving = Chain::nat("leaving", Hook::Postrouting, PRIORITY)
@@ -77,14 +76,14 @@ pub fn table(table: &Table) -> Batch {
     let any = || from_pods().mark(EGRESS_MARK_BIT, &[EGRESS_MARK_BIT]);
     // Drop the rest: no packet may leave under an address that was not chosen.
     let leaving = leaving.with([any().drop()]);
-    // Answers that the programs have translated back are not tracked. Packets of the pod would seem to answer them, and get no
+    // Replies whose SNAT the eBPF programs have reversed are not tracked. Packets of the pod would seem to answer them, and get no
     // address either. Fragments are joined before.
     let answer = Rule::new()
         .not_iif(FROM_PODS)
         .mark(u32::MAX, &[HOMEWARDS_MARK]);
     let answers =
         Chain::filter("answers", Hook::Prerouting, priority::RAW).with([answer.notrack()]);
-    // Netfilter translates no packet that fits no connection, such as the end of one that it has forgotten or that another
+    // Netfilter does no SNAT for a packet that fits no connection, such as the end of one that it has forgotten or that another
     // gateway had. It would leave under the pod's own address.
     let limit = |ip| {
         any()
@@ -95,15 +94,14 @@ pub fn table(table: &Table) -> Batch {
     let strays = Chain::filter("strays", Hook::Forward, priority::FILTER)
         .with([any().ct_state(ct::INVALID | ct::UNTRACKED).drop()])
         .with(Ip::BOTH.map(limit));
-    Batch::replace_rules(&nftables::Table {
+    nftables::Table {
         id: TABLE,
         sets: greedy_sets(&BTreeSet::new()).into(),
         chains: vec![leaving, answers, strays],
-    })
+    }
 }
 
 /// Replaces the pods that get no new connections to a receiver.
-#[must_use]
 pub fn greedy(all: &BTreeSet<Greedy>) -> Batch {
     Batch::new(TABLE).refill(&greedy_sets(all))
 }
@@ -115,12 +113,6 @@ fn greedy_sets(all: &BTreeSet<Greedy>) -> [Set; 2] {
         to: greedy.to,
     });
     Ip::BOTH.map(|ip| Set::flows(GREEDY, ip, GREEDY_MAX, GREEDY_TIMEOUT, flows.clone()))
-}
-
-/// Removes the table.
-#[must_use]
-pub fn removal() -> Batch {
-    Batch::delete(TABLE)
 }
 
 #[cfg(test)]
@@ -175,7 +167,7 @@ mod tests {
             let [v4, v6] = ["ipv4", "ipv6"].map(|ip| {
                 format!(r#"iifname "cm_host" meta nfproto {ip} meta mark & 0xff1000 == 0x21000"#)
             });
-            commit(table(&wanted)).await.unwrap();
+            commit(Batch::replace_rules(&table(&wanted))).await.unwrap();
             assert_ruleset(&text(&format!(
                 "{own} masquerade fully-random
                 {v4} snat ip to 198.51.100.7 fully-random
@@ -183,7 +175,7 @@ mod tests {
             )));
             // Some ports belong to services.
             wanted.ports = Some(40_000..=50_000);
-            commit(table(&wanted)).await.unwrap();
+            commit(Batch::replace_rules(&table(&wanted))).await.unwrap();
             let unprivileged = "meta l4proto { tcp, udp } th sport 1024-65535";
             assert_ruleset(&text(&format!(
                 "{own} {unprivileged} masquerade to :40000-50000 fully-random
@@ -200,7 +192,9 @@ mod tests {
     fn full_sets_are_replaced_beside_a_set_of_a_newer_nft() {
         in_own_namespace(async {
             add_set_of_newer_nft();
-            commit(table(&Table::default())).await.unwrap();
+            commit(Batch::replace_rules(&table(&Table::default())))
+                .await
+                .unwrap();
             let pod = |port| Greedy {
                 pod: "fd00::4".parse().unwrap(),
                 protocol: 6,

@@ -11,7 +11,7 @@ const SCARCE_FIFTHS: u32 = 4;
 
 /// Connections from one address to one receiver, which need a port each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Way {
+pub struct Pool {
     /// The gateway's address.
     pub address: IpAddr,
     /// Number of the IP protocol.
@@ -34,30 +34,29 @@ pub struct Greedy {
 /// Open connections of pods.
 #[derive(Debug, Default)]
 pub struct Shares {
-    ways: HashMap<Way, BTreeMap<IpAddr, u32>>,
-    /// How many each way has.
-    totals: HashMap<Way, u32>,
-    scarce: BTreeSet<Way>,
+    pools: HashMap<Pool, BTreeMap<IpAddr, u32>>,
+    /// How many each pool has.
+    totals: HashMap<Pool, u32>,
+    scarce: BTreeSet<Pool>,
 }
 
 /// Returns the number of ports in use from which on they are scarce.
-#[must_use]
 pub const fn scarce_from(ports: u32) -> u32 {
     ports / 5 * SCARCE_FIFTHS
 }
 
 impl Shares {
-    /// Notes a connection that has begun. Returns whether its ports have become scarce by that. `ports` is how many each way has.
-    pub fn begin(&mut self, way: Way, pod: IpAddr, ports: u32) -> bool {
-        *self.ways.entry(way).or_default().entry(pod).or_default() += 1;
-        let total = self.totals.entry(way).or_default();
+    /// Notes a connection that has begun. Returns whether its ports have become scarce by that. `ports` is how many each pool has.
+    pub fn begin(&mut self, pool: Pool, pod: IpAddr, ports: u32) -> bool {
+        *self.pools.entry(pool).or_default().entry(pod).or_default() += 1;
+        let total = self.totals.entry(pool).or_default();
         *total += 1;
-        *total >= scarce_from(ports) && self.scarce.insert(way)
+        *total >= scarce_from(ports) && self.scarce.insert(pool)
     }
 
     /// Notes the end of such a connection.
-    pub fn end(&mut self, way: Way, pod: IpAddr, ports: u32) {
-        let Some(pods) = self.ways.get_mut(&way) else {
+    pub fn end(&mut self, pool: Pool, pod: IpAddr, ports: u32) {
+        let Some(pods) = self.pools.get_mut(&pool) else {
             return;
         };
         let Some(count) = pods.get_mut(&pod) else {
@@ -67,37 +66,35 @@ impl Shares {
         if *count == 0 {
             pods.remove(&pod);
         }
-        let total = self.totals.entry(way).or_default();
+        let total = self.totals.entry(pool).or_default();
         *total = total.saturating_sub(1);
         if *total < scarce_from(ports) {
-            self.scarce.remove(&way);
+            self.scarce.remove(&pool);
         }
         if *total == 0 {
-            self.ways.remove(&way);
-            self.totals.remove(&way);
+            self.pools.remove(&pool);
+            self.totals.remove(&pool);
         }
     }
 
-    /// Returns how many ways have scarce ports.
-    #[must_use]
+    /// Returns how many pools have scarce ports.
     pub fn scarce(&self) -> usize {
         self.scarce.len()
     }
 
     /// Returns the pods that have more than their share of scarce ports. One more share is left for a pod that is still to come.
-    #[must_use]
     pub fn greedy(&self, ports: u32) -> BTreeSet<Greedy> {
-        let scarce = self.scarce.iter().filter_map(|way| {
-            let pods = self.ways.get(way)?;
+        let scarce = self.scarce.iter().filter_map(|pool| {
+            let pods = self.pools.get(pool)?;
             let shares = u32::try_from(pods.len()).unwrap_or(u32::MAX);
-            Some((way, pods, ports / shares.saturating_add(1)))
+            Some((pool, pods, ports / shares.saturating_add(1)))
         });
-        let greedy = scarce.flat_map(|(way, pods, share)| {
+        let greedy = scarce.flat_map(|(pool, pods, share)| {
             let pods = pods.iter().filter(move |(_, count)| **count > share);
             pods.map(move |(pod, _)| Greedy {
                 pod: *pod,
-                protocol: way.protocol,
-                to: way.to,
+                protocol: pool.protocol,
+                to: pool.to,
             })
         });
         greedy.collect()
@@ -114,8 +111,8 @@ mod tests {
         [10, 1, 1, number].into()
     }
 
-    fn way(port: u16) -> Way {
-        Way {
+    fn pool(port: u16) -> Pool {
+        Pool {
             address: "198.51.100.7".parse().unwrap(),
             protocol: 6,
             to: SocketAddr::from(([203, 0, 113, 9], port)),
@@ -131,15 +128,15 @@ mod tests {
     fn a_pod_with_many_connections_leaves_ports_for_the_others() {
         let mut shares = Shares::default();
         let became: Vec<u32> = (1..=PORTS)
-            .filter(|_| shares.begin(way(443), pod(1), PORTS))
+            .filter(|_| shares.begin(pool(443), pod(1), PORTS))
             .collect();
         assert_eq!(became, [80]);
         assert_eq!(greedy(&shares), [pod(1)]);
         // Other receivers have ports of their own.
-        assert!(!shares.begin(way(80), pod(1), PORTS));
+        assert!(!shares.begin(pool(80), pod(1), PORTS));
         assert_eq!(shares.greedy(PORTS).len(), 1);
         for _ in 0..21 {
-            shares.end(way(443), pod(1), PORTS);
+            shares.end(pool(443), pod(1), PORTS);
         }
         assert_eq!((greedy(&shares), shares.scarce()), (Vec::new(), 0));
     }
@@ -149,13 +146,13 @@ mod tests {
         let mut shares = Shares::default();
         for (number, count) in [(1, 45), (2, 30), (3, 10)] {
             for _ in 0..count {
-                shares.begin(way(443), pod(number), PORTS);
+                shares.begin(pool(443), pod(number), PORTS);
             }
         }
         // A fourth one may come: 25 for each.
         assert_eq!(greedy(&shares), [pod(1), pod(2)]);
         for _ in 0..10 {
-            shares.end(way(443), pod(3), PORTS);
+            shares.end(pool(443), pod(3), PORTS);
         }
         assert_eq!(shares.scarce(), 0);
     }
@@ -163,10 +160,10 @@ mod tests {
     #[test]
     fn what_has_ended_is_forgotten() {
         let mut shares = Shares::default();
-        shares.begin(way(443), pod(1), PORTS);
-        shares.end(way(443), pod(2), PORTS);
-        shares.end(way(443), pod(1), PORTS);
-        shares.end(way(443), pod(1), PORTS);
-        assert!(shares.ways.is_empty() && shares.totals.is_empty());
+        shares.begin(pool(443), pod(1), PORTS);
+        shares.end(pool(443), pod(2), PORTS);
+        shares.end(pool(443), pod(1), PORTS);
+        shares.end(pool(443), pod(1), PORTS);
+        assert!(shares.pools.is_empty() && shares.totals.is_empty());
     }
 }

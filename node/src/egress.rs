@@ -1,24 +1,19 @@
-//! Brings egress policies into the kernel, and does this node's part as a gateway.
+//! Compiles egress policies into the eBPF map, and runs this node's gateway.
 //!
-//! Every round follows the records and the probes of gateways. A dead gateway is replaced in the same round in which
-//! services drop the backends of the dead node. The library `clustermesh-egress-gw` does the machine's part of a
-//! gateway.
+//! Every round reconciles the map with the records and the probes of gateways. A dead gateway is replaced in the same round in
+//! which services drop the backends of the dead node. The gateway's own side is the crate `clustermesh-egress-gw`.
 
 mod config;
-mod copies;
-mod devices;
 mod duty;
 mod feature;
+mod gateway;
 mod lease;
-pub mod log;
-mod machine;
+mod map;
 mod metrics;
-mod outwards;
 mod own;
 mod probes;
-mod shares;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,31 +21,25 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use clustermesh_api::v1::EgressReport;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
-    CONFIG_EGRESS, CONFIG_EGRESS_FAST, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
-    EgressKey, EgressValue, way_gateway, way_group,
+    CONFIG_EGRESS, CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EgressKey, EgressValue,
+    way_gateway, way_group,
 };
-use clustermesh_egress_gw::{Duty, Faults, TABLE};
-use clustermesh_node_core::Model;
-use clustermesh_node_core::egress::{
-    Compiled, EGRESS_ENTRIES_WANTED_MAX, KnownAddresses, KnownEgress, KnownEntry, Place, Rank,
-    Records, Service, Sight, compile, group,
-};
-use clustermesh_node_core::kernel::plan::changes;
+use clustermesh_egress_gw::{Agent as _, Duty, Faults, Numbers, TABLE};
+use clustermesh_node_core::egress::{KnownAddresses, KnownEgress, KnownEntry, Service, Sight};
 use clustermesh_node_core::policy::PolicyNode;
 use clustermesh_node_core::records::PROTOCOL_TCP;
 use ipnetwork::IpNetwork;
+use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use tracing::{error, info, warn};
+use tracing::warn;
 
-use crate::base::metrics::label;
 use crate::contract::node::Node;
+use crate::flows::hubble::Export;
 use crate::health::{HealthFeature, Liveness};
-use crate::kernel::maps::write;
 use crate::netlink;
 
 pub use clustermesh_ebpf::abi::CONTROL_MARK;
 use config::Egress;
-use copies::Copies;
 use metrics::EgressMetrics;
 
 /// After a change, connections through gateways no longer in use are checked this many times.
@@ -60,12 +49,16 @@ const SWEEPS: u8 = 2;
 const EGRESS_FILE: &str = "egress.json";
 /// Directory of the gateway's log, in the state directory.
 const LOG_DIR: &str = "egress-log";
+const LOG_FILE: &str = "connections.json";
 
 /// Keeps the egress map in step with the records and the gateways that answer.
 pub struct EgressFeature {
     node: Node,
     config: Egress,
     metrics: EgressMetrics,
+    gateway_metrics: clustermesh_egress_gw::Metrics,
+    /// The file of the gateway's connection log.
+    log: Export,
     liveness: Liveness,
     /// True while this node is a gateway whose eBPF programs do SNAT.
     pub is_fast_gateway: watch::Sender<bool>,
@@ -80,8 +73,6 @@ pub struct EgressFeature {
     inner: Mutex<Inner>,
     /// The node's tasks as a gateway; `None` until the records are known.
     duty: watch::Sender<Option<Duty>>,
-    /// Connections of other gateways whose addresses this one may have next.
-    copies: Copies,
     /// Notifies tasks after the entries have changed.
     written: watch::Sender<()>,
 }
@@ -93,18 +84,10 @@ struct Inner {
     /// The gateway service that the machine provides at present.
     service: Service,
     /// Numbers of sets of addresses. They are never reused, because packets may still carry them.
-    numbers: BTreeMap<Vec<IpAddr>, u8>,
+    numbers: Numbers,
     /// Addresses that the machine has only as a gateway.
     taken: BTreeSet<IpAddr>,
-    /// Those of them that it has given up, and that a cloud still assigns to it.
-    assigned: BTreeSet<IpAddr>,
-    /// Those that it has given up, and whose connections the kernel still translates.
-    left_over: BTreeSet<IpAddr>,
-    /// True if the last attempt to end those connections failed.
-    cannot_forget: bool,
     devices: duty::Devices,
-    /// The last request to the hook, by address.
-    asked: BTreeMap<IpAddr, machine::Asked>,
     /// Input of the last compilation, with `node`, `inside` and `keeps_all`.
     sights: Vec<Sight>,
     node: Option<PolicyNode>,
@@ -120,8 +103,6 @@ struct Inner {
     faults: Faults,
     /// True if the operator wants to switch this gateway off.
     drains: bool,
-    /// Addresses that this gateway has for now, and shares with others.
-    shared: BTreeSet<IpAddr>,
     /// Addresses that gateways share by any policy that names this one, whether or not it has them now.
     sharable: BTreeSet<IpAddr>,
     /// True while this gateway may not have such addresses, because another one may have them.
@@ -141,10 +122,7 @@ struct Inner {
 impl EgressFeature {
     /// Takes over the kernel's entries. After a boot the map is empty. Packets that policies selected before are
     /// dropped then until the records have been read.
-    ///
-    /// # Errors
-    /// The map or the state folder cannot be read or written.
-    fn take_over(node: Node, metrics: EgressMetrics) -> anyhow::Result<Self> {
+    fn take_over(node: Node, registry: &mut Registry) -> anyhow::Result<Self> {
         let stored: KnownEgress = node.files.read_or_default(EGRESS_FILE)?;
         let mut entries: HashMap<EgressKey, EgressValue> =
             node.maps.egress.entries()?.into_iter().collect();
@@ -154,7 +132,7 @@ impl EgressFeature {
             node.maps.egress.upsert(&closed)?;
             entries.extend(closed);
         }
-        let numbers: BTreeMap<Vec<IpAddr>, u8> = stored
+        let numbers: Numbers = stored
             .numbers
             .iter()
             .map(|held| (held.addresses.clone(), held.number))
@@ -179,11 +157,19 @@ impl EgressFeature {
             ..Inner::default()
         };
         node.settings.set_flag(CONFIG_EGRESS, !entries.is_empty())?;
-        let keeper = Self {
-            config: node.config.section::<Egress>().into_owned(),
+        let config = node.config.section::<Egress>().into_owned();
+        let was_ready = inner.service.is_ready;
+        let feature = Self {
+            log: Export {
+                path: node.config.state_dir.join(LOG_DIR).join(LOG_FILE),
+                bytes_max: u64::from(config.log_mb) * 1_000_000,
+                files_max: config.log_files,
+            },
+            config,
             liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
             node,
-            metrics,
+            metrics: EgressMetrics::register(registry),
+            gateway_metrics: clustermesh_egress_gw::Metrics::register(registry),
             is_fast_gateway: watch::Sender::default(),
             gateway_devices: watch::Sender::default(),
             source_ports: watch::Sender::default(),
@@ -191,186 +177,29 @@ impl EgressFeature {
             has_own_egress: watch::Sender::default(),
             inner: Mutex::new(Inner { entries, ..inner }),
             duty: watch::Sender::new(None),
-            copies: Copies::default(),
             written: watch::Sender::new(()),
         };
-        keeper.tell(&keeper.lock());
+        feature.publish_report(&feature.lock());
         // The connections of an earlier run go on.
-        let was_gateway = keeper.lock().service.is_ready || !keeper.node.maps.sources.is_empty()?;
-        keeper.set_fast(was_gateway && keeper.may_be_fast())?;
-        Ok(keeper)
+        let was_gateway = was_ready || !feature.node.maps.sources.is_empty()?;
+        feature.set_fast(was_gateway && feature.may_be_fast())?;
+        Ok(feature)
     }
 
-    /// Returns whether the kernel programs are to translate connections when this node is a gateway.
+    /// Returns whether the eBPF programs do SNAT when this node is a gateway.
     fn may_be_fast(&self) -> bool {
-        self.config.fast && self.node.signals.reduced.borrow().is_none()
+        self.config.fast && self.refusal().is_none()
     }
 
-    /// Makes the programs look for a gateway's connections, or stop.
-    fn set_fast(&self, is_fast: bool) -> Result<(), Error> {
-        let signal = &self.is_fast_gateway;
-        if *signal.borrow() != is_fast {
-            self.node.settings.set_flag(CONFIG_EGRESS_FAST, is_fast)?;
-            signal.send_replace(is_fast);
-        }
-        Ok(())
+    /// Returns why this node can be no gateway. Without the marks of the eBPF programs, packets would leave under the pods' own
+    /// addresses.
+    fn refusal(&self) -> Option<&'static str> {
+        let is_reduced = self.node.signals.reduced.borrow().is_some();
+        is_reduced.then_some("its kernel takes no programs from the agent")
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Brings the kernel in step with the records and the living gateways; false if something must be tried again.
-    fn follow(&self, model: &mut Model) -> bool {
-        let mut inner = self.lock();
-        let has_news = model.take_egress_changed();
-        let mut sights = Vec::new();
-        let mut left = BTreeSet::new();
-        for (name, policy) in model.egress_policies() {
-            let group = group(&policy.status.gateways);
-            for gateway in &policy.status.gateways {
-                let sight = model.see_gateway(name, gateway);
-                if let Place::Node(index) = sight.place
-                    && sight.rank >= Rank::Unable
-                {
-                    left.insert((index, group));
-                }
-                sights.push(sight);
-            }
-        }
-        let (node, inside) = (model.own_node(), self.inside());
-        // A new store that lacks policies was not told to delete them.
-        let keeps_all = model.is_distrusted();
-        let is_due = has_news || inner.is_due || inner.keeps_all != keeps_all;
-        if !is_due && inner.sights == sights && inner.node == node && inner.inside == inside {
-            return true;
-        }
-        self.assign(&mut inner, model, keeps_all);
-        inner.service.devices = inner.known_devices();
-        let records = Records {
-            policies: model.egress_policies(),
-            subjects: &model.policies().subjects,
-            node: node.as_ref(),
-            inside: &inside,
-            service: &inner.service,
-        };
-        let see = |name: &_, gateway: &_| model.see_gateway(name, gateway);
-        let mut compiled = compile(&records, see, EGRESS_ENTRIES_WANTED_MAX);
-        if keeps_all {
-            for (key, value) in &inner.entries {
-                compiled.entries.entry(*key).or_insert(*value);
-            }
-        }
-        self.report(&mut inner, model, &compiled);
-        let written = self.write(&mut inner, compiled);
-        inner.has_missed = written.is_err();
-        inner.is_due = written.is_err();
-        (inner.sights, inner.node) = (sights, node);
-        (inner.inside, inner.keeps_all) = (inside, keeps_all);
-        if inner.left != left {
-            (inner.left, inner.sweeps) = (left, SWEEPS);
-        }
-        match written {
-            Ok(()) => {
-                self.store(&mut inner);
-                true
-            }
-            Err(cause) => {
-                error!(
-                    error = %cause,
-                    "cannot write all egress policies to the kernel; some are missing or outdated; retrying"
-                );
-                let failures = &self.node.metrics.map_failures;
-                failures.get_or_create(&label("map", "egress")).inc();
-                // It is unknown which entries the kernel accepted.
-                match self.node.maps.egress.entries() {
-                    Ok(entries) => inner.entries = entries.into_iter().collect(),
-                    Err(cause) => {
-                        error!(error = %cause, "cannot read the egress map after a failed write; retrying")
-                    }
-                }
-                false
-            }
-        }
-    }
-
-    /// Returns the networks that belong to the mesh according to the server, and this machine's addresses.
-    fn inside(&self) -> Vec<IpNetwork> {
-        let signals = &self.node.signals;
-        let own = signals.underlay.borrow().addresses.clone();
-        let mut inside: Vec<IpNetwork> = own.into_iter().map(IpNetwork::from).collect();
-        if let Some(facts) = &*signals.facts.borrow() {
-            inside.extend(&facts.service_cidrs);
-            inside.extend(&facts.cluster_pod_cidrs);
-        }
-        inside
-    }
-
-    /// Adds new entries before it deletes old ones, because a longer prefix may replace a shorter one.
-    fn write(&self, inner: &mut Inner, compiled: Compiled) -> Result<(), Error> {
-        let Node { maps, settings, .. } = &self.node;
-        let wanted = compiled.entries;
-        let [new, old] = changes(&wanted, &inner.entries);
-        write(&maps.egress, &new)?;
-        settings.set_flag(CONFIG_EGRESS, !wanted.is_empty())?;
-        write(&maps.egress, &old)?;
-        inner.selected = wanted.keys().map(|key| key.identity).collect();
-        inner.entries = wanted;
-        self.written.send_replace(());
-        Ok(())
-    }
-
-    fn report(&self, inner: &mut Inner, model: &Model, compiled: &Compiled) {
-        let metrics = &self.metrics;
-        if inner.too_large != compiled.too_large {
-            inner.too_large.clone_from(&compiled.too_large);
-            let count = inner.too_large.len();
-            metrics
-                .too_large
-                .set(i64::try_from(count).unwrap_or(i64::MAX));
-            if count == 0 {
-                info!("all egress policies fit into the kernel map again");
-            } else {
-                error!(
-                    identities = ?inner.too_large,
-                    "egress policies need more than {EGRESS_ENTRIES_WANTED_MAX} entries: pods of these identities reach no \
-                     outside network; name fewer destinations"
-                );
-            }
-        }
-        if inner.unclear != compiled.unclear {
-            inner.unclear.clone_from(&compiled.unclear);
-            if !inner.unclear.is_empty() {
-                error!(
-                    identities = ?inner.unclear,
-                    "egress policies for pods of different nodes give them different addresses on this gateway, which \
-                     cannot tell them apart: it takes no packets of these identities from other nodes; name another \
-                     gateway in one of the policies"
-                );
-            }
-        }
-        let policies = model.egress_policies().iter();
-        let closed: BTreeSet<String> = policies
-            .filter(|(name, policy)| {
-                let mut gateways = policy.status.gateways.iter();
-                !gateways.any(|gateway| model.see_gateway(name, gateway).is_open())
-            })
-            .map(|(name, _)| name.to_string())
-            .collect();
-        if inner.closed != closed {
-            if closed.is_empty() {
-                info!("all egress policies have a gateway again");
-            } else {
-                warn!(
-                    policies = ?closed,
-                    "no gateway of these egress policies answers; their pods do not reach the destinations; check the gateways"
-                );
-            }
-            metrics
-                .policies_without_gateway
-                .set(i64::try_from(closed.len()).unwrap_or(i64::MAX));
-            inner.closed = closed;
-        }
     }
 
     /// Returns whether policies select one of these identities.
@@ -416,20 +245,13 @@ impl EgressFeature {
         self.lock().sweeps = SWEEPS;
     }
 
-    /// Sets the reasons why this node cannot serve as a gateway.
-    fn set_faults(&self, faults: Faults) {
-        let mut inner = self.lock();
-        inner.faults = faults;
-        self.tell(&inner);
-    }
-
-    /// Makes new connections use other gateways, or this one again. Connections that are translated here continue. The
+    /// Makes new connections use other gateways, or this one again. Established connections continue. The
     /// setting outlives the process.
     pub fn set_draining(&self, drains: bool) {
         let mut inner = self.lock();
         inner.drains = drains;
         self.store(&mut inner);
-        self.tell(&inner);
+        self.publish_report(&inner);
     }
 
     /// Returns whether new connections are to use other gateways.
@@ -438,7 +260,7 @@ impl EgressFeature {
         self.lock().drains
     }
 
-    /// Forbids this gateway the addresses that it shares with others, or allows them again. Returns false if that is no news.
+    /// Forbids this gateway the addresses that it shares with others, or allows them again. Returns false if nothing has changed.
     fn set_fenced(&self, is_fenced: bool) -> bool {
         let mut inner = self.lock();
         if inner.is_fenced == is_fenced {
@@ -447,9 +269,10 @@ impl EgressFeature {
         inner.is_fenced = is_fenced;
         inner.is_due = true;
         self.metrics.fenced.set(is_fenced.into());
-        if is_fenced && !inner.shared.is_empty() {
+        let addresses = self.shared();
+        if is_fenced && !addresses.is_empty() {
             warn!(
-                addresses = ?inner.shared,
+                ?addresses,
                 "neither a server nor most other nodes answer this egress gateway; it gives up the addresses that it shares, \
                  because the next gateway will take them"
             );
@@ -457,36 +280,19 @@ impl EgressFeature {
         true
     }
 
-    /// Returns the ports that translated connections may have; `None` = any.
-    fn source_ports(&self) -> Option<RangeInclusive<u16>> {
-        self.source_ports.borrow().clone()
-    }
-
-    /// Keeps a copy of the connections under addresses that this gateway is about to give up. If nobody else takes these, it has
-    /// them again soon.
-    fn keep_own_connections(&self) {
-        // The next round empties the list.
-        let addresses = self.shared();
-        match outwards::entries::all_translations(&self.node.maps) {
-            Ok(found) => self.copies.note_own(&addresses, &found),
-            Err(error) => {
-                let error = format!("{error:#}");
-                warn!(
-                    error,
-                    ?addresses,
-                    "connections under shared addresses break, because this gateway is cut off"
-                );
-            }
-        }
-    }
-
     /// Returns the addresses that this gateway has for now, and shares with others.
     fn shared(&self) -> BTreeSet<IpAddr> {
-        self.lock().shared.clone()
+        let duty = self.duty.borrow();
+        duty.iter().flat_map(|duty| &duty.shared).copied().collect()
     }
 
-    /// Tells all nodes through the session.
-    fn tell(&self, inner: &Inner) {
+    /// Runs a round after a change that does not come from the records. The reconciler's task retries what fails.
+    fn run_round(&self) {
+        tokio::task::block_in_place(|| self.node.reconciler.round());
+    }
+
+    /// Reports to all nodes through the session.
+    fn publish_report(&self, inner: &Inner) {
         let faults = &inner.faults;
         let is_plain = faults.is_empty() && faults.past.is_empty() && !inner.drains;
         let policies = faults.policies.clone().into_iter();
@@ -498,19 +304,6 @@ impl EgressFeature {
         if self.report.send_replace(report.clone()) != report {
             self.node.signals.hello_changes.send_replace(());
         }
-    }
-
-    /// Remembers whether the machine has an address only as a gateway.
-    fn note_taken(&self, ip: IpAddr, is_taken: bool) {
-        let mut inner = self.lock();
-        inner.assigned.remove(&ip);
-        if is_taken {
-            inner.left_over.remove(&ip);
-            inner.taken.insert(ip);
-        } else {
-            inner.taken.remove(&ip);
-        }
-        self.store(&mut inner);
     }
 
     fn store(&self, inner: &mut Inner) {

@@ -18,7 +18,6 @@ use tonic::{Request, Response, Status};
 use crate::base::channels::ClientStream;
 use crate::contract::node::Node;
 use crate::egress::EgressFeature;
-use crate::egress::log::open_connections;
 use crate::encryption::EncryptionFeature;
 use crate::endpoints::readiness::{Prober, port_readiness};
 use crate::flows::FlowsFeature;
@@ -184,7 +183,9 @@ impl Agent for AgentService {
             Order::Drain => egress.set_draining(true),
             Order::Undo => egress.set_draining(false),
         }
-        let connections = tokio::task::block_in_place(|| open_connections(&self.node.maps));
+        let connections = tokio::task::block_in_place(|| {
+            clustermesh_egress_gw::open_connections(&self.node.maps)
+        });
         let problem = connections.as_ref().err().map(|error| format!("{error:#}"));
         Ok(Response::new(EgressDrainResponse {
             draining: egress.is_draining(),

@@ -24,9 +24,9 @@ pub struct Egress {
     pub log_files: u32,
     /// Program that assigns an address to this machine in a cloud, or takes it away; empty = none.
     pub hook: PathBuf,
-    /// TCP port on which a gateway tells the next ones of its connections; 0 = none.
+    /// TCP port on which a gateway syncs its connections to the next ones; 0 = none.
     pub copies_port: u16,
-    /// True if the kernel programs translate TCP and UDP in place of netfilter, where they can.
+    /// True if the eBPF programs do SNAT for TCP and UDP in place of netfilter, where they can.
     pub fast: bool,
 }
 

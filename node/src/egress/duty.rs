@@ -86,7 +86,6 @@ impl EgressFeature {
             inner.devices.retain(|device, _| is_named(device));
             Duty::default()
         };
-        inner.shared.clear();
         // Some are of policies that the store lacks.
         let sharable = &inner.sharable;
         if inner.is_fenced {
@@ -97,7 +96,7 @@ impl EgressFeature {
         } else {
             let held = duty.addresses.keys().flatten();
             let shared = held.filter(|ip| sharable.contains(*ip));
-            inner.shared.extend(shared);
+            duty.shared.extend(shared);
         }
         for (name, spec, gateway) in gateways {
             duty.is_gateway = true;
@@ -106,7 +105,7 @@ impl EgressFeature {
                 if inner.is_fenced {
                     continue;
                 }
-                inner.shared.extend(&gateway.addresses);
+                duty.shared.extend(&gateway.addresses);
             }
             let (addresses, refusal) = match sources(&mut inner.devices, spec, gateway) {
                 Some(Ok(addresses)) => (addresses, None),
@@ -137,36 +136,13 @@ impl EgressFeature {
                 ),
             }
         }
-        self.duty.send_if_modified(|held| {
-            let changed = held.as_ref() != Some(&duty);
-            *held = Some(duty);
-            changed
-        });
-    }
-
-    /// Returns the network devices that policies name here.
-    pub(super) fn devices(&self) -> Vec<String> {
-        self.lock().devices.keys().cloned().collect()
-    }
-
-    /// Notes the addresses of a device. Returns false if that is no news.
-    pub(super) fn set_device(&self, name: &str, addresses: Vec<IpAddr>) -> bool {
-        let mut inner = self.lock();
-        let Some(held) = inner.devices.get_mut(name) else {
-            return false;
-        };
-        let is_news = held.as_ref() != Some(&addresses);
-        *held = Some(addresses);
-        inner.is_due |= is_news;
-        is_news
+        self.duty
+            .send_if_modified(|held| held.replace(duty) != *held);
     }
 }
 
 /// Returns the addresses under which a policy's packets leave here; empty = those of the device by which they do. `None`: they are
-/// looked up first.
-///
-/// # Errors
-/// Why there are none.
+/// looked up first. The error says why there are none.
 fn sources(
     devices: &mut Devices,
     spec: &EgressGatewayPolicySpec,

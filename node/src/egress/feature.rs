@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::{EgressReport, Hello};
+use clustermesh_egress_gw::{Gateway, TABLE};
 use clustermesh_node_core::Model;
 use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
 
 use super::config::Egress;
-use super::metrics::EgressMetrics;
-use super::{EGRESS_FILE, EgressFeature, LOG_DIR, copies, lease, log, machine, own, probes};
+use super::{EGRESS_FILE, EgressFeature, LOG_DIR, lease, own, probes};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
@@ -21,26 +21,22 @@ use crate::netlink;
 
 /// Time for which the start of a machine waits for its egress policies.
 const OWN_EGRESS_WAIT: Duration = Duration::from_secs(10);
-/// Reason why other nodes must not choose a machine in reduced mode as a gateway.
-const NO_GATEWAY: &str = "its kernel takes no programs from the agent";
 
 #[tonic::async_trait(?Send)]
 impl Lifecycle for EgressFeature {
     const SECTION: Option<SectionReader> = Some(SectionReader::of::<Egress>());
 
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
-        Self::take_over(setup.node.clone(), EgressMetrics::register(setup.registry))
+        Self::take_over(setup.node.clone(), setup.registry)
     }
 
     async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
-        clustermesh_egress_gw::remove().await?;
-        own::remove(host.netlink).await?;
+        netlink::delete_table(TABLE).await?;
+        netlink::delete_table(clustermesh_node_core::egress::own::TABLE).await?;
+        own::remove_rule(host.netlink).await;
         // Another gateway may take these addresses next.
-        for ip in host
-            .files
-            .read_or_default::<KnownEgress>(EGRESS_FILE)?
-            .taken
-        {
+        let stored: KnownEgress = host.files.read_or_default(EGRESS_FILE)?;
+        for ip in stored.taken {
             netlink::drop_floating(host.netlink, ip).await?;
         }
         Ok(())
@@ -56,25 +52,32 @@ impl Lifecycle for EgressFeature {
 #[tonic::async_trait]
 impl Feature for EgressFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let config = clustermesh_egress_gw::Config {
+            cluster: self.node.config.cluster.clone(),
+            refusal: self.refusal(),
+            is_fast: self.may_be_fast(),
+            hook: self.config.hook.clone(),
+            sync_port: self.config.copies_port,
+            tls: self.node.config.client().tls,
+        };
         let this = || Arc::clone(&self);
-        drain.spawn("egress-log", log::run(this(), drain.clone()));
+        let (maps, metrics) = (self.node.maps.clone(), self.gateway_metrics.clone());
+        let gateway = Arc::new(Gateway::new(
+            config,
+            maps,
+            metrics,
+            this(),
+            self.duty.subscribe(),
+        ));
+        gateway.start(netlink::connect()?, drain);
         drain.spawn("egress-probes", probes::run(this(), drain.clone()));
-        drain.spawn("egress-lease", lease::run(this(), drain.clone()));
-        drain.spawn_finite(
-            "egress-sync-server",
-            copies::run_sources(this(), drain.clone()),
-        );
-        drain.spawn_finite("egress-sync", copies::run_copies(this(), drain.clone()));
+        drain.spawn("egress-lease", lease::run(this(), gateway, drain.clone()));
         if self.node.config.machine.is_some() {
             drain.spawn(
                 "egress-own",
                 own::run(this(), netlink::connect()?, drain.clone()),
             );
         }
-        drain.spawn(
-            "egress-gateway",
-            machine::run(this(), netlink::connect()?, drain.clone()),
-        );
         Ok(())
     }
 
@@ -88,7 +91,7 @@ impl Feature for EgressFeature {
 
     /// The entries refer to nodes.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        round.stage != Stage::AfterAddresses || self.follow(round.model)
+        round.stage != Stage::AfterAddresses || self.reconcile_map(round.model)
     }
 
     fn needs_remote_pods(&self) -> bool {
@@ -118,9 +121,9 @@ impl Feature for EgressFeature {
     }
 
     fn hello(&self, hello: &mut Hello) {
-        hello.egress = match *self.node.signals.reduced.borrow() {
-            Some(_) => Some(EgressReport {
-                fault: NO_GATEWAY.to_owned(),
+        hello.egress = match self.refusal() {
+            Some(refusal) => Some(EgressReport {
+                fault: refusal.to_owned(),
                 ..EgressReport::default()
             }),
             None => self.report.borrow().clone(),
@@ -129,7 +132,6 @@ impl Feature for EgressFeature {
 
     /// A gateway keeps shared addresses only while a server confirms that it hears it.
     fn needs_lease(&self) -> bool {
-        let inner = self.lock();
-        inner.is_fenced || !inner.shared.is_empty()
+        self.lock().is_fenced || !self.shared().is_empty()
     }
 }

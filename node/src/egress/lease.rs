@@ -3,59 +3,51 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clustermesh_egress_gw::Gateway;
 use clustermesh_node_core::egress::{Lease, Silence};
 use clustermesh_node_core::health::reachability::INTERVAL_MS_MIN;
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, clock};
 use tracing::{info, warn};
 
 use crate::base::ticks;
 use crate::contract::feature::Feature as _;
-use crate::contract::node::Node;
 use crate::egress::EgressFeature;
 
-/// Interval at which the lease is judged.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Interval at which the lease is evaluated.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The same interval on nodes that share no addresses.
-const IDLE_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// With a longer interval of echo requests, milliseconds, a gateway would notice too late that it is alone.
+const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// With a longer probe interval, milliseconds, a gateway would notice too late that it is alone.
 const INTERVAL_MS_MAX: u64 = 1_000;
 
-/// Returns whether this node asks others often enough to notice that it is alone. With 0 it asks nobody.
+/// Returns whether this node probes others often enough to notice that it is alone. With 0 it probes nobody.
 fn notices_silence(interval_ms: u64) -> bool {
     (INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&interval_ms)
 }
 
-/// Judges the lease until the drain.
-pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
-    let Node {
-        config,
-        reconciler,
-        signals,
-        ..
-    } = &egress.node;
+/// Evaluates the lease until the drain.
+pub async fn run(egress: Arc<EgressFeature>, gateway: Arc<Gateway>, drain: Drain) {
+    let node = &egress.node;
     let started = Instant::now();
-    let ms = |at: Instant| {
-        let elapsed = at.saturating_duration_since(started);
-        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
-    };
-    let interval_ms = config.node_probe_interval_ms;
+    let ms = |at: Instant| clock::millis(at.saturating_duration_since(started));
+    let interval_ms = node.config.node_probe_interval_ms;
     let (mut lease, mut silence) = (Lease::default(), Silence::default());
     let mut needed_since_ms = None;
-    let mut looks = ticks::every(LOOK_EVERY);
+    let mut checks = ticks::every(CHECK_EVERY);
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            () = checks.tick() => {}
             () = drain.draining() => return,
         }
         let now_ms = ms(Instant::now());
         {
             let dead = egress.liveness.dead_nodes.borrow();
-            let own = dead.iter().filter(|(of, _)| *of == config.cluster);
+            let own = dead.iter().filter(|(of, _)| *of == node.config.cluster);
             silence.note(now_ms, own.map(|(_, node)| node));
         }
         if !egress.needs_lease() {
             needed_since_ms = None;
-            looks.next_as_every(IDLE_LOOK_EVERY);
+            checks.next_as_every(IDLE_CHECK_EVERY);
             continue;
         }
         // Before, the session asked the server less often.
@@ -68,25 +60,23 @@ pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
             }
             now_ms
         });
-        let answered = *signals.answered.borrow();
+        let answered = *node.signals.answered.borrow();
         let answered_ms = answered.map_or(0, ms).max(since_ms);
         let is_alone = || {
-            let model = reconciler.model();
+            let model = node.reconciler.model();
             let companions = model.as_ref().map(|model| model.companions());
             let names = companions.iter().flatten().map(|(name, _)| *name);
             !notices_silence(interval_ms) || silence.is_alone(answered_ms, names)
         };
         let has_lease = lease.judge(now_ms, answered_ms, is_alone);
         if egress.set_fenced(!has_lease) {
-            tokio::task::block_in_place(|| {
-                if has_lease {
-                    info!("this node may have addresses that egress gateways share again");
-                } else {
-                    egress.keep_own_connections();
-                }
-                // The task that follows the records retries what fails.
-                reconciler.round();
-            });
+            if has_lease {
+                info!("this node may have addresses that egress gateways share again");
+            } else {
+                // The round takes the shared addresses out of the duty.
+                tokio::task::block_in_place(|| gateway.keep_own_connections());
+            }
+            egress.run_round();
         }
     }
 }
@@ -96,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_asks_nobody_or_rarely_does_not_notice_that_it_is_alone() {
+    fn a_node_that_probes_nobody_or_rarely_does_not_notice_that_it_is_alone() {
         assert!(notices_silence(INTERVAL_MS_MIN) && notices_silence(INTERVAL_MS_MAX));
         assert!(!notices_silence(0) && !notices_silence(INTERVAL_MS_MAX + 1));
     }

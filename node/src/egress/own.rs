@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::{CONTROL_MARK, MARK_MASK, PROBE_MARK, TO_GATEWAY_MARK, WIREGUARD_MARK};
-use clustermesh_nftables::Batch;
 use clustermesh_node_core::egress::own::{Machine, PACKET_BYTES_MAX, TABLE, Ways};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
-use tracing::{debug, info, warn};
+use tracing::debug;
 
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
@@ -24,64 +23,60 @@ use crate::dns::config::Dns;
 use crate::egress::EgressFeature;
 use crate::endpoints::is_machine;
 use crate::kernel::host::HOST_DEVICE;
-use crate::netlink::{self, Route, Table, Tracked};
+use crate::netlink::{self, Keeper, Route, Table, Tracked, Wanted};
 
 /// Interval of checks that table and routes still exist. Firewalls and network managers may remove them.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The state of the kernel.
-#[derive(Default)]
 struct Written {
-    /// The table that this run has written.
-    rules: Option<clustermesh_nftables::Table>,
+    keeper: Keeper,
     /// There is no table, not even one of an earlier run.
     is_removed: bool,
+    /// Conntrack entries may have the marks of a table.
+    has_marks: bool,
+    /// The conntrack entries agree with these.
     ways: Ways,
 }
 
-/// Follows the policies until the drain. The machine itself is among the `endpoints`.
+/// Reconciles table and routes with the policies until the drain.
 pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
     let mut endpoints = egress.node.pods.clone();
     let mut entries = egress.written.subscribe();
-    let mut looks = ticks::every(LOOK_EVERY);
-    let mut written = Written::default();
+    let mut checks = ticks::every(CHECK_EVERY);
+    let mut written = Written {
+        keeper: Keeper::new(TABLE),
+        is_removed: false,
+        has_marks: false,
+        ways: Ways::default(),
+    };
     let mut ways = Ways::default();
-    let mut last_fault = String::new();
     entries.mark_changed();
     loop {
-        let has_news = tokio::select! {
+        let has_changed = tokio::select! {
             biased;
             () = drain.draining() => return,
             Ok(()) = entries.changed() => true,
             Ok(()) = endpoints.changed() => true,
-            _ = looks.tick() => false,
+            _ = checks.tick() => false,
         };
         let own = endpoints.borrow().iter().find(|of| is_machine(of)).cloned();
-        let has_looked = &egress.has_own_egress;
         let Some(own) = own else {
-            has_looked.send_replace(true);
+            egress.has_own_egress.send_replace(true);
             continue;
         };
-        if has_news {
+        if has_changed {
             ways = Ways::of(own.identity, &egress.lock().entries);
         }
         let kept = keep(&egress, &netlink, &own, &ways, &mut written).await;
-        has_looked.send_replace(true);
+        egress.has_own_egress.send_replace(true);
         egress.metrics.own_fault.set(kept.is_err().into());
-        let fault = kept.err().map(|error| format!("{error:#}"));
-        let fault = fault.unwrap_or_default();
-        if fault != last_fault {
-            if fault.is_empty() {
-                info!("egress policies are in force for this machine again");
-            } else {
-                warn!(
-                    fault,
-                    "cannot send this machine's connections to its egress gateways; they may fail, or leave under its own \
-                     address; retrying"
-                );
-            }
-            last_fault = fault;
-        }
+        written.keeper.report(
+            &kept,
+            "cannot send this machine's connections to its egress gateways; they may fail, or leave under its own address; \
+             retrying",
+            "egress policies are in force for this machine again",
+        );
     }
 }
 
@@ -97,16 +92,13 @@ async fn keep(
         if written.is_removed {
             return Ok(());
         }
-        // An earlier call may have removed the table and then failed to end the connections.
-        let had_table = netlink::has_table(TABLE)? || written.rules.is_some();
-        remove(netlink).await?;
-        if had_table {
+        written.has_marks |= written.keeper.keep(Wanted::Absent).await?;
+        remove_rule(netlink).await;
+        if written.has_marks {
             forget_others(ways)?;
         }
-        *written = Written {
-            is_removed: true,
-            ..Written::default()
-        };
+        (written.is_removed, written.has_marks) = (true, false);
+        written.ways = Ways::default();
         return Ok(());
     }
     let has_programs = egress.node.signals.reduced.borrow().is_none();
@@ -129,11 +121,8 @@ async fn keep(
         resolvers: dns::machines_resolvers(&egress.node.config.section::<Dns>()).as_ref(),
         own_marks: &[CONTROL_MARK, WIREGUARD_MARK, PROBE_MARK],
     });
-    if written.rules.as_ref() != Some(&rules) || !netlink::has_table(TABLE)? {
-        written.is_removed = false;
-        netlink::commit(Batch::replace(&rules)).await?;
-        written.rules = Some(rules);
-    }
+    (written.is_removed, written.has_marks) = (false, true);
+    written.keeper.keep(Wanted::Table(&rules)).await?;
     if written.ways != *ways {
         forget_others(ways)?;
         written.ways.clone_from(ways);
@@ -170,7 +159,7 @@ fn other_nodes(egress: &EgressFeature) -> Option<BTreeSet<IpNetwork>> {
     Some(nodes.map(|found| found.prefix).collect())
 }
 
-/// Leads marked packets to the kernel programs.
+/// Leads marked packets to the eBPF programs.
 async fn keep_routes(netlink: &Handle, own: &StoredEndpoint) -> anyhow::Result<()> {
     for address in &own.addresses {
         let held = netlink::default_devices(netlink, address.is_ipv4()).await?;
@@ -194,17 +183,12 @@ async fn keep_routes(netlink: &Handle, own: &StoredEndpoint) -> anyhow::Result<(
     Ok(netlink::set_egress_table(netlink, Some((TO_GATEWAY_MARK, MARK_MASK))).await?)
 }
 
-/// Removes the table and its routing rule, if they are there. The routes go with their device.
-///
-/// # Errors
-/// The kernel refused it.
-pub async fn remove(netlink: &Handle) -> anyhow::Result<()> {
-    netlink::delete_table(TABLE).await?;
+/// Removes the routing rule, if it is there. The routes go with their device.
+pub async fn remove_rule(netlink: &Handle) {
     if let Err(error) = netlink::set_egress_table(netlink, None).await {
         // Kernels without such rules have none of ours.
         debug!(%error, "the routing rule for egress gateways may be left");
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -213,6 +197,7 @@ mod tests {
         EGRESS_ADDRESS_SHIFT, EGRESS_BASE_BITS, EGRESS_EXCEPTION, EGRESS_OPEN, EGRESS_SERVED,
         EgressKey, EgressValue, NODE_INDEX_LOCAL, V4_MAPPED_BITS,
     };
+    use clustermesh_nftables::Batch;
     use clustermesh_node_core::kernel::tables;
 
     use super::*;

@@ -1,4 +1,4 @@
-//! Sends echo requests to the gateways that pods of this node use, more often than [`crate::health::reachability`] does to
+//! Sends probes to the gateways that pods of this node use, more often than [`crate::health::reachability`] does to
 //! other nodes.
 //!
 //! Two missing answers in a row only move new connections to the next gateway. Existing ones stay until
@@ -7,30 +7,28 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clustermesh_node_core::egress::Place;
 use clustermesh_node_core::health::reachability::gateways::{Doubts, TICK_MS};
 use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
-use clustermesh_process::Drain;
-use tokio::sync::watch;
+use clustermesh_process::{Drain, Stopwatch};
 use tracing::{info, warn};
 
-use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
 use crate::egress::EgressFeature;
 use crate::kernel::mesh_echo::MeshEcho;
 
-/// Interval at which due requests are sent.
+/// Interval at which due probes are sent.
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// Interval at which the list of gateways is read, and connections through gateways no longer in use are checked.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
-/// Asks until the drain.
+/// Probes until the drain.
 pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
     let interval_ms = egress.node.config.node_probe_interval_ms;
     let echo = if interval_ms > 0 {
-        // The task that asks all nodes warns of families that do not work.
+        // The task that probes all nodes warns of families that do not work.
         MeshEcho::open(|_, _| ())
     } else {
         MeshEcho::closed()
@@ -38,22 +36,21 @@ pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
     let mut gone = egress.liveness.gone_nodes.subscribe();
     let mut task = Task {
         core: Reachability::of_gateways(interval_ms, rand::random()),
-        endpoints: egress.node.pods.clone(),
         egress,
-        started: Instant::now(),
+        clock: Stopwatch::start(),
         has_targets: false,
         published: Doubts::default(),
     };
     let mut refreshes = ticks::every(REFRESH_EVERY);
-    let mut asks = tokio::time::interval(TICK);
-    asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut probes = tokio::time::interval(TICK);
+    probes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             // Answers that have arrived are handled before timeouts.
             biased;
             () = drain.draining() => return,
-            Some(sequence) = echo.answer() => task.take(sequence),
-            _ = asks.tick(), if task.has_targets => task.ask(&echo),
+            Some(sequence) = echo.answer() => task.core.answered(sequence, task.clock.now_ms()),
+            _ = probes.tick(), if task.has_targets => task.probe(&echo),
             Ok(()) = gone.changed() => task.egress.ask_for_sweep(),
             () = refreshes.tick() => task.refresh(),
         }
@@ -63,37 +60,27 @@ pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
 struct Task {
     core: Reachability,
     egress: Arc<EgressFeature>,
-    endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
-    started: Instant,
+    clock: Stopwatch,
     has_targets: bool,
     published: Doubts,
 }
 
 impl Task {
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn take(&mut self, sequence: u16) {
-        let now_ms = self.now_ms();
-        self.core.answered(sequence, now_ms);
-    }
-
     /// Reads the present gateways if a pod of this node needs one.
     fn refresh(&mut self) {
         let egress = &self.egress;
         let is_needed = {
-            let endpoints = self.endpoints.borrow();
+            let endpoints = egress.node.pods.borrow();
             egress.selects(endpoints.iter().map(|endpoint| endpoint.identity))
         };
-        let (targets, gone) = match self.egress.node.reconciler.model().as_ref() {
+        let (targets, gone) = match egress.node.reconciler.model().as_ref() {
             Some(model) if model.is_listed() => {
                 let targets = if is_needed {
                     model.gateway_targets()
                 } else {
                     Vec::new()
                 };
-                let gone = self.egress.liveness.gone_nodes.borrow();
+                let gone = egress.liveness.gone_nodes.borrow();
                 let mut indexes = HashSet::new();
                 for (name, policy) in model.egress_policies() {
                     for gateway in &policy.status.gateways {
@@ -113,7 +100,7 @@ impl Task {
             egress.ask_for_sweep();
         }
         self.has_targets = !targets.is_empty();
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
         let needed = targets.into_iter().map(|mut target| {
             target.is_needed = true;
             target
@@ -122,8 +109,8 @@ impl Task {
         self.publish();
     }
 
-    fn ask(&mut self, echo: &MeshEcho) {
-        let now_ms = self.now_ms();
+    fn probe(&mut self, echo: &MeshEcho) {
+        let now_ms = self.clock.now_ms();
         let own = self.egress.node.signals.own_pod_cidrs();
         for probe in self.core.poll(now_ms) {
             echo.ask(probe.address, probe.sequence, own);
@@ -136,7 +123,7 @@ impl Task {
     /// Makes new connections follow the findings.
     fn publish(&mut self) {
         let doubts = self.core.doubts();
-        let is_news = match self.egress.node.reconciler.model().as_mut() {
+        let has_changed = match self.egress.node.reconciler.model().as_mut() {
             Some(model) => model.set_gateway_doubts(doubts.clone()),
             None => false,
         };
@@ -151,9 +138,8 @@ impl Task {
             }
         }
         self.published = doubts;
-        if is_news {
-            // The task that follows the records retries what fails.
-            tokio::task::block_in_place(|| self.egress.node.reconciler.round());
+        if has_changed {
+            self.egress.run_round();
         }
     }
 }
@@ -171,7 +157,7 @@ mod tests {
     use clustermesh_node_core::health::reachability::INTERVAL_MS_DEFAULT;
     use clustermesh_node_core::health::reachability::gateways::LEFT_WITHIN_MS;
 
-    use super::super::tests::{entry, index_of, tell_all};
+    use super::super::tests::{apply_all, entry, index_of};
     use super::*;
     use crate::fixture::Fixture;
 
@@ -190,13 +176,12 @@ mod tests {
             let fixture = Fixture::new("");
             fixture.add_node(2);
             fixture.add_node(3);
-            tell_all(&fixture, &["n2", "n3"]);
+            apply_all(&fixture, &["n2", "n3"]);
             assert!(fixture.reconciler.round());
             let mut task = Task {
                 core: Reachability::of_gateways(INTERVAL_MS_DEFAULT, 7),
                 egress: Arc::clone(&fixture.egress),
-                endpoints: watch::channel(Arc::default()).1,
-                started: Instant::now(),
+                clock: Stopwatch::start(),
                 has_targets: true,
                 published: Doubts::default(),
             };

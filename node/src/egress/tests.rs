@@ -10,20 +10,18 @@ use clustermesh_node_core::health::reachability::{DeadNodes, NodeName};
 use clustermesh_node_core::policy::{PolicyName, Subject};
 use std::sync::Arc;
 
-use super::machine::Machine;
 use super::*;
 use crate::contract::feature::Feature as _;
 use crate::fixture::Fixture;
-use crate::netlink::test_support::in_own_namespace;
 
-pub(super) const BILLING: u32 = 65_537;
+const BILLING: u32 = 65_537;
 
 /// Opens the feature as another run would find it in the same kernel and state directory.
 fn again(fixture: &Fixture) -> EgressFeature {
-    EgressFeature::take_over(fixture.node.clone(), fixture.egress.metrics.clone()).unwrap()
+    EgressFeature::take_over(fixture.node.clone(), &mut Registry::default()).unwrap()
 }
 
-pub(super) fn tell(fixture: &Fixture, change: Change) {
+fn apply(fixture: &Fixture, change: Change) {
     fixture.reconciler.model().as_mut().unwrap().apply(change);
 }
 
@@ -57,22 +55,22 @@ fn policy(nodes: &[&str]) -> Change {
     }
 }
 
-pub(super) fn tell_all(fixture: &Fixture, gateways: &[&str]) {
+pub(super) fn apply_all(fixture: &Fixture, gateways: &[&str]) {
     let labels = [("app".to_owned(), "billing".to_owned())];
     let subject = Some(Box::new(Subject::new("shop", labels)));
-    tell(
+    apply(
         fixture,
         Change::Identity {
             identity: BILLING,
             subject,
         },
     );
-    tell(fixture, policy(gateways));
+    apply(fixture, policy(gateways));
 }
 
 /// Makes this node the only gateway of the policy, with an address that gateways share.
-fn tell_shared(fixture: &Fixture, address: IpAddr) {
-    tell(
+fn apply_shared(fixture: &Fixture, address: IpAddr) {
+    apply(
         fixture,
         Change::Node {
             cluster: "a".into(),
@@ -90,7 +88,7 @@ fn tell_shared(fixture: &Fixture, address: IpAddr) {
     let mut shared = (*record).clone();
     shared.object.spec.addresses = vec![address];
     shared.status.gateways[0].addresses = vec![address];
-    tell(
+    apply(
         fixture,
         Change::EgressPolicy {
             policy: name,
@@ -122,7 +120,7 @@ async fn a_dead_gateway_is_left_for_the_next_one_and_without_any_nothing_leaves(
     let fixture = Fixture::new("");
     fixture.add_node(2);
     fixture.add_node(3);
-    tell_all(&fixture, &["n2", "n3"]);
+    apply_all(&fixture, &["n2", "n3"]);
     assert!(fixture.reconciler.round());
     let [n2, n3] = [2, 3].map(|number| index_of(&fixture, number));
     for (dead, expected) in [
@@ -154,7 +152,7 @@ async fn a_dead_gateway_is_left_for_the_next_one_and_without_any_nothing_leaves(
 #[tokio::test(flavor = "multi_thread")]
 async fn this_node_is_a_gateway_once_its_host_translates() {
     let fixture = Fixture::new("");
-    tell(
+    apply(
         &fixture,
         Change::Node {
             cluster: "a".into(),
@@ -162,17 +160,13 @@ async fn this_node_is_a_gateway_once_its_host_translates() {
             node: Some(Box::default()),
         },
     );
-    tell_all(&fixture, &["n1"]);
+    apply_all(&fixture, &["n1"]);
     assert!(fixture.reconciler.round());
     assert_eq!(entry(&fixture).flags, 0);
     let egress = &fixture.egress;
     let duty = egress.duty.borrow().clone().unwrap();
     assert!(duty.is_gateway);
-    let machine = Machine {
-        egress: Arc::clone(&fixture.egress),
-        netlink: netlink::connect().unwrap(),
-    };
-    clustermesh_egress_gw::Machine::set_ready(&machine, &duty, true);
+    egress.set_ready(&duty.addresses, true);
     let value = entry(&fixture);
     assert_eq!(value.flags, EGRESS_OPEN | EGRESS_SERVED);
     assert_eq!(value.node_index, NODE_INDEX_LOCAL);
@@ -191,7 +185,7 @@ async fn this_node_is_a_gateway_once_its_host_translates() {
 async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
     let fixture = Fixture::new("");
     let address: IpAddr = "198.51.100.7".parse().unwrap();
-    tell_shared(&fixture, address);
+    apply_shared(&fixture, address);
     let egress = &fixture.egress;
     let given = || -> Vec<IpAddr> {
         assert!(fixture.reconciler.round());
@@ -214,16 +208,12 @@ async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
 async fn a_gateway_that_is_cut_off_gives_up_shared_addresses_of_policies_that_a_new_store_lacks() {
     let fixture = Fixture::new("");
     let address: IpAddr = "198.51.100.7".parse().unwrap();
-    tell_all(&fixture, &["n1"]);
-    tell_shared(&fixture, address);
+    apply_all(&fixture, &["n1"]);
+    apply_shared(&fixture, address);
     assert!(fixture.reconciler.round());
     let egress = &fixture.egress;
     let duty = || egress.duty.borrow().clone().unwrap();
-    let machine = Machine {
-        egress: Arc::clone(&fixture.egress),
-        netlink: netlink::connect().unwrap(),
-    };
-    clustermesh_egress_gw::Machine::set_ready(&machine, &duty(), true);
+    egress.set_ready(&duty().addresses, true);
     assert_ne!(entry(&fixture).flags & EGRESS_SERVED, 0);
     if let Some(model) = fixture.reconciler.model().as_mut() {
         model.begin_listing();
@@ -282,89 +272,13 @@ fn flow(protocol: u8, gateway: u32, group: u32) -> (ConnectionKey, ConnectionVal
     (key, value)
 }
 
-#[test]
-fn a_gateway_gives_up_what_it_has_taken_and_nothing_else() {
-    let fixture = Fixture::new("");
-    let egress = Arc::clone(&fixture.egress);
-    in_own_namespace(async move {
-        let ip = |line: &str| {
-            let mut ip = std::process::Command::new("ip");
-            let status = ip.args(line.split(' ')).status().unwrap();
-            assert!(status.success(), "{line}");
-        };
-        ip("link add out type bridge");
-        ip("link set out up");
-        ip("address add 198.51.100.1/24 dev out");
-        ip("address add 198.51.100.6/24 dev out");
-        let netlink = netlink::connect().unwrap();
-        let machine = Machine {
-            egress,
-            netlink: netlink.clone(),
-        };
-        let wanted = [6, 7, 8].map(|number| IpAddr::from([198, 51, 100, number]));
-        let take = |wanted| clustermesh_egress_gw::Machine::take(&machine, wanted);
-        let missing = take(wanted.to_vec()).await.unwrap();
-        assert!(missing.is_empty(), "{missing:?}");
-        // Its operator makes one of them the machine's own.
-        ip("address delete 198.51.100.8/32 dev out");
-        ip("address add 198.51.100.8/24 dev out");
-        take(Vec::new()).await.unwrap();
-        let held = netlink::held_addresses(&netlink).await.unwrap();
-        let is_held = wanted.map(|ip| held.iter().any(|held| held.ip == ip));
-        assert_eq!(is_held, [true, false, true]);
-    });
-}
-
-#[test]
-fn a_cloud_assigns_addresses_and_takes_them_back() {
-    let fixture = Fixture::new("");
-    let folder = tempfile::tempdir().unwrap();
-    let (hook, log) = (folder.path().join("hook"), folder.path().join("log"));
-    let script = format!(
-        "#!/bin/sh\necho \"$@\" >> {}\ncase $2 in *.8) echo quota >&2; exit 1;; esac\n",
-        log.display()
-    );
-    let text = folder.path().join("text");
-    std::fs::write(&text, script).unwrap();
-    // No file can be started that is open for writing, and other tests may have inherited this one.
-    let mut install = std::process::Command::new("install");
-    let installed = install.args(["-m", "700"]).args([&text, &hook]).status();
-    assert!(installed.unwrap().success());
-    let mut egress = again(&fixture);
-    egress.config.hook = hook;
-    let egress = Arc::new(egress);
-    in_own_namespace(async move {
-        let ip = |line: &str| {
-            let mut ip = std::process::Command::new("ip");
-            let status = ip.args(line.split(' ')).status().unwrap();
-            assert!(status.success(), "{line}");
-        };
-        ip("link add out type bridge");
-        ip("link set out up");
-        ip("address add 198.51.100.1/24 dev out");
-        let machine = Machine {
-            egress,
-            netlink: netlink::connect().unwrap(),
-        };
-        let [first, second] = [7, 8].map(|number| IpAddr::from([198, 51, 100, number]));
-        let take = |wanted| clustermesh_egress_gw::Machine::take(&machine, wanted);
-        let missing = take(vec![first, second]).await.unwrap();
-        assert_eq!(missing.keys().collect::<Vec<_>>(), [&second]);
-        assert!(missing[&second].contains("quota"), "{missing:?}");
-        take(Vec::new()).await.unwrap();
-        let calls = std::fs::read_to_string(&log).unwrap();
-        let expected = "take 198.51.100.7\ntake 198.51.100.8\ndrop 198.51.100.7\n";
-        assert_eq!(calls, expected);
-    });
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
     const UDP: u8 = 17;
     let fixture = Fixture::new("");
     fixture.add_node(2);
     fixture.add_node(3);
-    tell_all(&fixture, &["n2", "n3"]);
+    apply_all(&fixture, &["n2", "n3"]);
     assert!(fixture.reconciler.round());
     let n2 = index_of(&fixture, 2);
     let entries = fixture.maps.egress.entries().unwrap();
@@ -399,23 +313,23 @@ async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_tells_the_others_what_it_cannot_do_and_that_it_is_drained() {
+async fn a_gateway_reports_what_it_cannot_do_and_that_it_is_drained() {
     let fixture = Fixture::new("");
     let egress = &fixture.egress;
-    let told = || fixture.egress.report.borrow().clone();
-    assert_eq!(told(), None);
+    let report = || fixture.egress.report.borrow().clone();
+    assert_eq!(report(), None);
     egress.set_draining(true);
-    assert!(told().unwrap().drains);
+    assert!(report().unwrap().drains);
     // The next run reports the same.
     assert!(again(&fixture).is_draining());
     egress.set_draining(false);
-    egress.set_faults(Faults {
+    egress.set_faults(&Faults {
         policies: [("shop/billing".to_owned(), "no route".to_owned())].into(),
         ..Faults::default()
     });
-    assert_eq!(told().unwrap().policies["shop/billing"], "no route");
-    egress.set_faults(Faults::default());
-    assert_eq!(told(), None);
+    assert_eq!(report().unwrap().policies["shop/billing"], "no route");
+    egress.set_faults(&Faults::default());
+    assert_eq!(report(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -427,7 +341,7 @@ async fn nodes_spread_over_the_gateways_where_the_policy_wants_it() {
     }
     let names: Vec<String> = (2..6).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    tell_all(&fixture, &names);
+    apply_all(&fixture, &names);
     let Change::EgressPolicy {
         policy: name,
         record: Some(record),
@@ -442,7 +356,7 @@ async fn nodes_spread_over_the_gateways_where_the_policy_wants_it() {
     assert!(record.status.gateways.iter().all(|of| see(of) == 0));
     let mut spread = (*record).clone();
     spread.object.spec.spread = true;
-    tell(
+    apply(
         &fixture,
         Change::EgressPolicy {
             policy: name.clone(),
@@ -456,7 +370,7 @@ async fn nodes_spread_over_the_gateways_where_the_policy_wants_it() {
 }
 
 #[test]
-fn the_way_to_each_outside_network_is_looked_up_by_one_of_its_addresses() {
+fn the_route_to_each_outside_network_is_looked_up_by_one_of_its_addresses() {
     let spec = r#"{"destinationCIDRs":["203.0.113.8/32","0.0.0.0/0","::/0","2001:db8::/32"]}"#;
     let found = super::duty::outside(&serde_json::from_str(spec).unwrap());
     let found: Vec<String> = found.iter().map(ToString::to_string).collect();
@@ -467,7 +381,7 @@ fn the_way_to_each_outside_network_is_looked_up_by_one_of_its_addresses() {
 async fn after_a_boot_without_records_selected_pods_are_closed() {
     let fixture = Fixture::new("");
     fixture.add_node(2);
-    tell_all(&fixture, &["n2"]);
+    apply_all(&fixture, &["n2"]);
     assert!(fixture.reconciler.round());
     let held = entry(&fixture);
     assert_eq!(held.flags, EGRESS_OPEN);
@@ -485,4 +399,20 @@ async fn after_a_boot_without_records_selected_pods_are_closed() {
     fixture.maps.egress.delete(&keys).unwrap();
     drop(again(&fixture));
     assert_eq!(entry(&fixture).flags, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_connection_log_gets_the_policy_and_the_labels_of_a_pod() {
+    let fixture = Fixture::new("");
+    fixture.add_node(2);
+    apply_all(&fixture, &["n2"]);
+    let owner = |to: [u8; 4]| {
+        fixture
+            .egress
+            .owner(BILLING, [10, 1, 1, 4].into(), to.into())
+    };
+    let found = owner([203, 0, 113, 9]).unwrap();
+    assert_eq!(found.policy, "shop/billing");
+    assert_eq!(found.pod["labels"]["app"], "billing");
+    assert!(owner([192, 0, 2, 77]).is_none());
 }

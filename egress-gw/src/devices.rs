@@ -1,46 +1,43 @@
-//! Follows the addresses of network devices that policies name on this gateway.
+//! Polls the addresses of the network devices that policies name on this gateway.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_netlink::{self as netlink, NetlinkError};
+use clustermesh_process::LastFault;
 use rtnetlink::Handle;
 use tracing::warn;
 
-use crate::base::ticks;
-use crate::egress::EgressFeature;
-use crate::netlink::{self, NetlinkError};
+use crate::{Gateway, every};
 
-/// Interval at which the devices are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows them. Does not end.
-pub(super) async fn follow(egress: Arc<EgressFeature>, netlink: Handle) {
-    let mut duties = egress.duty.subscribe();
-    let mut looks = ticks::every(LOOK_EVERY);
-    let mut told = false;
+/// Does not end.
+pub async fn run(gateway: &Gateway, netlink: &Handle) {
+    let mut duties = gateway.duty.clone();
+    let mut polls = every(POLL_EVERY);
+    let mut last = LastFault::default();
     loop {
         tokio::select! {
-            () = looks.tick() => {}
+            _ = polls.tick() => {}
             Ok(()) = duties.changed() => {}
         }
-        let mut is_news = false;
-        for device in egress.devices() {
-            match first_addresses(&netlink, &device).await {
-                Ok(found) => {
-                    is_news |= egress.set_device(&device, found);
-                    told = false;
-                }
+        let (mut found, mut failed) = (BTreeMap::new(), None);
+        for device in gateway.agent.state().devices {
+            match first_addresses(netlink, &device).await {
+                Ok(addresses) => drop(found.insert(device, addresses)),
                 // Its last known addresses stay in use.
-                Err(error) if !std::mem::replace(&mut told, true) => {
-                    warn!(%error, device, "cannot look up the addresses of an egress gateway's device; retrying");
-                }
-                Err(_) => {}
+                Err(error) => failed = Some((device, error)),
             }
         }
-        if is_news {
-            // The task that follows the records retries what fails.
-            tokio::task::block_in_place(|| egress.node.reconciler.round());
+        gateway.agent.set_devices(found);
+        match failed {
+            Some((device, error)) if last.raise(&error) => {
+                warn!(%error, device, "cannot look up the addresses of an egress gateway's device; retrying");
+            }
+            Some(_) => {}
+            None => _ = last.clear(),
         }
     }
 }
@@ -58,18 +55,12 @@ async fn first_addresses(netlink: &Handle, device: &str) -> Result<Vec<IpAddr>, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netlink::test_support::in_own_namespace;
+    use crate::test_support::ip;
+    use clustermesh_netlink::test_support::in_own_namespace;
 
     #[test]
     fn a_device_gives_its_first_address_of_each_family() {
         in_own_namespace(async {
-            let ip = |line: &str| {
-                let mut ip = std::process::Command::new("ip");
-                assert!(
-                    ip.args(line.split(' ')).status().unwrap().success(),
-                    "{line}"
-                );
-            };
             ip("link add out type bridge");
             ip("link set out up");
             for address in ["198.51.100.7/24", "198.51.100.8/24", "2001:db8::7/64"] {

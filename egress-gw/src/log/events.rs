@@ -1,37 +1,40 @@
-//! Turns the programs' notices into beginnings and ends of connections, each told once. It finds the ends of which no notice
-//! tells by looking at the table.
+//! Turns the conntrack events of the eBPF programs into beginnings and ends of connections, each reported once. A sweep of the
+//! table finds the ends that have no event.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use clustermesh_ebpf::abi::{CONNECTION_ENDED, NOTICE_BEGUN, NOTICE_BYTES, NOTICE_ENDED, Notice};
 use clustermesh_ebpf::{Error, Maps};
+use clustermesh_netlink::Translation;
 
-use super::entries::{self, keys, lives, read};
-use crate::netlink::Translation;
+use crate::conntrack::{self, keys, lives, read};
 
-/// Limit of connections that are remembered: the table has room for no more. For others only a notice tells the end.
+/// Limit of connections that are remembered: the table holds no more. For others only an event reports the end.
 const OPEN_MAX: usize = 1 << 18;
-/// Seconds for which a connection is left alone after a notice, and within which the notice of an end is read.
+/// Seconds for which a connection is left alone after an event, and within which the event of an end is read.
 const QUIET_SECONDS: u32 = 5;
+
+/// Protocol, client and receiver of a connection.
+pub type Ends = (u8, SocketAddr, SocketAddr);
 
 /// A beginning or an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The connection.
     pub found: Translation,
-    /// Its time, see [`entries::seconds`].
+    /// Its time, see [`conntrack::seconds`].
     pub seconds: u32,
 }
 
-/// The connections of the table that are open, by protocol and ends, each with its beginning and the bytes told since.
+/// The connections of the table that are open, by protocol and ends, each with its beginning and the bytes reported since.
 #[derive(Default)]
-pub struct Watched(HashMap<(u8, SocketAddr, SocketAddr), Event>);
+pub struct Watched(HashMap<Ends, Event>);
 
 impl Watched {
     /// Takes in those that have begun before this run.
     pub fn add_earlier(&mut self, maps: &Maps) -> Result<(), Error> {
-        let all = entries::translations(maps)?.into_iter();
+        let all = conntrack::translations(maps)?.into_iter();
         for found in all.filter(|found| !found.is_closing) {
             let earlier = Event { found, seconds: 0 };
             self.0.entry(ends(&found)).or_insert(earlier);
@@ -44,7 +47,7 @@ impl Watched {
         self.0.values().map(|event| &event.found)
     }
 
-    /// Adds what a notice tells to `events`.
+    /// Adds the meaning of a conntrack event to `events`.
     pub fn note(&mut self, notice: &Notice, events: &mut Vec<Event>) {
         let mut found = read(&notice.key, &notice.value);
         let (ends, seconds) = (ends(&found), notice.value.seen_seconds);
@@ -102,7 +105,7 @@ impl Watched {
     }
 }
 
-const fn ends(found: &Translation) -> (u8, SocketAddr, SocketAddr) {
+pub const fn ends(found: &Translation) -> Ends {
     (found.protocol, found.from, found.to)
 }
 
@@ -120,9 +123,9 @@ mod tests {
     use clustermesh_ebpf::abi::CONNECTION_KEPT;
     use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 
-    use super::super::entries::tests::{connection, entries};
     use super::*;
-    use crate::fixture::Fixture;
+    use crate::conntrack::tests::{connection, entries};
+    use crate::test_support::maps;
 
     fn notice(found: &Translation, side: usize, event: u32, bytes: u32) -> Notice {
         let (key, value) = entries(found, 0, 1_000)[side];
@@ -135,13 +138,14 @@ mod tests {
     }
 
     /// Port, whether it is an end, and bytes.
-    fn told(events: &[Event]) -> Vec<(u16, bool, u64)> {
-        let told = |Event { found, .. }: &Event| (found.seen_as.port(), found.is_over, found.bytes);
-        events.iter().map(told).collect()
+    fn reported(events: &[Event]) -> Vec<(u16, bool, u64)> {
+        let reported =
+            |Event { found, .. }: &Event| (found.seen_as.port(), found.is_over, found.bytes);
+        events.iter().map(reported).collect()
     }
 
     #[test]
-    fn beginnings_and_ends_are_told_once_with_all_bytes() {
+    fn beginnings_and_ends_are_reported_once_with_all_bytes() {
         let first = connection(PROTOCOL_TCP, 4_000, "192.0.2.1:20000");
         let second = connection(PROTOCOL_TCP, 4_000, "192.0.2.1:20001");
         let (mut watched, mut events) = (Watched::default(), Vec::new());
@@ -160,13 +164,13 @@ mod tests {
             (20_001, false, 0),
             (20_001, true, 1 << 32),
         ];
-        assert_eq!(told(&events), expected);
+        assert_eq!(reported(&events), expected);
         assert_eq!(watched.open().count(), 0);
     }
 
     #[test]
     fn connections_end_that_have_fallen_silent_or_are_gone() {
-        let maps = &Fixture::new("").maps;
+        let maps = &maps();
         let open = connection(PROTOCOL_TCP, 4_000, "192.0.2.1:20000");
         let silent = connection(PROTOCOL_UDP, 4_001, "192.0.2.1:20001");
         let gone = connection(PROTOCOL_TCP, 4_002, "192.0.2.1:20002");
@@ -188,7 +192,7 @@ mod tests {
         ] {
             let mut events = Vec::new();
             watched.sweep(maps, now, &mut events).unwrap();
-            assert_eq!(told(&events), expected, "{now}");
+            assert_eq!(reported(&events), expected, "{now}");
         }
     }
 }

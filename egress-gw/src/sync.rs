@@ -1,10 +1,10 @@
-//! Copies of connections under addresses that gateways share. The gateway that has such an address tells the next ones of its
-//! connections. The one that gets the address gives them to its kernel, so they survive the death of the first one.
+//! Conntrack sync for addresses that gateways share. The gateway that has such an address sends its connections to the next
+//! ones. The one that gets the address gives them to its kernel, so they survive the death of the first one.
 //!
 //! Gateways know each other by their nodes' certificates. A message is its length in four bytes, and JSON.
 
-mod follow;
-mod tell;
+pub mod client;
+pub mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,17 +12,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use clustermesh_netlink::Translation;
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::netlink::Translation;
-
-pub use follow::run as run_copies;
-pub use tell::run as run_sources;
-
-/// Limit of connections that one gateway tells.
+/// Limit of connections that one gateway sends.
 const CONNECTIONS_MAX: usize = 1 << 16;
 /// Limit of connections that one gateway keeps of all others, and the part of it that one of them may use up.
 const COPIES_MAX: usize = PARTS * CONNECTIONS_MAX;
@@ -34,13 +29,13 @@ const BATCH_MAX: usize = 2_000;
 /// Limit of a message's size, bytes. A batch needs a third of it.
 const MESSAGE_BYTES_MAX: u32 = 2 << 20;
 /// Pause between two messages.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
-/// Time limit for each step of a conversation.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const SEND_EVERY: Duration = Duration::from_secs(1);
+/// Time limit for each step of the protocol.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which copies are kept after the last message. The next gateway gets the address long before.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// A connection that a gateway translates.
+/// A connection for which a gateway does SNAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Connection {
     protocol: u8,
@@ -82,40 +77,40 @@ impl Connection {
     }
 }
 
-/// Changes since the last message. The first one of a conversation begins the list anew.
+/// Changes since the last message. The first one on a TCP connection begins the list anew.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct News {
+struct Update {
     begun: Vec<Connection>,
     ended: Vec<Connection>,
 }
 
-/// Returns the messages that turn `told` into `now`, for those under `addresses`. There is always one, as a sign of life.
+/// Returns the messages that turn `sent` into `now`, for those under `addresses`. There is always one, as a sign of life.
 fn changes<'a>(
-    told: &'a BTreeSet<Connection>,
+    sent: &'a BTreeSet<Connection>,
     now: &'a BTreeSet<Connection>,
     addresses: &'a BTreeSet<IpAddr>,
-) -> impl Iterator<Item = News> + 'a {
+) -> impl Iterator<Item = Update> + 'a {
     let is_meant = |connection: &&Connection| addresses.contains(&connection.seen_as.ip());
-    let mut ended = told.difference(now).filter(is_meant).copied();
-    let mut begun = now.difference(told).filter(is_meant).copied();
+    let mut ended = sent.difference(now).filter(is_meant).copied();
+    let mut begun = now.difference(sent).filter(is_meant).copied();
     let mut is_first = true;
     std::iter::from_fn(move || {
         let ended: Vec<Connection> = ended.by_ref().take(BATCH_MAX).collect();
         let begun: Vec<Connection> = begun.by_ref().take(BATCH_MAX - ended.len()).collect();
-        let has_news = !ended.is_empty() || !begun.is_empty();
-        (std::mem::take(&mut is_first) || has_news).then_some(News { begun, ended })
+        let has_changes = !ended.is_empty() || !begun.is_empty();
+        (std::mem::take(&mut is_first) || has_changes).then_some(Update { begun, ended })
     })
 }
 
-async fn send(stream: &mut (impl AsyncWrite + Unpin), news: &News) -> anyhow::Result<()> {
-    let text = serde_json::to_vec(news)?;
+async fn send(stream: &mut (impl AsyncWrite + Unpin), update: &Update) -> anyhow::Result<()> {
+    let text = serde_json::to_vec(update)?;
     stream.write_u32(u32::try_from(text.len())?).await?;
     stream.write_all(&text).await?;
     stream.flush().await?;
     Ok(())
 }
 
-async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<T> {
+async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<Update> {
     let length = stream.read_u32().await?;
     ensure!(
         length <= MESSAGE_BYTES_MAX,
@@ -128,7 +123,7 @@ async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> 
 
 /// Connections of other gateways, by the gateway's node.
 #[derive(Debug)]
-pub(super) struct Copies {
+pub struct Copies {
     most: usize,
     all: Mutex<BTreeMap<String, Copied>>,
 }
@@ -157,18 +152,18 @@ impl Copies {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the news of a gateway that has these `addresses`. Returns the number of connections for which there is no room.
+    /// Takes an update of a gateway that has these `addresses`. Returns the number of connections beyond the limit.
     fn note(
         &self,
         gateway: &str,
         addresses: &BTreeSet<IpAddr>,
-        news: &News,
+        update: &Update,
         is_first: bool,
     ) -> u64 {
         let mut all = self.lock();
         let others = all.iter().filter(|(of, _)| *of != gateway);
         let of_others: usize = others.map(|(_, copied)| copied.connections.len()).sum();
-        let room = self.most.saturating_sub(of_others).min(self.most / PARTS);
+        let capacity = self.most.saturating_sub(of_others).min(self.most / PARTS);
         let copied = all.entry(gateway.to_owned()).or_insert_with(|| Copied {
             heard: Instant::now(),
             connections: BTreeSet::new(),
@@ -177,15 +172,15 @@ impl Copies {
         if is_first {
             copied.connections.clear();
         }
-        for connection in &news.ended {
+        for connection in &update.ended {
             copied.connections.remove(connection);
         }
         let mut left_out = 0;
-        for connection in &news.begun {
+        for connection in &update.begun {
             if !connection.is_sound() || !addresses.contains(&connection.seen_as.ip()) {
                 continue;
             }
-            if copied.connections.len() < room {
+            if copied.connections.len() < capacity {
                 copied.connections.insert(*connection);
             } else {
                 left_out += 1;
@@ -195,12 +190,12 @@ impl Copies {
     }
 
     /// Takes this node's own connections.
-    pub(super) fn note_own(&self, addresses: &BTreeSet<IpAddr>, found: &[Translation]) {
-        let news = News {
+    pub fn note_own(&self, addresses: &BTreeSet<IpAddr>, found: &[Translation]) {
+        let update = Update {
             begun: found.iter().filter_map(Connection::of).collect(),
             ended: Vec::new(),
         };
-        self.note(OWN, addresses, &news, true);
+        self.note(OWN, addresses, &update, true);
     }
 
     /// Forgets copies that are too old, and returns the number of the others.
@@ -211,7 +206,7 @@ impl Copies {
     }
 
     /// Returns the connections under an address, those of its last gateway first.
-    pub(super) fn under(&self, ip: IpAddr) -> Vec<Translation> {
+    pub fn under(&self, ip: IpAddr) -> Vec<Translation> {
         let all = self.lock();
         let copied = all.values();
         let copied = copied.filter(|copied| copied.heard.elapsed() < KEPT_FOR);
@@ -239,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_gateway_has_what_the_first_one_tells_in_bounded_messages() {
+    async fn the_next_gateway_has_what_the_first_one_sends_in_bounded_messages() {
         const SHARED: &str = "198.51.100.7";
         let ip: IpAddr = SHARED.parse().unwrap();
         let (mut near, mut far) = tokio::io::duplex(1 << 10);
@@ -248,35 +243,37 @@ mod tests {
             (1..=count).map(|port| connection(port, SHARED)).collect();
         let second: BTreeSet<Connection> = first.iter().skip(1).copied().collect();
         let (addresses, none) = (BTreeSet::from([ip]), BTreeSet::new());
-        let news: Vec<News> = changes(&none, &first, &addresses)
+        let updates: Vec<Update> = changes(&none, &first, &addresses)
             .chain(changes(&first, &second, &addresses))
             .chain(changes(&second, &second, &addresses))
             .collect();
-        let sizes = news.iter().map(|news| (news.begun.len(), news.ended.len()));
+        let sizes = updates
+            .iter()
+            .map(|update| (update.begun.len(), update.ended.len()));
         let sizes: Vec<(usize, usize)> = sizes.collect();
         assert_eq!(sizes, [(BATCH_MAX, 0), (1, 0), (0, 1), (0, 0)]);
-        let total = news.len();
-        let telling = async {
-            for news in &news {
-                send(&mut near, news).await.unwrap();
+        let total = updates.len();
+        let sending = async {
+            for update in &updates {
+                send(&mut near, update).await.unwrap();
             }
         };
         let copies = Copies::default();
-        let hearing = async {
+        let receiving = async {
             for number in 0..total {
-                let news = receive(&mut far).await.unwrap();
-                let left_out = copies.note("n1", &addresses, &news, number == 0);
+                let update = receive(&mut far).await.unwrap();
+                let left_out = copies.note("n1", &addresses, &update, number == 0);
                 assert_eq!(left_out, 0);
             }
         };
-        tokio::join!(telling, hearing);
+        tokio::join!(sending, receiving);
         let expected: Vec<Translation> = second.iter().map(Connection::translation).collect();
         assert_eq!(copies.under(ip), expected);
         assert_eq!(copies.forget_old(), second.len());
-        // Another conversation begins anew.
-        copies.note("n1", &addresses, &News::default(), true);
+        // Another TCP connection begins anew.
+        copies.note("n1", &addresses, &Update::default(), true);
         assert!(copies.under(ip).is_empty());
-        // It is not told what it may not know.
+        // It does not get what it may not know.
         let nothing = BTreeSet::new();
         let mut other = changes(&none, &first, &nothing);
         assert!(other.next().unwrap().begun.is_empty() && other.next().is_none());
@@ -291,7 +288,7 @@ mod tests {
             to: "[2001:db8::9]:443".parse().unwrap(),
             ..connection(2, "198.51.100.7")
         };
-        let news = News {
+        let update = Update {
             begun: vec![
                 connection(1, "198.51.100.7"),
                 connection(1, "198.51.100.8"),
@@ -299,7 +296,7 @@ mod tests {
             ],
             ended: Vec::new(),
         };
-        copies.note("n1", &[own].into(), &news, true);
+        copies.note("n1", &[own].into(), &update, true);
         assert_eq!(copies.under(own).len(), 1);
         assert_eq!(copies.under(other), []);
     }
@@ -318,14 +315,14 @@ mod tests {
         const SHARED: &str = "198.51.100.7";
         let copies = Copies::new(4 * 2);
         let addresses = BTreeSet::from([SHARED.parse().unwrap()]);
-        let news = News {
+        let update = Update {
             begun: (1..=3).map(|port| connection(port, SHARED)).collect(),
             ended: Vec::new(),
         };
         for gateway in ["n1", "n2", "n3", "n4"] {
-            assert_eq!(copies.note(gateway, &addresses, &news, true), 1);
+            assert_eq!(copies.note(gateway, &addresses, &update, true), 1);
         }
-        assert_eq!(copies.note("n5", &addresses, &news, true), 3);
+        assert_eq!(copies.note("n5", &addresses, &update, true), 3);
         assert_eq!(copies.forget_old(), 8);
     }
 
@@ -333,7 +330,7 @@ mod tests {
     async fn a_message_that_is_too_long_is_refused() {
         let (mut near, mut far) = tokio::io::duplex(64);
         near.write_u32(MESSAGE_BYTES_MAX + 1).await.unwrap();
-        let error = receive::<News>(&mut far).await.unwrap_err().to_string();
+        let error = receive(&mut far).await.unwrap_err().to_string();
         assert!(error.contains("too long"), "{error}");
     }
 }

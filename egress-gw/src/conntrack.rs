@@ -1,4 +1,4 @@
-//! The entries that this gateway's connections have in the connection table.
+//! The entries that this gateway's connections have in the conntrack table of the eBPF programs.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,11 +8,10 @@ use clustermesh_ebpf::abi::{
     connection_idle_seconds,
 };
 use clustermesh_ebpf::{Error, Maps};
+use clustermesh_netlink::{self as netlink, Translation};
 use clustermesh_node_core::kernel::tables;
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use nix::time::{ClockId, clock_gettime};
-
-use crate::netlink::{self, Translation};
 
 /// Seconds since the machine started, as the programs count them.
 pub fn seconds() -> u32 {
@@ -20,10 +19,7 @@ pub fn seconds() -> u32 {
     now.map_or(0, |now| u32::try_from(now.tv_sec()).unwrap_or(u32::MAX))
 }
 
-/// Returns the connections that this machine translates: netfilter's, and those of the table.
-///
-/// # Errors
-/// The kernel does not list them.
+/// Returns the connections for which this node does SNAT: netfilter's, and those of the table.
 pub fn all_translations(maps: &Maps) -> anyhow::Result<Vec<Translation>> {
     let mut all = netlink::translations()?;
     all.extend(translations(maps)?);
@@ -33,20 +29,20 @@ pub fn all_translations(maps: &Maps) -> anyhow::Result<Vec<Translation>> {
 /// Returns the connections of the table, also those that have just ended.
 pub fn translations(maps: &Maps) -> Result<Vec<Translation>, Error> {
     let now = seconds();
-    // The entry of the answers has the state of a connection.
+    // The entry of the replies has the state of a connection.
     let entries = maps.connections_where(|key| key.kind == CONNECTION_HOMEWARDS)?;
     let entries = entries.iter().filter(|(key, value)| lives(key, value, now));
     Ok(entries.map(|(key, value)| read(key, value)).collect())
 }
 
-/// Whether the programs still translate by an entry.
-pub(super) fn lives(key: &ConnectionKey, value: &ConnectionValue, now: u32) -> bool {
+/// Whether the eBPF programs still use an entry.
+pub fn lives(key: &ConnectionKey, value: &ConnectionValue, now: u32) -> bool {
     let idle_seconds = connection_idle_seconds(key.protocol, key.kind, value.flags);
     value.flags & CONNECTION_STACKS == 0 && now.saturating_sub(value.seen_seconds) <= idle_seconds
 }
 
 /// Reads either entry of a connection.
-pub(super) fn read(key: &ConnectionKey, value: &ConnectionValue) -> Translation {
+pub fn read(key: &ConnectionKey, value: &ConnectionValue) -> Translation {
     let end = |address: &Address, port_be| {
         SocketAddr::new(tables::ip(address), u16::from_be_bytes(port_be))
     };
@@ -69,8 +65,8 @@ pub(super) fn read(key: &ConnectionKey, value: &ConnectionValue) -> Translation 
     }
 }
 
-/// Returns the keys of a connection's entries: for what the pod sends, and for the answers.
-pub(super) fn keys(found: &Translation) -> [ConnectionKey; 2] {
+/// Returns the keys of a connection's entries: for what the pod sends, and for the replies.
+pub fn keys(found: &Translation) -> [ConnectionKey; 2] {
     let key = |from: SocketAddr, to: SocketAddr, kind| ConnectionKey {
         source: tables::address(from.ip()),
         destination: tables::address(to.ip()),
@@ -100,21 +96,21 @@ pub fn forget(maps: &Maps, is_lost: impl Fn(IpAddr) -> bool) -> Result<(), Error
     Ok(())
 }
 
-/// Keeps the programs from connections that netfilter translates: from their ports, and from their datagrams, of which each could
+/// Keeps the eBPF programs from connections whose SNAT netfilter does: from their ports, and from their datagrams, of which each could
 /// be the first. Such connections are older than the gateway, or come from another one.
 pub fn leave_to_netfilter(maps: &Maps, connections: &[Translation]) -> Result<(), Error> {
     let now = seconds();
     let (mut kept, mut others) = (Vec::new(), Vec::new());
     for found in connections {
-        let [request, answer] = keys(found);
+        let [request, reply] = keys(found);
         let has_port = (BALANCED_PORT_FIRST..OUTWARDS_PORT_END).contains(&found.seen_as.port());
         let (table, flags, noted) = match found.protocol {
             PROTOCOL_TCP => (
                 &mut kept,
                 CONNECTION_KEPT,
-                [has_port.then_some(answer), None],
+                [has_port.then_some(reply), None],
             ),
-            PROTOCOL_UDP => (&mut others, 0, [has_port.then_some(answer), Some(request)]),
+            PROTOCOL_UDP => (&mut others, 0, [has_port.then_some(reply), Some(request)]),
             _ => continue,
         };
         for key in noted.into_iter().flatten() {
@@ -134,7 +130,7 @@ pub fn leave_to_netfilter(maps: &Maps, connections: &[Translation]) -> Result<()
         }
     }
     maps.connections.upsert(&others)?;
-    // Without room there, the programs begin no connections for now.
+    // While that table is full, the programs begin no connections for now.
     maps.kept_connections.upsert(&kept).or_else(|_| {
         for (_, value) in &mut kept {
             value.flags &= !CONNECTION_KEPT;
@@ -144,9 +140,9 @@ pub fn leave_to_netfilter(maps: &Maps, connections: &[Translation]) -> Result<()
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub mod tests {
     use super::*;
-    use crate::fixture::Fixture;
+    use crate::test_support::maps;
 
     pub fn connection(protocol: u8, port: u16, seen_as: &str) -> Translation {
         Translation {
@@ -166,7 +162,7 @@ pub(super) mod tests {
         flags: u32,
         seen_seconds: u32,
     ) -> [(ConnectionKey, ConnectionValue); 2] {
-        let [request, answer] = keys(found);
+        let [request, reply] = keys(found);
         let value = |other: ConnectionKey| ConnectionValue {
             source: other.destination,
             destination: other.source,
@@ -177,12 +173,12 @@ pub(super) mod tests {
             flags,
             ..ConnectionValue::default()
         };
-        [(request, value(answer)), (answer, value(request))]
+        [(request, value(reply)), (reply, value(request))]
     }
 
     #[test]
     fn connections_end_with_their_address() {
-        let maps = &Fixture::new("").maps;
+        let maps = &maps();
         let first = connection(PROTOCOL_TCP, 4_000, "192.0.2.1:20000");
         let second = connection(PROTOCOL_UDP, 4_000, "192.0.2.2:20000");
         let kept = entries(&first, CONNECTION_KEPT, seconds());
@@ -199,7 +195,7 @@ pub(super) mod tests {
 
     #[test]
     fn netfilter_keeps_its_ports_and_datagrams_and_gets_none_of_the_programs() {
-        let maps = &Fixture::new("").maps;
+        let maps = &maps();
         let all = [
             connection(PROTOCOL_TCP, 4_000, "192.0.2.1:20000"),
             connection(PROTOCOL_TCP, 4_001, "192.0.2.1:40000"),

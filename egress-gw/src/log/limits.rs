@@ -3,48 +3,48 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use clustermesh_egress_gw::rules;
-use clustermesh_egress_gw::shares::{Greedy, Shares};
+use clustermesh_netlink as netlink;
+use clustermesh_process::LastFault;
 use tracing::warn;
 
-use super::metrics::EgressMetrics;
-use crate::netlink;
+use crate::metrics::{Metrics, count};
+use crate::rules;
+use crate::shares::{Greedy, Shares};
 
 /// Interval at which the same pods are named again. The kernel forgets them after three seconds.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+const RENEW_EVERY: Duration = Duration::from_secs(1);
 
 /// The pods that netfilter keeps back.
 #[derive(Default)]
-pub(super) struct Limits {
-    /// As they were last told, and when.
-    told: Option<(BTreeSet<Greedy>, Instant)>,
-    has_failed: bool,
+pub struct Limits {
+    /// As they were last written, and when.
+    written: Option<(BTreeSet<Greedy>, Instant)>,
+    fault: LastFault,
 }
 
 impl Limits {
     /// Brings netfilter in step with the open connections.
-    pub(super) async fn follow(&mut self, shares: &Shares, ports: u32, metrics: &EgressMetrics) {
+    pub async fn reconcile(&mut self, shares: &Shares, ports: u32, metrics: &Metrics) {
         let greedy = shares.greedy(ports);
-        let is_due = match &self.told {
+        let is_due = match &self.written {
             None => !greedy.is_empty(),
-            Some((told, at)) => *told != greedy || at.elapsed() >= TOLD_EVERY,
+            Some((written, at)) => *written != greedy || at.elapsed() >= RENEW_EVERY,
         };
         if !is_due {
             return;
         }
-        let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         metrics.ports_scarce.set(count(shares.scarce()));
         metrics.pods_limited.set(count(greedy.len()));
         match netlink::commit(rules::greedy(&greedy)).await {
-            Ok(()) => self.has_failed = false,
+            Ok(()) => _ = self.fault.clear(),
             // The table may be missing for a moment.
-            Err(error) if !std::mem::replace(&mut self.has_failed, true) => warn!(
+            Err(error) if self.fault.raise(&error) => warn!(
                 %error,
                 "cannot keep pods from taking more than their share of an egress gateway's ports; retrying"
             ),
             Err(_) => {}
         }
-        self.told = (!greedy.is_empty()).then(|| (greedy, Instant::now()));
+        self.written = (!greedy.is_empty()).then(|| (greedy, Instant::now()));
     }
 }
 
@@ -52,20 +52,21 @@ impl Limits {
 mod tests {
     use std::net::{IpAddr, SocketAddr};
 
-    use clustermesh_egress_gw::rules::Table;
-    use clustermesh_egress_gw::shares::Way;
+    use clustermesh_netlink::test_support::{in_own_namespace, ruleset};
+    use clustermesh_nftables::Batch;
 
     use super::*;
-    use crate::netlink::test_support::{in_own_namespace, ruleset};
+    use crate::rules::Table;
+    use crate::shares::Pool;
 
     #[test]
     fn netfilter_keeps_greedy_pods_back_until_ports_are_free_again() {
         in_own_namespace(async {
             const PORTS: u32 = 10;
-            netlink::commit(rules::table(&Table::default()))
+            netlink::commit(Batch::replace_rules(&rules::table(&Table::default())))
                 .await
                 .unwrap();
-            let metrics = EgressMetrics::register(&mut Default::default());
+            let metrics = Metrics::register(&mut Default::default());
             let (mut shares, mut limits) = (Shares::default(), Limits::default());
             let ends: [(IpAddr, SocketAddr); 2] = [
                 ([10, 1, 1, 4].into(), ([203, 0, 113, 9], 443).into()),
@@ -74,24 +75,24 @@ mod tests {
                     "[2001:db8::9]:443".parse().unwrap(),
                 ),
             ];
-            let ways = ends.map(|(pod, to)| {
+            let pools = ends.map(|(pod, to)| {
                 let address = to.ip();
                 (
                     pod,
-                    Way {
+                    Pool {
                         address,
                         protocol: 6,
                         to,
                     },
                 )
             });
-            for (pod, way) in ways {
+            for (pod, pool) in pools {
                 for _ in 0..PORTS {
-                    shares.begin(way, pod, PORTS);
+                    shares.begin(pool, pod, PORTS);
                 }
             }
-            limits.follow(&shares, PORTS, &metrics).await;
-            assert!(!limits.has_failed);
+            limits.reconcile(&shares, PORTS, &metrics).await;
+            assert_eq!(limits.fault.current(), None);
             let text = ruleset();
             for pod in [
                 "10.1.1.4 . tcp . 203.0.113.9 . 443 timeout 3s",
@@ -104,16 +105,16 @@ mod tests {
                 (2, 2)
             );
             // Other rules of the gateway take nothing from this.
-            netlink::commit(rules::table(&Table::default()))
+            netlink::commit(Batch::replace_rules(&rules::table(&Table::default())))
                 .await
                 .unwrap();
             assert!(ruleset().contains("10.1.1.4 . tcp"));
-            for (pod, way) in ways {
+            for (pod, pool) in pools {
                 for _ in 0..PORTS {
-                    shares.end(way, pod, PORTS);
+                    shares.end(pool, pod, PORTS);
                 }
             }
-            limits.follow(&shares, PORTS, &metrics).await;
+            limits.reconcile(&shares, PORTS, &metrics).await;
             assert!(!ruleset().contains("10.1.1.4"));
             assert_eq!(
                 (metrics.ports_scarce.get(), metrics.pods_limited.get()),

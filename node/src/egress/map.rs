@@ -1,0 +1,173 @@
+//! Reconciles the egress map with the records and the gateways that answer.
+
+use std::collections::BTreeSet;
+
+use clustermesh_ebpf::Error;
+use clustermesh_ebpf::abi::CONFIG_EGRESS;
+use clustermesh_node_core::Model;
+use clustermesh_node_core::egress::{
+    Compiled, EGRESS_ENTRIES_WANTED_MAX, Place, Rank, Records, compile, group,
+};
+use clustermesh_node_core::kernel::plan::changes;
+use ipnetwork::IpNetwork;
+use tracing::{error, info, warn};
+
+use super::{EgressFeature, Inner, SWEEPS};
+use crate::base::metrics::label;
+use crate::contract::node::Node;
+use crate::kernel::maps::write;
+
+impl EgressFeature {
+    /// Returns false if something must be tried again.
+    pub(super) fn reconcile_map(&self, model: &mut Model) -> bool {
+        let mut inner = self.lock();
+        let has_changed = model.take_egress_changed();
+        let mut sights = Vec::new();
+        let mut left = BTreeSet::new();
+        for (name, policy) in model.egress_policies() {
+            let group = group(&policy.status.gateways);
+            for gateway in &policy.status.gateways {
+                let sight = model.see_gateway(name, gateway);
+                if let Place::Node(index) = sight.place
+                    && sight.rank >= Rank::Unable
+                {
+                    left.insert((index, group));
+                }
+                sights.push(sight);
+            }
+        }
+        let (node, inside) = (model.own_node(), self.inside());
+        // A new store may lack policies that nobody has deleted.
+        let keeps_all = model.is_distrusted();
+        let is_due = has_changed || inner.is_due || inner.keeps_all != keeps_all;
+        if !is_due && inner.sights == sights && inner.node == node && inner.inside == inside {
+            return true;
+        }
+        self.assign(&mut inner, model, keeps_all);
+        inner.service.devices = inner.known_devices();
+        let records = Records {
+            policies: model.egress_policies(),
+            subjects: &model.policies().subjects,
+            node: node.as_ref(),
+            inside: &inside,
+            service: &inner.service,
+        };
+        let see = |name: &_, gateway: &_| model.see_gateway(name, gateway);
+        let mut compiled = compile(&records, see, EGRESS_ENTRIES_WANTED_MAX);
+        if keeps_all {
+            for (key, value) in &inner.entries {
+                compiled.entries.entry(*key).or_insert(*value);
+            }
+        }
+        self.log_problems(&mut inner, model, &compiled);
+        let written = self.write(&mut inner, compiled);
+        inner.has_missed = written.is_err();
+        inner.is_due = written.is_err();
+        (inner.sights, inner.node) = (sights, node);
+        (inner.inside, inner.keeps_all) = (inside, keeps_all);
+        if inner.left != left {
+            (inner.left, inner.sweeps) = (left, SWEEPS);
+        }
+        match written {
+            Ok(()) => {
+                self.store(&mut inner);
+                true
+            }
+            Err(cause) => {
+                error!(
+                    error = %cause,
+                    "cannot write all egress policies to the kernel; some are missing or outdated; retrying"
+                );
+                let failures = &self.node.metrics.map_failures;
+                failures.get_or_create(&label("map", "egress")).inc();
+                // It is unknown which entries the kernel accepted.
+                match self.node.maps.egress.entries() {
+                    Ok(entries) => inner.entries = entries.into_iter().collect(),
+                    Err(cause) => {
+                        error!(error = %cause, "cannot read the egress map after a failed write; retrying")
+                    }
+                }
+                false
+            }
+        }
+    }
+
+    /// Returns the networks that belong to the mesh according to the server, and this machine's addresses.
+    fn inside(&self) -> Vec<IpNetwork> {
+        let signals = &self.node.signals;
+        let own = signals.underlay.borrow().addresses.clone();
+        let mut inside: Vec<IpNetwork> = own.into_iter().map(IpNetwork::from).collect();
+        if let Some(facts) = &*signals.facts.borrow() {
+            inside.extend(&facts.service_cidrs);
+            inside.extend(&facts.cluster_pod_cidrs);
+        }
+        inside
+    }
+
+    /// Adds new entries before it deletes old ones, because a longer prefix may replace a shorter one.
+    fn write(&self, inner: &mut Inner, compiled: Compiled) -> Result<(), Error> {
+        let Node { maps, settings, .. } = &self.node;
+        let wanted = compiled.entries;
+        let [new, old] = changes(&wanted, &inner.entries);
+        write(&maps.egress, &new)?;
+        settings.set_flag(CONFIG_EGRESS, !wanted.is_empty())?;
+        write(&maps.egress, &old)?;
+        inner.selected = wanted.keys().map(|key| key.identity).collect();
+        inner.entries = wanted;
+        self.written.send_replace(());
+        Ok(())
+    }
+
+    fn log_problems(&self, inner: &mut Inner, model: &Model, compiled: &Compiled) {
+        let metrics = &self.metrics;
+        if inner.too_large != compiled.too_large {
+            inner.too_large.clone_from(&compiled.too_large);
+            let count = inner.too_large.len();
+            metrics
+                .too_large
+                .set(i64::try_from(count).unwrap_or(i64::MAX));
+            if count == 0 {
+                info!("all egress policies fit into the kernel map again");
+            } else {
+                error!(
+                    identities = ?inner.too_large,
+                    "egress policies need more than {EGRESS_ENTRIES_WANTED_MAX} entries: pods of these identities reach no \
+                     outside network; name fewer destinations"
+                );
+            }
+        }
+        if inner.unclear != compiled.unclear {
+            inner.unclear.clone_from(&compiled.unclear);
+            if !inner.unclear.is_empty() {
+                error!(
+                    identities = ?inner.unclear,
+                    "egress policies for pods of different nodes give them different addresses on this gateway, which \
+                     cannot tell them apart: it takes no packets of these identities from other nodes; name another \
+                     gateway in one of the policies"
+                );
+            }
+        }
+        let policies = model.egress_policies().iter();
+        let closed: BTreeSet<String> = policies
+            .filter(|(name, policy)| {
+                let mut gateways = policy.status.gateways.iter();
+                !gateways.any(|gateway| model.see_gateway(name, gateway).is_open())
+            })
+            .map(|(name, _)| name.to_string())
+            .collect();
+        if inner.closed != closed {
+            if closed.is_empty() {
+                info!("all egress policies have a gateway again");
+            } else {
+                warn!(
+                    policies = ?closed,
+                    "no gateway of these egress policies answers; their pods do not reach the destinations; check the gateways"
+                );
+            }
+            metrics
+                .policies_without_gateway
+                .set(i64::try_from(closed.len()).unwrap_or(i64::MAX));
+            inner.closed = closed;
+        }
+    }
+}
