@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::{CONTROL_MARK, MARK_MASK, PROBE_MARK, TO_GATEWAY_MARK, WIREGUARD_MARK};
-use clustermesh_node_core::egress::own::{Machine, PACKET_BYTES_MAX, TABLE, Ways};
+use clustermesh_node_core::egress::own::{Host, PACKET_BYTES_MAX, Paths, TABLE};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::Drain;
@@ -36,7 +36,7 @@ struct Written {
     /// Conntrack entries may have the marks of a table.
     has_marks: bool,
     /// The conntrack entries agree with these.
-    ways: Ways,
+    paths: Paths,
 }
 
 /// Reconciles table and routes with the policies until the drain.
@@ -48,9 +48,9 @@ pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
         keeper: Keeper::new(TABLE),
         is_removed: false,
         has_marks: false,
-        ways: Ways::default(),
+        paths: Paths::default(),
     };
-    let mut ways = Ways::default();
+    let mut paths = Paths::default();
     entries.mark_changed();
     loop {
         let has_changed = tokio::select! {
@@ -66,9 +66,9 @@ pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
             continue;
         };
         if has_changed {
-            ways = Ways::of(own.identity, &egress.lock().entries);
+            paths = Paths::of(own.identity, &egress.lock().entries);
         }
-        let kept = keep(&egress, &netlink, &own, &ways, &mut written).await;
+        let kept = keep(&egress, &netlink, &own, &paths, &mut written).await;
         egress.has_own_egress.send_replace(true);
         egress.metrics.own_fault.set(kept.is_err().into());
         written.keeper.report(
@@ -85,20 +85,20 @@ async fn keep(
     egress: &EgressFeature,
     netlink: &Handle,
     own: &StoredEndpoint,
-    ways: &Ways,
+    paths: &Paths,
     written: &mut Written,
 ) -> anyhow::Result<()> {
-    if ways.are_plain() {
+    if paths.are_plain() {
         if written.is_removed {
             return Ok(());
         }
         written.has_marks |= written.keeper.keep(Wanted::Absent).await?;
         remove_rule(netlink).await;
         if written.has_marks {
-            forget_others(ways)?;
+            forget_others(paths)?;
         }
         (written.is_removed, written.has_marks) = (true, false);
-        written.ways = Ways::default();
+        written.paths = Paths::default();
         return Ok(());
     }
     let has_programs = egress.node.signals.reduced.borrow().is_none();
@@ -113,7 +113,7 @@ async fn keep(
         return routed;
     }
     let numbers = egress.lock().service.numbers.clone();
-    let rules = ways.table(&Machine {
+    let rules = paths.table(&Host {
         device: has_programs.then_some(HOST_DEVICE),
         addresses: &own.addresses,
         numbers: &numbers,
@@ -123,18 +123,18 @@ async fn keep(
     });
     (written.is_removed, written.has_marks) = (false, true);
     written.keeper.keep(Wanted::Table(&rules)).await?;
-    if written.ways != *ways {
-        forget_others(ways)?;
-        written.ways.clone_from(ways);
+    if written.paths != *paths {
+        forget_others(paths)?;
+        written.paths.clone_from(paths);
     }
     routed
 }
 
 /// Makes connections choose again that would go the wrong way for as long as their socket sends. Those are the ones that must not
 /// take a gateway any more, and streams of datagrams that nobody answers, such as syslog's.
-fn forget_others(ways: &Ways) -> anyhow::Result<()> {
+fn forget_others(paths: &Paths) -> anyhow::Result<()> {
     let is_wrong = |found: &Tracked| {
-        let is_wanted = ways.lead_to_gateway(found.to.ip());
+        let is_wanted = paths.lead_to_gateway(found.to.ip());
         if found.mark & MARK_MASK == TO_GATEWAY_MARK {
             !is_wanted
         } else {
@@ -220,8 +220,8 @@ mod tests {
             };
             (key, EgressValue { node_index, flags })
         });
-        let ways = Ways::of(300, entries.iter().map(|(key, value)| (key, value)));
-        let table = ways.table(&Machine {
+        let paths = Paths::of(300, entries.iter().map(|(key, value)| (key, value)));
+        let table = paths.table(&Host {
             device: Some(HOST_DEVICE),
             addresses: &["10.1.7.2", "fd0c:1:7::2"].map(|ip| ip.parse().unwrap()),
             numbers: &[(vec![[198, 51, 100, 7].into()], 2)].into(),

@@ -1,7 +1,7 @@
 //! Egress policies for the programs of a machine that is itself a workload, as an nftables table.
 //!
-//! These programs send by the machine's own routes, which the kernel programs do not see. So netfilter takes the connections
-//! that a policy means, gives them the machine's address in the mesh, and routes them to the kernel programs. From there they
+//! These programs send by the machine's own routes, which the eBPF programs do not see. So netfilter takes the connections
+//! that a policy means, gives them the machine's address in the mesh, and routes them to the eBPF programs. From there they
 //! go on like a pod's.
 
 use std::cmp::Reverse;
@@ -31,18 +31,18 @@ const TRANSLATION_PRIORITY: i32 = 90;
 /// After all translations.
 const GUARD_PRIORITY: i32 = 120;
 
-/// The way of new connections to a destination.
+/// The path of new connections to a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
+enum Path {
     /// As if there were no policy.
     Plain,
     /// The machine is the gateway itself. This is the number of the addresses that the policy gives it.
     Under(u8),
-    /// To the kernel programs. They know the gateway, and drop the packets while there is none.
+    /// To the eBPF programs. They know the gateway, and drop the packets while there is none.
     Gateway,
 }
 
-impl Way {
+impl Path {
     /// The mark of its connections.
     fn mark(self) -> Option<u32> {
         match self {
@@ -67,14 +67,14 @@ impl Way {
     }
 }
 
-/// The ways of one identity, the most specific destination first.
+/// The paths of one identity, the most specific destination first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ways(Vec<(IpNetwork, Way)>);
+pub struct Paths(Vec<(IpNetwork, Path)>);
 
 /// A machine, and the traffic that no policy means.
 #[derive(Clone, Copy, Debug)]
-pub struct Machine<'a> {
-    /// The device that leads to the kernel programs; `None` = the kernel takes no programs.
+pub struct Host<'a> {
+    /// The device that leads to the eBPF programs; `None` = the kernel takes no programs.
     pub device: Option<&'a str>,
     /// Its addresses in the mesh.
     pub addresses: &'a [IpAddr],
@@ -88,36 +88,36 @@ pub struct Machine<'a> {
     pub own_marks: &'a [u32],
 }
 
-impl Ways {
-    /// Takes the ways of an identity from the entries of the kernel's map.
+impl Paths {
+    /// Takes the paths of an identity from the entries of the kernel's map.
     pub fn of<'a>(
         identity: u32,
         entries: impl IntoIterator<Item = (&'a EgressKey, &'a EgressValue)>,
     ) -> Self {
         let own = entries.into_iter();
         let own = own.filter(|(key, _)| key.identity == identity);
-        let ways = own.filter_map(|(key, value)| Some((network(key)?, Way::of(value))));
-        let mut ways: Vec<_> = ways.collect();
-        ways.sort_unstable_by_key(|(to, way)| (to.is_ipv6(), Reverse(to.prefix()), *way, *to));
-        Self(ways)
+        let paths = own.filter_map(|(key, value)| Some((network(key)?, Path::of(value))));
+        let mut paths: Vec<_> = paths.collect();
+        paths.sort_unstable_by_key(|(to, path)| (to.is_ipv6(), Reverse(to.prefix()), *path, *to));
+        Self(paths)
     }
 
-    /// True if no connection takes another way because of a policy.
+    /// True if no connection takes another path because of a policy.
     #[must_use]
     pub fn are_plain(&self) -> bool {
-        self.0.iter().all(|(_, way)| *way == Way::Plain)
+        self.0.iter().all(|(_, path)| *path == Path::Plain)
     }
 
     /// True if new connections to the address go to a gateway.
     #[must_use]
     pub fn lead_to_gateway(&self, address: IpAddr) -> bool {
         let found = self.0.iter().find(|(to, _)| to.contains(address));
-        found.is_some_and(|(_, way)| *way == Way::Gateway)
+        found.is_some_and(|(_, path)| *path == Path::Gateway)
     }
 
-    /// Returns the table that sends connections these ways.
+    /// Returns the table that sends connections along these paths.
     #[must_use]
-    pub fn table(&self, machine: &Machine<'_>) -> Table {
+    pub fn table(&self, machine: &Host<'_>) -> Table {
         let rule = Rule::new;
         // The kernel takes any packet of a connection that is older than its tracking for a new one. Only a SYN proves that the
         // machine has begun it.
@@ -164,9 +164,9 @@ impl Ways {
         }
     }
 
-    /// One chain for each way that is not plain. Netfilter translates no packet that fits no connection, so these are dropped.
-    fn chains(&self, machine: &Machine<'_>) -> Vec<Chain> {
-        let marks: BTreeSet<u32> = self.0.iter().filter_map(|(_, way)| way.mark()).collect();
+    /// One chain for each path that is not plain. Netfilter translates no packet that fits no connection, so these are dropped.
+    fn chains(&self, machine: &Host<'_>) -> Vec<Chain> {
+        let marks: BTreeSet<u32> = self.0.iter().filter_map(|(_, path)| path.mark()).collect();
         let chain = |mark| {
             let action = match machine.device {
                 None if mark == TO_GATEWAY_MARK => Rule::new().counter().drop(),
@@ -177,16 +177,16 @@ impl Ways {
         marks.into_iter().map(chain).collect()
     }
 
-    /// One rule for all destinations of a family, length and way.
+    /// One rule for all destinations of a family, length and path.
     fn choices(&self) -> impl Iterator<Item = Rule> {
-        let alike = |(a, of_a): &(IpNetwork, Way), (b, of_b): &(IpNetwork, Way)| {
+        let alike = |(a, of_a): &(IpNetwork, Path), (b, of_b): &(IpNetwork, Path)| {
             (a.is_ipv4(), a.prefix(), of_a) == (b.is_ipv4(), b.prefix(), of_b)
         };
         self.0.chunk_by(alike).filter_map(|group| {
-            let (first, way) = group.first()?;
+            let (first, path) = group.first()?;
             let destinations = group.iter().map(|(to, _)| *to);
             let rule = Rule::new().address_in(Destination, Ip::of(first.ip()), destinations);
-            Some(match way.mark() {
+            Some(match path.mark() {
                 Some(mark) => rule.goto(&chain_of(mark)),
                 None => rule.ret(),
             })
@@ -209,7 +209,7 @@ fn network(key: &EgressKey) -> Option<IpNetwork> {
 }
 
 /// Rules for what keeps the machine in its network and in the mesh.
-fn exempt(machine: &Machine<'_>) -> impl Iterator<Item = Rule> {
+fn exempt(machine: &Host<'_>) -> impl Iterator<Item = Rule> {
     let mut exempt = vec![
         Rule::new().oif("cm_*"),
         Rule::new().not_unicast(),
@@ -230,7 +230,7 @@ fn exempt(machine: &Machine<'_>) -> impl Iterator<Item = Rule> {
 }
 
 /// Rules that give marked connections their address. Those of a family without one are dropped.
-fn translations(machine: &Machine<'_>) -> Vec<Rule> {
+fn translations(machine: &Host<'_>) -> Vec<Rule> {
     let given = machine.numbers.iter();
     let given =
         given.map(|(addresses, number)| (&addresses[..], LEAVES_HERE_MARK | u32::from(*number)));
@@ -292,14 +292,14 @@ mod tests {
             entries in prop::collection::hash_map(entry().prop_map(|(key, _)| key), entry().prop_map(|(_, value)| value), 0..20),
             to in address(),
         ) {
-            let ways = Ways::of(OWN, &entries);
+            let paths = Paths::of(OWN, &entries);
             let compiled = Compiled { entries, ..Compiled::default() };
             let expected = compiled.find(OWN, to).is_some_and(|(_, value)| {
                 let is_meant = value.flags & (EGRESS_EXCEPTION | EGRESS_OTHERS) == 0;
                 let serves = value.flags == EGRESS_OPEN | EGRESS_SERVED;
                 is_meant && !(serves && value.node_index == NODE_INDEX_LOCAL)
             });
-            prop_assert_eq!(ways.lead_to_gateway(to), expected);
+            prop_assert_eq!(paths.lead_to_gateway(to), expected);
         }
     }
 }
