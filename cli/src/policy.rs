@@ -23,7 +23,7 @@ use clustermesh_client::Client;
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::policy::{
-    Outcome, PolicyName, PolicyRecords, Preview, Rules, Speaker, Talk,
+    ConnectionSide, ObservedConnection, Outcome, PolicyName, PolicyRecords, Preview, Rules,
 };
 use clustermesh_process::clock::unix_seconds;
 use serde::Serialize;
@@ -125,7 +125,7 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
     let own: BTreeSet<u32> = identities.into_iter().filter(is_own).collect();
     let preview = Preview::new(&now, &then, &own);
     let for_node = |records: &PolicyRecords| PolicyRecords {
-        is_node_judged: true,
+        is_enforced_for_node: true,
         ..records.clone()
     };
     let strict = (!nodes.judged.is_empty()).then(|| (for_node(&now), for_node(&then)));
@@ -280,7 +280,7 @@ struct Seen {
 }
 
 /// Connections that passed, or that policies dropped.
-fn talks(messages: &[GetFlowsResponse]) -> BTreeMap<Talk, Seen> {
+fn talks(messages: &[GetFlowsResponse]) -> BTreeMap<ObservedConnection, Seen> {
     let mut talks = BTreeMap::new();
     for message in messages {
         let Some(ResponseTypes::Flow(flow)) = &message.response_types else {
@@ -299,7 +299,7 @@ fn talks(messages: &[GetFlowsResponse]) -> BTreeMap<Talk, Seen> {
     talks
 }
 
-fn talk(flow: &Flow) -> Option<(Talk, Seen)> {
+fn talk(flow: &Flow) -> Option<(ObservedConnection, Seen)> {
     let ip = flow.ip.as_ref()?;
     let own_cluster = flow.node_name.split_once('/').map_or("", |(own, _)| own);
     let speaker = |end: &Option<Endpoint>, address: &str| {
@@ -311,7 +311,7 @@ fn talk(flow: &Flow) -> Option<(Talk, Seen)> {
             // As `explain` takes it.
             (false, false) => format!("{}/{}/{}", end.cluster_name, end.namespace, end.pod_name),
         };
-        let speaker = Speaker {
+        let speaker = ConnectionSide {
             identity: end.identity,
             address: address.parse().ok()?,
         };
@@ -328,7 +328,7 @@ fn talk(flow: &Flow) -> Option<(Talk, Seen)> {
         Protocol::IcmPv6(icmp) => (58, icmp.r#type),
     };
     let port = flows::ports(flow).map_or(kind, |(_, port)| port);
-    let talk = Talk {
+    let talk = ObservedConnection {
         source,
         destination,
         protocol,
@@ -366,7 +366,10 @@ const fn verdict(passes: bool) -> &'static str {
     if passes { "allowed" } else { "dropped" }
 }
 
-fn rows(talks: &BTreeMap<Talk, Seen>, outcome: impl Fn(&Talk) -> Outcome) -> Vec<Row> {
+fn rows(
+    talks: &BTreeMap<ObservedConnection, Seen>,
+    outcome: impl Fn(&ObservedConnection) -> Outcome,
+) -> Vec<Row> {
     let mut rows: Vec<Row> = talks
         .iter()
         .filter_map(|(talk, seen)| {

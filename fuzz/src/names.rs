@@ -4,7 +4,7 @@ use clustermesh_node_core::dns::{
     NamedPort, NamedService, Names, Reply, UDP_ANSWER_BYTES_MAX, answer, failure, is_response_to,
 };
 
-use clustermesh_observer::OutsideNames;
+use clustermesh_observer::ExternalDnsNames;
 
 /// A query for `LABELS`, of this type, with options behind it.
 fn query(labels: &[&str], kind: u16, more: &[u8]) -> Vec<u8> {
@@ -37,7 +37,7 @@ fn names() -> Names {
 
 pub(crate) fn message(bytes: &[u8]) -> bool {
     // The same bytes as an answer that passes the resolver.
-    OutsideNames::default().learn(bytes);
+    ExternalDnsNames::default().learn(bytes);
     let names = names();
     let mut is_read = false;
     for (names, by_udp) in [(Some(&names), true), (Some(&names), false), (None, true)] {

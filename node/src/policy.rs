@@ -91,7 +91,7 @@ impl PolicyFeature {
         let inner = Inner {
             tables: read(&node.maps)?,
             stored: PolicyRecords {
-                is_node_judged: node.config.policies_for_node,
+                is_enforced_for_node: node.config.policies_for_node,
                 ..state::load(&node.files)?
             },
             ..Inner::default()

@@ -10,7 +10,7 @@ use clustermesh_api::{IdentitySplit, Kind};
 use clustermesh_client::Client;
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::policy::{PolicyNode, Talk};
+use clustermesh_node_core::policy::{ObservedConnection, PolicyNode};
 
 use super::RECORDS_MAX;
 
@@ -65,7 +65,7 @@ impl Nodes {
     }
 
     /// Whether a node spoke to its own pod and needs a permission for that.
-    pub fn is_judged(&self, talk: &Talk) -> bool {
+    pub fn is_judged(&self, talk: &ObservedConnection) -> bool {
         talk.is_by_own_node() && self.judged.contains(&talk.source.address)
     }
 }

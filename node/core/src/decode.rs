@@ -387,8 +387,8 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
             .collect(),
         external_addresses: spec.external_ips.clone(),
         is_sticky: !spec.session_affinity.is_none(),
-        inside_gets_own: !spec.internal_traffic_policy.is_cluster(),
-        outside_gets_own: !spec.external_traffic_policy.is_cluster(),
+        is_internal_traffic_local: !spec.internal_traffic_policy.is_cluster(),
+        is_external_traffic_local: !spec.external_traffic_policy.is_cluster(),
         health_port: spec.health_check_node_port,
     }
 }

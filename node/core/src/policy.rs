@@ -44,11 +44,11 @@ pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
 pub use compile::{Compiled, RANGES_PER_IDENTITY_MAX, Room, TooLarge};
 pub use host::Host;
-pub use judge::{ALL_PORTS, Judgement, Ports};
-pub use names::{API_SERVER_NAME, Answered, KnownAddress, KnownNames, answered};
+pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
+pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, answered};
 pub(crate) use names::{KnownService, names_service};
 pub use nodes::PolicyNode;
-pub use preview::{Outcome, Preview, Speaker, Talk};
+pub use preview::{ConnectionSide, ObservedConnection, Outcome, Preview};
 pub use tables::{PolicyStep, PolicyTables};
 
 /// Namespace and name of a policy.
@@ -241,13 +241,13 @@ pub struct PolicyRecords {
     /// Labels of every identity, of all clusters.
     pub subjects: HashMap<u32, Subject>,
     /// Addresses of names that policies allow.
-    pub names: Arc<KnownNames>,
+    pub names: Arc<FqdnCache>,
     /// Ranges of addresses that Cilium's policies name together.
     pub groups: Arc<CidrGroups>,
     /// Nodes that rules may name by their labels.
     pub nodes: Arc<[PolicyNode]>,
     /// Packets that a node itself sends to its pods need a policy's permission, too.
-    pub is_node_judged: bool,
+    pub is_enforced_for_node: bool,
 }
 
 impl PolicyRecords {
@@ -345,7 +345,7 @@ impl PolicyRecords {
             .into_iter()
             .filter(|direction| is_for(*direction));
         let flags = directions.fold(0, |flags, direction| flags | policed_bit(direction));
-        if self.is_node_judged && flags & POLICED_INGRESS != 0 {
+        if self.is_enforced_for_node && flags & POLICED_INGRESS != 0 {
             flags | POLICED_HOST
         } else {
             flags

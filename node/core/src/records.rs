@@ -223,9 +223,9 @@ pub struct ServiceDeclaration {
     /// A client keeps its backend.
     pub is_sticky: bool,
     /// Pods and nodes get backends of their own node only.
-    pub inside_gets_own: bool,
+    pub is_internal_traffic_local: bool,
     /// External traffic gets backends of the node by which it comes.
-    pub outside_gets_own: bool,
+    pub is_external_traffic_local: bool,
     /// Port on which each node says whether it has backends.
     pub health_port: Option<u16>,
 }

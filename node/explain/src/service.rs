@@ -188,7 +188,7 @@ fn preference(
     let clusters = &declaration.clusters;
     let tier = tier(declaration, backend, is_own);
     let text = match (backend.places > 0, declaration.affinity) {
-        (false, _) if declaration.inside_gets_own => {
+        (false, _) if declaration.is_internal_traffic_local => {
             "the service gives clients backends of their own node only"
         }
         (false, _) if used.contains(&tier) => "backends in the zone of the sender's node go first",

@@ -319,7 +319,7 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
     };
     let address = from.address;
     let for_node = is_own_node.then(|| PolicyRecords {
-        is_node_judged: true,
+        is_enforced_for_node: true,
         ..world.policies.clone()
     });
     let (policies, other) = match &for_node {

@@ -224,7 +224,7 @@ impl World {
             && !enforcement.is_on_trial
             && self
                 .policies
-                .judge_node(&side.cluster, &side.node, direction)
+                .has_host_policy(&side.cluster, &side.node, direction)
     }
 
     /// The nodes that do not answer a node of this cluster.

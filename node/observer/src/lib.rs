@@ -38,10 +38,10 @@ pub use filter::{FILTER_VALUES_MAX, Query, QueryError};
 pub use history::{Answer, FLOWS_KEPT_MAX, History, LookBack, Part, Piece, Selection, Unsaved};
 pub use members::Members;
 pub use otlp::{log_record, log_resource};
-pub use outside::{DnsWords, OUTSIDE_NAMES_MAX, OutsideNames, dns_words};
+pub use outside::{DnsLabels, EXTERNAL_DNS_NAMES_MAX, ExternalDnsNames, dns_labels};
 pub use packed::{FLOWS_PACKED_MAX, PACKED_BYTES_MAX, Packed, PackedError};
 pub use services::ServicePorts;
-pub use tally::{FlowNames, Tally};
+pub use tally::{FlowAggregates, FlowNames};
 pub use transport::{TcpFlag, protocol_name};
 
 /// `CiliumEventType::type` of a dropped packet.
@@ -252,7 +252,7 @@ fn outcome(record: &FlowRecord) -> Outcome {
 
 /// A packet in the words of Hubble's metrics.
 #[derive(Clone, Copy, Debug)]
-pub struct MetricWords {
+pub struct MetricLabels {
     /// `Trace` or `Drop`.
     pub kind: &'static str,
     /// The place where the packet was seen on its way.
@@ -265,10 +265,10 @@ pub struct MetricWords {
 
 /// Describes a packet in the words of Hubble's metrics.
 #[must_use]
-pub fn metric_words(record: &FlowRecord) -> MetricWords {
+pub fn metric_labels(record: &FlowRecord) -> MetricLabels {
     let outcome = outcome(record);
     let is_drop = outcome.verdict == Verdict::Dropped;
-    MetricWords {
+    MetricLabels {
         kind: if is_drop { "Drop" } else { "Trace" },
         subtype: match outcome.point {
             TraceObservationPoint::ToEndpoint => "to-endpoint",

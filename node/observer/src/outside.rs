@@ -9,21 +9,21 @@ use hickory_proto::op::{Message, ResponseCode};
 use crate::connections::Recent;
 
 /// Addresses whose names are remembered. Of more, those that nobody needed for longest are forgotten.
-pub const OUTSIDE_NAMES_MAX: usize = 16_384;
+pub const EXTERNAL_DNS_NAMES_MAX: usize = 16_384;
 /// Addresses that are taken of one answer: nobody can fill the memory with a single name.
 const OF_ONE_ANSWER_MAX: usize = 64;
 
 /// The name for which an address was given last.
 #[derive(Debug)]
-pub struct OutsideNames(Recent<IpAddr, Arc<str>>);
+pub struct ExternalDnsNames(Recent<IpAddr, Arc<str>>);
 
-impl Default for OutsideNames {
+impl Default for ExternalDnsNames {
     fn default() -> Self {
-        Self(Recent::new(OUTSIDE_NAMES_MAX))
+        Self(Recent::new(EXTERNAL_DNS_NAMES_MAX))
     }
 }
 
-impl OutsideNames {
+impl ExternalDnsNames {
     /// Takes the addresses of an answer, for the name that was asked for.
     pub fn learn(&mut self, answer: &[u8]) {
         let Ok(message) = Message::from_vec(answer) else {
@@ -51,7 +51,7 @@ impl OutsideNames {
 
 /// An answer in the words of Hubble's metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DnsWords {
+pub struct DnsLabels {
     /// Type of the records that were asked for.
     pub asked: &'static str,
     /// Result of the query.
@@ -64,11 +64,11 @@ pub struct DnsWords {
 
 /// Describes a DNS answer in the words of Hubble's metrics; `None` if it cannot be read.
 #[must_use]
-pub fn dns_words(answer: &[u8]) -> Option<DnsWords> {
+pub fn dns_labels(answer: &[u8]) -> Option<DnsLabels> {
     let message = Message::from_vec(answer).ok()?;
     let asked = message.queries.first()?.query_type.into();
     let records = || message.answers.iter().take(OF_ONE_ANSWER_MAX);
-    Some(DnsWords {
+    Some(DnsLabels {
         asked,
         code: match message.metadata.response_code {
             ResponseCode::NoError => "No Error",
@@ -108,14 +108,14 @@ mod tests {
             Record::from_rdata(name("edge-7.example.net."), 5, address),
         ];
         let answer = answer.to_vec().unwrap();
-        let words = DnsWords {
+        let words = DnsLabels {
             asked: "A",
             code: "No Error",
             addresses: 1,
             types: vec!["CNAME", "A"],
         };
-        assert_eq!(dns_words(&answer), Some(words));
-        let mut names = OutsideNames::default();
+        assert_eq!(dns_labels(&answer), Some(words));
+        let mut names = ExternalDnsNames::default();
         names.learn(&answer);
         names.learn(b"no message");
         let found = names.of([203, 0, 113, 7].into());

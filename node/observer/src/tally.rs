@@ -29,7 +29,7 @@ type Port = (u8, u16);
 
 /// Flows since the last report, by their ends.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct FlowAggregates {
     /// The node's own cluster.
     cluster: Box<str>,
     /// Each pair has only its counts until it is reported.
@@ -49,7 +49,7 @@ pub struct FlowNames<'a> {
     pub subjects: Option<&'a HashMap<u32, Subject>>,
 }
 
-impl Tally {
+impl FlowAggregates {
     /// Begins with nothing, on a node of that cluster.
     #[must_use]
     pub fn new(cluster: &str) -> Self {
@@ -289,7 +289,7 @@ mod tests {
             services: &services,
             subjects: Some(&subjects),
         };
-        let mut tally = Tally::new("east");
+        let mut tally = FlowAggregates::new("east");
         for seen in flows {
             tally.add(seen, &names);
         }

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use clustermesh_node_core::dns::{
     NamedService, Names, Reply, answer, answer_known, failure, hidden,
 };
-use clustermesh_node_core::policy::{Answered, KnownAddress, KnownNames, answered};
+use clustermesh_node_core::policy::{Answered, FqdnAddress, FqdnCache, answered};
 use clustermesh_process::files;
 use clustermesh_process::permits::{Permit, Permits};
 use serde::de::DeserializeOwned;
@@ -93,7 +93,7 @@ impl<T: Default> WatchedFile<T> {
 struct Standby {
     orders: WatchedFile<Orders>,
     names: WatchedFile<Option<Names>>,
-    known: WatchedFile<KnownNames>,
+    known: WatchedFile<FqdnCache>,
     heard_file: Mutex<PathBuf>,
     permits: Permits,
 }
@@ -204,9 +204,7 @@ impl Resolver for Standby {
             Reply::Answer { bytes, .. } => Ok(Some(bytes)),
             Reply::Ignore => Ok(None),
             Reply::Forward => {
-                let known = self
-                    .known
-                    .get(|all: Vec<KnownAddress>| KnownNames::new(all));
+                let known = self.known.get(|all: Vec<FqdnAddress>| FqdnCache::new(all));
                 let latest = |name: &str, is_v6| match is_among(&orders.pods.allowed, name) {
                     true => known.latest(name, is_v6, now_unix_seconds()),
                     false => Vec::new(),

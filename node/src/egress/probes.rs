@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_node_core::egress::Place;
-use clustermesh_node_core::health::reachability::gateways::{Doubts, TICK_MS};
+use clustermesh_node_core::health::reachability::gateways::{AvoidedGateways, TICK_MS};
 use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
 use clustermesh_process::{Drain, Stopwatch};
 use tracing::{info, warn};
@@ -39,7 +39,7 @@ pub async fn run(egress: Arc<EgressFeature>, drain: Drain) {
         egress,
         clock: Stopwatch::start(),
         has_targets: false,
-        published: Doubts::default(),
+        published: AvoidedGateways::default(),
     };
     let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut probes = tokio::time::interval(TICK);
@@ -62,7 +62,7 @@ struct Task {
     egress: Arc<EgressFeature>,
     clock: Stopwatch,
     has_targets: bool,
-    published: Doubts,
+    published: AvoidedGateways,
 }
 
 impl Task {
@@ -183,7 +183,7 @@ mod tests {
                 egress: Arc::clone(&fixture.egress),
                 clock: Stopwatch::start(),
                 has_targets: true,
-                published: Doubts::default(),
+                published: AvoidedGateways::default(),
             };
             let targets = {
                 let model = fixture.reconciler.model();

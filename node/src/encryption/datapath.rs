@@ -92,7 +92,7 @@ impl EncryptionFeature {
         }
         // The earlier limits hold until the nodes are known. One of these nodes may be the server, now reached by
         // another route.
-        let Some(sizes) = self.node.reconciler.read(|model| model.sealed_sizes()) else {
+        let Some(sizes) = self.node.reconciler.read(|model| model.encrypted_mtus()) else {
             return netlink::follow_routes(netlink).await;
         };
         let sizes = if is_wanted { sizes } else { BTreeMap::new() };

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::encryption::relay::{PeerCounts, PeerWay};
+use clustermesh_node_core::encryption::relay::{PeerCounts, PeerPath};
 use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls};
 use tracing::{info, warn};
 
@@ -164,7 +164,7 @@ async fn follow(
 struct Follower {
     encryption: Arc<Encryption>,
     ends: Arc<Ends>,
-    paths: HashMap<PublicKey, PeerWay>,
+    paths: HashMap<PublicKey, PeerPath>,
     begun: Instant,
     last_fault: LastFault,
 }
@@ -197,7 +197,7 @@ impl Follower {
     }
 
     /// Polls one node. Returns whether it is reached through a relay.
-    fn poll_peer(&self, peer: &RelayablePeer, path: &mut PeerWay) -> anyhow::Result<bool> {
+    fn poll_peer(&self, peer: &RelayablePeer, path: &mut PeerPath) -> anyhow::Result<bool> {
         let status = &peer.status;
         // An agent that was restarted finds the ports that the one before has given to the device.
         let port = relay_port(peer);

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::PROBE_MARK;
-use clustermesh_node_core::health::ended_pods::AbsentPods;
+use clustermesh_node_core::health::ended_pods::EndedPodProbes;
 use clustermesh_process::{Drain, Stopwatch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
@@ -69,7 +69,7 @@ async fn probe_pods(reconciler: &Reconciler, signals: &Signals) -> io::Result<()
     // A machine without IPv6 has none.
     let v6 = EchoSocket::open_for_pods(true, PROBE_MARK).ok();
     let asker = Asker::random();
-    let mut pods = AbsentPods::default();
+    let mut pods = EndedPodProbes::default();
     let clock = Stopwatch::start();
     let mut ticks = interval(TICK);
     let mut refreshes = interval(REFRESH_EVERY);
@@ -123,7 +123,7 @@ async fn hear(socket: Option<&EchoSocket>, asker: Asker) -> io::Result<Heard> {
 }
 
 /// Makes services follow the findings.
-fn publish(reconciler: &Reconciler, pods: &AbsentPods) {
+fn publish(reconciler: &Reconciler, pods: &EndedPodProbes) {
     let absent = pods.absent();
     let mut named: Vec<IpAddr> = absent.iter().copied().collect();
     named.sort_unstable();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, ReachabilityReport};
-use clustermesh_node_core::health::reachability::knocks::Knock;
+use clustermesh_node_core::health::reachability::knocks::TcpProbe;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_process::{Drain, Stopwatch};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -191,12 +191,12 @@ impl Task {
     }
 
     /// Sends the due echo requests, and returns the due TCP probes.
-    fn ask(&mut self, echo: &MeshEcho, own: [Option<IpNetwork>; 2]) -> Vec<Knock> {
+    fn ask(&mut self, echo: &MeshEcho, own: [Option<IpNetwork>; 2]) -> Vec<TcpProbe> {
         let now_ms = self.clock.now_ms();
         for probe in self.core.poll(now_ms) {
             echo.ask(probe.address, probe.sequence, own);
         }
-        let due = self.core.take_knocks(now_ms);
+        let due = self.core.take_tcp_probes(now_ms);
         if self.core.take_news() {
             self.unstored.get_or_insert_with(Instant::now);
             self.publish();
@@ -271,7 +271,7 @@ impl Task {
 }
 
 /// Tries a connection that a living node of ours refuses. Returns the node, and whether it has refused.
-async fn tcp_probe(knock: Knock, own: [Option<IpNetwork>; 2]) -> (NodeName, Option<bool>) {
+async fn tcp_probe(knock: TcpProbe, own: [Option<IpNetwork>; 2]) -> (NodeName, Option<bool>) {
     let refused = if leads_into_the_mesh(knock.address, own) {
         let connection = half_open(SocketAddr::new(knock.address, DISCARD_PORT));
         // Any answer shows that the node lives. Without a key or a route, pods' connections would fail like this one.

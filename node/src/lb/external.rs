@@ -16,8 +16,8 @@ use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_node_core::lb::external::{
-    Entrance, LocalBackends, MAGLEV_WANTED_MAX, OUTSIDE_WANTED_MAX, Outside, health_ports,
-    is_of_pod, outside,
+    EXTERNAL_WANTED_MAX, ExternalAddresses, LocalBackends, MAGLEV_WANTED_MAX, Outside,
+    health_ports, is_of_pod, outside,
 };
 use clustermesh_node_core::lb::maglev;
 use clustermesh_process::Drain;
@@ -127,7 +127,7 @@ fn log_left_out(count: usize) {
     } else {
         warn!(
             count,
-            "more than {OUTSIDE_WANTED_MAX} node ports and external addresses: the eBPF programs do not serve the rest"
+            "more than {EXTERNAL_WANTED_MAX} node ports and external addresses: the eBPF programs do not serve the rest"
         );
     }
 }
@@ -137,7 +137,7 @@ fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
     // The host sends only echo requests from these addresses, nothing that has ports.
     let sources = ipam_of(node.signals.facts.borrow().as_ref()?).health();
     let addresses = node.signals.underlay.borrow().addresses.clone();
-    let entrance = Entrance { addresses, sources };
+    let entrance = ExternalAddresses { addresses, sources };
     let model = node.reconciler.model();
     let mut wanted = match model.as_ref().filter(|model| model.is_listed()) {
         Some(model) => Wanted {
@@ -177,7 +177,7 @@ fn write_all(node: &Node, held: Option<Held>, wanted: Wanted) -> Result<Held, Er
         // If the maps cannot hold both, wanted entries go first.
         let of_services = held.frontends.iter();
         for (key, value) in of_services.filter(|(_, value)| !is_of_pod(&value.service)) {
-            if frontends.len() >= OUTSIDE_WANTED_MAX {
+            if frontends.len() >= EXTERNAL_WANTED_MAX {
                 break;
             }
             let frontend = frontends.entry(*key).or_insert(*value);

@@ -11,7 +11,7 @@ use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::dns::asked_name;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
-    API_SERVER_NAME, Answered, KnownAddress, KnownNames, PolicyRecords, answered,
+    API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, PolicyRecords, answered,
 };
 use clustermesh_process::clock;
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub(super) struct Names(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    known: KnownNames,
+    known: FqdnCache,
     /// Names that some policy allows.
     allowed: Vec<CiliumName>,
     /// Names that pods may ask for, by their identity. Identities without an entry may ask for everything.
@@ -78,7 +78,7 @@ pub(crate) fn now_unix_seconds() -> u64 {
 impl Names {
     /// Reads the names of an earlier run, and the address of the API server, which the kubelet passes to every pod.
     pub(super) fn open(files: &StateFiles) -> Result<Self, StateError> {
-        let mut known: Vec<KnownAddress> = files.read_or_default(POLICY_NAMES_FILE)?;
+        let mut known: Vec<FqdnAddress> = files.read_or_default(POLICY_NAMES_FILE)?;
         known.retain(|known| *known.name != *API_SERVER_NAME);
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let service = variable("KUBERNETES_PORT");
@@ -87,14 +87,14 @@ impl Names {
         // The chart may have replaced the service's address with another one.
         let direct = variable("KUBERNETES_SERVICE_HOST").parse::<IpAddr>();
         let addresses = service.into_iter().chain(direct);
-        known.extend(addresses.map(|address| KnownAddress {
+        known.extend(addresses.map(|address| FqdnAddress {
             name: API_SERVER_NAME.into(),
             address,
             until_unix_seconds: u64::MAX,
             is_latest: false,
         }));
         Ok(Self(Mutex::new(State {
-            known: KnownNames::new(known),
+            known: FqdnCache::new(known),
             ..State::default()
         })))
     }
@@ -110,7 +110,7 @@ impl Names {
     }
 
     /// Returns the names with which policies must be compiled, and their version.
-    pub(super) fn known(&self) -> (Arc<KnownNames>, u64) {
+    pub(super) fn known(&self) -> (Arc<FqdnCache>, u64) {
         let state = self.lock();
         (Arc::new(state.known.clone()), state.version)
     }
@@ -220,7 +220,7 @@ impl PolicyFeature {
 
     /// Stores new addresses at once, and new times only if `is_due`. Disks may be slow: no query waits for this one.
     fn store_names(&self, is_due: bool) {
-        let known: Vec<KnownAddress> = {
+        let known: Vec<FqdnAddress> = {
             let mut state = self.names.lock();
             let is_needed = state.is_unstored || is_due && state.has_new_times;
             if !is_needed {

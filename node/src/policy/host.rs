@@ -189,7 +189,7 @@ mod tests {
     use std::sync::Arc;
 
     use clustermesh_node_core::policy::{
-        CiliumRules, KnownNames, PolicyName, PolicyNode, PolicyRecords, Subject,
+        CiliumRules, FqdnCache, PolicyName, PolicyNode, PolicyRecords, Subject,
     };
     use clustermesh_node_core::records::NodeRecord;
 
@@ -213,7 +213,7 @@ mod tests {
         let records = PolicyRecords {
             cilium: [(name, CiliumRules::from([rule]))].into(),
             subjects: [(300, of("web")), (301, of("db"))].into(),
-            names: Arc::new(KnownNames::default().with_api_server([[192, 0, 2, 6].into()])),
+            names: Arc::new(FqdnCache::default().with_api_server([[192, 0, 2, 6].into()])),
             nodes: Arc::new([PolicyNode::new("east", "e9", &record, |_| true)]),
             ..PolicyRecords::default()
         };

@@ -80,7 +80,7 @@ impl PolicyFeature {
         }
         let (names, version) = self.names.known();
         model.set_known_names(&names);
-        model.set_node_judged(self.node.config.policies_for_node);
+        model.set_enforced_for_node(self.node.config.policies_for_node);
         let policies = model.policies();
         // The identities of receivers decide about what a pod sends. Such pods stay as they are until the records have
         // all of these identities.
@@ -178,7 +178,7 @@ impl PolicyFeature {
         });
         match self.take_all(inner, &wanted, PolicyTables::steps_to) {
             Err(Error::MapFull { .. }) => {
-                self.take_all(inner, &wanted, PolicyTables::steps_to_room_for)?;
+                self.take_all(inner, &wanted, PolicyTables::steps_to_capacity_for)?;
                 self.take_all(inner, &wanted, PolicyTables::steps_to)?;
             }
             result => result?,

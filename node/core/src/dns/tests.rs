@@ -275,9 +275,9 @@ proptest! {
 
 #[test]
 fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
-    use crate::policy::{Answered, KnownNames, answered};
+    use crate::policy::{Answered, FqdnCache, answered};
 
-    let mut known = KnownNames::default();
+    let mut known = FqdnCache::default();
     for (address, now) in [
         ("192.0.2.1", 1_000),
         ("192.0.2.2", 1_100),

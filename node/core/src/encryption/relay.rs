@@ -109,7 +109,7 @@ pub struct Verdict {
 
 /// The path to one peer, as it was seen so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PeerWay {
+pub struct PeerPath {
     /// Counters when the peer was last heard.
     counted: PeerCounts,
     unanswered_since: Option<Duration>,
@@ -118,7 +118,7 @@ pub struct PeerWay {
     relayless_since: Option<Duration>,
 }
 
-impl PeerWay {
+impl PeerPath {
     /// Evaluates the present state, about once a second. `now` is the time since any fixed moment. `is_relayed`: the
     /// device sends to the relay. `has_relay`: a relay is connected.
     pub fn judge(
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_never_answers_is_reached_through_a_relay_as_soon_as_there_is_one() {
-        let mut way = PeerWay::default();
+        let mut way = PeerPath::default();
         let asked = counts(false, 0, 148);
         for (second, has_relay, takes_relay) in [
             (0, true, false),
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_session_goes_on_directly_until_data_stays_unanswered() {
-        let mut way = PeerWay::default();
+        let mut way = PeerPath::default();
         let mut takes_relay = |second, received, sent| {
             let counts = counts(true, received, sent);
             way.judge(seconds(second), false, true, counts).takes_relay
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn late_data_of_a_relay_does_not_end_the_direct_way() {
-        let mut way = PeerWay::default();
+        let mut way = PeerPath::default();
         for (second, is_relayed, refuses_data) in [
             (0, false, false),
             (1, true, false),
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn nodes_are_tried_directly_again_once_no_relay_is_left() {
-        let mut way = PeerWay::default();
+        let mut way = PeerPath::default();
         for (second, has_relay, leaves_relay) in [
             (0, true, false),
             (10, false, false),

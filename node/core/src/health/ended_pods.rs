@@ -10,7 +10,7 @@ use crate::health::reachability::Probe;
 
 /// Each pod is probed this often, milliseconds.
 pub const PROBE_EVERY_MS: u64 = 1_000;
-/// Requests that one call of [`AbsentPods::poll`] gives at most.
+/// Requests that one call of [`EndedPodProbes::poll`] gives at most.
 pub const PROBES_PER_POLL_MAX: usize = 25;
 
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ struct Pod {
 
 /// Backends on other nodes that are probed, and which of them have no pod.
 #[derive(Debug, Default)]
-pub struct AbsentPods {
+pub struct EndedPodProbes {
     pods: HashMap<IpAddr, Pod>,
     /// Next requests with their times. All pods wait equally long, so the queue is sorted by time.
     due: VecDeque<(u64, IpAddr)>,
@@ -31,7 +31,7 @@ pub struct AbsentPods {
     next_sequence: u16,
 }
 
-impl AbsentPods {
+impl EndedPodProbes {
     /// Sets the backends on other nodes, and forgets all others.
     pub fn set_targets(&mut self, targets: &HashSet<IpAddr>) {
         self.pods.retain(|address, _| targets.contains(address));
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_pod_is_absent_as_long_as_its_node_says_so() {
-        let mut pods = AbsentPods::default();
+        let mut pods = EndedPodProbes::default();
         pods.set_targets(&addresses(4..6));
         let probes = pods.poll(0);
         assert_eq!(probes.len(), 2);
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn who_backs_no_service_any_more_is_forgotten() {
-        let mut pods = AbsentPods::default();
+        let mut pods = EndedPodProbes::default();
         pods.set_targets(&addresses(4..5));
         let probe = pods.poll(0)[0];
         pods.heard(probe.sequence, probe.address, true);
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn many_are_asked_one_after_the_other() {
-        let mut pods = AbsentPods::default();
+        let mut pods = EndedPodProbes::default();
         pods.set_targets(&addresses(0..60));
         let asked = [0, 50, 100, 150].map(|now_ms| pods.poll(now_ms));
         let sizes = asked.each_ref().map(Vec::len);

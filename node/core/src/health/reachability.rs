@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub mod gateways;
 pub mod knocks;
 
-use knocks::Knocking;
+use knocks::TcpProbeState;
 
 /// Default time between two requests to a node that hosts backends, milliseconds.
 pub const INTERVAL_MS_DEFAULT: u64 = 300;
@@ -202,7 +202,7 @@ struct Node {
     heard_ms: u64,
     /// It has answered an echo request.
     is_proven: bool,
-    knocking: Knocking,
+    knocking: TcpProbeState,
 }
 
 impl Node {
@@ -210,7 +210,7 @@ impl Node {
         Self {
             heard_ms: now_ms,
             is_proven: life != Life::Unproven,
-            knocking: Knocking::default(),
+            knocking: TcpProbeState::default(),
             address,
             is_needed,
             life,

@@ -21,7 +21,7 @@ use crate::records::{NodePort, ServiceDeclaration, ServiceName, ServicePort};
 pub use host_ports::{HostPort, is_of_pod, is_pod_behind, pod_behind};
 
 /// Limit of [`Outside::frontends`].
-pub const OUTSIDE_WANTED_MAX: usize = OUTSIDE_MAX as usize / 8 * 7;
+pub const EXTERNAL_WANTED_MAX: usize = OUTSIDE_MAX as usize / 8 * 7;
 /// Limit of [`Outside::lists`]. A table that changes is in the map twice for a moment.
 pub const MAGLEV_WANTED_MAX: usize = MAGLEV_TABLES_MAX as usize / 2;
 
@@ -32,7 +32,7 @@ pub const SOURCE_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 
 /// Addresses that this node uses for clients outside the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entrance {
+pub struct ExternalAddresses {
     /// Its addresses on the underlay, which have the node ports.
     pub addresses: Vec<IpAddr>,
     /// SNAT addresses, so that replies come back here; at most one for each family. A family
@@ -40,7 +40,7 @@ pub struct Entrance {
     pub sources: Vec<IpAddr>,
 }
 
-impl Entrance {
+impl ExternalAddresses {
     /// The SNAT address for clients of a frontend of this family.
     fn source_for(&self, frontend: IpAddr) -> Option<IpAddr> {
         let mut sources = self.sources.iter().copied();
@@ -65,7 +65,7 @@ impl Outside {
         if self.frontends.contains_key(&frontend) {
             return;
         }
-        if self.frontends.len() >= OUTSIDE_WANTED_MAX {
+        if self.frontends.len() >= EXTERNAL_WANTED_MAX {
             self.left_out += 1;
             return;
         }
@@ -96,7 +96,7 @@ impl Outside {
 pub fn outside<'a>(
     services: impl Iterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
     tables: &Tables,
-    entrance: &Entrance,
+    entrance: &ExternalAddresses,
 ) -> Outside {
     let mut outside = Outside::default();
     let mut services: Vec<_> = services.collect();
@@ -115,7 +115,7 @@ pub fn outside<'a>(
             if !frontends.is_empty() || service.is_sticky {
                 outside.add_table(tables, &behind);
             }
-            if !frontends.is_empty() && service.outside_gets_own {
+            if !frontends.is_empty() && service.is_external_traffic_local {
                 outside.add_table(tables, &local_key(vip, port));
             }
         }
@@ -135,9 +135,9 @@ fn external_frontends(
     service: &ServiceDeclaration,
     port: &ServicePort,
     v4: bool,
-    entrance: &Entrance,
+    entrance: &ExternalAddresses,
 ) -> Vec<(FrontendKey, u32)> {
-    let local = if service.outside_gets_own {
+    let local = if service.is_external_traffic_local {
         OUTSIDE_LOCAL
     } else {
         0
@@ -174,7 +174,7 @@ pub fn health_ports<'a>(
     tables: &Tables,
 ) -> BTreeMap<u16, LocalBackends> {
     let mut ports = BTreeMap::new();
-    for (name, service) in services.filter(|(_, service)| service.outside_gets_own) {
+    for (name, service) in services.filter(|(_, service)| service.is_external_traffic_local) {
         let Some(health_port) = service.health_port else {
             continue;
         };
@@ -250,8 +250,8 @@ mod tests {
         }
     }
 
-    fn entrance() -> Entrance {
-        Entrance {
+    fn entrance() -> ExternalAddresses {
+        ExternalAddresses {
             addresses: vec![NODE.into(), "fd00::1".parse().unwrap()],
             sources: vec![ROUTER.into()],
         }
@@ -320,7 +320,7 @@ mod tests {
         tables
     }
 
-    fn wanted(service: &ServiceDeclaration, entrance: &Entrance) -> Outside {
+    fn wanted(service: &ServiceDeclaration, entrance: &ExternalAddresses) -> Outside {
         let name = named("cart");
         outside([(&name, service)].into_iter(), &tables(), entrance)
     }
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn the_outside_gets_a_list_of_this_nodes_backends_where_it_is_to() {
         let service = ServiceDeclaration {
-            outside_gets_own: true,
+            is_external_traffic_local: true,
             health_port: Some(32_000),
             ..service(VIRTUAL)
         };
@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn nothing_is_served_that_has_no_way_back() {
-        let unknown = Entrance {
+        let unknown = ExternalAddresses {
             sources: Vec::new(),
             ..entrance()
         };

@@ -11,7 +11,7 @@ use super::Model;
 use super::sources::{OWN, SourceId};
 use crate::egress::{EgressPolicies, Place, Rank, Sight, hash};
 use crate::health::reachability::Target;
-use crate::health::reachability::gateways::Doubts;
+use crate::health::reachability::gateways::AvoidedGateways;
 use crate::kernel::tables;
 use crate::policy::{PolicyName, PolicyNode};
 
@@ -23,7 +23,7 @@ pub(super) struct Egress {
     policies: EgressPolicies,
     /// How many policies name a node, by cluster and node.
     named: HashMap<Box<str>, BTreeMap<Box<str>, usize>>,
-    doubts: Doubts,
+    doubts: AvoidedGateways,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
 }
@@ -128,7 +128,7 @@ impl Model {
         if value.is_none_or(|value| value.flags & NODE_WITHHELD != 0) {
             return nowhere;
         }
-        let Doubts { avoided, silent } = &self.egress.doubts;
+        let AvoidedGateways { avoided, silent } = &self.egress.doubts;
         if self.nodes.dead.contains(&index) {
             rank = Rank::Dead;
         } else if silent.contains(&gateway.cluster, &gateway.node) {
@@ -227,7 +227,7 @@ impl Model {
     }
 
     /// New connections are to avoid these gateways, and no others. True if that is news.
-    pub fn set_gateway_doubts(&mut self, doubts: Doubts) -> bool {
+    pub fn set_gateway_doubts(&mut self, doubts: AvoidedGateways) -> bool {
         let is_news = self.egress.doubts != doubts;
         self.egress.doubts = doubts;
         is_news

@@ -53,7 +53,7 @@ impl Model {
     /// Addresses of other nodes to which this node's own packets are encrypted, each with the largest packet that
     /// leaves in one piece, bytes.
     #[must_use]
-    pub fn sealed_sizes(&self) -> BTreeMap<IpAddr, u32> {
+    pub fn encrypted_mtus(&self) -> BTreeMap<IpAddr, u32> {
         let mut sizes = BTreeMap::new();
         for (address, held) in &self.wanted.node_addresses {
             let Some(node) = self.wanted.nodes.get(&held.node_index) else {

@@ -10,7 +10,7 @@ use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use super::Model;
 use crate::policy::{
-    Attempt, Denial, KnownNames, PolicyName, PolicyNode, PolicyRecords, Rules, Subject,
+    Attempt, Denial, FqdnCache, PolicyName, PolicyNode, PolicyRecords, Rules, Subject,
     names_service,
 };
 use crate::records::ServiceName;
@@ -132,7 +132,7 @@ impl Model {
         all.names = Arc::clone(&records.names);
         all.groups = Arc::clone(&records.groups);
         all.nodes = Arc::clone(&records.nodes);
-        all.is_node_judged = records.is_node_judged;
+        all.is_enforced_for_node = records.is_enforced_for_node;
         // There may be many, and nobody else looks meanwhile.
         std::mem::swap(&mut all.subjects, &mut records.subjects);
         let answer = ask(all);
@@ -152,7 +152,7 @@ impl Model {
 
     /// Gives policies the addresses of the names that they allow. Without kube-proxy, connections to the API server go to the
     /// backends of its service.
-    pub fn set_known_names(&mut self, names: &Arc<KnownNames>) {
+    pub fn set_known_names(&mut self, names: &Arc<FqdnCache>) {
         let (namespace, name) = API_SERVER;
         let backends = self.services.own_backends(&PolicyName {
             namespace: namespace.into(),
@@ -166,15 +166,15 @@ impl Model {
         self.policies.records.names = if !backends.is_empty() {
             Arc::new(names.with_api_server(backends).with_services(services))
         } else if !services.is_empty() {
-            Arc::new(KnownNames::clone(names).with_services(services))
+            Arc::new(FqdnCache::clone(names).with_services(services))
         } else {
             Arc::clone(names)
         };
     }
 
     /// Says whether policies are also for what the node itself sends to its pods.
-    pub fn set_node_judged(&mut self, is_node_judged: bool) {
-        self.policies.records.is_node_judged = is_node_judged;
+    pub fn set_enforced_for_node(&mut self, is_enforced_for_node: bool) {
+        self.policies.records.is_enforced_for_node = is_enforced_for_node;
     }
 
     /// The labels that a workload's identity has.

@@ -97,10 +97,13 @@ impl Peers<'_> {
     }
 
     /// Identities that are of no pod. The pod's own node needs one only if it is judged. Otherwise it is always let in.
-    fn reserved(&self, is_node_judged: bool) -> Vec<u32> {
+    fn reserved(&self, is_enforced_for_node: bool) -> Vec<u32> {
         let has = |entity| self.has(CiliumEntity::Cluster) || self.has(entity);
         let all = [
-            (IDENTITY_HOST, is_node_judged && has(CiliumEntity::Host)),
+            (
+                IDENTITY_HOST,
+                is_enforced_for_node && has(CiliumEntity::Host),
+            ),
             (IDENTITY_WORLD, self.has(CiliumEntity::World)),
             (IDENTITY_REMOTE_NODE, has(CiliumEntity::RemoteNode)),
             (IDENTITY_HEALTH, has(CiliumEntity::Health)),
@@ -162,7 +165,7 @@ impl PolicyRecords {
             rule.is_deny = side.is_deny;
             rule.is_for_outside = true;
             if !everybody {
-                let reserved = peers.reserved(self.is_node_judged);
+                let reserved = peers.reserved(self.is_enforced_for_node);
                 rule.others.extend(reserved);
                 rule.blocks = side.blocks().filter_map(|block| block.ranges()).collect();
                 rule.blocks.extend(self.ranges_of_groups(&side));
@@ -186,7 +189,7 @@ impl PolicyRecords {
             if !everybody && !nodes.is_empty() {
                 let mut named = rule.without_peers();
                 if nodes.contains(&&LabelSelector::default()) {
-                    let own = self.is_node_judged.then_some(IDENTITY_HOST);
+                    let own = self.is_enforced_for_node.then_some(IDENTITY_HOST);
                     named.others.push(IDENTITY_REMOTE_NODE);
                     named.others.extend(own);
                 } else {
@@ -305,7 +308,9 @@ impl PolicyRecords {
         let is_meant = peers.are_everybody()
             || (is_node && side.nodes.is_some())
             || other.is_some_and(|other| peers.have(other) != Meant::Not)
-            || peers.reserved(self.is_node_judged).contains(&attempt.other)
+            || peers
+                .reserved(self.is_enforced_for_node)
+                .contains(&attempt.other)
             || (attempt.other == IDENTITY_WORLD
                 && (side.blocks().next().is_some() || !self.ranges_of_groups(side).is_empty()));
         is_meant && is_asked

@@ -125,7 +125,7 @@ impl PolicyRecords {
 
     /// Whether policies decide what comes to a node itself, or what it sends.
     #[must_use]
-    pub fn judge_node(&self, cluster: &str, name: &str, direction: PolicyType) -> bool {
+    pub fn has_host_policy(&self, cluster: &str, name: &str, direction: PolicyType) -> bool {
         let rules = self.rules_for_node(cluster, name);
         rules.iter().any(|rule| rule.is_for(direction))
     }

@@ -30,7 +30,7 @@ pub const ALL_PORTS: Ports = (0, u16::MAX);
 
 /// The verdict of policies on a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Judgement {
+pub struct PolicyEvaluation {
     /// The policies that select the pod for this direction. Without any everything passes.
     pub selecting: Vec<PolicyRef>,
     /// Those of them that allow the connection; without a certain port, any port. Cilium's policies may let connections
@@ -47,7 +47,7 @@ pub struct Judgement {
     pub is_too_large: bool,
 }
 
-impl Judgement {
+impl PolicyEvaluation {
     /// Whether connections to this port pass.
     #[must_use]
     pub fn allows(&self, port: u16) -> bool {
@@ -70,7 +70,12 @@ impl PolicyRecords {
     /// Judges a connection to `attempt.port`, or without `has_port` to any port. `address` is the other side's. `None`:
     /// the labels of the pod's identity are not known.
     #[must_use]
-    pub fn judge(&self, attempt: &Attempt, address: IpAddr, has_port: bool) -> Option<Judgement> {
+    pub fn judge(
+        &self,
+        attempt: &Attempt,
+        address: IpAddr,
+        has_port: bool,
+    ) -> Option<PolicyEvaluation> {
         let subject = self.subjects.get(&attempt.own)?;
         let sides = [attempt.own, attempt.other].into_iter();
         let sides = sides.filter_map(|side| Some((side, self.subjects.get(&side)?.clone())));
@@ -118,9 +123,9 @@ impl PolicyRecords {
             all.tiers.insert(name.clone(), Arc::new(spec.clone()));
         }
         if selecting.is_empty() && all.tiers.is_empty() {
-            return Some(Judgement {
+            return Some(PolicyEvaluation {
                 open: vec![ALL_PORTS],
-                ..Judgement::default()
+                ..PolicyEvaluation::default()
             });
         }
         let is_meant = |ports: PortSet| {
@@ -167,7 +172,7 @@ impl PolicyRecords {
         if selecting.is_empty() && open != [ALL_PORTS] {
             selecting.extend(all.tiers.keys().map(PolicyRef::in_tier));
         }
-        Some(Judgement {
+        Some(PolicyEvaluation {
             selecting,
             allowing,
             denying,
@@ -208,7 +213,7 @@ impl PolicyRecords {
             names: Arc::clone(&self.names),
             groups: Arc::clone(&self.groups),
             nodes: Arc::clone(&self.nodes),
-            is_node_judged: self.is_node_judged,
+            is_enforced_for_node: self.is_enforced_for_node,
             ..Self::default()
         }
     }

@@ -25,7 +25,7 @@ const KEPT_SECONDS_MIN: u64 = 300;
 
 /// An address of a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KnownAddress {
+pub struct FqdnAddress {
     /// The name, in lower case, without a dot at its end.
     pub name: Box<str>,
     /// The address.
@@ -37,7 +37,7 @@ pub struct KnownAddress {
     pub is_latest: bool,
 }
 
-/// See [`KnownAddress`].
+/// See [`FqdnAddress`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Held {
     until: u64,
@@ -55,14 +55,14 @@ pub struct KnownService {
 
 /// All that is known, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KnownNames {
+pub struct FqdnCache {
     by_name: BTreeMap<Box<str>, BTreeMap<IpAddr, Held>>,
     services: BTreeMap<ServiceName, KnownService>,
 }
 
-impl KnownNames {
+impl FqdnCache {
     /// Takes the addresses that an earlier run has stored.
-    pub fn new(addresses: impl IntoIterator<Item = KnownAddress>) -> Self {
+    pub fn new(addresses: impl IntoIterator<Item = FqdnAddress>) -> Self {
         let mut names = Self::default();
         for known in addresses {
             let of_name = names.by_name.entry(known.name).or_default();
@@ -76,9 +76,9 @@ impl KnownNames {
     }
 
     /// Everything, to be stored.
-    pub fn addresses(&self) -> impl Iterator<Item = KnownAddress> {
+    pub fn addresses(&self) -> impl Iterator<Item = FqdnAddress> {
         self.by_name.iter().flat_map(|(name, addresses)| {
-            addresses.iter().map(|(address, held)| KnownAddress {
+            addresses.iter().map(|(address, held)| FqdnAddress {
                 name: name.clone(),
                 address: *address,
                 until_unix_seconds: held.until,
@@ -309,12 +309,12 @@ mod tests {
 
     #[test]
     fn addresses_stay_while_they_count_or_are_in_use() {
-        let mut known = KnownNames::default();
+        let mut known = FqdnCache::default();
         assert!(known.learn(&answer("a.example.org", 1, 3_600), 1_000));
         assert!(!known.learn(&answer("a.example.org", 1, 3_600), 1_000));
         assert!(known.learn(&answer("a.example.org", 2, 5), 1_000));
         assert!(known.learn(&answer("b.example.net", 3, 5), 1_000));
-        let meant = |known: &KnownNames| known.meant_by(&names("*.example.org")).len();
+        let meant = |known: &FqdnCache| known.meant_by(&names("*.example.org")).len();
         assert_eq!(meant(&known), 2);
         assert!(!known.has_old(1_200) && known.has_old(1_300));
         // The second one has a connection.
@@ -322,12 +322,12 @@ mod tests {
         assert_eq!(meant(&known), 2);
         assert!(known.forget(1_600, |_| false));
         assert_eq!(meant(&known), 1);
-        assert_eq!(KnownNames::new(known.addresses()), known);
+        assert_eq!(FqdnCache::new(known.addresses()), known);
     }
 
     #[test]
     fn names_with_many_addresses_and_many_names_have_limits() {
-        let mut known = KnownNames::default();
+        let mut known = FqdnCache::default();
         for number in 0..2_000_u32 {
             let answer = Answered {
                 name: "many.example.org".into(),

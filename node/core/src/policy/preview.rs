@@ -17,18 +17,18 @@ const ROOM: Room = Room {
 
 /// A connection that was seen, or tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Talk {
+pub struct ObservedConnection {
     /// The side that began it.
-    pub source: Speaker,
+    pub source: ConnectionSide,
     /// The side that it was made to.
-    pub destination: Speaker,
+    pub destination: ConnectionSide,
     /// IP protocol number.
     pub protocol: u8,
     /// Port to which it was made; 0 where there are none.
     pub port: u16,
 }
 
-impl Talk {
+impl ObservedConnection {
     /// Whether the receiver's own node made it.
     #[must_use]
     pub const fn is_by_own_node(&self) -> bool {
@@ -38,7 +38,7 @@ impl Talk {
 
 /// One side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Speaker {
+pub struct ConnectionSide {
     /// Security identity.
     pub identity: u32,
     /// Address.
@@ -78,7 +78,7 @@ impl<'a> Preview<'a> {
 
     /// Judges one connection.
     #[must_use]
-    pub fn outcome(&self, talk: &Talk) -> Outcome {
+    pub fn outcome(&self, talk: &ObservedConnection) -> Outcome {
         let [now, then] = &self.states;
         let (now, then) = (self.denial(now, talk), self.denial(then, talk));
         Outcome {
@@ -91,7 +91,7 @@ impl<'a> Preview<'a> {
     fn denial(
         &self,
         (records, tables): &(&PolicyRecords, PolicyTables),
-        talk: &Talk,
+        talk: &ObservedConnection,
     ) -> Option<Denial> {
         let (source, destination) = (talk.source, talk.destination);
         let mut sides = [

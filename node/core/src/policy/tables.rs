@@ -133,7 +133,7 @@ impl PolicyTables {
     /// The step that found no room may have been taken in part, which this state does not know. Its entries for ranges
     /// go first, because they would count as soon as the ranges' numbers are used again.
     #[must_use]
-    pub fn steps_to_room_for(&self, wanted: &Self) -> Vec<PolicyStep> {
+    pub fn steps_to_capacity_for(&self, wanted: &Self) -> Vec<PolicyStep> {
         let (old, new) = (self.of_ranges(wanted), wanted.of_ranges(self));
         let is_unknown = |key: &PolicyKey| !self.entries.contains_key(key);
         let mut partly = keys(&old, is_unknown);

@@ -8,7 +8,7 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
-use clustermesh_observer::{DnsWords, Seen, TcpFlag, metric_words, protocol_name};
+use clustermesh_observer::{DnsLabels, Seen, TcpFlag, metric_labels, protocol_name};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
@@ -102,7 +102,7 @@ impl HubbleMetrics {
     /// Counts a flow.
     pub(super) fn count(&self, seen: &Seen) {
         let record = &seen.record;
-        let words = metric_words(record);
+        let words = metric_labels(record);
         let protocol = protocol_name(record.protocol).unwrap_or("Unknown");
         let context = self.context(
             (seen.source.pod.as_deref(), record.source_identity),
@@ -150,7 +150,7 @@ impl HubbleMetrics {
     }
 
     /// Counts an answer of the node's resolver and its question. `client` is the pod, or `None` for the machine itself.
-    pub(super) fn count_dns(&self, client: Option<&PodName>, words: &DnsWords) {
+    pub(super) fn count_dns(&self, client: Option<&PodName>, words: &DnsLabels) {
         let (client, resolver) = ((client, IDENTITY_HOST), (None, IDENTITY_HOST));
         let addresses = words.addresses.min(ADDRESSES_MAX).to_string();
         let own = [
@@ -312,7 +312,7 @@ mod tests {
         assert!(line("hubble_tcp_flags_total").contains("flag=\"SYN\""));
         assert!(line("hubble_port_distribution_total").contains("port=\"5432\""));
         let pod = seen("shop", 0).source.pod;
-        let words = DnsWords {
+        let words = DnsLabels {
             asked: "A",
             code: "No Error",
             addresses: 2,

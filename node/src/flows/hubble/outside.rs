@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clustermesh_ebpf::abi::IDENTITY_WORLD;
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_observer::{OutsideNames, Seen, dns_words};
+use clustermesh_observer::{ExternalDnsNames, Seen, dns_labels};
 
 use super::metrics::HubbleMetrics;
 use crate::contract::reconciler::Reconciler;
@@ -13,7 +13,7 @@ use crate::contract::reconciler::Reconciler;
 /// Information from the node's resolver: names of addresses outside the mesh for flows, and counters. Clones share it.
 #[derive(Clone)]
 pub struct Outside {
-    names: Arc<Mutex<OutsideNames>>,
+    names: Arc<Mutex<ExternalDnsNames>>,
     pub(super) metrics: Arc<HubbleMetrics>,
 }
 
@@ -34,7 +34,7 @@ impl Outside {
 
     /// Counts an answer to that client.
     pub fn count(&self, reconciler: &Reconciler, client: IpAddr, answer: &[u8]) {
-        if let Some(words) = dns_words(answer) {
+        if let Some(words) = dns_labels(answer) {
             let model = reconciler.model();
             let pod = model.as_ref().and_then(|model| model.pod_at(client));
             self.metrics.count_dns(pod.map(Arc::as_ref), &words);

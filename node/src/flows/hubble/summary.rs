@@ -3,16 +3,16 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clustermesh_api::v1::ReportFlows;
-use clustermesh_observer::{FlowNames, Seen, Tally};
+use clustermesh_observer::{FlowAggregates, FlowNames, Seen};
 
 /// Flows since the last report. Clones share them.
 #[derive(Clone)]
-pub struct Summary(Arc<Mutex<Tally>>);
+pub struct Summary(Arc<Mutex<FlowAggregates>>);
 
 impl Summary {
     /// Begins with nothing, on a node of that cluster.
     pub fn new(cluster: &str) -> Self {
-        Self(Arc::new(Mutex::new(Tally::new(cluster))))
+        Self(Arc::new(Mutex::new(FlowAggregates::new(cluster))))
     }
 
     /// Adds flows.

@@ -40,7 +40,7 @@ const _: () = assert!(LEFT_WITHIN_MS <= 600);
 
 /// The gateways that new connections avoid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Doubts {
+pub struct AvoidedGateways {
     /// All of them.
     pub avoided: DeadNodes,
     /// Those of them that do not answer now. The others do, but have failed too lately to be trusted.
@@ -50,11 +50,11 @@ pub struct Doubts {
 impl Reachability {
     /// Returns the gateways that new connections avoid.
     #[must_use]
-    pub fn doubts(&self) -> Doubts {
+    pub fn doubts(&self) -> AvoidedGateways {
         let silent = self.nodes.iter().filter(
             |(_, node)| matches!(node.life, Life::Dead { answers, .. } if answers < ANSWERS_MIN),
         );
-        Doubts {
+        AvoidedGateways {
             avoided: self.dead(),
             silent: silent.map(|(name, _)| name.clone()).collect(),
         }

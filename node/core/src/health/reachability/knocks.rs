@@ -17,7 +17,7 @@ const RUNNING_MAX: usize = 50;
 
 /// A TCP probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Knock {
+pub struct TcpProbe {
     /// The node.
     pub name: NodeName,
     /// An address there that no pod has.
@@ -26,7 +26,7 @@ pub struct Knock {
 
 /// The state of these TCP probes for one node.
 #[derive(Debug, Default)]
-pub(super) struct Knocking {
+pub(super) struct TcpProbeState {
     /// `None`: the node may refuse nothing.
     pub(super) door: Option<IpAddr>,
     is_running: bool,
@@ -36,7 +36,7 @@ pub(super) struct Knocking {
 
 impl Reachability {
     /// TCP probes to send now; [`Self::knocked`] wants the outcome of each.
-    pub fn take_knocks(&mut self, now_ms: u64) -> Vec<Knock> {
+    pub fn take_tcp_probes(&mut self, now_ms: u64) -> Vec<TcpProbe> {
         let running = self.nodes.values().filter(|node| node.knocking.is_running);
         let room = RUNNING_MAX.saturating_sub(running.count());
         let due = self.nodes.iter_mut().filter_map(|(name, node)| {
@@ -50,7 +50,7 @@ impl Reachability {
         due.take(room)
             .map(|(name, node, address)| {
                 node.knocking.is_running = true;
-                Knock {
+                TcpProbe {
                     name: name.clone(),
                     address,
                 }
@@ -121,7 +121,7 @@ mod tests {
     fn run(core: &mut Reachability, from_ms: u64, until_ms: u64, refuses: Option<bool>) -> bool {
         for now_ms in (from_ms..until_ms).step_by(50) {
             core.poll(now_ms);
-            for knock in core.take_knocks(now_ms) {
+            for knock in core.take_tcp_probes(now_ms) {
                 assert_eq!(knock.address, target().door.unwrap());
                 core.knocked(&knock.name, refuses, now_ms);
             }

@@ -10,7 +10,7 @@ use clustermesh_ebpf_abi::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Entrance, Outside};
+use super::{ExternalAddresses, Outside};
 use crate::kernel::tables::frontend_key;
 
 /// Stands in a pod's entry where backends of services have the number of their cluster.
@@ -44,7 +44,7 @@ impl HostPort {
     }
 
     /// Returns the node's addresses of a family that have the port.
-    fn addresses(&self, v4: bool, entrance: &Entrance) -> Vec<IpAddr> {
+    fn addresses(&self, v4: bool, entrance: &ExternalAddresses) -> Vec<IpAddr> {
         let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let mut all = match self.address.filter(|ip| !ip.is_unspecified()) {
             Some(ip) => vec![ip],
@@ -61,7 +61,7 @@ impl Outside {
     pub fn add_host_ports<'a>(
         &mut self,
         pods: impl Iterator<Item = (&'a [IpAddr], &'a [HostPort])>,
-        entrance: &Entrance,
+        entrance: &ExternalAddresses,
     ) {
         for (addresses, ports) in pods {
             for pod in addresses {
@@ -72,7 +72,7 @@ impl Outside {
         }
     }
 
-    fn add_host_port(&mut self, port: &HostPort, pod: IpAddr, entrance: &Entrance) {
+    fn add_host_port(&mut self, port: &HostPort, pod: IpAddr, entrance: &ExternalAddresses) {
         let Some(source) = entrance.source_for(pod) else {
             return;
         };
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_pods_port_is_at_the_nodes_addresses_unless_a_service_has_it() {
-        let entrance = Entrance {
+        let entrance = ExternalAddresses {
             addresses: vec![NODE.into(), "fd00::1".parse().unwrap()],
             sources: vec![[10, 1, 1, 2].into(), "fd00:1::2".parse().unwrap()],
         };

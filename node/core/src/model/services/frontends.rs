@@ -42,7 +42,7 @@ impl Model {
                 continue;
             }
             let mut choices = self.candidates(id, declaration, port, &key);
-            if declaration.inside_gets_own || key.reserved == FRONTEND_HERE {
+            if declaration.is_internal_traffic_local || key.reserved == FRONTEND_HERE {
                 choices.retain(|choice| self.is_here(ip(&choice.value.address)));
             }
             let (parts, found) = spread(choices, &Wish::of(declaration));
@@ -302,7 +302,7 @@ pub(super) fn usable(sources: &Sources, origin: &Origin) -> Option<u16> {
 fn frontends(
     declaration: &ServiceDeclaration,
 ) -> impl Iterator<Item = (&ServiceDeclaration, FrontendKey, &ServicePort)> {
-    let has_second = declaration.outside_gets_own && declaration.is_open();
+    let has_second = declaration.is_external_traffic_local && declaration.is_open();
     let seconds = has_second.then_some(FRONTEND_HERE);
     declaration.addresses.iter().flat_map(move |vip| {
         declaration.ports.iter().flat_map(move |port| {

@@ -121,7 +121,7 @@ fn a_node_is_sent_to_encrypted_once_the_device_knows_its_key() {
     assert_eq!(path(&model, "192.0.2.2"), ENCRYPTED);
     // The host's own packets take no tunnel.
     let sizes = BTreeMap::from([(parse("192.0.2.2"), 1_440)]);
-    assert_eq!(model.sealed_sizes(), sizes);
+    assert_eq!(model.encrypted_mtus(), sizes);
     assert_eq!(path(&model, "192.0.2.21"), AWAITED);
     model.set_wireguard(knows(&[(2, DEVICE, false), (21, DEVICE, false)]));
     settle(&mut model);

@@ -49,7 +49,7 @@ fn the_outside_has_a_second_list_with_backends_of_this_node() {
     let mut model = listed(two_clusters(), Tables::default());
     model.apply(own_node("10.1.0.0/24"));
     model.apply(web(|service| {
-        service.outside_gets_own = true;
+        service.is_external_traffic_local = true;
         service.node_ports = vec![NodePort {
             node_port: 30_080,
             port: 80,
@@ -72,7 +72,7 @@ fn the_outside_has_a_second_list_with_backends_of_this_node() {
 fn pods_get_backends_of_their_node_where_the_service_says_so() {
     let mut model = listed(two_clusters(), Tables::default());
     model.apply(own_node("10.1.0.0/24"));
-    model.apply(web(|service| service.inside_gets_own = true));
+    model.apply(web(|service| service.is_internal_traffic_local = true));
     settle(&mut model);
     assert_eq!(backends(&model, VIRTUAL), ["10.1.0.4"]);
 }

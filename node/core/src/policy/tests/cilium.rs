@@ -417,7 +417,7 @@ proptest! {
         prop_assert_eq!(&tables, &after);
         // Without room for both states too much may be dropped, and nothing else passes.
         let mut tables = before.clone();
-        for step in before.steps_to_room_for(&after) {
+        for step in before.steps_to_capacity_for(&after) {
             tables.commit(&step);
             for (place, now) in judged(&tables).into_iter().enumerate() {
                 prop_assert!(!now || first[place] || last[place], "after {:?}", step);
@@ -428,7 +428,7 @@ proptest! {
         for cut in before.steps_to(&after) {
             let (mut kernel, mut known) = (held.clone(), held.clone());
             kernel.commit(&half(&cut));
-            for steps in [PolicyTables::steps_to_room_for, PolicyTables::steps_to] {
+            for steps in [PolicyTables::steps_to_capacity_for, PolicyTables::steps_to] {
                 for step in steps(&known, &after) {
                     known.commit(&step);
                     kernel.commit(&step);

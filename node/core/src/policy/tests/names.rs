@@ -6,7 +6,7 @@ use super::*;
 
 fn records(rule: &str, answers: &[(&str, [u8; 4])]) -> PolicyRecords {
     let rule: CiliumRule = serde_json::from_str(rule).unwrap();
-    let mut names = KnownNames::default();
+    let mut names = FqdnCache::default();
     for (name, address) in answers {
         let answer = Answered {
             name: (*name).into(),
@@ -106,7 +106,7 @@ fn thousands_of_addresses_leave_room_for_the_rest_of_a_policy() {
         r#"{"endpointSelector":{},"egress":[{"toFQDNs":[{"matchPattern":"*"}]},{"toCIDR":["198.51.100.0/24"]}]}"#,
         &[],
     );
-    let mut names = KnownNames::default();
+    let mut names = FqdnCache::default();
     for number in 0..5_000_u32 {
         let answer = Answered {
             name: format!("n{}.example.org", number / 100).into(),
@@ -143,7 +143,7 @@ fn addresses_of_names_never_close_a_pod() {
         names.join(",")
     );
     let mut records = records(&rule, &[]);
-    let mut names = KnownNames::default();
+    let mut names = FqdnCache::default();
     for number in 0..5_500_u32 {
         let answer = Answered {
             name: format!("n{}.a{}.org", number / 100, number % 5).into(),
@@ -260,7 +260,7 @@ fn a_service_stands_for_its_backends_and_they_may_be_pods() {
             r#"{{"endpointSelector":{{"matchLabels":{{"app":"web"}}}},"egress":[{{"toServices":[{{{wanted}}}]}}]}}"#
         );
         let mut records = records(&rule, &[]);
-        let known = KnownNames::default().with_services(services.clone().into());
+        let known = FqdnCache::default().with_services(services.clone().into());
         records.names = Arc::new(known);
         let tables = records.compile(&[300].into(), ROOM, &HashMap::new()).tables;
         let found = services.each_ref().map(|(_, service)| {

@@ -168,7 +168,10 @@ fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
         let is_for_it = selector == named;
         assert_eq!(!records.for_node("here", "bastion").is_empty(), is_for_it);
         let ingress = clustermesh_api::manifest::PolicyType::Ingress;
-        assert_eq!(records.judge_node("here", "bastion", ingress), is_for_it);
+        assert_eq!(
+            records.has_host_policy("here", "bastion", ingress),
+            is_for_it
+        );
     }
 }
 
@@ -205,8 +208,8 @@ fn the_pods_own_node_needs_a_rule_only_if_policies_are_for_it() {
     records
         .cilium
         .insert(name("shop/db"), CiliumRules::from([rule]));
-    for (is_node_judged, expected) in [(false, [true, true]), (true, [false, true])] {
-        records.is_node_judged = is_node_judged;
+    for (is_enforced_for_node, expected) in [(false, [true, true]), (true, [false, true])] {
+        records.is_enforced_for_node = is_enforced_for_node;
         let tables = records.compile(&[300].into(), ROOM, &HashMap::new()).tables;
         let attempt = Attempt {
             direction: PolicyType::Ingress,
