@@ -1,4 +1,4 @@
-//! What the certificate of each kind of holder says. The server derives a caller's permissions from it.
+//! The contents of each kind of certificate. The server derives a caller's permissions from them.
 
 use clustermesh_api::names::hubble_names;
 use clustermesh_process::Organisation;

@@ -37,7 +37,7 @@ pub fn write_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     replace(path, &temporary_of(path), bytes, mode, |_| Ok(()))
 }
 
-/// Where [`install`] and [`write_unsynced`] write before they rename. A crash may leave this file behind.
+/// Returns the temporary file of [`install`] and [`write_unsynced`]. A crash may leave this file behind.
 #[must_use]
 pub fn temporary_of(path: &Path) -> PathBuf {
     path.with_added_extension("new")

@@ -47,7 +47,7 @@ pub enum Cause {
     Ended,
 }
 
-/// What a task may return: `()` or a `Result`.
+/// The result of a task: `()` or a `Result`.
 pub trait Outcome {
     /// The error as text.
     fn error(self) -> Option<String>;
