@@ -21,7 +21,7 @@ use crate::{keys::Kind, names::check_dns_label};
 #[serde(rename_all = "camelCase")]
 // YAML reads a list that lost its last entry as null, which must not lift the limit. The API server would drop a null that is not
 // `nullable` from a new object, and `kubectl apply` turns it into the removal of the field.
-#[schemars(extend("x-kubernetes-validations" = [stays("kinds"), stays("namespaces")]))]
+#[schemars(extend("x-kubernetes-validations" = [stays("kinds", NONE), stays("namespaces", NONE), stays("selector", "{} for any labels")]))]
 pub struct PeerViewSpec {
     /// Kinds of records. Machines are always visible, because without them the other cluster accepts no address.
     #[serde(
@@ -41,14 +41,17 @@ pub struct PeerViewSpec {
     pub namespaces: Option<BTreeSet<String>>,
     /// Labels that a Workload or Service must have, all of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("nullable" = true))]
     pub selector: BTreeMap<String, String>,
 }
 
-/// The rule of the CRD that no update removes a list.
-fn stays(list: &str) -> Value {
+const NONE: &str = "[] for none";
+
+/// The rule of the CRD that no update removes a limit.
+fn stays(field: &str, instead: &str) -> Value {
     json!({
-        "rule": format!("has(self.{list}) || !has(oldSelf.{list})"),
-        "message": format!("without {list} the peer would see all: write [] for none, or delete the PeerView and create it again"),
+        "rule": format!("has(self.{field}) || !has(oldSelf.{field})"),
+        "message": format!("without {field} the peer would see all: write {instead}, or delete the PeerView and create it again"),
     })
 }
 

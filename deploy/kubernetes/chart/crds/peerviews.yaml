@@ -59,6 +59,7 @@ spec:
                 additionalProperties:
                   type: string
                 description: Labels that a Workload or Service must have, all of them.
+                nullable: true
                 type: object
             type: object
             x-kubernetes-validations:
@@ -66,6 +67,8 @@ spec:
               rule: has(self.kinds) || !has(oldSelf.kinds)
             - message: "without namespaces the peer would see all: write [] for none, or delete the PeerView and create it again"
               rule: has(self.namespaces) || !has(oldSelf.namespaces)
+            - message: "without selector the peer would see all: write {} for any labels, or delete the PeerView and create it again"
+              rule: has(self.selector) || !has(oldSelf.selector)
         required:
         - spec
         type: object
