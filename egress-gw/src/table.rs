@@ -159,7 +159,7 @@ impl<'a> Reconciler<'a> {
             addresses.forget();
             return refusal.map_or(Ok(Missing::new()), |cause| Err(anyhow::Error::msg(cause)));
         }
-        self.restore(duty).await?;
+        drop(self.restore(duty).await);
         let named = duty.addresses.keys().flatten().copied();
         let named = named.filter(|ip| !duty.own.contains(ip)).collect();
         let missing = {
