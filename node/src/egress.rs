@@ -73,8 +73,6 @@ pub struct EgressFeature {
     inner: Mutex<Inner>,
     /// The node's tasks as a gateway; `None` until the records are known.
     duty: watch::Sender<Option<Duty>>,
-    /// Notifies tasks after the entries have changed.
-    written: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -177,7 +175,6 @@ impl EgressFeature {
             has_own_egress: watch::Sender::default(),
             inner: Mutex::new(Inner { entries, ..inner }),
             duty: watch::Sender::new(None),
-            written: watch::Sender::new(()),
         };
         feature.publish_report(&feature.lock());
         // The connections of an earlier run go on.

@@ -18,14 +18,15 @@ use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
 use clustermesh_process::{Drain, Heartbeats, ReadyToken, Startup, memory, shutdown_signal};
 use ipnetwork::IpNetwork;
-use tracing::{error, info, warn};
+use tokio::sync::watch;
+use tracing::{info, warn};
 
 use super::handles::Handles;
 use super::program_settings::node_config;
 use crate::base::config::Routing;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
-use crate::contract::inputs::Topic;
+use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::control::stream::Follower;
@@ -77,6 +78,9 @@ pub(super) struct MainLoop {
     /// Held while detached programs cannot be attached again.
     programs_token: Option<ReadyToken>,
     startup: Startup,
+    /// Changes of the WireGuard devices, also those before the loop starts.
+    wireguard: watch::Receiver<()>,
+    routes: Input,
     /// Routes to pods as they were last written.
     routes_written: BTreeMap<(Table, IpNetwork), Route>,
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
@@ -92,7 +96,14 @@ impl MainLoop {
     ) -> anyhow::Result<Self> {
         let pair = handles.ensure_devices().await?;
         let underlay = handles.node.signals.underlay.borrow().clone();
+        // In reduced mode, the tunnel's nftables rules stand in for network policies.
+        let topics: &[Topic] = match handles.is_reduced() {
+            true => &[Topic::PodCidrs, Topic::Policies],
+            false => &[Topic::PodCidrs],
+        };
         let mut this = Self {
+            routes: handles.node.inputs.track("routes", topics),
+            wireguard: handles.encryption.signals.changed.subscribe(),
             node: handles.node.clone(),
             handles,
             underlay,
@@ -128,14 +139,12 @@ impl MainLoop {
     /// Follows signals, the underlay and the records until SIGTERM or SIGINT.
     pub(super) async fn follow(&mut self, drain: &Drain) -> anyhow::Result<()> {
         let mut facts = self.node.signals.facts.subscribe();
-        let mut cidrs = self.node.reconciler.remote_cidrs.subscribe();
         let mut synced = self.node.reconciler.synced.subscribe();
         let node = self.node.clone();
         let mut nodes = self.node.inputs.subscribe(&[Topic::Nodes]);
-        let mut wireguard = self.handles.encryption.signals.changed.subscribe();
+        let mut wireguard = self.wireguard.clone();
         let mut gateway = self.handles.egress.is_fast_gateway.subscribe();
         let mut endpoints = self.handles.endpoints.watch();
-        let mut policies = self.node.inputs.subscribe(&[Topic::Policies]);
         let is_reduced = self.is_reduced();
         let heartbeat = self.heartbeats.watch("the main loop");
         let mut beats = ticks::every(BEAT_EVERY);
@@ -167,11 +176,6 @@ impl MainLoop {
                 Ok(()) = endpoints.changed(), if is_reduced => {
                     check_at = check_at.min(checked + NETWORK_CHECKED_APART);
                 }
-                Ok(()) = policies.changed(), if is_reduced => {
-                    if let Err(error) = self.guard_tunnel().await {
-                        error!(error = format!("{error:#}"), "cannot update the firewall rules of the tunnel; retrying");
-                    }
-                }
                 Ok(()) = facts.changed() => {
                     let new = facts.borrow_and_update().clone();
                     if let Some(new) = new && self.facts.as_ref() != Some(&new) {
@@ -189,12 +193,15 @@ impl MainLoop {
                         wireguard.mark_changed();
                     }
                 }
-                Ok(()) = cidrs.changed() => {
-                    cidrs.mark_unchanged();
-                    if let Err(error) = self.ensure_routes().await {
-                        warn!(error = %format!("{error:#}"), "cannot update the routes to other nodes' pods; retrying");
-                        tokio::time::sleep(RETRY_AFTER).await;
-                        cidrs.mark_changed();
+                () = self.routes.changed() => {
+                    let pass = self.routes.begin();
+                    match self.ensure_routes().await {
+                        Ok(()) => self.routes.finish(pass),
+                        Err(error) => {
+                            warn!(error = %format!("{error:#}"), "cannot update the routes to other nodes' pods; retrying");
+                            tokio::time::sleep(RETRY_AFTER).await;
+                            self.routes.retry();
+                        }
                     }
                 }
                 Ok(_) = synced.wait_for(|synced| *synced), if self.sync_token.is_some() => {

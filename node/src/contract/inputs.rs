@@ -19,6 +19,8 @@ pub enum Topic {
     Maps,
     /// Other nodes, or the paths to them.
     Nodes,
+    /// Pod CIDRs of other nodes, or whether all of them are known.
+    PodCidrs,
     /// The prefixes of the mesh.
     Mesh,
     /// Declarations of services.
@@ -29,6 +31,8 @@ pub enum Topic {
     Workloads,
     /// Network policies, once they are compiled.
     Policies,
+    /// Egress policies, once their entries are in the kernel.
+    Egress,
 }
 
 /// State of the kernel as it is reported to the server.
@@ -211,6 +215,17 @@ impl Input {
     pub async fn changed(&mut self) {
         // `inputs` owns the sender, so the channel stays open.
         let _ = self.wake.changed().await;
+    }
+
+    /// Returns whether [`Self::changed`] would return at once.
+    #[must_use]
+    pub fn has_changed(&self) -> bool {
+        self.wake.has_changed().unwrap_or_default()
+    }
+
+    /// Makes [`Self::changed`] return at once, after a pass that failed.
+    pub fn retry(&mut self) {
+        self.wake.mark_changed();
     }
 
     /// Starts a pass. Call it before reading the model.

@@ -165,7 +165,7 @@ impl Reconciler {
                 .observe(started.elapsed().as_secs_f64());
         }
         if listed {
-            self.remote_cidrs.send_if_modified(|held| {
+            let is_news = self.remote_cidrs.send_if_modified(|held| {
                 let new = RemoteCidrs {
                     cidrs: cidrs.unwrap_or_else(|| held.cidrs.clone()),
                     complete: settled,
@@ -174,6 +174,7 @@ impl Reconciler {
                 *held = new;
                 changed
             });
+            changed.extend(is_news.then_some(Topic::PodCidrs));
         }
         self.trusted
             .send_if_modified(|held| std::mem::replace(held, trusted) != trusted);

@@ -14,14 +14,13 @@ use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, Model};
 use clustermesh_process::{Drain, Heartbeat, LastFault, Stopwatch};
 use futures_util::FutureExt as _;
-use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::RECONNECT;
 use super::workloads::Workloads;
 use crate::base::metrics::label;
 use crate::base::ticks;
-use crate::contract::inputs::Topic;
+use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::endpoints::Endpoints;
@@ -55,7 +54,7 @@ pub struct Follower {
     /// The server has left out addresses of pods in other clusters.
     lacks_remote_pods: bool,
     /// Outlives each stream, so that a change in its last moment is not missed.
-    workload_changes: watch::Receiver<()>,
+    workload_changes: Input,
     /// True while pods may have identities that their workloads have no more.
     has_old_identities: bool,
     /// Time at which changed workloads are stored.
@@ -76,7 +75,7 @@ impl Follower {
         heartbeat: Heartbeat,
     ) -> anyhow::Result<Self> {
         Ok(Self {
-            workload_changes: node.inputs.subscribe(&[Topic::Workloads]),
+            workload_changes: node.inputs.track("identities", &[Topic::Workloads]),
             has_old_identities: false,
             store_due: None,
             cluster: node.config.cluster.as_str().into(),
@@ -130,8 +129,7 @@ impl Follower {
             if !self.listing || self.node.reconciler.has_missed() {
                 tokio::task::block_in_place(|| self.node.reconciler.round());
             }
-            if !self.listing && self.workload_changes.has_changed().unwrap_or_default() {
-                self.workload_changes.mark_unchanged();
+            if !self.listing && self.workload_changes.has_changed() {
                 self.follow_workloads().await;
             }
             self.store_workloads();
@@ -178,7 +176,7 @@ impl Follower {
                     }
                     None
                 }
-                Ok(()) = self.workload_changes.changed(), if !self.listing => {
+                () = self.workload_changes.changed(), if !self.listing => {
                     self.follow_workloads().await;
                     continue;
                 }
@@ -191,7 +189,7 @@ impl Follower {
             };
             self.heartbeat.beat();
             if first.is_none() && self.has_old_identities {
-                self.workload_changes.mark_changed();
+                self.workload_changes.retry();
             }
             if let Some(first) = first {
                 self.handle(first)?;
@@ -291,8 +289,12 @@ impl Follower {
     async fn follow_workloads(&mut self) {
         let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
         self.store_due.get_or_insert(due);
+        let pass = self.workload_changes.begin();
         let identity_of = |name: &_| self.workloads.identity_of(name);
         let refreshed = self.endpoints.refresh_identities(identity_of).await;
+        if refreshed.is_ok() {
+            self.workload_changes.finish(pass);
+        }
         let has_failed_before = std::mem::replace(&mut self.has_old_identities, refreshed.is_err());
         if let Err(error) = refreshed
             && !has_failed_before

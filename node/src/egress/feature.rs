@@ -11,6 +11,7 @@ use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
 
+use crate::contract::inputs::Topic;
 use super::config::Egress;
 use super::{EGRESS_FILE, EgressFeature, LOG_DIR, lease, own, probes};
 use crate::base::config::Config;
@@ -73,9 +74,10 @@ impl Feature for EgressFeature {
         drain.spawn("egress-probes", probes::run(this(), drain.clone()));
         drain.spawn("egress-lease", lease::run(this(), gateway, drain.clone()));
         if self.node.config.machine.is_some() {
+            let input = self.node.inputs.track("egress", &[Topic::Egress]);
             drain.spawn(
                 "egress-own",
-                own::run(this(), netlink::connect()?, drain.clone()),
+                own::run(this(), input, netlink::connect()?, drain.clone()),
             );
         }
         Ok(())
@@ -91,7 +93,7 @@ impl Feature for EgressFeature {
 
     /// The entries refer to nodes.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        round.stage != Stage::AfterAddresses || self.reconcile_map(round.model)
+        round.stage != Stage::AfterAddresses || self.reconcile_map(round.model, round.changed)
     }
 
     fn needs_remote_pods(&self) -> bool {

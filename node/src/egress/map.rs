@@ -12,6 +12,7 @@ use clustermesh_node_core::kernel::plan::changes;
 use ipnetwork::IpNetwork;
 use tracing::{error, info, warn};
 
+use crate::contract::inputs::Topic;
 use super::{EgressFeature, Inner, SWEEPS};
 use crate::base::metrics::label;
 use crate::contract::node::Node;
@@ -19,7 +20,7 @@ use crate::kernel::maps::write;
 
 impl EgressFeature {
     /// Returns false if something must be tried again.
-    pub(super) fn reconcile_map(&self, model: &mut Model) -> bool {
+    pub(super) fn reconcile_map(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
         let mut inner = self.lock();
         let has_changed = model.take_egress_changed();
         let mut sights = Vec::new();
@@ -70,6 +71,7 @@ impl EgressFeature {
         }
         match written {
             Ok(()) => {
+                changed.push(Topic::Egress);
                 self.store(&mut inner);
                 true
             }
@@ -114,7 +116,6 @@ impl EgressFeature {
         write(&maps.egress, &old)?;
         inner.selected = wanted.keys().map(|key| key.identity).collect();
         inner.entries = wanted;
-        self.written.send_replace(());
         Ok(())
     }
 

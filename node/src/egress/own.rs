@@ -16,6 +16,7 @@ use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::debug;
 
+use crate::contract::inputs::Input;
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
 use crate::dns;
@@ -40,9 +41,8 @@ struct Written {
 }
 
 /// Reconciles table and routes with the policies until the drain.
-pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
+pub async fn run(egress: Arc<EgressFeature>, mut input: Input, netlink: Handle, drain: Drain) {
     let mut endpoints = egress.node.pods.clone();
-    let mut entries = egress.written.subscribe();
     let mut checks = ticks::every(CHECK_EVERY);
     let mut written = Written {
         keeper: Keeper::new(TABLE),
@@ -50,26 +50,27 @@ pub async fn run(egress: Arc<EgressFeature>, netlink: Handle, drain: Drain) {
         has_marks: false,
         paths: Paths::default(),
     };
-    let mut paths = Paths::default();
-    entries.mark_changed();
     loop {
-        let has_changed = tokio::select! {
+        tokio::select! {
             biased;
             () = drain.draining() => return,
-            Ok(()) = entries.changed() => true,
-            Ok(()) = endpoints.changed() => true,
-            _ = checks.tick() => false,
-        };
+            () = input.changed() => {}
+            Ok(()) = endpoints.changed() => {}
+            () = checks.tick() => {}
+        }
+        let pass = input.begin();
         let own = endpoints.borrow().iter().find(|of| is_machine(of)).cloned();
         let Some(own) = own else {
             egress.has_own_egress.send_replace(true);
+            input.finish(pass);
             continue;
         };
-        if has_changed {
-            paths = Paths::of(own.identity, &egress.lock().entries);
-        }
+        let paths = Paths::of(own.identity, &egress.lock().entries);
         let kept = keep(&egress, &netlink, &own, &paths, &mut written).await;
         egress.has_own_egress.send_replace(true);
+        if kept.is_ok() {
+            input.finish(pass);
+        }
         egress.metrics.own_fault.set(kept.is_err().into());
         written.keeper.report(
             &kept,

@@ -86,7 +86,7 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
         if let Some((input, pass)) = input.as_ref().zip(pass)
             && outcome.is_ok()
-            && latest.is_some()
+            && (latest.is_some() || has_nothing_new(&node))
         {
             input.finish(pass);
             if is_due {
@@ -99,6 +99,13 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
 /// False while the records are not listed, or may lack policies.
 fn is_complete(model: &&Model) -> bool {
     model.is_listed() && !model.is_distrusted()
+}
+
+/// True if a store that may lack policies has none for this node. Keeping the present rules is then all that there is to do.
+fn has_nothing_new(node: &Node) -> bool {
+    let (cluster, name) = (&node.config.cluster, &node.config.node);
+    let has_none = |model: &Model| model.policies().for_node(cluster, name).is_empty();
+    node.reconciler.read(has_none) == Some(true)
 }
 
 /// Returns `None` until the records are complete. The present rules then stay.
