@@ -11,12 +11,12 @@ use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
 
-use crate::contract::inputs::Topic;
 use super::config::Egress;
 use super::{EGRESS_FILE, EgressFeature, LOG_DIR, lease, own, probes};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
+use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::netlink;
 

@@ -12,9 +12,9 @@ use clustermesh_node_core::kernel::plan::changes;
 use ipnetwork::IpNetwork;
 use tracing::{error, info, warn};
 
-use crate::contract::inputs::Topic;
 use super::{EgressFeature, Inner, SWEEPS};
 use crate::base::metrics::label;
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::kernel::maps::write;
 

@@ -16,9 +16,9 @@ use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::debug;
 
-use crate::contract::inputs::Input;
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
+use crate::contract::inputs::Input;
 use crate::dns;
 use crate::dns::config::Dns;
 use crate::egress::EgressFeature;
