@@ -35,7 +35,7 @@ demo-kube: setup-demo #! Two Kubernetes clusters on this machine, joined, a serv
 	$(if $(OWN_TESTS),$(STEP) "building etcd" integration/references/build.sh)
 	$(STEP) "getting Kubernetes" $(KUBERNETES)
 	$(if $(OWN_TESTS),$(STEP) "building its tests" integration/kube/conformance/build.sh)
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(LAB) clustermesh-demo-kube)
+	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-demo-kube)
 	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube \
 		--programs "$$($(KUBERNETES))" $(if $(OWN_TESTS),--tests "$$(integration/kube/conformance/build.sh)") \
 		$(if $(filter 1,$(KEEP)),--keep)
@@ -50,7 +50,7 @@ kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluste
 	$(STEP) "building etcd" integration/references/build.sh
 	$(STEP) "building Kubernetes" integration/kube/build.sh
 	$(STEP) "building its tests" integration/kube/conformance/build.sh
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(LAB) clustermesh-kube-conformance)
+	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-kube-conformance)
 	$(STEP) "running the tests" $(IN_VM) $(CARGO_TARGET_DIR)/debug/clustermesh-kube-conformance \
 		--programs "$$(integration/kube/build.sh)" --tests "$$(integration/kube/conformance/build.sh)" \
 		$(if $(filter 1,$(POLICY)),--policy) $(if $(filter 1,$(RESTARTS)),--restart-agents) $(if $(ONLY),--only "$(ONLY)")
@@ -92,6 +92,8 @@ build: setup-demo ## Build all programs (PROFILE=release)
 	$(call build,all programs,--bins)
 
 PRODUCT := clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh
+# What the lab of Kubernetes runs outside the image.
+KUBE_CLIENTS := clustermesh clustermesh-kubernetes clustermesh-server
 # What the lab's pods run.
 LAB := clustermesh-lab-traffic
 demo-programs: setup-demo ## Build only the programs that the demo uses
@@ -200,7 +202,7 @@ dist: setup-demo ## Pack programs, units and sample configurations for machines 
 	@deploy/deb.sh $(CARGO_TARGET_DIR)/release dist
 
 # What the image holds of ours.
-IMAGE := $(filter clustermesh%,$(shell cat deploy/image/contents))
+IMAGE := $(sort $(filter clustermesh%,$(shell sed 's/.*=//' deploy/image/contents)))
 # The architecture in ARCH, if this machine has another one.
 CROSS = $(filter-out $(shell dpkg --print-architecture),$(ARCH))
 image: TARGET = $(CROSS:arm64=aarch64-unknown-linux-gnu)

@@ -20,6 +20,7 @@ pub mod enrolment;
 pub mod etcd;
 pub mod mesh;
 pub mod metrics;
+pub mod program;
 pub mod replication;
 pub mod server;
 pub mod store;

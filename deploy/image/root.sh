@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Fills a folder with programs and the libraries that they load: the whole of an image, without a base to fetch.
 # Programs are taken from PROGRAMS, and those that are not there from this machine.
-# Usage: root.sh FOLDER PROGRAMS NAME...
+# Usage: root.sh FOLDER PROGRAMS NAME[=FILE]...
+# Names with the same FILE become hard links to one copy of it.
 # With SYSROOT, a folder of unpacked Debian packages for arm64, everything is taken from PROGRAMS and from there.
 set -euo pipefail
 sysroot=${SYSROOT:-}
@@ -39,9 +40,16 @@ copy_foreign() {
 
 mkdir -p "$root"/{etc,run,usr/local/bin,var}
 install -d -m 1777 "$root/tmp"
-for name in "$@"; do
-    program=$programs/$name
+declare -A placed
+for entry in "$@"; do
+    name=${entry%=*}
+    program=$programs/${entry#*=}
     place=/usr/local/bin/$name
+    if [ -n "${placed[$program]:-}" ]; then
+        ln "$root${placed[$program]}" "$root$place"
+        continue
+    fi
+    placed[$program]=$place
     if [ ! -x "$program" ] && [ -n "$sysroot" ]; then
         place=$(find_foreign "$name")
         program=$sysroot$place

@@ -15,6 +15,7 @@ mod features;
 mod handles;
 mod local_api;
 mod main_loop;
+pub mod program;
 mod program_settings;
 mod tasks;
 

@@ -21,6 +21,7 @@ pub mod lease;
 pub mod multicluster;
 pub mod objects;
 pub mod peers;
+pub mod program;
 pub mod setup;
 pub mod translate;
 pub mod watch;

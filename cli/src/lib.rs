@@ -1,0 +1,86 @@
+//! `clustermesh`, the operator's command: status, records, manifests, development certificates.
+
+mod alarm;
+mod args;
+mod connect;
+mod dev_ca;
+mod egress;
+mod encryption;
+mod evacuate;
+mod explain;
+mod flows;
+mod get;
+mod global;
+mod kind_names;
+mod manifests;
+mod member;
+mod objects;
+mod output;
+mod pair;
+mod policy;
+mod replicas;
+mod selector;
+mod service;
+mod shell;
+mod silence;
+mod snapshot;
+mod status;
+mod sysdump;
+mod troubleshoot;
+mod ui;
+mod unenforced;
+mod vm;
+
+use std::process::ExitCode;
+
+use clap::Parser as _;
+
+use args::{Cli, Command};
+use global::GlobalArgs;
+use service::ServiceCommand;
+
+/// The command ran and failed, or what `status --wait` waited for did not come.
+const EXIT_FAILED: u8 = 1;
+
+/// Runs the program with the arguments of this process.
+#[must_use]
+#[tokio::main(flavor = "current_thread")]
+pub async fn main() -> ExitCode {
+    let Cli { global, command } = Cli::parse();
+    match run(&global, command).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            output::error(&connect::explain(&global, &error));
+            ExitCode::from(EXIT_FAILED)
+        }
+    }
+}
+
+async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Status(args) => status::run(global, &args).await,
+        Command::Get(args) => get::run(global, &args).await,
+        Command::Service(args) => match args.command {
+            ServiceCommand::Status(args) => service::status(global, &args).await,
+        },
+        Command::Apply(args) => objects::apply(global, &args).await,
+        Command::Delete(args) => objects::delete(global, &args).await,
+        Command::Evacuate(args) => evacuate::run(global, &args).await,
+        Command::Member(args) => member::run(global, &args).await,
+        Command::Snapshot(args) => snapshot::run(global, &args).await,
+        Command::Alarm(args) => alarm::run(global, &args).await,
+        Command::Encryption(args) => encryption::run(global, &args).await,
+        Command::Flows(args) => flows::run(global, &args).await,
+        Command::Troubleshoot(args) => troubleshoot::run(global, &args).await,
+        Command::Sysdump(args) => sysdump::run(global, &args).await,
+        Command::Ui(args) => ui::run(global, &args).await,
+        Command::Explain(args) => explain::run(global, &args).await,
+        Command::Policy(args) => policy::run(global, &args).await,
+        Command::Egress(args) => egress::run(global, &args).await,
+        Command::Vm(args) => vm::run(global, &args).await,
+        Command::Connect(args) => pair::run(&args, global.output).await,
+        Command::DevCa(args) => dev_ca::run(&args, global.output),
+        Command::Completion { shell } => shell::completion(shell),
+        Command::Man { directory } => shell::man_pages(&directory),
+    }
+}

@@ -1,0 +1,138 @@
+//! `clustermesh-kubernetes`: the controller, and what the chart's pods run before their programs.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use clap::{Args, Parser, Subcommand};
+use clustermesh_process::{LogFormat, install_crypto_provider, logging, shutdown_signal};
+use kube::Client;
+
+use crate::controller::{self, ControllerArgs};
+use crate::setup::{self, NodeArgs, RemoveArgs, ServerArgs, UiArgs};
+use crate::{chart, crds};
+
+/// Clustermesh on Kubernetes.
+#[derive(Debug, Parser)]
+#[command(
+    name = "clustermesh-kubernetes",
+    version,
+    after_help = "\
+Examples:
+  clustermesh-kubernetes manifest --set cluster.name=east --set cluster.id=1 | kubectl apply -f -
+  clustermesh-kubernetes controller --cluster east --namespace clustermesh
+
+`controller`, `setup` and `renew` run in the pods of the chart. They ask the API server as the pod's service account, or as the
+current context of a kubeconfig."
+)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Keep the mesh's manifests equal to pods, namespaces and services
+    Controller(ControllerArgs),
+    /// Make the files that a program of the chart needs
+    #[command(subcommand)]
+    Setup(Setup),
+    /// Keep valid what `setup` has made, until SIGTERM: certificates, and the addresses of servers
+    #[command(subcommand)]
+    Renew(Setup),
+    /// Remove the CNI configuration from this pod's node
+    RemoveCni(RemoveArgs),
+    /// Print the manifests of the chart, for kubectl
+    Manifest(ManifestArgs),
+}
+
+#[derive(Debug, Subcommand)]
+enum Setup {
+    /// The server: CA, certificate, settings, peers
+    Server(ServerArgs),
+    /// The agent: certificate, settings, CNI plugin
+    Node(NodeArgs),
+    /// The page of `clustermesh ui`: certificate
+    Ui(UiArgs),
+}
+
+#[derive(Debug, Args)]
+struct ManifestArgs {
+    /// Value of the chart
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// File of values, YAML
+    #[arg(long, value_name = "FILE")]
+    values: Option<PathBuf>,
+    /// Namespace
+    #[arg(short, long, value_name = "NAME", default_value = "clustermesh")]
+    namespace: String,
+    /// Print only the kinds that the chart brings, for `kubectl create`. It leaves them alone where they exist
+    #[arg(long, conflicts_with_all = ["set", "values"])]
+    crds: bool,
+}
+
+/// Runs the program with the arguments of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    match start(arguments.command) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("clustermesh-kubernetes: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn start(command: Command) -> Result<()> {
+    match &command {
+        Command::Manifest(args) => return print(args),
+        Command::RemoveCni(args) => return setup::remove_cni(args),
+        _ => {}
+    }
+    logging::init(LogFormat::Text)?;
+    install_crypto_provider();
+    let client = Client::try_default()
+        .await
+        .context("neither in a pod nor with a kubeconfig")?;
+    match command {
+        Command::Controller(args) => {
+            let (_trigger, drain) = clustermesh_process::drain();
+            controller::run(client, args, &drain).await
+        }
+        Command::Setup(Setup::Server(args)) => setup::server(&client, &args).await,
+        Command::Setup(Setup::Node(args)) => setup::node(&client, &args).await,
+        Command::Setup(Setup::Ui(args)) => setup::ui(&client, &args).await,
+        Command::Renew(whose) => {
+            let renewals = async {
+                match &whose {
+                    Setup::Server(args) => setup::renew_server(&client, args).await,
+                    Setup::Node(args) => setup::renew_node(&client, args).await,
+                    Setup::Ui(args) => setup::renew_ui(&client, args).await,
+                }
+            };
+            tokio::select! {
+                () = renewals => Ok(()),
+                signal = shutdown_signal() => Ok(signal?),
+            }
+        }
+        Command::Manifest(_) | Command::RemoveCni(_) => Ok(()),
+    }
+}
+
+fn print(args: &ManifestArgs) -> Result<()> {
+    use std::io::Write as _;
+    if args.crds {
+        std::io::stdout().write_all(crds::all()?.as_bytes())?;
+        return Ok(());
+    }
+    let given = match &args.values {
+        Some(path) => std::fs::read_to_string(path).with_context(|| path.display().to_string())?,
+        None => String::new(),
+    };
+    let text = chart::render(&args.namespace, &given, &args.set)?;
+    std::io::stdout().write_all(text.as_bytes())?;
+    Ok(())
+}

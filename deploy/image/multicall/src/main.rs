@@ -1,0 +1,30 @@
+//! The large programs of the image in one file, so that they share their libraries. The name of a hard link chooses one.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+type Main = fn() -> ExitCode;
+
+const PROGRAMS: [(&str, Main); 5] = [
+    ("clustermesh", clustermesh_cli::main),
+    (
+        "clustermesh-kubernetes",
+        clustermesh_kubernetes::program::main,
+    ),
+    ("clustermesh-node", clustermesh_node::agent::program::main),
+    ("clustermesh-server", clustermesh_server::program::main),
+    ("clustermesh-vm", clustermesh_vm_agent::main),
+];
+
+fn main() -> ExitCode {
+    let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if let Some((_, main)) = PROGRAMS.iter().find(|(name, _)| path.ends_with(name)) {
+        return main();
+    }
+    let names = PROGRAMS.map(|(name, _)| name).join(", ");
+    eprintln!(
+        "{}: this file's name chooses the program. Rename it to one of: {names}",
+        path.display()
+    );
+    ExitCode::from(2)
+}

@@ -1,0 +1,137 @@
+//! The command line of `clustermesh-node`.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+use clustermesh_client::Client;
+use clustermesh_process::{LogFormat, install_crypto_provider, logging};
+
+use crate::base::config::{Config, DEFAULT_CONFIG};
+use crate::control::{command, uninstall};
+use crate::{agent, dns};
+
+/// The Clustermesh node agent: keeps the kernel's state equal to the mesh's records.
+#[derive(Parser)]
+#[command(name = "clustermesh-node", version, after_help = agent::config_help())]
+struct Arguments {
+    /// Configuration file.
+    #[arg(long, global = true, default_value = DEFAULT_CONFIG, env = "CLUSTERMESH_NODE_CONFIG")]
+    config: PathBuf,
+    /// Check the configuration and its certificates, print what was found, and exit.
+    #[arg(long)]
+    check_config: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    OfAgent(OfAgent),
+    /// Answer the pods' DNS queries while the agent is away, within their policies. It reads no configuration: the agent tells it all.
+    Resolver {
+        /// The agent's `state_dir`.
+        #[arg(long, value_name = "DIR", default_value = "/var/lib/clustermesh/node")]
+        state_dir: PathBuf,
+    },
+}
+
+/// Commands that need the agent's configuration.
+#[derive(Clone, Copy, Subcommand)]
+enum OfAgent {
+    /// Run the agent (the default).
+    Run,
+    /// Print the running agent's status.
+    Status {
+        /// How to print it.
+        #[arg(short, long, value_enum, default_value_t)]
+        output: command::Output,
+    },
+    /// Print what the kernel programs see, one JSON object per packet and line.
+    Flows,
+    /// Make new connections leave by other egress gateways than this node; those that it translates go on.
+    #[command(after_help = "\
+Example, before this machine is switched off:
+  clustermesh-node egress-drain --wait-seconds 600")]
+    EgressDrain(command::DrainArgs),
+    /// Detach the kernel programs and remove their maps; pods lose the network.
+    Uninstall,
+    /// Uninstall, and remove pods' interfaces and all state of this node.
+    Cleanup,
+}
+
+/// Runs the program with the arguments of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let command = match arguments.command {
+        Some(Command::Resolver { state_dir }) => return exit_code(stand_by(&state_dir)),
+        Some(Command::OfAgent(command)) => command,
+        None => OfAgent::Run,
+    };
+    let config = match agent::load_config(&arguments.config) {
+        Ok(config) => config,
+        Err(error) => {
+            eprintln!("clustermesh-node: {error:#}");
+            return ExitCode::from(clustermesh_process::EXIT_BAD_CONFIGURATION);
+        }
+    };
+    if arguments.check_config {
+        let path = arguments.config.display();
+        if let Err(error) = check(&config) {
+            eprintln!("clustermesh-node: {path}: {error:#}");
+            return ExitCode::from(clustermesh_process::EXIT_BAD_CONFIGURATION);
+        }
+        println!("{path}: the configuration is good");
+        return ExitCode::SUCCESS;
+    }
+    exit_code(start(config, command))
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn stand_by(state_dir: &Path) -> anyhow::Result<()> {
+    logging::init(LogFormat::Text)?;
+    dns::standby::run(state_dir).await
+}
+
+fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("clustermesh-node: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Reads the files that the configuration names, as the agent does before it connects.
+fn check(config: &Config) -> anyhow::Result<()> {
+    let _: LogFormat = config.log_format.parse()?;
+    install_crypto_provider();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async { Client::new(&config.client()).map(drop) })?;
+    Ok(())
+}
+
+fn start(config: Config, command: OfAgent) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        match command {
+            OfAgent::Run => {
+                logging::init(config.log_format.parse()?)?;
+                agent::run(config).await
+            }
+            OfAgent::Status { output } => command::status(&config, output).await,
+            OfAgent::Flows => command::flows(&config).await,
+            OfAgent::EgressDrain(args) => command::egress_drain(&config, args).await,
+            OfAgent::Uninstall => uninstall::uninstall(&config, agent::FEATURES).await,
+            OfAgent::Cleanup => uninstall::cleanup(&config, agent::FEATURES).await,
+        }
+    })
+}

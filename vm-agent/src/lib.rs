@@ -1,0 +1,163 @@
+//! `clustermesh-vm`: makes a machine outside Kubernetes a member of a cluster, and keeps it one.
+//!
+//! The agent itself is the node's library, with the machine as its one endpoint.
+
+mod clock;
+mod doctor;
+mod join;
+mod leave;
+mod place;
+mod resolver;
+mod service;
+mod settings;
+mod status;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+use clustermesh_client::{Client, enrolment};
+use clustermesh_node::agent;
+use clustermesh_node::base::config::Config;
+use clustermesh_node::control::{command, servers};
+use clustermesh_node::egress::CONTROL_MARK;
+use clustermesh_process::{dial, drain, install_crypto_provider, logging};
+
+use settings::CONFIG_FILE;
+
+const EXAMPLES: &str = "\
+Examples:
+  clustermesh vm token create --labels app=db     (as operator: prints the line to paste here)
+  clustermesh-vm join https://s1.example.net:2381 --request --authority SHA256
+  clustermesh-vm status
+  clustermesh-vm doctor
+
+Exit codes: 0 ended in order, 1 failed, 2 wrong usage, 64 bad configuration.";
+
+/// The agent of a machine outside Kubernetes: the machine itself is a workload of the mesh.
+#[derive(Debug, Parser)]
+#[command(name = "clustermesh-vm", version, after_help = EXAMPLES)]
+struct Arguments {
+    /// Configuration file; `join` writes it
+    #[arg(long, global = true, value_name = "FILE", default_value = CONFIG_FILE)]
+    config: PathBuf,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Make this machine a member, and start its agent
+    Join(Box<join::JoinArgs>),
+    /// Print the hash of this machine's key, for `clustermesh vm approve NAME --machine-key` before it joins
+    Key,
+    /// Run the agent in the foreground; the service does
+    Run,
+    /// Leave the cluster: remove this machine's records, its agent, and all that it made here
+    Leave,
+    /// Show what the running agent knows
+    Status {
+        /// How to print it
+        #[arg(short, long, value_enum, default_value_t)]
+        output: command::Output,
+    },
+    /// Make new connections leave by other egress gateways than this machine; those that it translates go on
+    #[command(after_help = "\
+Example, before this machine is switched off:
+  clustermesh-vm egress-drain --wait-seconds 600")]
+    EgressDrain(command::DrainArgs),
+    /// Find out why this machine cannot reach its cluster, and what helps
+    Doctor {
+        /// How to print it
+        #[arg(short, long, value_enum, default_value_t)]
+        output: command::Output,
+    },
+}
+
+/// Runs the program with the arguments of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    let runtime = match runtime {
+        Ok(runtime) => runtime,
+        Err(error) => return failed(&error.into()),
+    };
+    install_crypto_provider();
+    // Also `leave` and `doctor` must reach the server while all egress gateways are dead.
+    dial::mark_connections(CONTROL_MARK);
+    if let Command::Join(join) = &arguments.command {
+        return match runtime.block_on(join::run(join, &arguments.config)) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => failed(&error),
+        };
+    }
+    if matches!(arguments.command, Command::Key) {
+        return match join::show_key() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => failed(&error),
+        };
+    }
+    if let Command::Doctor { output } = &arguments.command {
+        return match runtime.block_on(doctor::run(&arguments.config, *output)) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => failed(&error),
+        };
+    }
+    let config = match agent::load_config(&arguments.config) {
+        Ok(config) => config,
+        Err(_) if matches!(arguments.command, Command::Leave) && !arguments.config.exists() => {
+            return match leave::without_configuration(&arguments.config) {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(error) => failed(&error),
+            };
+        }
+        Err(error) => {
+            failed(&error.context("this machine has not joined a cluster"));
+            return ExitCode::from(clustermesh_process::EXIT_BAD_CONFIGURATION);
+        }
+    };
+    let ended = match arguments.command {
+        Command::Status { output } => runtime.block_on(status::run(&config, output)),
+        Command::Leave => runtime.block_on(leave::run(&config, &arguments.config)),
+        Command::EgressDrain(args) => runtime.block_on(command::egress_drain(&config, args)),
+        _ => runtime.block_on(serve(config)),
+    };
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => failed(&error),
+    }
+}
+
+fn failed(error: &anyhow::Error) -> ExitCode {
+    eprintln!("clustermesh-vm: {error:#}");
+    ExitCode::FAILURE
+}
+
+/// The agent, and beside it the renewal of its certificate, which has a connection of its own.
+async fn serve(config: Config) -> anyhow::Result<()> {
+    logging::init(config.log_format.parse()?)?;
+    let (trigger, tasks) = drain();
+    let client = config.client();
+    if let Some(files) = client.tls.clone() {
+        let client = Client::new(&client)?;
+        let (renewing, way_back) = (client.clone(), settings::way_back(&config.node));
+        let (of_servers, of_resolver) = (config.clone(), config.clone());
+        tasks.spawn("certificate", async move {
+            enrolment::keep_renewed(&renewing, &files, &way_back).await
+        });
+        tasks.spawn("renewal-servers", async move {
+            servers::follow(&of_servers, &client).await
+        });
+        tasks.spawn("resolved", async move {
+            resolver::resolved::keep_told(&of_resolver).await
+        });
+    }
+    tokio::select! {
+        ended = agent::run(config) => ended,
+        failure = trigger.failed() => Err(failure.into()),
+    }
+}
