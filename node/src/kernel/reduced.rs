@@ -2,7 +2,7 @@
 //! locked-down kernels.
 //!
 //! The kernel's maps are tables of this process there ([`Datapath::without_programs`]), so all tasks work as on a node.
-//! Routes carry the packets ([`host::Tunnels`]), and names of services lead to ready backends. [`MISSING`] lists the rest.
+//! Routes carry the packets (`host::Tunnels`), and names of services lead to ready backends. [`MISSING`] lists the rest.
 
 use std::time::Duration;
 
