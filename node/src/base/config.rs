@@ -355,7 +355,7 @@ impl Config {
         let mut file = DeTable::parse(text)?;
         let sections = Sections::take(sections, file.get_mut(), text)?;
         let own = Self::deserialize(Deserializer::from(file));
-        let mut config = own.map_err(|error| with_line(error, text))?;
+        let mut config = own.map_err(|error| sections.complete(with_line(error, text)))?;
         config.sections = sections;
         check_dns_subdomain(&config.node).context("node")?;
         check_cluster_name(&config.cluster).context("cluster")?;

@@ -78,7 +78,10 @@ fn mistakes_are_named() {
         ),
         ("node = \"w1\"\ntunnel_port = 0", "tunnel_port"),
         ("node = \"w1\"\ndns = { prot = 53 }", "line 3"),
-        ("node = \"w1\"\ndsn = { port = 53 }", "line 3"),
+        (
+            "node = \"w1\"\ndsn = { port = 53 }",
+            "`relay`, `hubble`, `dns`",
+        ),
         (
             "hubble = { export_mb = 0 }\nnode = \"w1\"",
             "hubble.export_mb",

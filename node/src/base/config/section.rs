@@ -29,6 +29,7 @@ impl<S: Section> Value for S {}
 /// A [`Section`] without its type.
 #[derive(Clone, Copy, Debug)]
 pub struct SectionReader {
+    name: &'static str,
     /// See [`Section::HELP`].
     pub help: &'static str,
     take: fn(&mut DeTable<'_>, &str) -> anyhow::Result<Arc<dyn Value>>,
@@ -39,6 +40,7 @@ impl SectionReader {
     #[must_use]
     pub const fn of<S: Section>() -> Self {
         Self {
+            name: S::NAME,
             help: S::HELP,
             take: |file, text| {
                 let section = match file.remove(S::NAME) {
@@ -72,6 +74,19 @@ impl Sections {
             readers: readers.to_vec(),
             values: values.collect::<anyhow::Result<_>>()?,
         })
+    }
+
+    /// Adds the sections to an error that lists the other keys of the file. Serde does not know them.
+    pub fn complete(&self, error: toml::de::Error) -> anyhow::Error {
+        if !error.message().contains("expected one of `node`") {
+            return error.into();
+        }
+        let names = self.readers.iter().map(|of| format!(", `{}`", of.name));
+        anyhow::anyhow!(
+            "{}{}",
+            error.to_string().trim_end(),
+            String::from_iter(names)
+        )
     }
 
     pub fn get<S: Section>(&self) -> Cow<'_, S> {
