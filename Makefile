@@ -92,7 +92,7 @@ build: setup-demo ## Build all programs (PROFILE=release)
 	$(call build,all programs,--bins)
 
 PRODUCT := clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh
-# What the lab of Kubernetes runs outside the image.
+# What users of Kubernetes, or its lab, run outside the image.
 KUBE_CLIENTS := clustermesh clustermesh-kubernetes clustermesh-server
 # What the lab's pods run.
 LAB := clustermesh-lab-traffic
@@ -209,7 +209,7 @@ image: TARGET = $(CROSS:arm64=aarch64-unknown-linux-gnu)
 image: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER = aarch64-linux-gnu-gcc
 image: setup-demo ## Build the container image into dist/, as a file for ctr and docker (IMAGE_NAME=clustermesh:latest ARCH=arm64)
 	@deploy/setup.sh image $(CROSS)
-	$(STEP) "building optimised programs" $(RELEASE) $(TARGET:%=--target %) $(addprefix --bin ,$(IMAGE))
+	$(STEP) "building optimised programs" $(RELEASE) $(TARGET:%=--target %) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS))
 	@mkdir -p dist
 	@ARCH=$(ARCH) deploy/image/build.sh $(CARGO_TARGET_DIR)$(TARGET:%=/%)/release dist/clustermesh-image$(CROSS:%=-%).tar $(IMAGE_NAME)
 
