@@ -130,7 +130,7 @@ async fn a_panic_in_a_task_ends_the_server_and_names_the_task() {
         let log = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{log}");
         assert!(log.contains(&format!("ERROR task{{id={task}}}: ")), "{log}");
-        let reason = format!("clustermesh_server: task `{task}` panicked");
+        let reason = format!("clustermesh_server::program: task `{task}` panicked");
         assert!(log.contains(&reason), "{log}");
     }
 }
