@@ -5,6 +5,7 @@ pub mod clock;
 pub mod dial;
 pub mod drain;
 pub mod errors;
+pub mod feed;
 pub mod files;
 pub mod heartbeat;
 pub mod identity;
