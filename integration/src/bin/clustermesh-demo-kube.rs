@@ -33,6 +33,9 @@ struct Arguments {
     /// Check no rows beyond this one
     #[arg(long, value_name = "ROW", value_parser = clap::builder::PossibleValuesParser::new(row_ids()))]
     until: Option<String>,
+    /// Check only these rows, after those that set the clusters up
+    #[arg(long, value_name = "ROW,...", value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(row_ids()))]
+    only: Vec<String>,
     /// Folder for the results
     #[arg(long, default_value = "bench-results")]
     results: PathBuf,
@@ -100,7 +103,9 @@ async fn run(arguments: &Arguments) -> Result<(Scene, ExitCode)> {
     })
     .await?;
     let progress = |what: &str| eprintln!("[{:5.1} s] {what} …", begun.elapsed().as_secs_f64());
-    let mut rows = scene.check(arguments.until.as_deref(), progress).await;
+    let mut rows = scene
+        .check(arguments.until.as_deref(), &arguments.only, progress)
+        .await;
     if arguments.tests.is_some() && rows.iter().all(|row| row.passed) {
         progress("a few of Kubernetes' own tests on cluster A");
         let tell = |what: &str| eprintln!("[{:5.1} s] {what}", begun.elapsed().as_secs_f64());

@@ -95,7 +95,7 @@ async fn run(arguments: &Arguments) -> Result<ExitCode> {
     })
     .await?;
     let progress = |what: &str| eprintln!("[{:5.1} s] {what} …", begun.elapsed().as_secs_f64());
-    let mut rows = scene.check(Some("install"), progress).await;
+    let mut rows = scene.check(Some("install"), &[], progress).await;
     if rows.iter().all(|row| row.passed) {
         progress("running the tests");
         let tables = std::slice::from_ref(&table);

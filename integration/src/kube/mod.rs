@@ -72,7 +72,7 @@ pub struct Scene {
 }
 
 /// All rows, in the order in which they are checked.
-const ROWS: [(&str, &str); 19] = [
+const ROWS: &[(&str, &str)] = &[
     (
         "up",
         "two Kubernetes clusters of two nodes, each kept in a clustermesh-server",
@@ -148,6 +148,9 @@ const ROWS: [(&str, &str); 19] = [
     ),
 ];
 
+/// The rows that all others need.
+const SET_UP: [&str; 4] = ["up", "install", "connect", "attach"];
+
 /// Names of all rows.
 pub fn row_ids() -> impl Iterator<Item = &'static str> {
     ROWS.iter().map(|(id, _)| *id)
@@ -190,10 +193,19 @@ impl Scene {
         })
     }
 
-    /// Checks the rows up to `until`. Each needs those before it, so checking ends with the first one that fails.
-    pub async fn check(&mut self, until: Option<&str>, progress: impl Fn(&str)) -> Vec<Row> {
+    /// Checks the rows up to `until`. Each may need those before it, so checking ends with the first one that fails.
+    /// If `only` names rows, all others are left out, except for those that set the clusters up.
+    pub async fn check(
+        &mut self,
+        until: Option<&str>,
+        only: &[String],
+        progress: impl Fn(&str),
+    ) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::with_capacity(ROWS.len());
-        for (id, text) in ROWS {
+        for &(id, text) in ROWS {
+            if !(only.is_empty() || SET_UP.contains(&id) || only.iter().any(|row| row == id)) {
+                continue;
+            }
             let outcome = if rows.iter().all(|row| row.passed) {
                 progress(text);
                 self.check_one(id).await
