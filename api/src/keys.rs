@@ -30,6 +30,8 @@ pub const SYNCED_PREFIX: &str = "cilium/synced/";
 pub const HEARTBEAT_KEY: &str = "cilium/.heartbeat";
 /// Prefix of our own records.
 pub const OWN_PREFIX: &str = "clustermesh.io/";
+/// Prefix of records with private keys. It lies outside [`OWN_PREFIX`], which all nodes and VMs may read.
+pub const SECRETS_PREFIX: &str = "clustermesh.secrets/";
 /// Prefix of the allocator's bookkeeping, which agents do not see.
 pub const ALLOC_PREFIX: &str = "clustermesh.io/alloc/";
 /// Prefix of stored Workloads.

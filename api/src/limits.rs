@@ -99,6 +99,12 @@ pub const MAX_PROBLEM_BYTES: usize = 200;
 pub const MAX_LABELS_PER_OBJECT: usize = 64;
 /// Rules of one NetworkPolicy, and ports, peers or values of one rule.
 pub const MAX_POLICY_TERMS: usize = 256;
+/// Nodes that one ProxyGateway names.
+pub const MAX_GATEWAY_NODES: usize = 4096;
+/// Items of each list in a ProxyGateway or ProxyRoute: listeners, rules, hostnames, matches, headers, backends.
+pub const MAX_ROUTE_TERMS: usize = 512;
+/// Longest path in a ProxyRoute, bytes, as in Gateway API.
+pub const MAX_ROUTE_PATH_BYTES: usize = 1024;
 /// Egress policies that a gateway names because it cannot serve them.
 pub const MAX_EGRESS_FAULTS: usize = 32;
 /// Longest name of such a policy (a namespace and a name), and longest reason.

@@ -19,6 +19,8 @@ mod network_policy;
 mod nulls;
 mod peer_view;
 mod preference;
+mod proxy_gateway;
+mod proxy_route;
 mod reach;
 mod service;
 mod workload;
@@ -65,6 +67,15 @@ pub use network_policy::{
 };
 pub use peer_view::{PeerViewManifest, PeerViewSpec};
 pub use preference::{CLUSTERS_ANNOTATION, ClusterPreference, TrafficDistribution};
+pub use proxy_gateway::{
+    GatewayListener, KIND_PROXY_CERTIFICATE, KIND_PROXY_GATEWAY, ListenerProtocol,
+    ProxyCertificateManifest, ProxyCertificateSpec, ProxyGatewayManifest, ProxyGatewaySpec,
+    Reference,
+};
+pub use proxy_route::{
+    HeaderChanges, KIND_PROXY_ROUTE, ProxyRouteManifest, ProxyRouteSpec, RouteBackend,
+    RouteCertificate, RouteMatch, RouteParent, RoutePath, RouteRedirect, RouteRewrite, RouteRule,
+};
 pub use reach::{EndpointPort, ServiceEndpoints, SessionAffinity, TrafficPolicy};
 pub use service::{
     IpFamily, NoAddress, Protocol, ServiceManifest, ServicePort, ServiceSpec, ServiceStatus,
@@ -84,6 +95,9 @@ kinds::kinds! {
     CidrGroup(CidrGroupManifest),
     EgressGatewayPolicy(EgressGatewayPolicyManifest),
     EgressIpPool(EgressIpPoolManifest),
+    ProxyGateway(ProxyGatewayManifest),
+    ProxyRoute(ProxyRouteManifest),
+    ProxyCertificate(ProxyCertificateManifest),
     Evacuation(EvacuationManifest),
 }
 

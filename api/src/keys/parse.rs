@@ -4,7 +4,7 @@ use std::{fmt, str};
 
 use super::{
     CACHE_PREFIX, CLUSTER_CONFIG_PREFIX, HEARTBEAT_KEY, KeyError, Kind, OWN_PREFIX, Origin,
-    RecordKey, STATE_PREFIX, SYNCED_PREFIX, Tree,
+    RecordKey, SECRETS_PREFIX, STATE_PREFIX, SYNCED_PREFIX, Tree,
 };
 use crate::{
     address::{parse_address, parse_decimal},
@@ -48,11 +48,11 @@ impl RecordKey {
             parse_shared(Tree::State, rest)
         } else if let Some(rest) = text.strip_prefix(CACHE_PREFIX) {
             parse_shared(Tree::Cache, rest)
-        } else if let Some(rest) = text.strip_prefix(OWN_PREFIX) {
+        } else if text.starts_with(OWN_PREFIX) || text.starts_with(SECRETS_PREFIX) {
             let of_kind = |kind: &ManifestKind| Some((*kind, text.strip_prefix(kind.prefix())?));
             match ManifestKind::ALL.iter().find_map(of_kind) {
                 Some((kind, rest)) => parse_manifest(kind, rest),
-                None => parse_own(rest),
+                None => parse_own(text.strip_prefix(OWN_PREFIX).ok_or(Fault::UnknownKind)?),
             }
         } else {
             Err(Fault::UnknownKind)

@@ -6,6 +6,7 @@ pub(super) mod egress;
 pub(super) mod network_policy;
 mod preference;
 mod reach;
+pub(super) mod routing;
 pub(super) mod service;
 mod service_checks;
 
@@ -139,7 +140,7 @@ pub enum Fault {
     /// A rule of a ClusterNetworkPolicy, or a part of it that is not enforced.
     #[error("{0}")]
     ClusterPolicy(&'static str),
-    /// A rule of a service's checks.
+    /// A rule of a service's checks, of a gateway or of a route.
     #[error("{0}")]
     Check(&'static str),
     /// Twice the same.

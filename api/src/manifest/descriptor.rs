@@ -154,6 +154,9 @@ pub enum Receivers {
     OwnNode,
     /// All agents of the cluster.
     AllNodes,
+    /// The agents of the nodes that a ProxyGateway names. The prefix of such a kind is below
+    /// [`SECRETS_PREFIX`](crate::keys::SECRETS_PREFIX).
+    GatewayNodes,
 }
 
 /// The Kubernetes controller's source for the objects of a kind.

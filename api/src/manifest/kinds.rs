@@ -206,7 +206,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::{keys::OWN_PREFIX, manifest::Descriptor};
+    use crate::keys::{OWN_PREFIX, SECRETS_PREFIX};
+    use crate::manifest::{Descriptor, Receivers};
 
     /// Released servers and agents look for the records there.
     #[test]
@@ -237,7 +238,11 @@ mod tests {
         let mut taken = BTreeSet::from([String::new()]);
         for of_type in ManifestKind::ALL {
             let Descriptor { prefix, kinds, .. } = of_type.descriptor();
-            let folder = prefix.strip_prefix(OWN_PREFIX).unwrap();
+            let tree = match of_type.descriptor().receivers {
+                Receivers::GatewayNodes => SECRETS_PREFIX,
+                _ => OWN_PREFIX,
+            };
+            let folder = prefix.strip_prefix(tree).unwrap();
             assert!(
                 !folder.strip_suffix("/v1/").unwrap().contains('/'),
                 "{prefix}"

@@ -8,6 +8,7 @@ pub mod listing;
 pub mod message;
 pub mod node_view;
 pub mod places;
+pub mod private_keys;
 pub mod registry;
 pub mod remote_pods;
 pub mod report;

@@ -84,6 +84,13 @@ impl ListingPlace {
         }
     }
 
+    /// The same with one more range, which is listed last.
+    #[must_use]
+    pub fn with(mut self, range: Option<KeyRange>) -> Self {
+        self.rest.splice(..0, range);
+        self
+    }
+
     /// Revision of the whole listing.
     #[must_use]
     pub fn revision(&self) -> i64 {

@@ -27,6 +27,7 @@ use crate::mesh::agents::listing::{ListingPlace, can_resume, visible_ranges};
 use crate::mesh::agents::message::{AgentCodec, AgentMessage, Changes};
 use crate::mesh::agents::node_view::{NodeView, Told};
 use crate::mesh::agents::places::Places;
+use crate::mesh::agents::private_keys::KeyAccess;
 use crate::mesh::agents::remote_pods::may_leave_out;
 use crate::metrics::WatchMetrics;
 use crate::store::{Store, TokioWatcher};
@@ -147,8 +148,11 @@ impl AgentStreamService {
         self.store.linearize().await?;
         let asker = asker.for_user_now();
         asker.permit_records(Access::Read)?;
-        let (listing, node, sent_revision) = self.store.read(|state| {
-            let listing = (!can_resume(state, &request)).then(|| ListingPlace::new(state));
+        let (listing, node, keys, sent_revision) = self.store.read(|state| {
+            let keys = KeyAccess::new(&caller, state);
+            let resumes = can_resume(state, &request)
+                && keys.can_resume(state, request.resume_after_revision);
+            let listing = (!resumes).then(|| ListingPlace::new(state).with(keys.range()));
             let revision = listing
                 .as_ref()
                 .map_or(request.resume_after_revision, ListingPlace::revision);
@@ -165,7 +169,7 @@ impl AgentStreamService {
                 }
                 _ => None,
             };
-            (listing, node, revision)
+            (listing, node, keys, revision)
         });
         let start = StreamStart {
             store_id: self.store.cluster_id(),
@@ -180,6 +184,7 @@ impl AgentStreamService {
         let (messages, stream) = mpsc::channel(AGENT_QUEUE_MESSAGES);
         let outgoing = Outgoing {
             node,
+            keys,
             messages: messages.clone(),
             metrics: self.metrics.clone(),
             permits: self.permits.clone(),
@@ -210,6 +215,7 @@ impl AgentStreamService {
 struct Outgoing {
     /// Selects what the node needs; `None`: everything is sent.
     node: Option<NodeView>,
+    keys: KeyAccess,
     messages: mpsc::Sender<Result<AgentMessage, Status>>,
     metrics: WatchMetrics,
     /// Those of all streams.
@@ -240,7 +246,7 @@ impl Outgoing {
             }
         }
         let mut watcher = store.watch(WatchSpec {
-            ranges: visible_ranges(),
+            ranges: Vec::from_iter(visible_ranges().into_iter().chain(self.keys.range())),
             start_revision: self.sent_revision + 1,
             filter: None,
             cursors: true,
@@ -259,7 +265,7 @@ impl Outgoing {
                 }
                 item = watcher.next() => item,
             };
-            self.forward(item.map_err(|end| end_status(&end))?, &mut watcher)
+            self.forward(store, item.map_err(|end| end_status(&end))?, &mut watcher)
                 .await?;
             let pause = pause_with(self.permits.taken());
             if !pause.is_zero() {
@@ -270,11 +276,17 @@ impl Outgoing {
 
     /// Sends an item with those that are ready behind it: all events in one message, then the newest watermark of each
     /// cluster. In a busy mesh, a cursor stands between any two changes.
-    async fn forward(&mut self, item: WatchItem, watcher: &mut TokioWatcher) -> Result<(), Status> {
+    async fn forward(
+        &mut self,
+        store: &Store,
+        item: WatchItem,
+        watcher: &mut TokioWatcher,
+    ) -> Result<(), Status> {
         let mut changes = Changes::default();
         let mut watermarks: BTreeMap<String, Watermark> = BTreeMap::new();
         let mut progress = 0;
         let mut bytes = 0;
+        let mut has_gateways = false;
         let mut next = Some(item);
         while let Some(item) = next.take() {
             match item {
@@ -282,6 +294,7 @@ impl Outgoing {
                     changes.revision = group.revision();
                     for event in group.events() {
                         bytes += event.encoded().len();
+                        has_gateways |= KeyAccess::depends_on(event.key());
                         let Some(node) = &mut self.node else {
                             changes.push(event);
                             continue;
@@ -322,6 +335,11 @@ impl Outgoing {
                 let ready = watcher.next().now_or_never().transpose();
                 next = ready.map_err(|end| end_status(&end))?;
             }
+        }
+        if has_gateways && !store.read(|state| self.keys.holds(state)) {
+            return Err(Status::aborted(
+                "this node has begun or ceased to serve gateways; open the stream again",
+            ));
         }
         if !changes.is_empty() {
             self.sent_revision = changes.revision;

@@ -211,7 +211,10 @@ fn agents_get_only_the_manifests_that_they_use() {
     for kind in ManifestKind::ALL {
         assert_eq!(
             is_visible(*kind),
-            kind.descriptor().receivers != Receivers::Servers,
+            matches!(
+                kind.descriptor().receivers,
+                Receivers::OwnNode | Receivers::AllNodes
+            ),
             "{kind:?}"
         );
     }

@@ -1,0 +1,135 @@
+//! Decides which nodes get the private keys of gateways. Pure over [`State`].
+//!
+//! The keys lie outside the trees that nodes, peers and older servers read. Only the agent stream adds their range, for a
+//! node that an operator's ProxyGateway names. Nothing that a node says about itself counts.
+
+use clustermesh_api::etcd::mvcc::KeyValue;
+use clustermesh_api::etcd::rpc::RangeRequest;
+use clustermesh_api::manifest::{ManifestKind, ProxyGatewayManifest};
+use clustermesh_core::{KeyRange, State};
+use clustermesh_mesh::prefix_end;
+
+use crate::auth::Caller;
+
+const GATEWAYS: &str = ManifestKind::ProxyGateway.prefix();
+
+/// Whether one stream has the keys. A change of that ends the stream.
+#[derive(Debug)]
+pub struct KeyAccess {
+    /// `None` for callers that never get keys: machines that have joined by themselves, and operators' tools.
+    node: Option<String>,
+    is_granted: bool,
+}
+
+impl KeyAccess {
+    /// The access of `caller` now.
+    #[must_use]
+    pub fn new(caller: &Caller, state: &State) -> Self {
+        let certificate = caller.node_certificate().filter(|of| !of.is_machine);
+        let node = certificate.map(|of| of.node.to_owned());
+        Self {
+            is_granted: is_named(node.as_deref(), state),
+            node,
+        }
+    }
+
+    /// The range that the stream has besides those of all agents.
+    #[must_use]
+    pub fn range(&self) -> Option<KeyRange> {
+        let prefix = ManifestKind::ProxyCertificate.prefix();
+        let range = || KeyRange::Between(prefix.into(), prefix_end(prefix.as_bytes()));
+        self.is_granted.then(range)
+    }
+
+    /// Whether the agent has all keys up to `revision`. A newer gateway may be the first one to name it.
+    #[must_use]
+    pub fn can_resume(&self, state: &State, revision: i64) -> bool {
+        !self.is_granted || gateways(state).iter().all(|kv| kv.mod_revision <= revision)
+    }
+
+    /// Whether a change of this record can change anybody's access.
+    #[must_use]
+    pub fn depends_on(key: &[u8]) -> bool {
+        key.starts_with(GATEWAYS.as_bytes())
+    }
+
+    /// Whether the access is still the same.
+    #[must_use]
+    pub fn holds(&self, state: &State) -> bool {
+        self.is_granted == is_named(self.node.as_deref(), state)
+    }
+}
+
+fn is_named(node: Option<&str>, state: &State) -> bool {
+    let Some(node) = node else { return false };
+    gateways(state).iter().any(|kv| {
+        let gateway = ProxyGatewayManifest::decode(&kv.value);
+        gateway.is_ok_and(|gateway| gateway.spec.nodes.iter().any(|named| named == node))
+    })
+}
+
+fn gateways(state: &State) -> Vec<KeyValue> {
+    let request = RangeRequest {
+        key: GATEWAYS.into(),
+        range_end: prefix_end(GATEWAYS.as_bytes()),
+        ..RangeRequest::default()
+    };
+    // The newest revision can be neither compacted nor in the future.
+    let found = state.range_page(&request);
+    found.map(|response| response.kvs).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_process::{CertificateSubject, Organisation};
+
+    use super::*;
+    use crate::mesh::agents::fixture::Changes;
+
+    const EDGE: &str = "clustermesh.io/proxygateways/v1/shop/edge";
+    const ON_N1: &str = r#"{"apiVersion":"clustermesh.io/v1","kind":"ProxyGateway",
+        "metadata":{"name":"edge"},"spec":{"nodes":["n1"],"listeners":[]}}"#;
+
+    fn caller(organisation: Organisation, name: &str) -> Caller {
+        let subject = CertificateSubject {
+            organisation,
+            cluster: "c1".into(),
+            common_name: name.into(),
+        };
+        Caller::new(&subject, Some("c1")).with_key("00".to_owned())
+    }
+
+    #[test]
+    fn only_the_stream_of_a_named_node_has_private_keys() {
+        let mut changes = Changes::new();
+        changes.put(EDGE, ON_N1);
+        let key = ManifestKind::ProxyCertificate.key("shop", "a").to_bytes();
+        for (caller, expected) in [
+            (caller(Organisation::Node, "n1"), true),
+            (caller(Organisation::Node, "n2"), false),
+            (
+                caller(Organisation::Node, "n1").with_machine_mark(true),
+                false,
+            ),
+            (caller(Organisation::Peer, "n1"), false),
+            (caller(Organisation::Reader, "n1"), false),
+        ] {
+            let access = KeyAccess::new(&caller, changes.state());
+            assert_eq!(access.range().is_some(), expected, "{caller:?}");
+            assert!(!caller.may_read(&key, &[]), "{caller:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_begins_to_serve_lists_again() {
+        let (mut changes, n1) = (Changes::new(), caller(Organisation::Node, "n1"));
+        let before = KeyAccess::new(&n1, changes.state());
+        assert!(KeyAccess::depends_on(changes.put(EDGE, ON_N1).key()));
+        assert!(!before.holds(changes.state()));
+        let (state, revision) = (changes.state(), changes.state().revision());
+        let after = KeyAccess::new(&n1, state);
+        assert!(!after.can_resume(state, revision - 1) && after.can_resume(state, revision));
+        changes.delete(EDGE);
+        assert!(!after.holds(changes.state()));
+    }
+}
