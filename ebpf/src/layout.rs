@@ -5,11 +5,11 @@ use clustermesh_ebpf_abi::{
     BlockKey, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue, DROP_REASONS_MAX,
     EGRESS_ENTRIES_MAX, EgressKey, EgressValue, EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX,
     FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheKey, IpcacheValue,
-    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MaglevValue, MeshKey,
-    MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
-    OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue,
-    SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
-    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue,
+    MeshKey, MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue,
+    OUTSIDE_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey,
+    PolicyValue, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue,
+    TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
 use crate::Error;
@@ -81,6 +81,7 @@ impl Spec {
                 CONNECTIONS,
                 KEPT,
                 BEGUN,
+                MOVED_PORTS,
             ]
             .contains(self)
     }
@@ -188,13 +189,15 @@ pub(crate) const TCP_CHOICES: Spec =
     Spec::of::<u64, SocketChoice>("tcp_choices", "TCP_CHOICES", Kind::Hash, TCP_CHOICES_MAX);
 pub(crate) const SUSPECTS: Spec =
     Spec::of::<FrontendKey, u32>("suspects", "SUSPECTS", Kind::Hash, SUSPECTS_MAX);
+pub(crate) const MOVED_PORTS: Spec =
+    Spec::of::<u32, u32>("moved_ports", "MOVED_PORTS", Kind::Array, MOVED_SLOTS);
 pub(crate) const SOCKET_CHOICES: Spec =
     Spec::of::<u32, SocketChoice>("socket_choices", "SOCKET_CHOICES", Kind::SocketStorage, 0);
 pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 28] = [
+pub(crate) const SPECS: [Spec; 29] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -221,6 +224,7 @@ pub(crate) const SPECS: [Spec; 28] = [
     FLOWS,
     TCP_CHOICES,
     SUSPECTS,
+    MOVED_PORTS,
     SOCKET_CHOICES,
     UDP_CHOICES,
 ];

@@ -12,13 +12,13 @@ use clustermesh_ebpf_abi::{
     DropReason, EgressKey, EgressValue, EndpointValue, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
     NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, SentValue, SocketChoice,
-    SourceKey, SourceValue, TrafficPath, TrafficValue, WireTraffic,
+    SourceKey, SourceValue, TRAFFIC_MOVED_SLOT, TrafficPath, TrafficValue, WireTraffic,
 };
 
 use crate::layout::{
     BACKENDS, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS, INTERFACES,
-    IPCACHE, KEPT, MAGLEV, MESH, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE, POLICED,
-    POLICIES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
+    IPCACHE, KEPT, MAGLEV, MESH, MOVED_PORTS, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE,
+    POLICED, POLICIES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
 };
 use crate::pins::Pins;
 use crate::sys::bpf;
@@ -69,6 +69,8 @@ pub struct Maps {
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
     pub suspects: Table<FrontendKey, u32>,
+    /// The filter of ports that moved connections have.
+    pub moved_ports: ArrayTable<u32>,
     config: ArrayTable<NodeConfig>,
     /// Counters and flow records are missing where there are no programs to write them.
     drops: Option<Arc<OwnedFd>>,
@@ -118,6 +120,7 @@ impl Maps {
             maglev: table(pins, &MAGLEV)?,
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
+            moved_ports: array(pins, &MOVED_PORTS)?,
             config: array(pins, &CONFIG)?,
             drops: Some(Arc::new(open_checked(&pins.map(&DROPS), &DROPS)?)),
             traffic: Some(Arc::new(open_checked(&pins.map(&TRAFFIC), &TRAFFIC)?)),
@@ -153,6 +156,7 @@ impl Maps {
             maglev: table(&MAGLEV),
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
+            moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),
             config: ArrayTable::in_process(CONFIG.name, CONFIG.entries_max),
             drops: None,
             traffic: None,
@@ -242,6 +246,15 @@ impl Maps {
             .into_iter()
             .map(|kind| Ok((kind, self.traffic_sum(kind as u32)?)))
             .collect()
+    }
+
+    /// SYNs that were moved to another backend, since the maps were made.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`].
+    pub fn moved_syns(&self) -> Result<u64, Error> {
+        Ok(self.traffic_sum(TRAFFIC_MOVED_SLOT)?.packets)
     }
 
     /// Bytes sent to the node with that index, all CPUs together, since it is known.

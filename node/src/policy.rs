@@ -6,6 +6,7 @@ mod earlier;
 mod feature;
 mod fqdn;
 mod host;
+mod moved_ports;
 mod reconcile;
 mod state;
 

@@ -38,10 +38,6 @@ pub const CONNECTION_STACKS: u32 = 1 << 5;
 pub const CONNECTION_UNCONFIRMED: u32 = 1 << 6;
 /// [`ConnectionValue::flags`]: the connection goes through the node's proxy. Nothing uses it yet.
 pub const CONNECTION_PROXIED: u32 = 1 << 7;
-/// Position of [`CONNECTION_MOVES_MASK`].
-pub const CONNECTION_MOVES_SHIFT: u32 = 8;
-/// [`ConnectionValue::flags`]: how often an unanswered SYN was moved to another backend. Nothing uses it yet.
-pub const CONNECTION_MOVES_MASK: u32 = 0b111 << CONNECTION_MOVES_SHIFT;
 
 /// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
 pub const CONNECTION_OF_POD: u8 = 0;
@@ -59,9 +55,9 @@ pub const CONNECTION_HOMEWARDS: u8 = 5;
 /// [`ConnectionKey::kind`]: as [`CONNECTION_DATAGRAM`], of such a connection.
 pub const CONNECTION_PIECES: u8 = 6;
 /// [`ConnectionKey::kind`]: what a socket sends to the backend that it chose, after its unanswered SYN was moved. The value
-/// names the new backend. Nothing uses it yet.
+/// names the new backend.
 pub const CONNECTION_MOVED: u8 = 8;
-/// [`ConnectionKey::kind`]: replies of that new backend.
+/// [`ConnectionKey::kind`]: replies of that new backend. [`ConnectionValue::by_kind`] is the number that acknowledges its SYN.
 pub const CONNECTION_MOVED_REPLY: u8 = 9;
 
 /// The kind of the other entry of a translated connection.

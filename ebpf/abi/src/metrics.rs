@@ -218,7 +218,10 @@ impl WireTraffic {
 }
 
 const _: () = assert!(TrafficPath::ALL.len() <= WireTraffic::EncryptedOut as usize);
-const _: () = assert!((WireTraffic::ClearIn as u32) < TRAFFIC_PATHS_MAX);
+
+/// The slot of the traffic counter map that counts SYNs that were moved to another backend.
+pub const TRAFFIC_MOVED_SLOT: u32 = TRAFFIC_PATHS_MAX - 1;
+const _: () = assert!((WireTraffic::ClearIn as u32) < TRAFFIC_MOVED_SLOT);
 
 /// Slots of the traffic counter map.
 pub const TRAFFIC_PATHS_MAX: u32 = 16;

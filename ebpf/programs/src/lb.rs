@@ -24,6 +24,7 @@
 mod host;
 pub mod host_snat;
 pub mod maglev;
+pub mod moved;
 pub mod select;
 pub mod socket;
 pub mod socket_address;

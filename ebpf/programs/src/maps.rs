@@ -13,11 +13,11 @@ use clustermesh_ebpf_abi::{
     CONNECTIONS_MAX, ConnectionKey, ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX,
     EgressValue, EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue,
     IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX,
-    MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MaglevValue, MeshValue, NODES_MAX, NOTICE_RING_BYTES,
-    NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OutsideValue, POLICED_MAX,
-    POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SOURCES_MAX, SUSPECTS_MAX, SentValue,
-    SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue,
-    UdpSocketChoices,
+    MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshValue, NODES_MAX,
+    NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OutsideValue,
+    POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SOURCES_MAX, SUSPECTS_MAX,
+    SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX,
+    TrafficValue, UdpSocketChoices,
 };
 
 use crate::nat::NatScratch;
@@ -191,6 +191,10 @@ pub static TCP_CHOICES: HashMap<u64, SocketChoice> =
 #[map]
 pub static SUSPECTS: HashMap<FrontendKey, u32> =
     HashMap::with_max_entries(SUSPECTS_MAX, BPF_F_NO_PREALLOC);
+
+/// The filter of ports that moved connections have.
+#[map]
+pub static MOVED_PORTS: Array<u32> = Array::with_max_entries(MOVED_SLOTS, 0);
 
 /// Service and backend of a connected UDP socket.
 #[btf_map]

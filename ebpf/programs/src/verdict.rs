@@ -6,7 +6,8 @@ use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC}
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
     CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FlowRecord,
-    NodeConfig, SentValue, TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
+    NodeConfig, SentValue, TRAFFIC_MOVED_SLOT, TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED,
+    WireTraffic,
 };
 
 use crate::maps::{CONFIG, DROPS, FLOWS, NODE_SENT, TRAFFIC};
@@ -152,6 +153,12 @@ extern "C" fn account(hook: u32, action: u32) -> u32 {
 #[inline(always)]
 pub fn count_wire(kind: WireTraffic, bytes: u32) {
     count_traffic(kind as u32, bytes);
+}
+
+/// Counts a SYN that goes to another backend.
+#[inline(always)]
+pub fn count_move() {
+    count_traffic(TRAFFIC_MOVED_SLOT, 0);
 }
 
 /// Counts bytes sent to a node for the share of them that went encrypted.

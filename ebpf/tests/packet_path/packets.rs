@@ -12,6 +12,7 @@ mod fixture;
 mod flow;
 mod forward;
 mod icmp;
+mod moved;
 mod pass;
 mod policy;
 mod random_policies;

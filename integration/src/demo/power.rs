@@ -10,10 +10,14 @@ use super::scene::{PODS, Scene};
 use crate::lab::process::Process;
 use crate::promise;
 use crate::scenario::until_after;
-use crate::traffic::dial::{Outcomes, now_ms};
+use crate::traffic::dial::{Outcome, Outcomes, now_ms};
 
-/// No new connection may fail later than this after a cluster, or the link to it, has died.
+/// No new connection may go to a cluster later than this after it, or the link to it, has died.
 const FAILURE_MS_MAX: u64 = 3_000;
+/// No connection may take longer than this.
+const CONNECT_MS_MAX: u64 = 3_000;
+/// A connection that takes so long has had to retransmit its SYN.
+const RETRANSMITTED_MS: u64 = 1_000;
 /// How long the client goes on after that.
 const AFTERWARDS: Duration = Duration::from_secs(2);
 /// The client starts this long before the event.
@@ -34,15 +38,15 @@ impl Load {
         service: &str,
     ) -> Result<Self> {
         let to = scene.service(cluster, service, false).await?;
-        let dial = scene
-            .pod(pod)?
-            .start("dial", &["dial", "--to", &to])
-            .await?;
+        // The timeout only ends a hang: `judge` checks the time.
+        let dial = ["dial", "--to", &to, "--timeout-ms", "15000"];
+        let dial = scene.pod(pod)?.start("dial", &dial).await?;
         tokio::time::sleep(BEFORE).await;
         Ok(Self { dial, pod, to })
     }
 
-    /// Goes on until `left` alone answers, then checks that this was so shortly after the event.
+    /// Goes on until `left` alone answers, then checks that this was so shortly after the event, and that no connection has failed.
+    /// `event_ms` is when the failure was complete: no mesh can save a connection that is under way before.
     pub async fn judge(
         self,
         scene: &Scene,
@@ -63,25 +67,33 @@ impl Load {
         .await?;
         let seen: Outcomes = serde_json::from_value(self.dial.finish().await?)?;
         let after = seen.since(event_ms);
-        let wrong = after
-            .outcomes
-            .iter()
-            .rfind(|o| o.answer.as_deref() != Ok(left));
-        promise::enforce(
-            what,
-            wrong.map_or(0, |o| o.begun_ms - event_ms),
-            FAILURE_MS_MAX,
-        )?;
-        let last_ms = after.last_failure_ms(event_ms).unwrap_or(0);
-        let text = format!(
-            "last failed connection after {last_ms} ms, {} of {} failed",
-            after.failed().count(),
-            after.outcomes.len()
+        let (failed, all) = (Vec::from_iter(after.failed()), &after.outcomes);
+        ensure!(
+            failed.is_empty() && !all.is_empty(),
+            "of {} connections, these failed: {failed:?}",
+            all.len()
         );
-        let number = last_ms as f64;
+        let is_hit =
+            |o: &&Outcome| o.lasted_ms >= RETRANSMITTED_MS || o.answer.as_deref() != Ok(left);
+        let last_ms = all
+            .iter()
+            .rfind(is_hit)
+            .map_or(0, |o| o.begun_ms - event_ms);
+        promise::enforce(what, last_ms, FAILURE_MS_MAX)?;
+        let slowest_ms = all.iter().map(|o| o.lasted_ms).max().unwrap_or(0);
+        promise::enforce(
+            "slowest connection in a failover",
+            slowest_ms,
+            CONNECT_MS_MAX,
+        )?;
+        let text = format!(
+            "0 of {} connections failed; {} were moved, the last after {last_ms} ms; the slowest took {slowest_ms} ms",
+            all.len(),
+            all.iter().filter(is_hit).count(),
+        );
         Ok(Measured::new(
-            number,
-            "ms to the last failed connection",
+            slowest_ms as f64,
+            "ms for the slowest connection",
             text,
         ))
     }
@@ -93,6 +105,10 @@ pub async fn cluster_killed(scene: &mut Scene) -> Result<Measured> {
         // Without this agent nothing notices the failure.
         let node = scene.lab.cluster_mut(0).node_mut(1);
         node.stop_agent(Signal::SIGKILL).await?;
+    }
+    let b = scene.lab.cluster(1);
+    for node in 0..b.nodes().len() {
+        b.set_line_of(node, false).await?;
     }
     let event_ms = now_ms();
     scene.lab.cluster_mut(1).power_off().await?;

@@ -23,8 +23,8 @@ pub async fn cut(scene: &mut Scene) -> Result<Measured> {
     )
     .await?;
     let global = Load::start(scene, "client-a", 0, "cart").await?;
-    let cut_ms = now_ms();
     scene.lab.wan().cut();
+    let cut_ms = now_ms();
     if scene.sabotaged() {
         scene.stop_server("web-a", Signal::SIGKILL).await?;
     }

@@ -18,6 +18,8 @@ const TIMED_OUT: &str = "timed out";
 pub struct Outcome {
     /// Start, milliseconds since 1970.
     pub begun_ms: u64,
+    /// How long the client has waited.
+    pub lasted_ms: u64,
     /// Name of the server that answered, or the reason why none did.
     pub answer: Result<String, String>,
 }
@@ -122,7 +124,11 @@ async fn attempt(to: SocketAddr, limit: Duration) -> Outcome {
         Ok(Err(error)) => Err(error.kind().to_string()),
         Err(_) => Err(TIMED_OUT.to_owned()),
     };
-    Outcome { begun_ms, answer }
+    Outcome {
+        begun_ms,
+        lasted_ms: now_ms().saturating_sub(begun_ms),
+        answer,
+    }
 }
 
 #[cfg(test)]
@@ -133,6 +139,7 @@ mod tests {
     fn the_last_failure_is_counted_from_the_event() {
         let outcome = |begun_ms, answer: Result<&str, &str>| Outcome {
             begun_ms,
+            lasted_ms: 0,
             answer: answer.map(str::to_owned).map_err(str::to_owned),
         };
         let outcomes = Outcomes {

@@ -4,6 +4,7 @@ use clustermesh_ebpf::Maps;
 use clustermesh_ebpf::abi::TrafficValue;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use crate::base::metrics::{Counters, label};
@@ -51,6 +52,9 @@ impl Collector for DatapathCounters {
         let help = "to and from other nodes, encrypted and in clear";
         encode("wire_packets", &format!("Packets {help}"), &wire_packets)?;
         encode("wire_bytes", &format!("Bytes {help}"), &wire_bytes)?;
+        let moved = ConstCounter::new(maps.moved_syns().unwrap_or(0));
+        let help = "Unanswered SYNs that were moved to another backend";
+        encode("moved_syns", help, &moved)?;
         encode("ipcache_entries", "Entries of the ipcache", &entries)
     }
 }

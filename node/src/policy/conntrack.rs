@@ -10,16 +10,19 @@ use std::time::Duration;
 
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
-    Address, CONNECTION_KEPT, ConnectionKey, ConnectionValue, KEPT_MAX, connection_idle_seconds,
+    Address, CONNECTION_KEPT, CONNECTION_MOVED, CONNECTION_MOVED_REPLY, ConnectionKey,
+    ConnectionValue, KEPT_MAX, MOVED_IDLE_SECONDS, MOVED_SLOT_SCANS, connection_idle_seconds,
 };
 use clustermesh_process::Drain;
 use tracing::{debug, warn};
 
-use super::PolicyFeature;
+use super::{PolicyFeature, moved_ports};
 use crate::base::ticks;
 
 /// Interval of scans of all connections.
 const SCAN_EVERY: Duration = Duration::from_secs(60);
+const _: () =
+    assert!(SCAN_EVERY.as_secs() * (MOVED_SLOT_SCANS as u64 - 1) > MOVED_IDLE_SECONDS as u64);
 /// Seconds without a packet until an entry is removed whose pod is gone, or the other entry of its NAT connection.
 const GONE_SECONDS: u32 = 120;
 /// Established entries above which idle NAT entries move to the table that evicts.
@@ -52,6 +55,9 @@ impl PolicyFeature {
     fn remove_ended(&self) -> Result<usize, Error> {
         let maps = &self.node.maps;
         let mut open = maps.kept_connections.entries()?;
+        let marked = maps.moved_ports.entries()?;
+        maps.moved_ports
+            .upsert(&moved_ports::after_scan(&marked, &open))?;
         if open.is_empty() {
             return Ok(0);
         }
@@ -83,7 +89,11 @@ fn idlest(
     let seen = open.iter().map(|(_, value)| value.seen_seconds);
     let now_seconds = seen.max().unwrap_or(0);
     open.retain(|(key, value)| {
-        excess != 0 && !key.is_pods() && now_seconds - value.seen_seconds > GONE_SECONDS
+        let is_moved = matches!(key.kind, CONNECTION_MOVED | CONNECTION_MOVED_REPLY);
+        excess != 0
+            && !key.is_pods()
+            && !is_moved
+            && now_seconds - value.seen_seconds > GONE_SECONDS
     });
     // Both entries of a connection go together: alone, the other one would count as ended.
     open.sort_unstable_by_key(|(_, value)| value.seen_seconds);
@@ -113,6 +123,7 @@ fn ended(
         let idle_seconds = connection_idle_seconds(key.protocol, key.kind, value.flags);
         let may_live = match key.is_pods() {
             true => own.contains(&key.source),
+            false if key.kind == CONNECTION_MOVED && !own.contains(&key.source) => false,
             false => of_nat.contains(&key.of_other_side(value)),
         };
         let idle_seconds = match may_live {

@@ -112,6 +112,15 @@ impl Connection {
         self.now_seconds = seconds();
     }
 
+    /// Makes the key that of the TCP connection whose packets to the pod have this tuple.
+    #[inline(always)]
+    pub fn name_tcp(&mut self, to_pod: &conntrack::entry::Key) {
+        self.key.pod = to_pod.destination;
+        self.key.other = to_pod.source;
+        self.key.ports = to_pod.ports.rotate_right(16);
+        self.key.protocol = PROTOCOL_TCP.into();
+    }
+
     /// Finds the place of a packet that is no later fragment.
     ///
     /// # Errors

@@ -17,7 +17,7 @@
 
 mod begin;
 mod events;
-mod fragments;
+pub mod fragments;
 pub mod icmp;
 pub mod reply;
 

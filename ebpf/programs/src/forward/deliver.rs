@@ -14,6 +14,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::forward::fib::{AF_INET, lookup};
+use crate::lb::moved;
 use crate::maps::NODES;
 use crate::nat::mapped;
 use crate::packet::encap::{TUNNEL_BYTES, UDP_BYTES, encapsulate, forget_segments};
@@ -65,6 +66,7 @@ pub fn to_endpoint(
     let addresses = unsafe { *(&raw const endpoint.pod_mac).cast::<[u32; 3]>() };
     write_ethernet(frame, addresses, family)?;
     for_this_host(frame);
+    moved::reply(frame);
     // SAFETY: both take two numbers.
     unsafe {
         if endpoint.flags & ENDPOINT_QUEUED == 0 {

@@ -6,6 +6,7 @@ use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_POD, InterfaceValue};
 
 use crate::forward::deliver::{back_to_pod, to_host};
 use crate::forward::route::{Next, Sender, forward};
+use crate::lb::moved;
 use crate::maps::INTERFACES;
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
@@ -44,6 +45,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     if !may_send(interface, &seen.packet) {
         return Err(DropReason::SourceNotOwn);
     }
+    moved::request(frame, seen);
     may_leave(frame, config, seen)?;
     let (why, reason) = match forward(frame, config, seen, Sender::Pod) {
         Next::Done => return Ok(seen.action),
@@ -66,6 +68,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     if answer::make(frame, ETHERNET_BYTES, why) != Action::PASS {
         return Err(reason);
     }
+    moved::reply(frame);
     back_to_pod(frame, seen.packet.family)?;
     Ok(Action::answer(reason))
 }

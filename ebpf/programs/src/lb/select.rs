@@ -82,6 +82,12 @@ impl NatScratch {
         let [a, b, c, d] = self.packet.destination.0;
         let protocol = self.packet.protocol & 0xff;
         self.frontend = [a, b, c, d, (self.packet.ports >> 16) | (protocol << 16)];
+        self.find_external(is_inside)
+    }
+
+    /// Finds the service behind the node port or external address in `frontend`.
+    #[inline(always)]
+    pub(super) fn find_external(&mut self, is_inside: bool) -> bool {
         let Some(found) = OUTSIDE.get_ptr(as_frontend(&self.frontend)) else {
             return false;
         };
@@ -106,7 +112,7 @@ impl NatScratch {
 
     /// Number and length of the service's list; zeros = it has no backend.
     #[inline(always)]
-    fn list(&mut self) -> (u32, u32) {
+    pub(super) fn list(&mut self) -> (u32, u32) {
         match FRONTENDS.get_ptr(as_frontend(&self.service)) {
             // SAFETY: plain numbers. Backends have a tag, which shows whether the list is the service's.
             Some(value) => unsafe {
@@ -191,7 +197,7 @@ impl NatScratch {
 
     /// Reads the backend's address and port; false if the list is not there any more.
     #[inline(always)]
-    fn read_backend(&mut self) -> bool {
+    pub(super) fn read_backend(&mut self) -> bool {
         let Some(value) = BACKENDS.get_ptr(&self.backend) else {
             return false;
         };

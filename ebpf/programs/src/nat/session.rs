@@ -111,7 +111,7 @@ impl NatScratch {
 
     /// Makes the key that replies have after NAT.
     #[inline(always)]
-    fn make_reply_key(&mut self) {
+    pub fn make_reply_key(&mut self) {
         let kind = connection_other_side((self.packet.protocol >> 8) as u8);
         self.reply_key.source = Words(self.to.destination);
         self.reply_key.destination = Words(self.to.source);

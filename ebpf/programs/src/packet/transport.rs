@@ -5,6 +5,10 @@ use aya_ebpf::bindings::__sk_buff;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP};
 
+/// Offset of the sequence number in a TCP header.
+pub const TCP_SEQUENCE_OFFSET: u32 = 4;
+/// Offset of the acknowledgement number in a TCP header.
+pub const TCP_ACK_OFFSET: u32 = 8;
 /// Offset in a TCP header of the byte whose upper half is the header's length, in words.
 pub const TCP_LENGTH_OFFSET: u32 = 12;
 /// Offset of the flags in a TCP header.

@@ -160,6 +160,13 @@ impl Datapath {
             .unwrap_or_else(|error| panic!("update of {map}: {error}"));
     }
 
+    /// Marks slots in the filter of moved connections' ports.
+    pub fn mark_moved(&self, slots: &[u32]) {
+        for slot in slots {
+            self.update("MOVED_PORTS", slot, &1_u32);
+        }
+    }
+
     /// The node's settings.
     pub fn set_config(&self, config: &NodeConfig) {
         self.update("CONFIG", &0_u32, config);

@@ -4,6 +4,7 @@
 mod backends;
 mod doubt;
 mod long;
+mod moved;
 mod world;
 
 use clustermesh_integration::lab::host::{netns_path, run};
@@ -23,11 +24,13 @@ fn config() -> LabConfig {
 async fn a_local_service_moves_to_the_other_cluster_when_the_node_with_its_backend_dies() {
     let mut world = World::new(config(), "local", &[(0, 0), (1, 1)]).await;
     let mut client = world.client(1, &["web-b2"]).await;
+    let patient = client.patient().await;
     let event_ms = now_ms();
     let cut_ms = world.power_off_node(1, 1, event_ms).await;
     client
         .judge(event_ms, cut_ms + NODE_MS_MAX, &["web-a1"])
         .await;
+    patient.notices_nothing(event_ms + cut_ms).await;
     // The status shows the dead node, which nodes report it, and the state of the service.
     let b = world.lab.cluster(1);
     let status = b.status().await.unwrap();
@@ -69,6 +72,7 @@ async fn a_dead_cluster_leaves_the_service_of_an_encrypted_mesh() {
     let mut world = World::new(config, "none", &backends).await;
     let all = ["web-a1", "web-a2", "web-b1", "web-b2"];
     let mut client = world.client(0, &all).await;
+    let patient = client.patient().await;
     let event_ms = now_ms();
     let b = world.lab.cluster_mut(1);
     for node in 0..b.nodes().len() {
@@ -79,6 +83,7 @@ async fn a_dead_cluster_leaves_the_service_of_an_encrypted_mesh() {
     client
         .judge(event_ms, cut_ms + CLUSTER_MS_MAX, &["web-a1", "web-a2"])
         .await;
+    patient.notices_nothing(event_ms + cut_ms).await;
     let status = world.lab.cluster(0).status().await.unwrap();
     let dead = &status["dead"]["clusters"][0];
     assert_eq!(dead["cluster"], "b", "{status}");
@@ -93,9 +98,12 @@ async fn a_cut_line_between_directly_routed_clusters_costs_seconds_and_heals() {
     };
     let mut world = World::new(config, "none", &[(0, 1), (1, 1)]).await;
     let mut client = world.client(0, &["web-a2", "web-b2"]).await;
+    let patient = client.patient().await;
     let event_ms = now_ms();
     world.lab.wan().cut();
+    let cut_ms = now_ms();
     client.judge(event_ms, CLUSTER_MS_MAX, &["web-a2"]).await;
+    patient.notices_nothing(cut_ms).await;
     world.lab.wan().heal();
     world.until_used(0, 2).await;
     world.remove().await;
@@ -114,11 +122,13 @@ async fn a_blocked_server_port_costs_nothing_and_dead_nodes_are_found_without_it
     block_servers(&world).await;
     client.judge(blocked_ms, 0, &all).await;
     client.dial().await;
+    let patient = client.patient().await;
     let event_ms = now_ms();
     let cut_ms = world.power_off_node(1, 1, event_ms).await;
     client
         .judge(event_ms, cut_ms + NODE_MS_MAX, &["web-a2", "web-b1"])
         .await;
+    patient.notices_nothing(event_ms + cut_ms).await;
     world.remove().await;
 }
 

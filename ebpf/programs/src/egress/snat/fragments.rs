@@ -23,7 +23,7 @@ const FRAGMENTS_SECONDS: u32 = connection_idle_seconds(0, CONNECTION_PIECES, 0);
 /// Reads a packet that is not [`WHOLE`]; 0 = it is no fragment of TCP or UDP, and no ICMP either.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn snat_read_rare(skb: *mut __sk_buff, kind: u32) -> u32 {
+pub extern "C" fn snat_read_rare(skb: *mut __sk_buff, kind: u32) -> u32 {
     let frame = Frame { skb };
     let Some(scratch) = NatScratch::here() else {
         return 0;

@@ -46,7 +46,7 @@ pub fn of_host(frame: Frame) {
 /// Rewrites the ICMP message whose IP header has just been read, by an entry of that kind; 0 = it is no error about such a
 /// connection. With `is_pods` the sender must be the quoted packet's receiver: pods speak only for themselves.
 #[inline(always)]
-pub(super) fn rewrite(skb: *mut __sk_buff, kind: u8, is_pods: bool) -> u32 {
+pub fn rewrite(skb: *mut __sk_buff, kind: u8, is_pods: bool) -> u32 {
     if snat_quotation(skb, kind.into()) == 0 || snat_quoted(is_pods.into()) == 0 {
         return 0;
     }

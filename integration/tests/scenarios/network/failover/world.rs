@@ -10,10 +10,12 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use clustermesh_integration::traffic::dial::{Outcome, Outcomes, now_ms};
 use serde_json::Value;
 
-/// Connections fail for less time than this when a node dies.
+/// Connections go to a dead node for less time than this.
 pub const NODE_MS_MAX: u64 = 2_000;
 /// The same for a cluster that dies, or a link that is cut.
 pub const CLUSTER_MS_MAX: u64 = 3_000;
+/// No connection takes longer than this meanwhile.
+const CONNECT_MS_MAX: u64 = 3_000;
 /// How long clients are watched after an event.
 pub const WATCHED: Duration = Duration::from_secs(6);
 /// The same before an event.
@@ -161,7 +163,46 @@ pub struct Client {
     dials: Vec<Process>,
 }
 
+/// Clients of both families whose timeout only ends a hang.
+pub struct Patient(Vec<Process>);
+
+impl Patient {
+    /// Ends the clients, and returns their connections since that time. None of these may have failed.
+    pub async fn none_fails_since(self, since_ms: u64) -> Vec<Outcome> {
+        let mut all = Vec::new();
+        for dial in self.0 {
+            let seen: Outcomes = serde_json::from_value(dial.finish().await.unwrap()).unwrap();
+            let after = seen.since(since_ms);
+            assert_eq!(Vec::from_iter(after.failed()), [] as [&Outcome; 0]);
+            assert!(!after.outcomes.is_empty());
+            all.extend(after.outcomes);
+        }
+        all
+    }
+
+    /// Checks that connections since a failure was complete have only been slow.
+    pub async fn notices_nothing(self, dead_ms: u64) {
+        let all = self.none_fails_since(dead_ms).await;
+        let slowest_ms = all.iter().map(|o| o.lasted_ms).max().unwrap_or(0);
+        promise::check(
+            "slowest connection in a failover",
+            slowest_ms,
+            CONNECT_MS_MAX,
+        )
+        .unwrap();
+    }
+}
+
 impl Client {
+    pub async fn patient(&self) -> Patient {
+        let mut dials = Vec::new();
+        for (to, label) in self.services.iter().zip(["patient-v4", "patient-v6"]) {
+            let dial = ["dial", "--to", to, "--timeout-ms", "50000"];
+            dials.push(self.pod.start(label, &dial).await.unwrap());
+        }
+        Patient(dials)
+    }
+
     /// Opens some connections over IPv4. Returns which backends have answered.
     pub async fn look(&self) -> anyhow::Result<Value> {
         let to = &self.services[0];
@@ -171,7 +212,8 @@ impl Client {
 
     pub async fn dial(&mut self) {
         for (to, label) in self.services.iter().zip(["dial-v4", "dial-v6"]) {
-            let dial = ["dial", "--to", to];
+            // Shorter than a retransmission, so that a moved SYN does not hide a failed backend.
+            let dial = ["dial", "--to", to, "--timeout-ms", "990"];
             self.dials.push(self.pod.start(label, &dial).await.unwrap());
         }
         // Connections before the event are judged, too.

@@ -1,0 +1,294 @@
+//! Moves a pod's unanswered SYN to another backend. Such a connection has sent no data, so any backend may take it.
+//!
+//! The socket keeps the backend that `connect()` chose. So a moved connection is a NAT session for all its life:
+//!
+//! ```text
+//! pod ─▶ from_pod: retransmitted SYN? select, DNAT ─▶ policies ─▶ new backend
+//! new backend ─▶ policies ─▶ to_endpoint: reverse NAT ─▶ pod
+//! ```
+//!
+//! The source port changes too, because the pod may have another connection from that port to the new backend. If the first
+//! backend answers after all and the pod accepts that, the session is deleted.
+//!
+//! [`MOVED_PORTS`] spares other connections the conntrack lookups.
+
+mod select;
+
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::helpers::generated::{bpf_sk_fullsock, bpf_tcp_sock};
+use clustermesh_ebpf_abi::{
+    CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_MOVED, CONNECTION_MOVED_REPLY,
+    CONNECTION_UNCONFIRMED, MOVED_ANY_SLOT, MOVED_IDLE_SECONDS, MOVED_SLOT_SCANS, OUTWARDS_PORTS,
+    moved_slot,
+};
+
+use crate::conntrack::entry::{Value, forget, lookup, lookup_entry};
+use crate::conntrack::{self, pod, quiet_seconds, seconds};
+use crate::egress::snat::{fragments, icmp};
+use crate::maps::{BEGUN, MOVED_PORTS};
+use crate::nat::session::PORT_TRIES_MAX;
+use crate::nat::{ERROR, NatScratch};
+use crate::packet::frame::Frame;
+use crate::packet::parse::{PROTOCOL_TCP, Words};
+use crate::packet::transport::{TCP_ACK, TCP_ACK_OFFSET, TCP_SEQUENCE_OFFSET, TCP_SYN};
+use crate::scratch::{Scratch, Seen};
+use crate::verdict::count_move;
+
+/// An IPv6 header, and a TCP header with all options. A longer packet is no SYN, or one with data.
+const SYN_BYTES_MAX: u32 = 100;
+
+/// Results of [`moved_syn`].
+const STAYS: u32 = 0;
+const IS_RETRANSMITTED: u32 = 1;
+const NEEDS_PORT: u32 = 2;
+
+/// Applies NAT to a pod's packet and to `seen`, if its connection is moved now or has been. The source must have been checked.
+#[inline(always)]
+pub fn request(frame: Frame, seen: &mut Seen) {
+    if seen.packet.protocol != PROTOCOL_TCP {
+        return;
+    }
+    let skb = frame.skb;
+    if seen.packet.length_bytes <= SYN_BYTES_MAX && pod::begins(frame, &seen.packet) {
+        let outcome = moved_syn(skb);
+        if outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb)) {
+            let _ = (0..PORT_TRIES_MAX).any(|attempt| moved_settle(attempt) != 0);
+        }
+    }
+    if is_marked(MOVED_ANY_SLOT) {
+        moved_request(skb);
+    }
+}
+
+/// Applies reverse NAT to a packet for a pod, if it is a reply of a moved connection or an ICMP error about one.
+#[inline(always)]
+pub fn reply(frame: Frame) {
+    let (skb, kind) = (frame.skb, CONNECTION_MOVED_REPLY);
+    if is_marked(MOVED_ANY_SLOT)
+        && moved_reply(skb) == 0
+        && fragments::snat_read_rare(skb, kind.into()) == u32::from(ERROR)
+    {
+        icmp::rewrite(skb, kind, false);
+    }
+}
+
+/// Classifies a SYN. A new connection deletes the session of an earlier one with its ports.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
+    let is_retransmitted = is_retransmitted(skb);
+    if !is_retransmitted && !is_marked(MOVED_ANY_SLOT) {
+        return STAYS;
+    }
+    let Some(scratch) = NatScratch::here() else {
+        return STAYS;
+    };
+    if !scratch.read(Frame { skb }, CONNECTION_MOVED) {
+        return STAYS;
+    }
+    let now = seconds();
+    let is_known = lookup(&scratch.packet, &mut scratch.to);
+    if is_retransmitted {
+        // The backend that has not answered.
+        scratch.own = scratch.packet.destination.0;
+        if is_known && is_alive(&scratch.to, now) {
+            scratch.own = scratch.to.destination;
+            if scratch.lookup_other_side() && scratch.back.flags & CONNECTION_ASKED == 0 {
+                return STAYS;
+            }
+        }
+        return IS_RETRANSMITTED;
+    }
+    if is_known {
+        scratch.forget_earlier(now);
+    }
+    // A pod with a wide range of ephemeral ports may choose one that a moved connection to this destination has.
+    scratch.to.source = scratch.packet.source.0;
+    scratch.to.destination = scratch.packet.destination.0;
+    scratch.to.ports = scratch.packet.ports;
+    scratch.make_reply_key();
+    if lookup(&scratch.reply_key, &mut scratch.back) && is_alive(&scratch.back, now) {
+        return NEEDS_PORT;
+    }
+    STAYS
+}
+
+/// Whether the packet's socket has retransmitted, and has never sent data. TCP Fast Open sends data with the first SYN only.
+#[inline(always)]
+fn is_retransmitted(skb: *mut __sk_buff) -> bool {
+    // SAFETY: the context is valid, and each pointer is checked. A packet keeps its socket across a veth pair.
+    unsafe {
+        let socket = (&raw const (*skb).__bindgen_anon_2.sk).read_volatile();
+        if socket.is_null() {
+            return false;
+        }
+        let socket = bpf_sk_fullsock(socket);
+        if socket.is_null() {
+            return false;
+        }
+        let tcp = bpf_tcp_sock(socket);
+        !tcp.is_null()
+            && (&raw const (*tcp).total_retrans).read_volatile() != 0
+            && (&raw const (*tcp).data_segs_out).read_volatile() == 0
+    }
+}
+
+/// One attempt to open a session to the destination in [`NatScratch::to`]; 0 = the port is taken.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_settle(attempt: u32) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
+        return 0;
+    };
+    let now = seconds();
+    scratch.to.source = scratch.packet.source.0;
+    scratch.keeps_client = 0;
+    // These ports are below Linux's default ephemeral ones.
+    if !scratch.try_port(attempt, 0, now, OUTWARDS_PORTS) {
+        return 0;
+    }
+    if scratch.is_pods_own_port() {
+        forget(&scratch.reply_key, &scratch.back);
+        return 0;
+    }
+    scratch.to.ifindex = 0;
+    scratch.mark_ports();
+    count_move();
+    scratch.note_first(now);
+    1
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_request(skb: *mut __sk_buff) -> u32 {
+    let frame = Frame { skb };
+    let (Some(scratch), Some(shared)) = (NatScratch::here(), Scratch::here()) else {
+        return 0;
+    };
+    if !scratch.read(frame, CONNECTION_MOVED)
+        || !is_marked(moved_slot(scratch.packet.ports as u16))
+        || !lookup(&scratch.packet, &mut scratch.to)
+    {
+        return 0;
+    }
+    let now = seconds();
+    if !scratch.is_unchanged(now) {
+        if !is_alive(&scratch.to, now) || !scratch.lookup_other_side() {
+            forget(&scratch.packet, &scratch.to);
+            return 0;
+        }
+        if scratch.acknowledges_first_backend(frame) {
+            scratch.forget_session();
+            return 0;
+        }
+        if !scratch.begins() {
+            scratch.note_both(now, scratch.end());
+        }
+        scratch.mark_ports();
+    }
+    // Only a lack of memory makes this fail. The checksum is wrong then, and TCP retransmits.
+    scratch.rewrite(frame);
+    shared.seen.packet.destination = Words(scratch.to.destination);
+    if shared.seen.ports != 0 {
+        shared.seen.ports = scratch.to.ports;
+    }
+    1
+}
+
+/// Returns 0 if the packet is neither TCP nor UDP.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_reply(skb: *mut __sk_buff) -> u32 {
+    let frame = Frame { skb };
+    let Some(scratch) = NatScratch::here() else {
+        return 0;
+    };
+    if !scratch.read(frame, CONNECTION_MOVED_REPLY) {
+        return 0;
+    }
+    if !scratch.is_tcp() || !is_marked(moved_slot((scratch.packet.ports >> 16) as u16)) {
+        return 1;
+    }
+    let Some(entry) = lookup_entry(&scratch.packet, &mut scratch.to) else {
+        return 1;
+    };
+    let now = seconds();
+    if !is_alive(&scratch.to, now) {
+        return 1;
+    }
+    let mut sequence = 0_u32;
+    let offset = scratch.transport_offset + TCP_SEQUENCE_OFFSET;
+    if scratch.tcp_flags & TCP_SYN != 0 && frame.load(offset, &mut sequence).is_ok() {
+        // SAFETY: the entry is there; a whole word.
+        unsafe { (*entry).by_kind = u32::from_be(sequence).wrapping_add(1) };
+    }
+    scratch.note_reply(now);
+    scratch.rewrite(frame);
+    1
+}
+
+impl NatScratch {
+    /// Whether the pod completes the handshake with a SYN-ACK that the new backend has not sent. The entry of the replies is in `back`.
+    #[inline(always)]
+    fn acknowledges_first_backend(&self, frame: Frame) -> bool {
+        let flags = self.back.flags;
+        if self.tcp_flags & TCP_ACK == 0 || flags & (CONNECTION_ASKED | CONNECTION_UNCONFIRMED) == 0
+        {
+            return false;
+        }
+        let mut acknowledged = 0_u32;
+        let _ = frame.load(self.transport_offset + TCP_ACK_OFFSET, &mut acknowledged);
+        flags & CONNECTION_ASKED != 0 || u32::from_be(acknowledged) != self.back.by_kind
+    }
+
+    /// Deletes both entries, which are in `to` and `back`.
+    #[inline(always)]
+    fn forget_session(&self) {
+        forget(&self.reply_key, &self.back);
+        forget(&self.packet, &self.to);
+    }
+
+    /// Whether conntrack knows a connection of the pod with the ports in `reply_key`.
+    #[inline(always)]
+    fn is_pods_own_port(&self) -> bool {
+        let Some(shared) = Scratch::here() else {
+            return false;
+        };
+        let connection = &mut shared.connection;
+        connection.name_tcp(&self.reply_key);
+        conntrack::entry(connection.as_key(), true).is_some()
+            || BEGUN.get_ptr(connection.as_key()).is_some()
+    }
+
+    #[inline(always)]
+    fn mark_ports(&self) {
+        mark(moved_slot(self.packet.ports as u16));
+        mark(moved_slot(self.to.ports as u16));
+        mark(MOVED_ANY_SLOT);
+    }
+}
+
+/// Whether an entry still counts. One that is not established expires before its ports lose their mark. Otherwise a later mark
+/// would apply it to another connection.
+#[inline(always)]
+fn is_alive(entry: &Value, now: u32) -> bool {
+    entry.flags & (CONNECTION_ASKED | CONNECTION_UNCONFIRMED | CONNECTION_ENDED) == 0
+        || quiet_seconds(entry.seen_seconds, now) <= MOVED_IDLE_SECONDS
+}
+
+#[inline(always)]
+fn is_marked(slot: u32) -> bool {
+    MOVED_PORTS.get(slot).is_some_and(|scans| *scans != 0)
+}
+
+#[inline(always)]
+fn mark(slot: u32) {
+    if let Some(scans) = MOVED_PORTS.get_ptr_mut(slot) {
+        // SAFETY: one number. It is written only if it differs, so that CPUs keep sharing its cache line.
+        unsafe {
+            if *scans != MOVED_SLOT_SCANS {
+                *scans = MOVED_SLOT_SCANS;
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! A SYN without an answer moves to another backend. Here the backends stay ready, and only ignore one client.
+
+use clustermesh_integration::lab::LabConfig;
+use clustermesh_integration::scenario::until;
+
+use super::world::{Client, World, service};
+use super::{config, nft};
+
+/// Makes a backend drop the packets that `matching` describes. Its agent's probes come from a router address, and pass.
+async fn drop_at(world: &World, client: &Client, backend: &str, hook: &str, matching: &str) {
+    let field = if hook == "input" { "saddr" } else { "daddr" };
+    let mut rules = format!(
+        "add table inet lab\nflush table inet lab\nadd chain inet lab {hook} {{ type filter hook {hook} priority 0; }}\n"
+    );
+    for (family, v6) in [("ip", false), ("ip6", true)] {
+        let address = client.pod.address(v6).unwrap();
+        rules += &format!("add rule inet lab {hook} {family} {field} {address} {matching} drop\n");
+    }
+    nft(world.server(backend).1.netns(), &rules).await;
+}
+
+async fn moves(world: &World) -> anyhow::Result<u64> {
+    let page = world.lab.cluster(0).node(0).metrics().await?;
+    let name = "clustermesh_node_moved_syns_total ";
+    let value = page.lines().find_map(|line| line.strip_prefix(name));
+    Ok(value.unwrap_or_default().parse()?)
+}
+
+/// Runs patient clients until 20 more SYNs have moved. Returns the backends that have answered.
+async fn answering(world: &World, client: &Client) -> Vec<String> {
+    let (before, patient) = (moves(world).await.unwrap(), client.patient().await);
+    until("SYNs are moved", || async {
+        Ok((moves(world).await? >= before + 20).then_some(()))
+    })
+    .await
+    .unwrap();
+    let outcomes = patient.none_fails_since(0).await;
+    let mut names = Vec::from_iter(outcomes.into_iter().filter_map(|o| o.answer.ok()));
+    names.sort();
+    names.dedup();
+    names
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unanswered_syn_reaches_another_backend_and_a_late_answer_breaks_nothing() {
+    let config = LabConfig {
+        underlay_v6: true,
+        ..config()
+    };
+    let mut world = World::new(config, "none", &[(0, 0), (1, 1)]).await;
+    let both = ["web-a1", "web-b2"];
+    let client = world.client(0, &both).await;
+    for (silent, other) in [(both[0], both[1]), (both[1], both[0])] {
+        drop_at(&world, &client, silent, "input", "").await;
+        drop_at(&world, &client, other, "input", "udp dport 9").await;
+        assert_eq!(answering(&world, &client).await, [other]);
+    }
+    // The first backend retransmits its SYN-ACK just when the client's SYN moves to the second one.
+    let every_third = "tcp flags & (syn | ack) == syn | ack numgen inc mod 3 == 0";
+    for backend in both {
+        drop_at(&world, &client, backend, "output", every_third).await;
+    }
+    assert_eq!(answering(&world, &client).await, both);
+
+    // With session affinity, a lost SYN must not take the client from its backend.
+    let a = world.lab.cluster(0);
+    a.apply(&service("none", "  sessionAffinity: ClientIP\n"))
+        .await
+        .unwrap();
+    a.wait_converged().await.unwrap();
+    for backend in both {
+        drop_at(&world, &client, backend, "output", "udp dport 9").await;
+        drop_at(
+            &world,
+            &client,
+            backend,
+            "input",
+            "tcp flags syn numgen inc mod 2 == 0",
+        )
+        .await;
+    }
+    let before = moves(&world).await.unwrap();
+    for to in &client.services {
+        let probe = ["probe", "--patient", "--to", to, "--attempts", "2"];
+        let seen = client.pod.traffic(&probe).await.unwrap();
+        assert_eq!(seen["by_name"].as_object().unwrap().len(), 1, "{seen}");
+    }
+    assert_eq!(moves(&world).await.unwrap(), before);
+    drop(client);
+    world.remove().await;
+}
