@@ -23,6 +23,7 @@ mod proxy_gateway;
 mod proxy_route;
 mod reach;
 mod service;
+mod tracing_policy;
 mod workload;
 
 use std::{borrow::Borrow, collections::BTreeMap};
@@ -81,6 +82,11 @@ pub use service::{
     IpFamily, NoAddress, Protocol, ServiceManifest, ServicePort, ServiceSpec, ServiceStatus,
     StoredService,
 };
+pub use tracing_policy::{
+    ExecArgument, ExecCondition, ExecHook, ExecSelector, ExecSubject, KIND_TRACING_POLICY,
+    MAX_EXEC_CONDITIONS, MAX_EXEC_SELECTORS, MAX_EXEC_VALUE_BYTES, TextMatch,
+    TracingPolicyManifest, TracingPolicySpec,
+};
 pub use workload::{StoredWorkload, WorkloadManifest, WorkloadSpec, WorkloadStatus};
 
 use crate::records::{error::DecodeError, json};
@@ -93,6 +99,7 @@ kinds::kinds! {
     CiliumPolicy(CiliumPolicyManifest),
     ClusterNetworkPolicy(ClusterNetworkPolicyManifest),
     CidrGroup(CidrGroupManifest),
+    TracingPolicy(TracingPolicyManifest),
     EgressGatewayPolicy(EgressGatewayPolicyManifest),
     EgressIpPool(EgressIpPoolManifest),
     ProxyGateway(ProxyGatewayManifest),

@@ -143,6 +143,9 @@ pub enum Fault {
     /// A rule of a service's checks, of a gateway or of a route.
     #[error("{0}")]
     Check(&'static str),
+    /// A part of a TracingPolicy that is not enforced.
+    #[error("{0}")]
+    Tracing(String),
     /// Twice the same.
     #[error("{0} occurs twice")]
     Duplicate(String),

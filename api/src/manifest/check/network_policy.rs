@@ -144,7 +144,7 @@ fn check_peer(field: &str, peer: &PolicyPeer) -> Checked {
     Ok(())
 }
 
-pub(super) fn check_selector(field: &str, selector: &LabelSelector) -> Checked {
+pub(in crate::manifest) fn check_selector(field: &str, selector: &LabelSelector) -> Checked {
     check_labels(&format!("{field}.matchLabels"), &selector.match_labels)?;
     let terms = &selector.match_expressions;
     let place = format!("{field}.matchExpressions");

@@ -4,12 +4,14 @@ use clustermesh_api::manifest::{
     ApiKind, DEFAULT_NAMESPACE, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
     KIND_CLUSTER_NETWORK_POLICY, KIND_PEER_VIEW, Manifest, Scope,
 };
+use clustermesh_api::records::NAMESPACE_LABEL;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use super::{LeftOut, cluster_policy, policy};
 use crate::custom::{SOURCE_ANNOTATION, sources};
+use crate::labels;
 
 /// Translates a custom resource for the mesh.
 ///
@@ -61,6 +63,11 @@ fn read(kind: &ApiKind, from: &ObjectMeta, fields: &Value) -> Result<Manifest, L
     let unknown_label = match &manifest {
         Manifest::CiliumPolicy(policy) => policy::unknown_label_of_cilium(policy),
         Manifest::ClusterNetworkPolicy(policy) => cluster_policy::unknown_label(&policy.spec),
+        Manifest::TracingPolicy(tracing) => {
+            let mut keys = tracing.spec.pod_selector.iter().flat_map(policy::keys_of);
+            let is_known = |key: &str| key.ends_with(NAMESPACE_LABEL) || labels::counts(key);
+            keys.find(|key| !is_known(key)).cloned()
+        }
         _ => None,
     };
     unknown_label.map_or(Ok(manifest), |key| Err(LeftOut::Selector(key)))
