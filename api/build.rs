@@ -27,13 +27,23 @@ const HUBBLE_PROTOS: [&str; 3] = [
     "hubble/peer.proto",
 ];
 
+/// Tetragon's API, and our own query for the same events.
+const RUNTIME_PROTOS: [&str; 3] = [
+    "tetragon/events.proto",
+    "tetragon/sensors.proto",
+    "clustermesh/v1/runtime.proto",
+];
+
 /// The collector that agents send flows to.
 const COLLECTOR_PROTO: &str = "otlp/logs.proto";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     println!("cargo::rerun-if-changed=build.rs");
-    let protos = PROTOS.into_iter().chain(HUBBLE_PROTOS);
+    let protos = PROTOS
+        .into_iter()
+        .chain(HUBBLE_PROTOS)
+        .chain(RUNTIME_PROTOS);
     let descriptors = protox::compile(protos.chain([COLLECTOR_PROTO]), ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
@@ -54,6 +64,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::write(out.join("descriptors.bin"), of_servers.encode_to_vec())?;
         let of_agents = protox::compile(HUBBLE_PROTOS, ["proto"])?;
         fs::write(out.join("hubble.bin"), of_agents.encode_to_vec())?;
+        let of_events = protox::compile([RUNTIME_PROTOS[0]], ["proto"])?;
+        fs::write(out.join("tetragon.bin"), of_events.encode_to_vec())?;
         // Every message is taken from the first pass, so this one emits services only.
         tonic_prost_build::configure()
             .out_dir(&services)
@@ -63,6 +75,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             .extern_path(".v3lockpb", "crate::etcd::lock")
             .extern_path(".v3electionpb", "crate::etcd::election")
             .extern_path(".clustermesh.v1", "crate::v1")
+            .extern_path(".clustermesh.runtime.v1", "crate::runtime")
+            .extern_path(".tetragon", "crate::tetragon")
             .extern_path(".flow", "crate::hubble::flow")
             .extern_path(".observer", "crate::hubble::observer")
             .extern_path(".peer", "crate::hubble::peer")

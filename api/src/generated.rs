@@ -30,7 +30,18 @@ mod messages {
     pub mod v3electionpb {
         include!(concat!(env!("OUT_DIR"), "/messages/v3electionpb.rs"));
     }
+    pub mod tetragon {
+        include!(concat!(env!("OUT_DIR"), "/messages/tetragon.rs"));
+    }
     pub mod clustermesh {
+        pub mod runtime {
+            pub mod v1 {
+                include!(concat!(
+                    env!("OUT_DIR"),
+                    "/messages/clustermesh.runtime.v1.rs"
+                ));
+            }
+        }
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/messages/clustermesh.v1.rs"));
         }
@@ -109,6 +120,29 @@ pub mod hubble {
         #[cfg(feature = "grpc")]
         include!(concat!(env!("OUT_DIR"), "/services/peer.rs"));
     }
+}
+
+/// The part of Tetragon's API that nodes serve.
+pub mod tetragon {
+    pub use prost_types::Timestamp;
+
+    pub use crate::generated::messages::tetragon::*;
+    #[cfg(feature = "grpc")]
+    include!(concat!(env!("OUT_DIR"), "/services/tetragon.rs"));
+
+    /// An encoded `google.protobuf.FileDescriptorSet` of the events, for their JSON form.
+    #[cfg(feature = "grpc")]
+    pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/tetragon.bin"));
+}
+
+/// Package `clustermesh.runtime.v1`.
+pub mod process_events {
+    pub use crate::generated::messages::clustermesh::runtime::v1::*;
+    #[cfg(feature = "grpc")]
+    include!(concat!(
+        env!("OUT_DIR"),
+        "/services/clustermesh.runtime.v1.rs"
+    ));
 }
 
 /// Logs as OpenTelemetry's collectors take them.

@@ -3,6 +3,7 @@
 //! * [`etcd`] and [`v1`]: the messages of the etcd v3 API and of our own services; with feature `grpc` also their
 //!   clients and servers.
 //! * [`hubble`]: the part of Hubble's API that agents serve, in the same way; [`hubble_json`]: flows as JSON.
+//! * [`tetragon`]: the same of Tetragon's API; [`runtime`]: what agent and `clustermesh-runtime` exchange.
 //! * [`keys`]: every key of the schema as one typed [`RecordKey`].
 //! * [`records`]: the values, each kind for itself, read and written byte for byte as Cilium does.
 //! * [`manifest`]: what an operator applies, and how it is stored.
@@ -26,12 +27,13 @@ pub mod manifest;
 pub mod names;
 pub mod record;
 pub mod records;
+pub mod runtime;
 pub mod stand_in;
 pub mod validate;
 
 #[cfg(feature = "grpc")]
 pub use generated::{FILE_DESCRIPTOR_SET, HUBBLE_DESCRIPTOR_SET};
-pub use generated::{etcd, hubble, otlp, v1};
+pub use generated::{etcd, hubble, otlp, tetragon, v1};
 pub use identity_split::IdentitySplit;
 pub use keys::{Kind, RecordKey, Tree};
 pub use record::{Record, RecordError};

@@ -282,6 +282,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
         text.push_str(&indent(&node_table(&status.nodes, &targets).render()));
     }
     text.push_str(&old_agents(&status.nodes));
+    text.push_str(&unenforced::tracing_faults(&status.nodes));
     text
 }
 
@@ -490,6 +491,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
                 "forNode": report.for_node,
                 "onTrial": report.on_trial,
                 "hostFirewall": report.host_firewall,
+                "tracingFault": report.tracing_fault,
             })),
             "ignoredPolicyParts": node.ignored_policy_parts,
         })

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::v1::NodeStatus;
 use clustermesh_client::Client;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -51,4 +52,23 @@ pub fn to_text(policies: &[Unenforced]) -> String {
         text += &format!("  {more} more policies: see `clustermesh get cnp`\n");
     }
     text
+}
+
+/// Names the nodes on which TracingPolicies are not in force as they are written.
+pub fn tracing_faults(nodes: &[NodeStatus]) -> String {
+    let lines = nodes.iter().filter_map(|node| {
+        let fault = &node.policies.as_ref()?.tracing_fault;
+        (!fault.is_empty()).then(|| output::printable(&format!("{}: {fault}", node.node)))
+    });
+    let mut lines: Vec<String> = lines.collect();
+    if lines.is_empty() {
+        return String::new();
+    }
+    if lines.len() > SHOWN_MAX {
+        let more = lines.drain(SHOWN_MAX..).count();
+        lines.push(format!(
+            "{more} more nodes: see `clustermesh status -o json`"
+        ));
+    }
+    format!("\nRuntime security\n  {}\n", lines.join("\n  "))
 }

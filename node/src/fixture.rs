@@ -226,6 +226,7 @@ pub fn stored_pod(name: &str) -> StoredEndpoint {
         },
         namespace: "shop".to_owned(),
         name: name.to_owned(),
+        pod_uid: String::new(),
         netns: String::new(),
         addresses: Vec::new(),
         identity: 70_000,

@@ -7,15 +7,20 @@ pub(crate) mod hubble;
 mod ring;
 mod stream;
 
+use std::sync::Arc;
+
 use clustermesh_client::Client;
 
 use crate::contract::node::Node;
+use crate::runtime::RuntimeFeature;
 
 /// Flow records, and Hubble's API on them.
 pub(crate) struct FlowsFeature {
     node: Node,
     /// The server knows the pods that the records leave out.
     client: Client,
+    /// Its process events are served on the same port.
+    runtime: Arc<RuntimeFeature>,
     flows: ring::Flows,
     /// Takes DNS answers, which name addresses outside the mesh; `None` while Hubble is off.
     pub outside: Option<hubble::Outside>,

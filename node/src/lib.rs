@@ -26,5 +26,6 @@ pub mod kernel;
 pub mod lb;
 pub mod masquerade;
 pub mod policy;
+pub mod runtime;
 
 pub use clustermesh_netlink as netlink;

@@ -94,6 +94,7 @@ async fn serve(call: &Call, config: &Config) -> Result<Option<String>, CniError>
         ifname: call.ifname.clone(),
         namespace: call.namespace.clone(),
         name: call.name.clone(),
+        pod_uid: call.pod_uid.clone(),
         network: config.name.clone(),
         ..CniRequest::default()
     };

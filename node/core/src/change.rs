@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::manifest::{CidrGroupManifest, NetworkPolicySpec, StoredEgressGatewayPolicy};
+use clustermesh_api::manifest::{
+    CidrGroupManifest, NetworkPolicySpec, StoredEgressGatewayPolicy, TracingPolicyManifest,
+};
 use ipnetwork::IpNetwork;
 
 use crate::policy::{CiliumRules, PolicyName, Rules, Subject, TierSpec};
@@ -124,6 +126,13 @@ pub enum Change {
         policy: PolicyName,
         /// The rules that it would have.
         rules: Rules,
+    },
+    /// A TracingPolicy of this cluster.
+    TracingPolicy {
+        /// Policy; without a namespace if it is for all.
+        policy: PolicyName,
+        /// Its manifest.
+        manifest: Option<Box<TracingPolicyManifest>>,
     },
     /// A policy of this cluster for egress gateways.
     EgressPolicy {

@@ -21,6 +21,7 @@ pub mod policy;
 pub mod progress;
 pub mod records;
 pub mod refused;
+pub mod runtime;
 pub mod settings;
 
 pub use model::{

@@ -23,6 +23,7 @@ mod refusing;
 mod remote_pods;
 mod services;
 mod sources;
+mod tracing;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -81,6 +82,7 @@ pub struct Model {
     services_changed: bool,
     workloads_changed: bool,
     policies: Policies,
+    tracing: tracing::Tracing,
     egress: Egress,
     pod_cidrs_changed: bool,
     /// Largest packets that probes have found for paths, bytes, by cluster and node.
@@ -123,6 +125,7 @@ impl Model {
             services_changed: false,
             workloads_changed: false,
             policies: Policies::default(),
+            tracing: tracing::Tracing::default(),
             egress: Egress::default(),
             pod_cidrs_changed: false,
             measured: HashMap::new(),
@@ -149,6 +152,7 @@ impl Model {
         self.services.begin_listing(&self.actual);
         self.workloads.clear();
         self.policies = Policies::default();
+        self.tracing = tracing::Tracing::default();
         self.egress = Egress::default();
         self.wanted = Tables::default();
         self.handled = Vector::default();
@@ -166,6 +170,7 @@ impl Model {
         self.services_changed = true;
         self.workloads_changed = true;
         self.policies.has_changed = true;
+        self.tracing.has_changed = true;
         self.egress.has_changed = true;
         self.pod_cidrs_changed = true;
         self.mesh_changed = true;
@@ -287,6 +292,7 @@ impl Model {
             Change::ClusterPolicy { policy, spec } => {
                 self.policies.set(|of| &mut of.tiers, policy, spec)
             }
+            Change::TracingPolicy { policy, manifest } => self.tracing.set(policy, manifest),
             Change::AuditedPolicy { policy, rules } => self.policies.set_audited(policy, rules),
             Change::EgressPolicy { policy, record } => self.apply_egress_policy(policy, record),
             Change::Nothing => {}

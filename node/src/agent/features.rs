@@ -12,6 +12,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::health::HealthFeature>(),
     Entry::of::<crate::lb::LbFeature>(),
     Entry::of::<crate::policy::PolicyFeature>(),
+    Entry::of::<crate::runtime::RuntimeFeature>(),
     Entry::of::<crate::flows::FlowsFeature>(),
     Entry::of::<crate::dns::DnsFeature>(),
     Entry::of::<crate::egress::EgressFeature>(),

@@ -58,6 +58,9 @@ pub struct StoredEndpoint {
     pub attachment: Attachment,
     pub namespace: String,
     pub name: String,
+    /// UID of the pod; empty if the runtime passed none, or an earlier build attached the pod.
+    #[serde(default)]
+    pub pod_uid: String,
     /// Network namespace of the container.
     pub netns: String,
     pub addresses: Vec<IpAddr>,

@@ -102,6 +102,10 @@ pub struct Round<'a> {
 pub struct Admission<'a> {
     /// Its name.
     pub workload: WorkloadName,
+    /// ID of its sandbox container.
+    pub container_id: String,
+    /// Its UID; empty if the runtime passes none.
+    pub pod_uid: String,
     /// Its security identity.
     pub identity: u32,
     /// Its labels.

@@ -31,6 +31,8 @@ pub enum Topic {
     Workloads,
     /// Network policies, once they are compiled.
     Policies,
+    /// TracingPolicies, or whether all of them are known.
+    Tracing,
     /// Egress policies, once their entries are in the kernel.
     Egress,
 }

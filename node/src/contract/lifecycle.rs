@@ -60,6 +60,8 @@ pub struct Setup<'a> {
 
 /// The host from which a feature is removed.
 pub struct Uninstall<'a> {
+    /// The agent's configuration.
+    pub config: &'a Config,
     /// The state directory, locked.
     pub files: &'a StateFiles,
     /// A netlink connection.

@@ -111,6 +111,8 @@ impl CniService {
         let features = self.node.features.all();
         let mut pod = Admission {
             workload: workload.clone(),
+            container_id: request.container_id.clone(),
+            pod_uid: request.pod_uid.clone(),
             identity,
             labels,
             host_ports,
@@ -131,6 +133,7 @@ impl CniService {
             host_ports: pod.host_ports,
             attachment: attachment(request),
             netns: request.netns.clone(),
+            pod_uid: request.pod_uid.clone(),
             workload: workload.clone(),
             identity,
             mtu: self.node.signals.underlay.borrow().pod_mtu,

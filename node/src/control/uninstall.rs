@@ -27,6 +27,7 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
     let files = StateFiles::open(&config.state_dir)?;
     let handle = netlink::connect()?;
     let target = Uninstall {
+        config,
         files: &files,
         netlink: &handle,
     };

@@ -34,6 +34,7 @@ pub(super) fn endpoint(
         },
         namespace: workload.namespace.clone(),
         name: workload.name.clone(),
+        pod_uid: String::new(),
         netns: String::new(),
         addresses: ipam.routers(),
         identity: same.map_or(IDENTITY_REMOTE_NODE, |before| before.identity),

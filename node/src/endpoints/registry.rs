@@ -66,6 +66,7 @@ pub struct AddRequest {
     /// Path of the container's namespace.
     pub netns: String,
     pub workload: WorkloadName,
+    pub pod_uid: String,
     pub identity: u32,
     /// Largest packet, bytes.
     pub mtu: u32,
@@ -323,6 +324,7 @@ impl Endpoints {
             attachment: request.attachment.clone(),
             namespace: request.workload.namespace.to_string(),
             name: request.workload.name.to_string(),
+            pod_uid: request.pod_uid.clone(),
             netns: request.netns.clone(),
             addresses,
             identity: request.identity,

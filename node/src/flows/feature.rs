@@ -27,6 +27,7 @@ impl Lifecycle for FlowsFeature {
         let is_on = settings.enabled && node.signals.reduced.borrow().is_none();
         Ok(Self {
             client: setup.client.clone(),
+            runtime: node.features.get()?,
             flows: Flows::new(node.maps.clone(), node.settings.clone()),
             outside: is_on.then(|| Outside::new(metrics)),
             summary: Summary::new(&node.config.cluster),
@@ -47,6 +48,7 @@ impl Feature for FlowsFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         match self.outside.clone() {
             Some(outside) => hubble::start(&self, outside, drain),
+            None if self.runtime.is_enabled() => hubble::start_without_flows(&self, drain),
             None => Ok(()),
         }
     }

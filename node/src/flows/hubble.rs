@@ -23,7 +23,7 @@ use clustermesh_process::clock::since_epoch;
 pub(crate) use export::{Export, Lines};
 pub(super) use metrics::{ExportMetrics, HubbleMetrics};
 pub(crate) use outside::Outside;
-pub(super) use server::start;
+pub(super) use server::{start, start_without_flows};
 pub(super) use summary::Summary;
 
 /// Directory of the history, in the state directory.

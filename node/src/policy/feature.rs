@@ -93,6 +93,7 @@ impl Feature for PolicyFeature {
                 .map(|one| one.name.to_owned())
                 .collect(),
             host_firewall: config.host_firewall,
+            tracing_fault: String::new(),
         });
     }
 

@@ -93,6 +93,7 @@ fn lo_is_set_up_without_an_agent() {
             ifname: "lo".to_owned(),
             namespace: "shop".to_owned(),
             name: "web-0".to_owned(),
+            pod_uid: String::new(),
         };
         let config = Config::from_json(LO_CONFIG).unwrap();
         let text = loopback(&call, &config).await.unwrap().unwrap();
@@ -136,6 +137,7 @@ fn a_result_names_host_end_container_end_addresses_and_routes() {
         ifname: "eth0".to_owned(),
         namespace: "shop".to_owned(),
         name: "web-0".to_owned(),
+        pod_uid: String::new(),
     };
     let response = CniAddResponse {
         addresses: vec![clustermesh_api::v1::CniAddress {

@@ -133,6 +133,13 @@ impl Decoder {
                     _ => None,
                 },
             },
+            ManifestKind::TracingPolicy => Change::TracingPolicy {
+                policy: service_name(namespace, name),
+                manifest: match record {
+                    Some(StoredManifest::TracingPolicy(policy)) => Some(Box::new(policy)),
+                    _ => None,
+                },
+            },
             ManifestKind::ClusterNetworkPolicy => {
                 cluster_policy(service_name(namespace, name), record)
             }

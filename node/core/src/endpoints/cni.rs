@@ -336,6 +336,8 @@ pub struct Call {
     pub namespace: String,
     /// Name of the workload.
     pub name: String,
+    /// UID of the pod; empty if the runtime passes none.
+    pub pod_uid: String,
 }
 
 impl Call {
@@ -364,6 +366,7 @@ impl Call {
             ifname: String::new(),
             namespace: String::new(),
             name: String::new(),
+            pod_uid: String::new(),
         };
         if matches!(command, Command::Gc | Command::Status | Command::Version) {
             return Ok(call);
@@ -380,6 +383,7 @@ impl Call {
             match key {
                 "K8S_POD_NAMESPACE" => value.clone_into(&mut call.namespace),
                 "K8S_POD_NAME" => value.clone_into(&mut call.name),
+                "K8S_POD_UID" => value.clone_into(&mut call.pod_uid),
                 _ => {}
             }
         }

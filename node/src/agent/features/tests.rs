@@ -80,7 +80,7 @@ fn mistakes_are_named() {
         ("node = \"w1\"\ndns = { prot = 53 }", "line 3"),
         (
             "node = \"w1\"\ndsn = { port = 53 }",
-            "`relay`, `hubble`, `dns`",
+            "`runtime`, `hubble`, `dns`",
         ),
         (
             "hubble = { export_mb = 0 }\nnode = \"w1\"",

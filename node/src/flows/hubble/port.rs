@@ -20,6 +20,7 @@ use tracing::{debug, info, warn};
 use crate::base::config::Config;
 use crate::base::tls_port::{bind_when_free, handshake};
 use crate::flows::config::Hubble;
+use crate::runtime::RuntimeFeature;
 
 /// Name of the port in the log.
 const PLACE: &str = "Hubble's port";
@@ -31,8 +32,14 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Limit of concurrent calls on one connection.
 const STREAMS_MAX: u32 = 64;
 
-/// Serves `routes` until the drain.
-pub(super) async fn serve(config: Arc<Config>, tls: ServerTls, routes: Routes, drain: Drain) {
+/// Serves `routes` and process events until the drain.
+pub(super) async fn serve(
+    config: Arc<Config>,
+    tls: ServerTls,
+    routes: Routes,
+    runtime: Arc<RuntimeFeature>,
+    drain: Drain,
+) {
     let name = hubble_server_name(&config.cluster, &config.node);
     if let Err(error) = tls.check_name(&name) {
         warn!(%error, "hubble-relay will refuse this node");
@@ -47,7 +54,10 @@ pub(super) async fn serve(config: Arc<Config>, tls: ServerTls, routes: Routes, d
         () = drain.draining() => return,
     };
     info!(port, "Hubble's clients are answered");
-    let routes = routes.prepare();
+    let routes = [false, true].map(|is_operator| {
+        let events = runtime.relay(is_operator, &drain);
+        routes.clone().add_service(events).prepare()
+    });
     let connection = |stream, remote| {
         let (tls, routes, drain) = (tls.clone(), routes.clone(), drain.clone());
         let cluster = config.cluster.clone();
@@ -57,7 +67,11 @@ pub(super) async fn serve(config: Arc<Config>, tls: ServerTls, routes: Routes, d
                 () = drain.draining() => return,
             };
             match opened {
-                Ok(stream) => converse(stream, remote, routes, &drain).await,
+                Ok((stream, organisation)) => {
+                    let routes =
+                        routes[usize::from(organisation == Organisation::Operator)].clone();
+                    converse(stream, remote, routes, &drain).await;
+                }
                 Err(reason) => debug!(%remote, reason, "no client of Hubble"),
             }
         }
@@ -84,10 +98,10 @@ async fn open(
     remote: SocketAddr,
     tls: &ServerTls,
     cluster: &str,
-) -> Result<TlsConnection, String> {
+) -> Result<(TlsConnection, Organisation), String> {
     let (stream, subject) = handshake(stream, remote, tls, PLACE).await?;
     check(&subject, cluster).inspect_err(|reason| warn!(%remote, reason, "refused"))?;
-    Ok(stream)
+    Ok((stream, subject.organisation))
 }
 
 /// Refuses certificates of nodes and of other clusters, because they have no need to read this node's flows.

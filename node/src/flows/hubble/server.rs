@@ -18,9 +18,11 @@ use super::otlp::Otlp;
 use super::recorder::Recorder;
 use super::service::Service;
 use super::{Export, HISTORY_DIR, Outside, port};
+use crate::base::config::Config;
 use crate::base::root_socket::{listen_for_root, serve_grpc};
 use crate::flows::FlowsFeature;
 use crate::flows::config::Hubble;
+use crate::runtime::RuntimeFeature;
 
 /// Service name with which Hubble's clients ask for the observer's health. It differs from the protobuf name.
 const HEALTH_NAME: &str = "hubble.server.Observer";
@@ -31,14 +33,7 @@ pub fn start(feature: &FlowsFeature, outside: Outside, drain: &Drain) -> anyhow:
     let settings = config.section::<Hubble>();
     let socket = std::path::absolute(settings.socket(&config.run_dir)).context("hubble.socket")?;
     let listener = listen_for_root("Hubble's socket", &socket)?;
-    let tls = match config.client().tls {
-        _ if settings.port == 0 => None,
-        Some(paths) => Some(ServerTls::load(paths)?),
-        None => {
-            warn!("without [server.tls] Hubble's clients reach this node by its socket only");
-            None
-        }
-    };
+    let tls = port_tls(config)?;
     let (disk, history) = Disk::open(config.state_dir.join(HISTORY_DIR), settings.flows_kept);
     let node = feature.node.clone();
     let observer = Observer::new(node, socket, tls.is_some(), history, drain.clone());
@@ -60,12 +55,39 @@ pub fn start(feature: &FlowsFeature, outside: Outside, drain: &Drain) -> anyhow:
         recorder.run().await;
     });
     drain.spawn("hubble-disk", disk.follow(Arc::clone(&observer), recorded));
-    drain.spawn("hubble", serve(observer, listener, tls));
+    let runtime = Arc::clone(&feature.runtime);
+    drain.spawn("hubble", serve(observer, runtime, listener, tls));
     Ok(())
+}
+
+/// Opens only the port, for process events.
+pub fn start_without_flows(feature: &FlowsFeature, drain: &Drain) -> anyhow::Result<()> {
+    let (config, runtime) = (
+        Arc::clone(&feature.node.config),
+        Arc::clone(&feature.runtime),
+    );
+    if let Some(tls) = port_tls(&config)? {
+        let served = port::serve(config, tls, Routes::default(), runtime, drain.clone());
+        drain.spawn("hubble-port", served);
+    }
+    Ok(())
+}
+
+/// Returns `None` if the port stays closed.
+fn port_tls(config: &Config) -> anyhow::Result<Option<ServerTls>> {
+    Ok(match config.client().tls {
+        _ if config.section::<Hubble>().port == 0 => None,
+        Some(paths) => Some(ServerTls::load(paths)?),
+        None => {
+            warn!("without [server.tls] Hubble's clients reach this node by its socket only");
+            None
+        }
+    })
 }
 
 async fn serve(
     observer: Arc<Observer>,
+    runtime: Arc<RuntimeFeature>,
     listener: Listener<UnixListener>,
     tls: Option<ServerTls>,
 ) -> anyhow::Result<()> {
@@ -88,7 +110,7 @@ async fn serve(
         let config = Arc::clone(&observer.node.config);
         drain.spawn(
             "hubble-port",
-            port::serve(config, tls, routes.clone(), drain.clone()),
+            port::serve(config, tls, routes.clone(), runtime, drain.clone()),
         );
     }
     serve_grpc(listener, routes, drain).await

@@ -1,0 +1,56 @@
+//! The contract between a node's agent and its `clustermesh-runtime`: entries of the feed, the report, and shared paths.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::generated::process_events::*;
+use crate::manifest::TracingPolicyManifest;
+
+/// The agent's feed, in the run directory.
+pub const FEED_SOCKET: &str = "runtime-feed.sock";
+/// The gRPC socket of `clustermesh-runtime`, in the run directory.
+pub const API_SOCKET: &str = "tetragon.sock";
+/// Directory of the pinned maps and links, in the BPF file system. Removing it detaches the eBPF programs.
+pub const PINS_DIR: &str = "clustermesh-runtime";
+
+/// An entry of the feed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    /// The names that events carry.
+    Node {
+        /// The node's cluster.
+        cluster: String,
+        /// The node.
+        name: String,
+    },
+    /// A pod of this node.
+    Pod(Pod),
+    /// A policy of the cluster.
+    Policy(Box<TracingPolicyManifest>),
+}
+
+/// A pod, with the means to find its cgroup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pod {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// Part of its cgroup's name. Empty if an earlier release attached the pod.
+    pub uid: String,
+    /// ID of its sandbox container, whose cgroup lies in the pod's.
+    pub sandbox: String,
+    /// Labels of its Workload.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The state of `clustermesh-runtime`, which it sends after each change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Each pod by its key in the feed, with the reason if it is not traced or lacks a policy.
+    pub pods: BTreeMap<String, Option<String>>,
+    /// Counters by the names of their outcomes. They start at zero when the eBPF maps are created.
+    pub counters: BTreeMap<String, u64>,
+}

@@ -1,0 +1,318 @@
+//! Runtime security as a feature of the agent.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clustermesh_api::runtime::process_events_server::ProcessEventsServer;
+use clustermesh_api::runtime::{API_SOCKET, FEED_SOCKET, Item, PINS_DIR, Pod, Report};
+use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_node_core::endpoints::cni::{CniError, code};
+use clustermesh_node_core::runtime::{Items, Traced, pod_key};
+use clustermesh_process::Drain;
+use clustermesh_process::feed::{Entry, Feed};
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::config::Runtime;
+use super::relay::Relay;
+use crate::base::config::Config;
+use crate::base::config::section::SectionReader;
+use crate::base::metrics::{Counters, label, metrics};
+use crate::base::root_socket::listen_for_root;
+use crate::contract::feature::{Admission, Feature, Round};
+use crate::contract::inputs::{Input, Topic};
+use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+use crate::contract::node::Node;
+
+/// The last entries of the feed. With them, new pods get their policies after a restart without the server.
+const STATE_FILE: &str = "runtime.json";
+/// Time that CNI ADD waits until the pod is traced.
+const ADMISSION_WAIT: Duration = Duration::from_secs(5);
+const NOT_RUNNING: &str = "clustermesh-runtime is not running, so changes of pods and TracingPolicies have no effect; see its log";
+
+metrics! {
+    /// Metrics of runtime security.
+    pub struct RuntimeMetrics in "clustermesh_node" {
+        /// Process events, by outcome: reported, lost, untracked, killed, kill-failed
+        runtime_events: Counters,
+        /// 1 while pods are not traced, or lack TracingPolicies that select them; see `clustermesh status`
+        runtime_fault: Gauge,
+    }
+}
+
+/// Feeds `clustermesh-runtime`.
+pub struct RuntimeFeature {
+    node: Node,
+    is_enabled: bool,
+    feed: Feed<Item>,
+    /// The entries that were published last.
+    items: Mutex<Items>,
+    /// Pods within CNI ADD, which are no endpoints yet.
+    admitted: Mutex<BTreeMap<String, Pod>>,
+    admitted_changed: Notify,
+    report: watch::Sender<Report>,
+    fault: Mutex<String>,
+    was_distrusted: AtomicBool,
+    metrics: RuntimeMetrics,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Detaches the eBPF programs. Otherwise they would enforce their last policies until a reboot.
+fn remove_pins(config: &Config) -> anyhow::Result<()> {
+    let pins = config.bpffs.join(PINS_DIR);
+    match std::fs::remove_dir_all(&pins) {
+        Ok(()) => info!("removed the eBPF programs of runtime security"),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(error).with_context(|| format!("remove {}", pins.display())),
+    }
+    Ok(())
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for RuntimeFeature {
+    const SECTION: Option<SectionReader> = Some(SectionReader::of::<Runtime>());
+
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        let node = setup.node.clone();
+        let is_enabled = node.config.section::<Runtime>().enabled;
+        let items = match is_enabled {
+            true => node.files.read_or_default(STATE_FILE)?,
+            false => Items::default(),
+        };
+        Ok(Self {
+            is_enabled,
+            feed: Feed::default(),
+            items: Mutex::new(items),
+            admitted: Mutex::default(),
+            admitted_changed: Notify::new(),
+            report: watch::Sender::default(),
+            fault: Mutex::default(),
+            was_distrusted: AtomicBool::new(false),
+            metrics: RuntimeMetrics::register(setup.registry),
+            node,
+        })
+    }
+
+    async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
+        remove_pins(host.config)
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        vec![
+            config.state_dir.join(STATE_FILE),
+            config.run_dir.join(FEED_SOCKET),
+        ]
+    }
+}
+
+#[tonic::async_trait]
+impl Feature for RuntimeFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let config = &self.node.config;
+        if !self.is_enabled {
+            if let Err(error) = remove_pins(config) {
+                warn!(
+                    error = format!("{error:#}"),
+                    "earlier TracingPolicies may stay in force"
+                );
+            }
+            // Its policies would be outdated when the feature is enabled again.
+            let _ = std::fs::remove_file(config.state_dir.join(STATE_FILE));
+            return Ok(());
+        }
+        let listener = listen_for_root("the runtime's feed", &config.run_dir.join(FEED_SOCKET))?;
+        let feature = Arc::clone(&self);
+        let on_report = move |report: Report| feature.take_report(report);
+        let served = self.feed.clone().serve(listener, on_report);
+        let topics = &[Topic::Workloads, Topic::Tracing];
+        let input = self.node.inputs.track("runtime", topics);
+        let ending = drain.clone();
+        drain.spawn("runtime", async move {
+            tokio::select! {
+                () = served => {}
+                () = self.run(input) => {}
+                () = ending.draining() => {}
+            }
+        });
+        Ok(())
+    }
+
+    fn reconcile(&self, round: &mut Round<'_>) -> bool {
+        let distrusts = round.model.is_distrusted();
+        let trust_changed = self.was_distrusted.swap(distrusts, Ordering::Relaxed) != distrusts;
+        if !round.model.take_tracing_changed() && !trust_changed {
+            return true;
+        }
+        round.changed.push(Topic::Tracing);
+        // A machine that is itself the workload has no pods that a policy could select.
+        if !self.is_enabled && self.node.config.machine.is_none() {
+            self.set_fault(match round.model.tracing_policies().next() {
+                Some(_) => "runtime.enabled is off, so no TracingPolicy is enforced",
+                None => "",
+            });
+        }
+        true
+    }
+
+    /// A pod that an enforcing policy selects starts only after the kernel has that policy. All other pods start anyway.
+    async fn admit<'a>(&'a self, admission: &mut Admission<'a>) -> Result<(), CniError> {
+        if !self.is_enabled {
+            return Ok(());
+        }
+        let pod = Pod {
+            namespace: admission.workload.namespace.to_string(),
+            name: admission.workload.name.to_string(),
+            uid: admission.pod_uid.clone(),
+            sandbox: admission.container_id.clone(),
+            labels: admission.labels.clone(),
+        };
+        let key = pod_key(&pod.sandbox);
+        let enforcing = self.next_items().enforcing(&pod).map(str::to_owned);
+        lock(&self.admitted).insert(key.clone(), pod);
+        admission.held.push(Box::new(Admitted(self, key.clone())));
+        self.admitted_changed.notify_one();
+        if enforcing.is_none() && !*self.feed.serving().borrow() {
+            return Ok(());
+        }
+        let mut reports = self.report.subscribe();
+        let reported = async {
+            let report = reports.wait_for(|report| report.pods.contains_key(&key));
+            report.await.ok()?.pods.get(&key).cloned()
+        };
+        let fault = timeout(ADMISSION_WAIT, reported).await.ok().flatten();
+        match (enforcing, fault.unwrap_or(Some(NOT_RUNNING.to_owned()))) {
+            (Some(policy), Some(fault)) => Err(CniError::new(
+                code::TRY_AGAIN_LATER,
+                format!("the pod's TracingPolicy {policy} cannot be put in force"),
+                fault,
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        if let Some(policies) = &mut report.policies {
+            policies.tracing_fault.clone_from(&lock(&self.fault));
+        }
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        let fault = Some(lock(&self.fault).clone()).filter(|fault| !fault.is_empty());
+        status.policy_faults.extend(fault);
+    }
+}
+
+/// Keeps a pod in the feed until it is an endpoint, or has been refused.
+struct Admitted<'a>(&'a RuntimeFeature, String);
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.admitted).remove(&self.1);
+        self.0.admitted_changed.notify_one();
+    }
+}
+
+impl RuntimeFeature {
+    /// Returns whether the node has process events, so that the agent's TLS port must be open.
+    pub const fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// Returns the service for clients of that port.
+    pub fn relay(&self, is_operator: bool, drain: &Drain) -> ProcessEventsServer<Relay> {
+        let socket = self.node.config.run_dir.join(API_SOCKET);
+        ProcessEventsServer::new(Relay {
+            socket: self.is_enabled.then_some(socket),
+            is_operator,
+            drain: drain.clone(),
+        })
+    }
+
+    async fn run(&self, mut input: Input) {
+        let (mut pods, mut serving) = (self.node.pods.clone(), self.feed.serving());
+        loop {
+            let pass = input.begin();
+            pods.mark_unchanged();
+            serving.mark_unchanged();
+            let items = self.next_items();
+            let entries = items.entries(&self.node.config.cluster, &self.node.config.node);
+            let entries = entries
+                .map(|(key, item)| (key, Entry::from(item)))
+                .collect();
+            if std::mem::replace(&mut *lock(&self.items), items.clone()) != items {
+                let stored =
+                    tokio::task::block_in_place(|| self.node.files.write(STATE_FILE, &items));
+                if let Err(error) = stored {
+                    warn!(%error, "after a restart without the server, pods may get outdated TracingPolicies");
+                }
+            }
+            // Without records or stored state, an empty feed would remove what the kernel enforces.
+            if items.is_known {
+                if self.feed.publish(entries).await {
+                    input.finish(pass);
+                } else {
+                    self.report.send_modify(|report| report.pods.clear());
+                    self.set_fault(NOT_RUNNING);
+                }
+            }
+            tokio::select! {
+                () = input.changed() => {}
+                () = self.admitted_changed.notified() => {}
+                Ok(()) = pods.changed() => {}
+                Ok(()) = serving.changed() => {}
+            }
+        }
+    }
+
+    fn next_items(&self) -> Items {
+        // A pod becomes an endpoint before it leaves `admitted`, so this order cannot miss it.
+        let admitted = lock(&self.admitted).clone();
+        let endpoints = Arc::clone(&self.node.pods.borrow());
+        let containers = endpoints.iter().filter(|of| !of.netns.is_empty());
+        let attached = containers.map(|endpoint| Traced {
+            workload: endpoint.workload(),
+            uid: &endpoint.pod_uid,
+            sandbox: &endpoint.attachment.container_id,
+        });
+        let before = lock(&self.items).clone();
+        let model = self.node.reconciler.model();
+        let model = model.as_ref().filter(|model| model.is_listed());
+        before.next(model, attached, admitted)
+    }
+
+    fn take_report(&self, report: Report) {
+        for (outcome, count) in &report.counters {
+            // The kernel's counters start again when its maps are created again.
+            let before = self.report.borrow().counters.get(outcome).copied();
+            let added = count.checked_sub(before.unwrap_or(0)).unwrap_or(*count);
+            let counters = &self.metrics.runtime_events;
+            counters
+                .get_or_create(&label("outcome", outcome))
+                .inc_by(added);
+        }
+        let mut faults = report.pods.values().flatten();
+        self.set_fault(&match (faults.next(), faults.count()) {
+            (None, _) => String::new(),
+            (Some(first), 0) => first.clone(),
+            (Some(first), more) => format!("{first}; {more} more pods have faults"),
+        });
+        self.report.send_replace(report);
+    }
+
+    fn set_fault(&self, fault: &str) {
+        if std::mem::replace(&mut *lock(&self.fault), fault.to_owned()) != fault {
+            self.metrics.runtime_fault.set((!fault.is_empty()).into());
+            self.node.inputs.report_again();
+        }
+    }
+}
