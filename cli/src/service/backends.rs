@@ -1,10 +1,11 @@
 //! The backends of one service: health, and whether new connections go there, by the rule that the nodes follow.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
 use std::net::IpAddr;
 
-use clustermesh_api::manifest::{Affinity, StoredService};
-use clustermesh_api::records::{ClusterService, Endpoint, EndpointSlice, Readiness};
+use clustermesh_api::manifest::{Affinity, ServicePort, StoredService};
+use clustermesh_api::records::{ClusterService, Endpoint, EndpointSlice, PortMap, Readiness};
 use clustermesh_node_core::lb::select::{Candidate, Wish, spread};
 use clustermesh_node_core::records;
 use clustermesh_node_core::records::Condition;
@@ -22,9 +23,15 @@ pub struct Backend {
     /// Empty where it is not known.
     pub pod: String,
     pub condition: Condition,
+    /// Names of the service's ports that it serves.
+    pub ports: BTreeSet<String>,
 }
 
 impl Backend {
+    fn serves(&self, port: &ServicePort) -> bool {
+        self.ports.contains(&port.name)
+    }
+
     pub fn is_ready(&self) -> bool {
         self.condition == Condition::Ready
     }
@@ -66,14 +73,18 @@ fn condition(endpoint: &Endpoint) -> Condition {
 }
 
 pub fn of_slices(cluster: &str, slices: &[EndpointSlice]) -> Vec<Backend> {
-    let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
-    let backend = |endpoint: &Endpoint| {
+    let endpoints = slices.iter().flat_map(|of| repeat(of).zip(&of.endpoints));
+    let backend = |(slice, endpoint): (&EndpointSlice, &Endpoint)| {
+        let ports = slice.ports.iter();
         Some(Backend {
             cluster: cluster.to_owned(),
             address: endpoint.addresses.first()?.parse().ok()?,
             node: endpoint.node_name.clone().unwrap_or_default(),
             pod: String::new(),
             condition: condition(endpoint),
+            ports: ports
+                .map(|port| port.name.clone().unwrap_or_default())
+                .collect(),
         })
     };
     endpoints.filter_map(backend).collect()
@@ -81,15 +92,17 @@ pub fn of_slices(cluster: &str, slices: &[EndpointSlice]) -> Vec<Backend> {
 
 /// The backends of a service record, which names ready ones only.
 pub fn of_service(cluster: &str, service: &ClusterService) -> Vec<Backend> {
-    let addresses = service.backends.keys().filter_map(|text| text.parse().ok());
-    let backend = |address| Backend {
-        cluster: cluster.to_owned(),
-        address,
-        node: String::new(),
-        pod: String::new(),
-        condition: Condition::Ready,
+    let backend = |(address, ports): (&String, &PortMap)| {
+        Some(Backend {
+            cluster: cluster.to_owned(),
+            address: address.parse().ok()?,
+            node: String::new(),
+            pod: String::new(),
+            condition: Condition::Ready,
+            ports: ports.keys().cloned().collect(),
+        })
     };
-    addresses.map(backend).collect()
+    service.backends.iter().filter_map(backend).collect()
 }
 
 #[derive(Clone, Copy)]
@@ -120,7 +133,7 @@ impl Candidate for Choice {
     }
 }
 
-/// Backends that nodes of this cluster use, chosen for each family as the nodes do.
+/// Backends that nodes of this cluster use, chosen for each port and family as the nodes do.
 fn chosen(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTreeSet<IpAddr> {
     let annotations = service.object.service_annotations();
     let affinity = match annotations.affinity {
@@ -136,13 +149,17 @@ fn chosen(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTree
         own_zone_first: false,
     };
     let mut chosen = BTreeSet::new();
-    for v4 in [true, false] {
+    let ports = service.object.spec.ports.iter();
+    for (port, v4) in ports.flat_map(|port| [(port, true), (port, false)]) {
         let of_family = backends.iter().filter(|b| b.address.is_ipv4() == v4);
         let choices: Vec<Choice> = of_family
             .map(|backend| Choice {
                 address: backend.address,
                 is_local: backend.cluster == facts.own,
-                condition: backend.condition,
+                condition: match backend.serves(port) {
+                    true => backend.condition,
+                    false => Condition::Unusable,
+                },
                 on_dead_node: facts.silence.is_dead(&backend.cluster, &backend.node),
                 evacuated: facts.evacuated.contains(&backend.cluster),
                 rank: service.object.spec.clusters.rank(&backend.cluster),
@@ -207,6 +224,8 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
     if backend.condition == Condition::Unusable {
         return not_ready(service, backend, facts);
     }
+    let ports = service.object.spec.ports.iter();
+    let closed = does_not_answer(ports.filter(|port| !backend.serves(port)));
     match (gets, is_dead) {
         (true, true) => "its node is dead, but there is no other backend to use".to_owned(),
         (false, true) => format!("its node does not answer {}", silent_to.join(", ")),
@@ -214,6 +233,8 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
             "not from {}: no answer from its node there",
             silent_to.join(", ")
         ),
+        (true, false) if !closed.is_empty() => format!("{closed}; used for the other ports"),
+        (false, false) if !closed.is_empty() => format!("{closed}; others go first"),
         (true, false) => match problems(service, backend, facts).first() {
             Some(problem) => format!("{problem}; no other backend is ready"),
             None => String::new(),
@@ -250,14 +271,20 @@ fn not_ready(service: &StoredService, backend: &Backend, facts: &Facts) -> Strin
         let answers = readiness.is_ready(port.target(), port.protocol.name());
         answers != Some(true)
     });
-    let closed: Vec<String> = closed
-        .map(|port| format!("{}/{}", port.target(), port.protocol.name()))
-        .collect();
-    let text = format!("port {} does not answer", closed.join(", "));
+    let text = does_not_answer(closed);
     match problems(service, backend, facts).first() {
         Some(problem) if !service.object.spec.checks.is_empty() => problem.clone(),
         Some(problem) => format!("{text}: {problem}"),
         None => text,
+    }
+}
+
+/// Names these ports; empty if there are none.
+fn does_not_answer<'a>(ports: impl Iterator<Item = &'a ServicePort>) -> String {
+    let ports = ports.map(|port| format!("{}/{}", port.target(), port.protocol.name()));
+    match ports.collect::<Vec<_>>().join(", ") {
+        ports if ports.is_empty() => ports,
+        ports => format!("port {ports} does not answer"),
     }
 }
 
@@ -389,6 +416,7 @@ mod tests {
             node: node.to_owned(),
             pod: format!("cart-{node}"),
             condition,
+            ports: [String::new()].into(),
         }
     }
 
@@ -432,6 +460,24 @@ a        n2    cart-n2  10.1.1.4,fd0c:1::4  ready      yes   -
 b        n1    cart-n1  10.2.0.4            ready      no    affinity local: backends of this cluster go first
 "
         );
+    }
+
+    #[test]
+    fn a_port_that_the_preferred_cluster_lacks_goes_to_the_other_one() {
+        let mut service = service("local");
+        service.object.spec.ports.push(ServicePort {
+            name: "admin".to_owned(),
+            target_port: Some(8081),
+            ..service.object.spec.ports[0].clone()
+        });
+        let (mut backends, facts) = world();
+        backends[0].ports.insert("admin".to_owned());
+        let rows = judge(&service, backends, &facts);
+        assert_eq!(
+            rows[1].why,
+            "port 8081/TCP does not answer; used for the other ports"
+        );
+        assert!(rows[1].gets_connections && rows[2].gets_connections);
     }
 
     #[test]

@@ -233,7 +233,7 @@ fn has_ready_backend(
         return ClusterService::decode(&kv.value).is_ok_and(|service| !service.backends.is_empty());
     }
     // A service that is not shared has its endpoints elsewhere.
-    let slices = format!("{LOCAL_SLICES_PREFIX}{namespace}/{name}.local-");
+    let slices = format!("{LOCAL_SLICES_PREFIX}{namespace}/{name}.local");
     is_own
         && reader.list(slices.as_bytes()).iter().any(|kv| {
             EndpointSlice::decode(&kv.value)

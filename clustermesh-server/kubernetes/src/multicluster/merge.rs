@@ -61,10 +61,11 @@ impl Exported {
     }
 }
 
-/// All addresses have the same ones.
+/// The ports that any address has. A pod lacks those at which it does not answer.
 fn ports(by_address: &BTreeMap<String, PortMap>) -> Vec<ImportPort> {
-    let ports = by_address.values().next().into_iter().flatten();
+    let ports: BTreeMap<_, _> = by_address.values().flatten().collect();
     ports
+        .into_iter()
         .map(|(name, port)| ImportPort {
             name: name.clone(),
             protocol: port.protocol.clone(),

@@ -416,7 +416,7 @@ impl ServiceJoin {
             .flatten()
             .copied()
             .collect();
-        addresses
+        let mut backends: Vec<Backend> = addresses
             .into_iter()
             .filter_map(|address| {
                 let holder = self.holders.get(&address)?;
@@ -430,7 +430,7 @@ impl ServiceJoin {
                 {
                     return None;
                 }
-                let probed = render::probed(&service.object.spec.ports, readiness);
+                let (probed, closed) = render::probed(&service.object.spec.ports, readiness);
                 let (answers, hangs) = (probed == Probed::Answers, probed == Probed::Hangs);
                 Some(Backend {
                     address,
@@ -439,9 +439,14 @@ impl ServiceJoin {
                     name: holder.workload.1.clone(),
                     ready: answers && workload.is_ready && !workload.is_terminating,
                     draining: answers && workload.is_terminating || hangs && workload.is_ready,
+                    closed,
                 })
             })
-            .collect()
+            .collect();
+        if service.object.spec.is_headless() {
+            render::prefer_more_ports(&mut backends);
+        }
+        backends
     }
 
     /// Takes the slices that have to be written or deleted. Propose them at once.
@@ -563,7 +568,7 @@ impl ServiceJoin {
     }
 }
 
-/// The service in the name of a slice of ours: `<service>[.local|.given<group>]-<family>-<index>`.
+/// The service in the name of a slice of ours: `<service>[.local|.given<group>][.closed<ports>]-<family>-<index>`.
 fn service_of_slice(slice: &str) -> &str {
     let name = slice.rsplitn(3, '-').nth(2).unwrap_or_default();
     name.split_once('.').map_or(name, |(service, _)| service)

@@ -1,12 +1,13 @@
 //! Renders the records of one service from its manifest and its endpoints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::limits::{
-    ENDPOINTS_PER_SLICE, MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE,
+    ENDPOINTS_PER_SLICE, MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_PORTS_PER_SERVICE,
 };
 use clustermesh_api::manifest::{ServicePort, StoredService};
 use clustermesh_api::names::check_dns_label;
@@ -34,21 +35,45 @@ pub(super) struct Backend {
     pub(super) ready: bool,
     /// Used only while no other backend is ready. It is terminating and still answers, or its program hangs.
     pub(super) draining: bool,
+    pub(super) closed: ClosedPorts,
+}
+
+/// Ports of a service at which a backend does not answer, although it answers at others. Each bit is a place in the manifest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClosedPorts(u128);
+
+const _: () = assert!(MAX_PORTS_PER_SERVICE <= u128::BITS as usize);
+
+impl ClosedPorts {
+    /// The other ports.
+    fn open(self, ports: &[ServicePort]) -> impl Iterator<Item = &ServicePort> {
+        let places = (0..u128::BITS).zip(ports);
+        places.filter_map(move |(place, port)| (self.0 & (1 << place) == 0).then_some(port))
+    }
+
+    const fn are_more_than(self, other: Self) -> bool {
+        self.0 != other.0 && self.0 & other.0 == other.0
+    }
 }
 
 /// Result of the node's probes of an endpoint, for one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Probed {
-    /// A port does not answer, or there is no report about it.
+    /// No port answers, or there is no report.
     Fails,
     /// A program accepts connections late or never. It is better than no backend at all.
     Hangs,
-    /// All ports answer.
+    /// A program accepts connections.
     Answers,
 }
 
-/// An endpoint takes traffic once its node has evidence for every port of the service.
-pub(super) fn probed(ports: &[ServicePort], readiness: Option<&Readiness>) -> Probed {
+/// An endpoint takes traffic at each port for which its node has evidence. Services often have ports that no program uses.
+///
+/// A program that hangs shows it only at ports that have clients, so one such port counts for all.
+pub(super) fn probed(
+    ports: &[ServicePort],
+    readiness: Option<&Readiness>,
+) -> (Probed, ClosedPorts) {
     let of_port = |port: &ServicePort| {
         let known = readiness?.port(port.target(), port.protocol.name())?;
         Some(match (known.ready, known.hangs) {
@@ -57,13 +82,35 @@ pub(super) fn probed(ports: &[ServicePort], readiness: Option<&Readiness>) -> Pr
             _ => Probed::Fails,
         })
     };
-    let ports = ports
-        .iter()
-        .map(|port| of_port(port).unwrap_or(Probed::Fails));
-    ports.min().unwrap_or(Probed::Fails)
+    let (mut open, mut closed) = (Vec::new(), 0);
+    for (place, port) in (0..u128::BITS).zip(ports) {
+        match of_port(port) {
+            None | Some(Probed::Fails) => closed |= 1 << place,
+            Some(probed) => open.push(probed),
+        }
+    }
+    match open.into_iter().min() {
+        Some(worst) => (worst, ClosedPorts(closed)),
+        None => (Probed::Fails, ClosedPorts::default()),
+    }
+}
+
+/// A DNS answer holds for all ports. So a backend of a headless service is the last resort while another one has more ports.
+pub(super) fn prefer_more_ports(backends: &mut [Backend]) {
+    let kind = |backend: &Backend| (backend.address.is_ipv4(), backend.closed);
+    let ready: BTreeSet<_> = backends.iter().filter(|of| of.ready).map(kind).collect();
+    for backend in backends.iter_mut().filter(|of| of.ready) {
+        let (family, closed) = kind(backend);
+        let mut others = ready.iter();
+        if others.any(|other| other.0 == family && closed.are_more_than(other.1)) {
+            (backend.ready, backend.draining) = (false, true);
+        }
+    }
 }
 
 /// All slices of a service, by key. Backends must be in the order of their addresses.
+///
+/// A slice has the ports of all its endpoints, so backends with closed ports are in slices of their own.
 ///
 /// Slices of a service that is not shared have keys that no peer reads. They also have other names, so that no name
 /// exists twice when the service becomes shared.
@@ -87,7 +134,6 @@ pub(super) fn slices(
         })
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    let ports: Vec<_> = service.object.spec.ports.iter().map(slice_port).collect();
     let mut slices = given::slices(settings, service);
     for family in FAMILIES {
         let has_address = service
@@ -101,15 +147,25 @@ pub(super) fn slices(
         if !(has_address || (spec.is_headless() && is_asked)) {
             continue;
         }
-        let of_family: Vec<_> = backends
+        let mut groups: BTreeMap<ClosedPorts, Vec<&Backend>> = BTreeMap::new();
+        for backend in backends
             .iter()
-            .filter(|backend| Family::of(backend.address) == family)
-            .collect();
-        for (index, chunk) in of_family.chunks(ENDPOINTS_PER_SLICE).enumerate() {
+            .filter(|of| Family::of(of.address) == family)
+        {
+            groups.entry(backend.closed).or_default().push(backend);
+        }
+        let chunks = groups.iter().flat_map(|(closed, group)| {
+            repeat(*closed).zip(group.chunks(ENDPOINTS_PER_SLICE).enumerate())
+        });
+        for (closed, (index, chunk)) in chunks {
             // No service has a dot in its name, so no two services have a slice of one name.
             let place = if shared { "" } else { ".local" };
+            let group = match closed {
+                ClosedPorts(0) => String::new(),
+                ClosedPorts(bits) => format!(".closed{bits:x}"),
+            };
             let name = format!(
-                "{}{place}-{}-{index}",
+                "{}{place}{group}-{}-{index}",
                 metadata.name,
                 family.name().to_lowercase()
             );
@@ -126,7 +182,7 @@ pub(super) fn slices(
                     .iter()
                     .map(|backend| endpoint(service, backend))
                     .collect(),
-                ports: ports.clone(),
+                ports: closed.open(&spec.ports).map(slice_port).collect(),
             };
             slices.insert(key, slice.encode());
         }
@@ -189,20 +245,17 @@ pub(super) fn service(
         return None;
     }
     let metadata = &service.object.metadata;
-    let ports = |number: fn(&ServicePort) -> u16| -> PortMap {
+    let ports = |number: fn(&ServicePort) -> u16, closed: ClosedPorts| -> PortMap {
         let number = |port: &ServicePort| ServicePortNumber {
             protocol: port.protocol.name().to_owned(),
             port: number(port),
         };
-        service
-            .object
-            .spec
-            .ports
-            .iter()
+        closed
+            .open(&service.object.spec.ports)
             .map(|port| (port.name.clone(), number(port)))
             .collect()
     };
-    let (frontend_ports, backend_ports) = (ports(|port| port.port), ports(ServicePort::target));
+    let frontend_ports = ports(|port| port.port, ClosedPorts::default());
     let ready = || {
         backends
             .iter()
@@ -222,7 +275,12 @@ pub(super) fn service(
             .map(|address| (address.to_string(), frontend_ports.clone()))
             .collect(),
         backends: ready()
-            .map(|backend| (backend.address.to_string(), backend_ports.clone()))
+            .map(|backend| {
+                (
+                    backend.address.to_string(),
+                    ports(ServicePort::target, backend.closed),
+                )
+            })
             .collect(),
         hostnames: ready()
             .filter_map(|backend| Some((backend.address.to_string(), hostname(service, backend)?)))

@@ -122,6 +122,87 @@ fn a_udp_port_needs_evidence_and_a_program_that_hangs_is_the_last_resort() {
     }
 }
 
+/// A shared service with the ports `http` and `admin`. Its two backends answer at these ports.
+fn two_ports(open: [&[u16]; 2], is_headless: bool) -> Lab {
+    let mut lab = lab();
+    let ports = serde_json::json!([{"name": "http", "port": 80}, {"name": "admin", "port": 81}]);
+    let mut cart = with(
+        &service("cart", &[("app", "cart")], SHARED),
+        "/spec/ports",
+        ports,
+    );
+    if is_headless {
+        cart = with(&cart, "/spec/clusterIP", "None".into());
+    }
+    lab.apply(&[cart]);
+    lab.endpoint("n1", "cart-0", "10.1.0.5");
+    for (address, open) in ["10.1.0.4", "10.1.0.5"].into_iter().zip(open) {
+        let port = |port: u16| PortReadiness {
+            port,
+            protocol: "TCP".to_owned(),
+            ready: open.contains(&port),
+            ..PortReadiness::default()
+        };
+        let key = RecordKey::Readiness {
+            node: "n1".to_owned(),
+            address: address.parse().unwrap(),
+        };
+        let ports = vec![port(80), port(81)];
+        let value = Readiness { ports }.encode();
+        lab.reader.apply([(key.to_bytes().into(), Some(value))]);
+    }
+    publish(&mut lab);
+    lab
+}
+
+/// The ports at which each of the two backends is ready. Slices and the service's record must agree.
+fn ready_ports(lab: &Lab) -> [Vec<u16>; 2] {
+    let slices = lab.reader.list(b"cilium/state/endpointslices/");
+    let slices = slices
+        .iter()
+        .map(|kv| EndpointSlice::decode(&kv.value).unwrap());
+    let slices: Vec<EndpointSlice> = slices.collect();
+    let record = record(&lab.reader).unwrap();
+    ["10.1.0.4", "10.1.0.5"].map(|address| {
+        let all = slices
+            .iter()
+            .flat_map(|of| std::iter::repeat(of).zip(&of.endpoints));
+        let found: Vec<_> = all.filter(|(_, of)| of.addresses == [address]).collect();
+        let [(slice, endpoint)] = found[..] else {
+            panic!("{address} is not in exactly one slice: {slices:?}")
+        };
+        assert_eq!(service_of_slice(&slice.name), "cart");
+        let ports = slice.ports.iter().filter(|_| endpoint.is_ready());
+        let ports: Vec<u16> = ports
+            .map(|of| of.port.unwrap().try_into().unwrap())
+            .collect();
+        let in_record = record.backends.get(address).into_iter().flatten();
+        let mut in_record: Vec<u16> = in_record.map(|(_, of)| of.port).collect();
+        in_record.sort_unstable();
+        assert_eq!(ports, in_record);
+        ports
+    })
+}
+
+#[test]
+fn a_backend_is_ready_at_exactly_the_ports_at_which_it_answers() {
+    let sets: [&[u16]; 4] = [&[], &[80], &[81], &[80, 81]];
+    for open in sets
+        .into_iter()
+        .flat_map(|one| sets.map(|other| [one, other]))
+    {
+        assert_eq!(ready_ports(&two_ports(open, false)), open);
+    }
+}
+
+#[test]
+fn the_name_of_a_headless_service_prefers_backends_with_more_ports() {
+    let ready = |open| ready_ports(&two_ports(open, true));
+    assert_eq!(ready([&[80], &[80]]), [[80], [80]]);
+    assert_eq!(ready([&[80], &[81]]), [[80], [81]]);
+    assert_eq!(ready([&[81], &[80, 81]]), [vec![], vec![80, 81]]);
+}
+
 #[test]
 fn a_service_that_is_not_shared_stays_out_of_the_exported_tree() {
     for annotations in [

@@ -12,7 +12,7 @@ use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
 use crate::lb::select::{OnDeadNodes, Wish, spread};
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
-use crate::records::{BackendEndpoint, PROTOCOL_UDP, ServiceDeclaration, ServicePort};
+use crate::records::{BackendEndpoint, Condition, PROTOCOL_UDP, ServiceDeclaration, ServicePort};
 use crate::refused::Reason;
 
 impl Model {
@@ -110,21 +110,22 @@ impl Model {
             };
             for group in &origin.groups {
                 let mut ports = group.ports.iter();
-                let Some(target) =
-                    ports.find(|p| p.name == port.name && p.protocol == port.protocol)
-                else {
-                    continue;
-                };
+                let target = ports.find(|p| p.name == port.name && p.protocol == port.protocol);
+                let number = target.map_or(port.target_port, |target| target.port);
                 for endpoint in &group.endpoints {
                     let address = endpoint.address;
                     if address.is_ipv4() != v4 || self.has_ended(address) {
                         continue;
                     }
-                    let Some(mut choice) = choice_of(endpoint, target.port, target.protocol) else {
+                    let Some(mut choice) = choice_of(endpoint, number, port.protocol) else {
                         foreign = Some((origin.source, address));
                         continue;
                     };
                     choice.value.frontend_tag = tag;
+                    if target.is_none() {
+                        // It still counts for the share of ready backends.
+                        choice.condition = Condition::Unusable;
+                    }
                     choices.push(choice);
                 }
             }

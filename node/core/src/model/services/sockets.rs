@@ -35,12 +35,12 @@ impl Model {
         if is_chosen || list.is_empty() {
             return false;
         }
-        !self.serves(&key, backend.ip())
+        !self.serves(&key, backend)
             || self.has_ended(backend.ip())
             || self.is_on(backend.ip(), gone)
     }
 
-    fn serves(&self, key: &FrontendKey, backend: IpAddr) -> bool {
+    fn serves(&self, key: &FrontendKey, backend: SocketAddr) -> bool {
         let owner = self.services.owners.get(key);
         let service = owner.and_then(|id| self.services.list.get(id));
         let origins = service.into_iter().flat_map(|service| &service.origins);
@@ -57,7 +57,9 @@ impl Model {
     }
 }
 
-fn has(group: &EndpointGroup, backend: IpAddr) -> bool {
-    let mut endpoints = group.endpoints.iter();
-    endpoints.any(|held| held.address == backend && held.condition != Condition::Unusable)
+fn has(group: &EndpointGroup, backend: SocketAddr) -> bool {
+    let (mut ports, mut endpoints) = (group.ports.iter(), group.endpoints.iter());
+    ports.any(|held| (held.protocol, held.port) == (PROTOCOL_UDP, backend.port()))
+        && endpoints
+            .any(|held| held.address == backend.ip() && held.condition != Condition::Unusable)
 }

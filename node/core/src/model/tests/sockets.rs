@@ -57,6 +57,22 @@ fn is_lost(model: &Model, backend: &str, gone: &DeadNodes) -> bool {
 }
 
 #[test]
+fn a_socket_is_lost_when_its_backend_serves_only_other_ports() {
+    let mut model = udp();
+    let mut change = east(Ready);
+    if let Change::Slice {
+        slice: Some(slice), ..
+    } = &mut change
+    {
+        slice.group.ports[0].name = "other".into();
+        slice.group.ports[0].port = 8081;
+    }
+    model.apply(change);
+    settle(&mut model);
+    assert!(is_lost(&model, "10.1.0.4", &DeadNodes::default()));
+}
+
+#[test]
 fn a_socket_is_lost_when_its_backend_serves_no_longer_and_another_one_does() {
     let mut model = udp();
     assert!(model.take_udp_lists_changed() && !model.take_udp_lists_changed());
