@@ -164,10 +164,8 @@ fn is_for_nodes(rules: &Rules) -> bool {
 
 /// Whether a rule allows addresses that only nodes know.
 fn allows_names(rule: &CiliumRule) -> bool {
-    let mut egress = rule.egress.iter();
-    egress.any(|rule| {
-        rule.to_fqdns.is_some() || rule.to_services.is_some() || rule.names_api_server()
-    })
+    let mut sides = rule.sides().into_iter();
+    sides.any(|side| side.names.is_some() || side.services.is_some() || side.names_api_server())
 }
 
 /// The policies of a file. Other objects say nothing here.

@@ -33,6 +33,10 @@ impl Capability {
         Self::numbered(3, "host-policy-ingress", "policies for nodes");
     pub(super) const HOST_EGRESS: Self =
         Self::numbered(4, "host-policy-egress", "egress of policies for nodes");
+    pub(super) const API_SERVER_DENIALS: Self =
+        Self::new("policy-api-server-denials", "kube-apiserver in deny rules");
+    /// Other agents would balance the host's sockets, too, and ignore rules that name the ClusterIP.
+    pub(super) const PODS_ONLY: Self = Self::new("service-pods-only", "podsOnly of Services");
 
     /// One that agents have only if they report its name.
     #[must_use]
@@ -121,6 +125,19 @@ mod tests {
         ] {
             let spec = json!({"endpointSelector": {}, field: [{"fromNodes": [labels]}]});
             assert_eq!(needs("CiliumNetworkPolicy", "enforce", &spec), expected);
+        }
+        for (field, expected) in [
+            ("ingress", &[][..]),
+            ("ingressDeny", &[Capability::API_SERVER_DENIALS]),
+        ] {
+            let spec = json!({"endpointSelector": {}, "enableDefaultDeny": {"ingress": false},
+                field: [{"fromEntities": ["kube-apiserver"]}]});
+            assert_eq!(needs("CiliumNetworkPolicy", "enforce", &spec), expected);
+        }
+        for (pods_only, expected) in [(false, &[][..]), (true, &[Capability::PODS_ONLY])] {
+            let spec =
+                json!({"selector": {"app": "a"}, "ports": [{"port": 80}], "podsOnly": pods_only});
+            assert_eq!(needs("Service", "enforce", &spec), expected);
         }
         let both = [Capability::HOST_INGRESS, Capability::HOST_EGRESS];
         for (field, expected) in [("ingress", &both[..1]), ("egress", &both)] {

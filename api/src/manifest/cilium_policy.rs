@@ -386,6 +386,7 @@ impl Definition for CiliumPolicyManifest {
             Capability::NODE_LABELS,
             Capability::HOST_INGRESS,
             Capability::HOST_EGRESS,
+            Capability::API_SERVER_DENIALS,
         ],
         listing: Some(Listing {
             summary: "CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster",
@@ -411,6 +412,10 @@ impl Definition for CiliumPolicyManifest {
         for (_, rule) in self.rules().filter(|_| !self.metadata.is_audited()) {
             // A rule that only allows nodes needs nothing: older agents allow less by it.
             needs.extend(rule.denies_nodes().then_some(Capability::NODE_LABELS));
+            let denies_server = |side: &CiliumSide<'_>| side.is_deny && side.names_api_server();
+            if rule.sides().iter().any(denies_server) {
+                needs.insert(Capability::API_SERVER_DENIALS);
+            }
             if rule.node_selector.is_some() {
                 needs.insert(Capability::HOST_INGRESS);
                 needs.extend(

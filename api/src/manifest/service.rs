@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, net::IpAddr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiKind, ClusterPreference, Definition, Descriptor, Fault, InKubernetes, KIND_SERVICE, Object,
-    Receivers, ServiceAnnotations, ServiceCheck, ServiceEndpoints, SessionAffinity, Stored,
-    TrafficDistribution, TrafficPolicy, check,
+    ApiKind, Capabilities, Capability, ClusterPreference, Definition, Descriptor, Fault,
+    InKubernetes, KIND_SERVICE, Object, Receivers, ServiceAnnotations, ServiceCheck,
+    ServiceEndpoints, SessionAffinity, Stored, TrafficDistribution, TrafficPolicy, check,
 };
 
 /// A Service manifest.
@@ -51,6 +51,9 @@ pub struct ServiceSpec {
     /// Backends that are not workloads. They replace the selector.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<ServiceEndpoints>,
+    /// Only pods are balanced. kube-proxy serves the same addresses for processes in a node's own network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pods_only: bool,
     /// Checks that each backend has to pass; empty: each port has to accept connections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<ServiceCheck>,
@@ -187,12 +190,16 @@ impl Definition for ServiceManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
+        capabilities: &[Capability::PODS_ONLY],
         listing: None,
     };
     type Stored = StoredService;
 
     fn faults(&self) -> Vec<(String, Fault)> {
         check::service::faults(self)
+    }
+
+    fn needs(&self) -> Capabilities {
+        Capabilities::from_iter(self.spec.pods_only.then_some(Capability::PODS_ONLY))
     }
 }

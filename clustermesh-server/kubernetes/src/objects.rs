@@ -326,17 +326,15 @@ impl Objects {
         let names = self.slices_of.get(service).into_iter().flatten();
         let key = |name: &String| (service.0.clone(), name.clone());
         let slices = names.filter_map(|name| self.slices.get(&key(name)));
-        if backends.is_last_resort {
-            backends.endpoints = endpoints(slices.clone().map(|slice| &slice.given));
-        }
+        backends.endpoints = endpoints(slices.clone().map(|slice| &slice.given));
         // Pods that serve other ports than the first ones are in slices of their own.
         let with_pods = slices.clone().filter(|slice| !slice.pods.is_empty());
         let mut ports = with_pods.map(|slice| &slice.ports);
         let first = ports.next();
-        backends.is_for_kube_proxy |= ports.any(|ports| Some(ports) != first);
+        backends.are_irregular |= ports.any(|ports| Some(ports) != first);
         for slice in slices {
             let is_host = |pod: &String| self.host_pods.contains(&(service.0.clone(), pod.clone()));
-            backends.is_for_kube_proxy |= slice.has_others || slice.pods.iter().any(is_host);
+            backends.are_irregular |= slice.has_others || slice.pods.iter().any(is_host);
             for (name, number) in &slice.ports {
                 backends.ports.entry(name.clone()).or_insert(*number);
             }

@@ -6,6 +6,7 @@ mod custom;
 mod egress;
 pub mod endpoints;
 pub mod multicluster;
+mod pods_only;
 mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ use crate::labels::{self, Labels};
 pub use custom::{closed_custom, custom};
 pub use egress::EgressGrant;
 use endpoints::Given;
+pub use pods_only::is_api_server;
 pub use policy::{closed_policy, policy};
 
 /// `metadata.owner` of all that comes from Kubernetes.
@@ -59,12 +61,13 @@ pub type TargetPorts = BTreeMap<String, u16>;
 pub struct Backends {
     /// Numbers of its ports; the first pods decide where they differ.
     pub ports: TargetPorts,
-    /// An ordinary service stays with kube-proxy: some of its pods are no Workloads, their ports differ, or it was told
-    /// so.
+    /// A selector cannot describe them: some are no Workloads, or their ports differ.
+    pub are_irregular: bool,
+    /// Ordinary services stay with kube-proxy, because the operator says so.
     pub is_for_kube_proxy: bool,
     /// There is no kube-proxy: nobody else serves it.
     pub is_last_resort: bool,
-    /// Its backends one by one, known where there is no kube-proxy.
+    /// Its backends one by one.
     pub endpoints: Vec<ServiceEndpoints>,
 }
 
@@ -79,7 +82,7 @@ pub struct Slice {
     pub pods: BTreeSet<String>,
     /// It has addresses that are of no pod.
     pub has_others: bool,
-    /// Its addresses, kept where there is no kube-proxy.
+    /// Its addresses, unless the service stays with kube-proxy.
     pub given: Given,
 }
 
@@ -170,8 +173,10 @@ pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftO
         alone::service(service, spec, annotations, backends)
     } else if ServiceAnnotations::read(&annotations).global {
         balanced(service, spec, annotations, backends)
-    } else if backends.is_for_kube_proxy || !is_plain(&spec) {
-        Err(LeftOut::KubeProxy)
+    } else if backends.is_for_kube_proxy {
+        pods_only::addresses_of_api_server(service, spec, backends).ok_or(LeftOut::KubeProxy)
+    } else if backends.are_irregular || !is_plain(&spec) || check_selector(&spec).is_err() {
+        pods_only::service(service, spec, annotations, backends).ok_or(LeftOut::KubeProxy)
     } else {
         balanced(service, spec, annotations, backends).map_err(|_| LeftOut::KubeProxy)
     }
@@ -238,8 +243,21 @@ fn balanced(
     backends: &Backends,
 ) -> Result<Manifest, LeftOut> {
     check_selector(&spec)?;
+    checked(Manifest::Service(beside_kube_proxy(
+        service,
+        spec,
+        annotations,
+        backends,
+    )?))
+}
+
+fn beside_kube_proxy(
+    service: &Service,
+    spec: KubernetesService,
+    annotations: BTreeMap<String, String>,
+    backends: &Backends,
+) -> Result<ServiceManifest, LeftOut> {
     let is_open = is_open(&spec);
-    // Only global ones ask for these here: kube-proxy has the others.
     let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
     let stays_on_node = spec.internal_traffic_policy.as_deref() == Some("Local");
     let mut manifest = manifest(service, spec, annotations, backends, is_open)?;
@@ -249,7 +267,13 @@ fn balanced(
     if stays_on_node {
         manifest.spec.internal_traffic_policy = TrafficPolicy::Local;
     }
-    checked(Manifest::Service(manifest))
+    Ok(manifest)
+}
+
+/// Whether the mesh finds the backends of an ordinary service by its selector. Otherwise the manifest names them one by one.
+fn selects_workloads(spec: &KubernetesService, backends: &Backends) -> bool {
+    let are_given = backends.are_irregular || spec.publish_not_ready_addresses == Some(true);
+    check_selector(spec).is_ok() && (backends.endpoints.is_empty() || !are_given)
 }
 
 /// Whether Workloads can back the service.

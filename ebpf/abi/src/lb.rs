@@ -31,6 +31,8 @@ pub const FRONTEND_POD: u8 = 1 << 1;
 pub const FRONTEND_HOST: u8 = 1 << 2;
 /// [`FrontendValue::flags`]: a client gets the same backend each time.
 pub const FRONTEND_STICKY: u16 = 1 << 0;
+/// [`FrontendValue::flags`]: sockets of the host's own network do not find it, and kube-proxy serves them.
+pub const FRONTEND_PODS_ONLY: u16 = 1 << 1;
 
 /// A virtual address and port (hash map). Aligned so that the programs can work on words.
 #[repr(C, align(4))]

@@ -386,6 +386,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
             })
             .collect(),
         external_addresses: spec.external_ips.clone(),
+        is_for_pods_only: spec.pods_only,
         is_sticky: !spec.session_affinity.is_none(),
         is_internal_traffic_local: !spec.internal_traffic_policy.is_cluster(),
         is_external_traffic_local: !spec.external_traffic_policy.is_cluster(),

@@ -7,6 +7,7 @@
 //! An address may be in several ranges of a pod's policies. It counts to the smallest one, and a hole is a range, too.
 //! So one look-up finds which rules mean it.
 
+mod api_server;
 mod cilium;
 mod cluster;
 mod compile;
@@ -42,7 +43,7 @@ use cluster::Asked;
 
 pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
-pub use compile::{Compiled, RANGES_PER_IDENTITY_MAX, Room, TooLarge};
+pub use compile::{Compiled, KnownPort, RANGES_PER_IDENTITY_MAX, Room, TooLarge};
 pub use host::Host;
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, answered};
@@ -242,6 +243,8 @@ pub struct PolicyRecords {
     pub subjects: HashMap<u32, Subject>,
     /// Addresses of names that policies allow.
     pub names: Arc<FqdnCache>,
+    /// Ports of the API server's service, and of the services whose ClusterIPs rules name.
+    pub ports: Arc<[KnownPort]>,
     /// Ranges of addresses that Cilium's policies name together.
     pub groups: Arc<CidrGroups>,
     /// Nodes that rules may name by their labels.

@@ -220,6 +220,8 @@ pub struct ServiceDeclaration {
     pub node_ports: Vec<NodePort>,
     /// Addresses besides its own by which external traffic reaches it.
     pub external_addresses: Vec<IpAddr>,
+    /// Only pods are balanced, and kube-proxy serves the host.
+    pub is_for_pods_only: bool,
     /// A client keeps its backend.
     pub is_sticky: bool,
     /// Pods and nodes get backends of their own node only.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clustermesh_api::IdentitySplit;
 use clustermesh_api::manifest::StoredEgressGatewayPolicy;
+use clustermesh_api::records::CLUSTER_LABEL;
 
 use crate::*;
 use clustermesh_node_core::change::Change;
@@ -182,6 +183,60 @@ fn ask(worlds: &[World], source: &str, destination: &str) -> Result<Explanation,
 
 fn texts(way: &Way) -> Vec<&str> {
     way.steps.iter().map(|step| step.text.as_str()).collect()
+}
+
+#[test]
+fn rules_for_the_api_server_and_for_services_get_a_verdict() {
+    let rule = r#"{"endpointSelector":{"matchLabels":{"app":"web"}},"ingress":[{"fromEntities":["kube-apiserver"]}],
+        "egress":[{"toEntities":["kube-apiserver"]},{"toServices":[{"k8sService":{"serviceName":"db"}}]}]}"#;
+    let api_server = ServiceName {
+        namespace: "default".into(),
+        name: "kubernetes".into(),
+    };
+    let mut changes = vec![Change::CiliumPolicy {
+        policy: name("web"),
+        rules: Some([serde_json::from_str(rule).unwrap()].into()),
+    }];
+    let web = [("app", "web"), (CLUSTER_LABEL, "east")];
+    let web = web.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    changes.push(Change::Identity {
+        identity: EAST | WEB,
+        subject: Some(Box::new(Subject::new("shop", web))),
+    });
+    // It is a copy of the database's service, on the second node.
+    for mut change in shared().into_iter().chain([slice("east", "192.0.2.2")]) {
+        match &mut change {
+            Change::Service {
+                service,
+                declaration: Some(declaration),
+            } => {
+                *service = api_server.clone();
+                declaration.addresses = vec!["10.96.0.1".parse().unwrap()];
+            }
+            Change::Slice {
+                name,
+                slice: Some(slice),
+                ..
+            } if slice.group.endpoints[0].address == IpAddr::from([192, 0, 2, 2]) => {
+                *name = "default/kubernetes".into();
+                slice.service = api_server.clone();
+            }
+            _ => continue,
+        }
+        changes.push(change);
+    }
+    let worlds = [east(changes)];
+    for (source, destination, expected) in [
+        ("shop/web-1", "10.96.0.1:5432", Verdict::Allowed),
+        ("shop/web-1", "shop/db-1:5432", Verdict::Allowed),
+        ("shop/web-1", "198.51.100.7:5432", Verdict::Dropped),
+        ("e2", "shop/web-1:9443", Verdict::Allowed),
+        ("10.1.1.1", "shop/web-1:9443", Verdict::Allowed),
+        ("shop/db-1", "shop/web-1:9443", Verdict::Dropped),
+    ] {
+        let found = ask(&worlds, source, destination).unwrap();
+        assert_eq!(found.verdict, expected, "{found:#?}");
+    }
 }
 
 #[test]

@@ -43,7 +43,7 @@ impl<'a> View<'a> {
 }
 
 /// Builds the model that the node's agent would have. Its WireGuard devices are taken to know every key.
-fn model(world: &World, node: &str, underlay: Vec<IpAddr>) -> Model {
+pub(super) fn model(world: &World, node: &str, underlay: Vec<IpAddr>) -> Model {
     let sending = world.reports.get(node).and_then(|of| of.sending.clone());
     let sending = sending.unwrap_or_default();
     // Of a node without a record every family is taken to be there.

@@ -148,7 +148,7 @@ impl World {
             }
         }
         policies.nodes = labelled.into();
-        Self {
+        let mut world = Self {
             cluster,
             cluster_id,
             split,
@@ -158,7 +158,15 @@ impl World {
             old_copies: BTreeMap::new(),
             by_address,
             of_nodes,
+        };
+        if !world.policies.is_empty() {
+            // All nodes know the same addresses of services and of the API server.
+            let mut model = crate::view::model(&world, "", Vec::new());
+            model.set_known_names(&Arc::default());
+            world.policies.names = Arc::clone(&model.policies().names);
+            world.policies.ports = Arc::clone(&model.policies().ports);
         }
+        world
     }
 
     /// The same world, where the store does not follow these clusters now.

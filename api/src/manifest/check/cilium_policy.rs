@@ -144,10 +144,6 @@ fn check_peers(place: &str, side: &CiliumSide<'_>) -> Checked {
             Fault::Cilium("a pod and its own node always reach each other: remove \"host\"");
         return Err((field("Entities"), fault));
     }
-    if side.is_deny && entities.contains(&CiliumEntity::KubeApiserver) {
-        // Nodes outside Kubernetes do not know the API server's address.
-        return Err((field("Entities"), NOT_ENFORCED));
-    }
     let (whole, sets) = (
         side.cidr.unwrap_or_default(),
         side.cidr_set.unwrap_or_default(),

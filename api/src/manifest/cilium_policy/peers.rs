@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{IpBlock, LabelSelector, PolicyType};
+use crate::manifest::{IpBlock, LabelSelector};
 use crate::records::json::null_is_default;
 
 /// A named group on the other side of a connection.
@@ -13,7 +13,7 @@ use crate::records::json::null_is_default;
 pub enum CiliumEntity {
     /// Everybody.
     All,
-    /// This cluster's pods, and all nodes.
+    /// This cluster's pods and API server, and all nodes.
     Cluster,
     /// Everybody outside the mesh.
     World,
@@ -23,7 +23,7 @@ pub enum CiliumEntity {
     RemoteNode,
     /// Addresses by which nodes check each other.
     Health,
-    /// The API server, by its addresses. It can be a receiver, and no sender.
+    /// The API server, by its addresses. As a sender it has all addresses of its node.
     KubeApiserver,
     /// Not enforced.
     Ingress,
@@ -34,14 +34,10 @@ pub enum CiliumEntity {
 }
 
 impl CiliumEntity {
-    /// Whether rules of a direction can use it.
+    /// Whether rules can use it.
     #[must_use]
-    pub fn is_enforced(self, direction: PolicyType) -> bool {
-        match self {
-            Self::KubeApiserver => direction == PolicyType::Egress,
-            Self::Ingress | Self::Init | Self::Unmanaged => false,
-            _ => true,
-        }
+    pub const fn is_enforced(self) -> bool {
+        !matches!(self, Self::Ingress | Self::Init | Self::Unmanaged)
     }
 }
 

@@ -55,6 +55,13 @@ impl CiliumSide<'_> {
             || !self.other_peers.is_empty()
     }
 
+    /// Whether it names the entity `kube-apiserver`.
+    #[must_use]
+    pub fn names_api_server(&self) -> bool {
+        let entities = self.entities.unwrap_or_default();
+        entities.contains(&CiliumEntity::KubeApiserver)
+    }
+
     /// Protocols and types of its ICMP messages; `None` if the rule is not about ICMP, or cannot be enforced.
     #[must_use]
     pub fn icmp_types(&self) -> Option<Vec<(u8, u8)>> {
@@ -102,7 +109,7 @@ impl CiliumSide<'_> {
         let fields = self.other_peers.iter().chain(&self.conditions);
         let mut dropped: Vec<String> = fields.map(|name| format!("{place}.{name}")).collect();
         for (index, entity) in self.entities.into_iter().flatten().enumerate() {
-            if !entity.is_enforced(self.direction) {
+            if !entity.is_enforced() {
                 dropped.push(format!("{place}.{from}[{index}]"));
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{KIND_SERVICE, Manifest};
+use clustermesh_api::manifest::{KIND_SERVICE, Manifest, ServiceAnnotations};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -47,6 +47,14 @@ impl Objects {
         let keys = self.exports.imports.keys();
         self.changed
             .extend(keys.map(|name| Key::new(KIND_SERVICE, name)));
+    }
+
+    /// Whether a Service is global, by its annotation or by an export.
+    pub(super) fn is_global(&self, name: &Name) -> bool {
+        let service = self.services.get(name);
+        let annotations = service.and_then(|service| service.metadata.annotations.as_ref());
+        self.exports.exports.contains_key(name)
+            || annotations.is_some_and(|all| ServiceAnnotations::read(all).global)
     }
 
     /// Translates a service that is exported, or that only other clusters have. Returns `None` for all others.

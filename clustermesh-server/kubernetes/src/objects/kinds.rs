@@ -178,8 +178,9 @@ impl Watched for EndpointSlice {
     fn apply(self, objects: &mut Objects) {
         let name = name_of(&self.metadata);
         let mut slice = translate::slice(&self);
-        if objects.served != Served::Every
+        if objects.served == Served::Global
             && let Some(slice) = &mut slice
+            && !translate::is_api_server(&name.0, &slice.service)
         {
             slice.given = Given::default();
         }

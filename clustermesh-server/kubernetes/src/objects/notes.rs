@@ -24,6 +24,7 @@ impl Objects {
             KIND_SERVICE if self.served != Served::Every => {
                 let name = key.name();
                 let field = self.services.get(&name).and_then(translate::ignored);
+                let field = field.filter(|_| self.is_global(&name));
                 field.map(|field| format!("the mesh ignores {field} of a global Service"))
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => self.unenforced(key),

@@ -167,21 +167,62 @@ fn what_the_mesh_cannot_have_is_said_once() {
     assert!(objects.left_out().is_empty());
 }
 
-#[test]
-fn a_service_of_pods_that_are_no_workloads_stays_with_kube_proxy() {
-    let mut objects = settled();
-    objects.see(Seen::Changed(service("false")));
-    assert_eq!(applied(&objects.take_difference()), ["cart"]);
-    let mut host = pod("cart-0");
-    host.spec.as_mut().unwrap().host_network = Some(true);
-    objects.see(Seen::Changed(host));
-    assert_eq!(deleted(&objects.take_difference()), ["cart", "cart-0"]);
-    objects.see(Seen::Gone(slice(8080)));
-    assert_eq!(applied(&objects.take_difference()), ["cart"]);
+/// Whether the only change of a Service names its backends one by one, for pods.
+fn is_given(objects: &mut Objects) -> bool {
+    let difference = objects.take_difference();
+    assert_eq!(applied(&difference), ["cart"]);
+    let manifest: Value = serde_json::from_slice(&difference.apply[0].1).unwrap();
+    let spec = &manifest["spec"];
+    spec["podsOnly"] == true && spec["endpoints"][0]["addresses"][0] == "10.1.0.3"
 }
 
 #[test]
-fn a_service_whose_pods_serve_different_ports_stays_with_kube_proxy() {
+fn a_service_of_pods_that_are_no_workloads_names_them_one_by_one() {
+    let mut objects = settled();
+    objects.see(Seen::Changed(service("false")));
+    assert!(!is_given(&mut objects));
+    let mut host = pod("cart-0");
+    host.spec.as_mut().unwrap().host_network = Some(true);
+    objects.see(Seen::Changed(host));
+    assert!(is_given(&mut objects));
+    objects.see(Seen::Gone(slice(8080)));
+    assert!(!is_given(&mut objects));
+}
+
+#[test]
+fn the_api_servers_addresses_are_in_the_store_whoever_serves_it() {
+    let metadata = json!({"name": "kubernetes", "namespace": "default",
+        "labels": {"kubernetes.io/service-name": "kubernetes"}});
+    let service = json!({"metadata": metadata, "spec": {"clusterIPs": ["10.96.0.1"],
+        "ports": [{"name": "https", "port": 443, "targetPort": 6443}]}});
+    let slice = json!({"metadata": metadata, "addressType": "IPv4",
+        "ports": [{"name": "https", "port": 6443}], "endpoints": [{"addresses": ["192.0.2.1"]}]});
+    for (served, has_address, is_for_pods) in [
+        (Served::All, true, true),
+        (Served::Every, true, false),
+        (Served::Global, false, false),
+    ] {
+        let mut objects = settled_with(served);
+        objects.see(Seen::<Service>::Changed(
+            from_value(service.clone()).unwrap(),
+        ));
+        objects.see(Seen::<EndpointSlice>::Changed(
+            from_value(slice.clone()).unwrap(),
+        ));
+        let manifest: Value =
+            serde_json::from_slice(&objects.take_difference().apply[0].1).unwrap();
+        let spec = &manifest["spec"];
+        assert_eq!(spec["endpoints"][0]["addresses"][0], "192.0.2.1");
+        let found = (
+            spec["clusterIPs"][0] == "10.96.0.1",
+            spec["podsOnly"] == true,
+        );
+        assert_eq!(found, (has_address, is_for_pods), "{served:?}");
+    }
+}
+
+#[test]
+fn a_service_whose_pods_serve_different_ports_names_them_one_by_one() {
     let mut objects = settled();
     objects.see(Seen::Changed(service("false")));
     assert_eq!(applied(&objects.take_difference()), ["cart"]);
@@ -189,11 +230,11 @@ fn a_service_whose_pods_serve_different_ports_stays_with_kube_proxy() {
     other.metadata.name = Some("cart-y".to_owned());
     other.ports.as_mut().unwrap()[0].name = Some("metrics".to_owned());
     objects.see(Seen::Changed(other.clone()));
-    assert_eq!(deleted(&objects.take_difference()), ["cart"]);
+    assert!(is_given(&mut objects));
     // Kubernetes keeps an empty slice for a moment.
     other.endpoints.clear();
     objects.see(Seen::Changed(other));
-    assert_eq!(applied(&objects.take_difference()), ["cart"]);
+    assert!(!is_given(&mut objects));
 }
 
 #[test]
@@ -465,8 +506,12 @@ fn people_are_told_what_the_mesh_ignores_or_lacks() {
 }
 
 #[test]
-fn without_kube_proxy_an_ordinary_service_has_backends_that_are_no_pods() {
-    for (served, expected) in [(Served::All, false), (Served::Every, true)] {
+fn an_ordinary_service_has_backends_that_are_no_pods() {
+    for (served, expected) in [
+        (Served::Global, false),
+        (Served::All, true),
+        (Served::Every, true),
+    ] {
         let mut objects = settled_with(served);
         let mut given = slice(8080);
         given.endpoints[0].target_ref = None;

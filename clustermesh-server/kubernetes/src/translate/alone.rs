@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clustermesh_api::manifest::{Manifest, ServiceAnnotations, SessionAffinity, TrafficPolicy};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 
-use super::{Backends, LeftOut, check_selector, checked, manifest};
+use super::{Backends, LeftOut, check_selector, checked, manifest, selects_workloads};
 
 /// Translates a service for the mesh. If its pods are Workloads, the mesh finds them itself. Otherwise the service
 /// names its backends one by one.
@@ -24,13 +24,9 @@ pub(super) fn service(
             LeftOut::KubeProxy
         }
     };
-    let by_selector = check_selector(&spec);
-    let are_workloads = by_selector.is_ok()
-        && (is_global
-            || backends.endpoints.is_empty()
-            || !(backends.is_for_kube_proxy || spec.publish_not_ready_addresses == Some(true)));
+    let are_workloads = is_global || selects_workloads(&spec, backends);
     if is_global {
-        by_selector?;
+        check_selector(&spec)?;
     }
     let addresses = spec.cluster_ips.as_deref().unwrap_or_default();
     if !is_global && !addresses.iter().any(|address| address != "None") {
@@ -71,7 +67,7 @@ mod tests {
     fn translated(
         spec: Value,
         endpoints: Value,
-        is_for_kube_proxy: bool,
+        are_irregular: bool,
     ) -> clustermesh_api::manifest::ServiceSpec {
         let object = json!({
             "metadata": {"name": "kubernetes-x", "namespace": "default",
@@ -81,7 +77,8 @@ mod tests {
         let slice = slice(&from_value(object).unwrap()).unwrap();
         let backends = Backends {
             ports: slice.ports.clone(),
-            is_for_kube_proxy,
+            are_irregular,
+            is_for_kube_proxy: false,
             is_last_resort: true,
             endpoints: endpoints::endpoints([&slice.given].into_iter()),
         };

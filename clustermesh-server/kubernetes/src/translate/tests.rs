@@ -189,7 +189,7 @@ fn services_that_the_mesh_cannot_have_say_why() {
 }
 
 #[test]
-fn an_ordinary_service_is_balanced_unless_it_asks_for_more() {
+fn an_ordinary_service_is_balanced_for_pods_only_if_it_asks_for_more() {
     let plain = |changes| {
         let mut service = cart(changes);
         service.metadata.annotations = None;
@@ -203,26 +203,45 @@ fn an_ordinary_service_is_balanced_unless_it_asks_for_more() {
             .truncate(1);
         service
     };
-    let translated = service(&plain(json!({})), &Backends::default());
-    assert!(
-        matches!(translated, Ok(Manifest::Service(_))),
-        "{translated:?}"
-    );
-    for changes in [
-        json!({"spec": {"sessionAffinity": "ClientIP"}}),
-        json!({"spec": {"internalTrafficPolicy": "Local"}}),
-        json!({"spec": {"clusterIPs": ["None"]}}),
-        json!({"spec": {"selector": null}}),
-        json!({"spec": {"ports": [{"port": 90, "protocol": "SCTP"}]}}),
-    ] {
-        let translated = service(&plain(changes.clone()), &Backends::default());
-        assert_eq!(translated, Err(LeftOut::KubeProxy), "{changes}");
-    }
-    let mixed = Backends {
-        is_for_kube_proxy: true,
+    let endpoints = json!([{"addresses": ["10.1.0.3"], "ports": [{"name": "http", "port": 8080}]}]);
+    let backends = Backends {
+        endpoints: serde_json::from_value(endpoints).unwrap(),
         ..Backends::default()
     };
-    assert_eq!(service(&plain(json!({})), &mixed), Err(LeftOut::KubeProxy));
+    // Whether it is for pods only, and whether it names its backends one by one.
+    let found = |changes, backends: &Backends| match service(&plain(changes), backends) {
+        Ok(Manifest::Service(of)) => Some((of.spec.pods_only, of.spec.selector.is_empty())),
+        Err(LeftOut::KubeProxy) => None,
+        other => panic!("{other:?}"),
+    };
+    let one_pod = json!({"statefulset.kubernetes.io/pod-name": "cart-0"});
+    for (spec, expected) in [
+        (json!({}), Some((false, false))),
+        (json!({"sessionAffinity": "ClientIP"}), Some((true, false))),
+        (
+            json!({"internalTrafficPolicy": "Local"}),
+            Some((true, false)),
+        ),
+        (json!({"selector": null}), Some((true, true))),
+        (json!({"selector": one_pod}), Some((true, true))),
+        (
+            json!({"publishNotReadyAddresses": true}),
+            Some((true, true)),
+        ),
+        (json!({"clusterIPs": ["None"]}), None),
+        (json!({"type": "ExternalName", "clusterIPs": null}), None),
+        (json!({"ports": [{"port": 90, "protocol": "SCTP"}]}), None),
+    ] {
+        assert_eq!(found(json!({"spec": spec}), &backends), expected, "{spec}");
+    }
+    let of_another = json!({"spec": {"selector": null},
+        "metadata": {"labels": {"service.kubernetes.io/service-proxy-name": "other"}}});
+    assert_eq!(found(of_another, &backends), None);
+    let irregular = Backends {
+        are_irregular: true,
+        ..backends
+    };
+    assert_eq!(found(json!({}), &irregular), Some((true, true)));
 }
 
 #[test]

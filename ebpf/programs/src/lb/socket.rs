@@ -10,8 +10,8 @@ use aya_ebpf::helpers::generated::bpf_get_netns_cookie;
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_set_retval};
 use aya_ebpf::programs::SockAddrContext;
 use clustermesh_ebpf_abi::{
-    BACKENDS_PER_LIST_MAX, BackendKey, CONFIG_BALANCE, FRONTEND_HOST, FRONTEND_STICKY, FrontendKey,
-    FrontendValue, SocketChoice, mixed,
+    BACKENDS_PER_LIST_MAX, BackendKey, CONFIG_BALANCE, FRONTEND_HOST, FRONTEND_PODS_ONLY,
+    FRONTEND_STICKY, FrontendKey, FrontendValue, SocketChoice, mixed,
 };
 
 use crate::features::{host_network, socket_errors};
@@ -51,9 +51,11 @@ pub fn frontend_key(to: &SocketAddress, protocol: u32) -> FrontendKey {
 /// that service.
 #[inline(always)]
 pub fn called(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendValue> {
-    let found = frontend(key);
-    if found.is_some() || CONFIG.get(0)?.flags & CONFIG_BALANCE == 0 {
-        return found;
+    if let Some(found) = frontend(key) {
+        return (found.flags & FRONTEND_PODS_ONLY == 0 || !is_of_host(ctx)).then_some(found);
+    }
+    if CONFIG.get(0)?.flags & CONFIG_BALANCE == 0 {
+        return None;
     }
     if SocketAddress::new(&key.address, key.port_be).is_loopback() {
         // SAFETY: the context is valid for as long as the program runs.
@@ -73,6 +75,19 @@ pub fn called(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendVa
         *key = service;
     }
     frontend(key)
+}
+
+/// Whether the socket is in the host's network namespace. Before Linux 5.14 that is taken to be the initial one.
+#[inline(always)]
+fn is_of_host(ctx: &SockAddrContext) -> bool {
+    // SAFETY: the context is valid for as long as the program runs. A null pointer means the initial namespace.
+    unsafe {
+        let host = match host_network() {
+            0 => bpf_get_netns_cookie(core::ptr::null_mut()),
+            known => known,
+        };
+        bpf_get_netns_cookie(ctx.sock_addr.cast()) == host
+    }
 }
 
 /// The frontend of that key.

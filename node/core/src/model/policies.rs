@@ -7,13 +7,14 @@ use std::sync::Arc;
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_api::records::Identity;
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
+use ipnetwork::IpNetwork;
 
 use super::Model;
 use crate::policy::{
     Attempt, Denial, FqdnCache, PolicyName, PolicyNode, PolicyRecords, Rules, Subject,
     names_service,
 };
-use crate::records::ServiceName;
+use crate::records::{ServiceDeclaration, ServiceName};
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
 const API_SERVER: (&str, &str) = ("default", "kubernetes");
@@ -34,6 +35,8 @@ pub(super) struct Policies {
     pub(super) has_changed: bool,
     /// Services that rules name, since names were last set.
     services: Vec<CiliumService>,
+    /// Ranges by which egress rules may name a ClusterIP, likewise.
+    ranges: Vec<IpNetwork>,
     /// Rules name nodes by their labels, since somebody last asked for changes.
     are_nodes_named: bool,
     /// Nodes have changed since then.
@@ -79,7 +82,16 @@ impl Policies {
         services.any(|wanted| names_service(wanted, service, labels))
     }
 
+    /// Whether a rule may name a service by its ClusterIP, which then stands for the backends.
+    pub(super) fn names_cluster_ip(&self, service: &ServiceDeclaration) -> bool {
+        let is_named = |ip: &IpAddr| self.ranges.iter().any(|range| range.contains(*ip));
+        service.is_for_pods_only && service.addresses.iter().any(is_named)
+    }
+
     fn note_services(&mut self) {
+        self.audited.groups = Arc::clone(&self.records.groups);
+        let ranges = &self.records.egress_ranges() | &self.audited.egress_ranges();
+        self.ranges = ranges.into_iter().collect();
         let (in_force, audited) = (&self.records.cilium, &self.audited.cilium);
         let rules = in_force.values().chain(audited.values());
         let egress = rules.flat_map(|rules| rules.iter().flat_map(|rule| &rule.egress));
@@ -130,6 +142,7 @@ impl Model {
             all
         });
         all.names = Arc::clone(&records.names);
+        all.ports = Arc::clone(&records.ports);
         all.groups = Arc::clone(&records.groups);
         all.nodes = Arc::clone(&records.nodes);
         all.is_enforced_for_node = records.is_enforced_for_node;
@@ -150,21 +163,26 @@ impl Model {
         }
     }
 
-    /// Gives policies the addresses of the names that they allow. Without kube-proxy, connections to the API server go to the
-    /// backends of its service.
+    /// Gives policies the addresses of the names that they allow, of the services that they name, and of the API server.
     pub fn set_known_names(&mut self, names: &Arc<FqdnCache>) {
         let (namespace, name) = API_SERVER;
-        let backends = self.services.own_backends(&PolicyName {
+        let mut api_server = self.services.own_backends(&PolicyName {
             namespace: namespace.into(),
             name: name.into(),
         });
         self.policies.note_services();
+        let ports = self
+            .services
+            .known_ports(|of| self.policies.names_cluster_ip(of));
+        let of_api_server = ports.iter().filter(|port| port.is_api_server);
+        api_server.extend(of_api_server.flat_map(|port| &port.cluster_ips));
+        self.policies.records.ports = ports.into();
         let is_named = |service: &ServiceName, labels: &BTreeMap<String, String>| {
             self.policies.names_service(service, labels)
         };
         let services = self.services.reached_by(&self.sources, is_named);
-        self.policies.records.names = if !backends.is_empty() {
-            Arc::new(names.with_api_server(backends).with_services(services))
+        self.policies.records.names = if !api_server.is_empty() {
+            Arc::new(names.with_api_server(api_server).with_services(services))
         } else if !services.is_empty() {
             Arc::new(FqdnCache::clone(names).with_services(services))
         } else {

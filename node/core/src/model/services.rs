@@ -1,5 +1,6 @@
 //! Services: declarations joined with the backends of every accepted cluster.
 
+mod cluster_ips;
 mod frontends;
 mod named;
 mod reached;
@@ -425,10 +426,10 @@ impl Model {
             && service.declaration != declaration
         {
             // Rules may have meant it by its earlier labels.
-            let is_named = service
-                .declaration
-                .as_ref()
-                .is_some_and(|earlier| self.policies.names_service(&service.name, &earlier.labels));
+            let is_named = service.declaration.as_ref().is_some_and(|earlier| {
+                self.policies.names_service(&service.name, &earlier.labels)
+                    || self.policies.names_cluster_ip(earlier)
+            });
             self.policies.has_changed |= is_named;
             service.declaration = declaration;
             self.services_changed = true;

@@ -15,7 +15,6 @@ use ipnetwork::IpNetwork;
 
 use super::compile::{Rule, Subjects, icmp_prefixes, is_port_of};
 use super::meant::{Meant, is_by_cluster};
-use super::names::API_SERVER_NAME;
 use super::{Attempt, PolicyName, PolicyRecords, Subject, value};
 use crate::records::PROTOCOL_UDP;
 
@@ -172,18 +171,8 @@ impl PolicyRecords {
                 let named = self.names.meant_by(side.names.unwrap_or_default());
                 rule.addresses = named.into_iter().collect();
             }
-            let api_server = CiliumEntity::KubeApiserver;
-            if !everybody && peers.has(api_server) && api_server.is_enforced(side.direction) {
-                let mut server = rule.without_peers();
-                // Most often it has the address of a node, which is not outside.
-                let addresses = self.names.of(API_SERVER_NAME);
-                if side.is_deny {
-                    // Addresses may be left out for lack of room, blocks never are.
-                    server.blocks = addresses.map(|ip| (ip.into(), Vec::new())).collect();
-                } else {
-                    server.addresses = addresses.collect();
-                }
-                rules.push(server);
+            if !everybody && (side.names_api_server() || peers.has(CiliumEntity::Cluster)) {
+                rules.extend(self.rules_for_api_server(&side, &rule, cluster));
             }
             let nodes: Vec<&LabelSelector> = side.nodes.into_iter().flatten().collect();
             if !everybody && !nodes.is_empty() {
@@ -307,6 +296,7 @@ impl PolicyRecords {
         let is_node = matches!(attempt.other, IDENTITY_HOST | IDENTITY_REMOTE_NODE);
         let is_meant = peers.are_everybody()
             || (is_node && side.nodes.is_some())
+            || ((is_node || attempt.other == IDENTITY_WORLD) && side.names_api_server())
             || other.is_some_and(|other| peers.have(other) != Meant::Not)
             || peers
                 .reserved(self.is_enforced_for_node)

@@ -1,6 +1,7 @@
 //! From policies and labels to the entries of the kernel's maps.
 
 mod alike;
+mod cluster_ips;
 mod ports;
 mod prefixes;
 mod subjects;
@@ -26,6 +27,7 @@ use super::{
 use alike::Alike;
 use tiers::{Looks, TierRules};
 
+pub use cluster_ips::KnownPort;
 pub(super) use ports::PortSet;
 pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of};
 pub(super) use subjects::Subjects;
@@ -231,6 +233,9 @@ impl PolicyRecords {
                 .flatten()
                 .chain(open)
                 .collect();
+            let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
+            let for_backends = cluster_ips::for_backends(&self.ports, &ranked);
+            let (ranked, rules) = cluster_ips::merged(&ranked, &for_backends);
             if rules.iter().any(|rule| rule.is_deny) {
                 flags |= POLICED_DENIES;
             }
@@ -254,7 +259,6 @@ impl PolicyRecords {
                 share.add_blocks(&rules, held, &used);
                 share.add_entries(subject, &rules);
             } else {
-                let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
                 let mut named: Vec<&Rule> = ranked.iter().map(|ranked| ranked.rule).collect();
                 if named.iter().any(|rule| rule.has_ranges()) {
                     named.push(&all_ranges);

@@ -16,6 +16,7 @@ use clustermesh_ebpf_abi::{
 
 use super::cluster::Asked;
 use super::compile::{PortPrefix, PortSet};
+use super::names::API_SERVER_NAME;
 use super::{
     Attempt, Compiled, DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, PolicyTables, Room,
     Subject, direction_number, policed_bit,
@@ -89,20 +90,26 @@ impl PolicyRecords {
                 all.policies.extend(spec.map(|spec| (name.clone(), spec)));
             }
         }
-        // The API server may have the address of a node.
-        let may_have_name = attempt.direction == PolicyType::Egress
-            && matches!(attempt.other, IDENTITY_WORLD | IDENTITY_REMOTE_NODE)
-            && self.names.is_empty();
+        let is_egress = attempt.direction == PolicyType::Egress;
         let is_outside = attempt.other == IDENTITY_WORLD;
+        // Only nodes hear DNS answers.
+        let may_have_name = is_egress
+            && is_outside
+            && self
+                .names
+                .addresses()
+                .all(|of| *of.name == *API_SERVER_NAME);
+        // If the store lacks the API server's Service, nodes still know an address from their environment.
+        let may_be_api_server = is_egress
+            && (is_outside || attempt.other == IDENTITY_REMOTE_NODE)
+            && self.names.of(API_SERVER_NAME).next().is_none();
         let may_mean = |rule: &CiliumEgress| {
-            rule.names_api_server() || (is_outside && rule.to_fqdns.is_some())
+            (may_be_api_server && rule.names_api_server())
+                || (may_have_name && rule.to_fqdns.is_some())
         };
         let mut naming = Vec::new();
         for (name, _, rule) in self.selecting_of_cilium(subject) {
-            let may_be_backend = attempt.direction == PolicyType::Egress
-                && self.names.is_empty()
-                && rule.egress.iter().any(|rule| rule.to_services.is_some());
-            if may_be_backend || (may_have_name && rule.egress.iter().any(may_mean)) {
+            if rule.egress.iter().any(may_mean) {
                 naming.push(PolicyRef::of_cilium(name));
             }
             if rule.is_for(attempt.direction) {
@@ -117,7 +124,7 @@ impl PolicyRecords {
         let in_tiers = self.selecting_in_tiers(subject).into_iter();
         for (name, spec) in in_tiers.filter(|(_, spec)| spec.is_for(attempt.direction)) {
             let mut peers = spec.rules(PolicyType::Egress).flat_map(|rule| rule.peers);
-            if may_have_name && is_outside && peers.any(|peer| !peer.domain_names.is_empty()) {
+            if may_have_name && peers.any(|peer| !peer.domain_names.is_empty()) {
                 naming.push(PolicyRef::in_tier(name));
             }
             all.tiers.insert(name.clone(), Arc::new(spec.clone()));
@@ -211,6 +218,7 @@ impl PolicyRecords {
         Self {
             subjects,
             names: Arc::clone(&self.names),
+            ports: Arc::clone(&self.ports),
             groups: Arc::clone(&self.groups),
             nodes: Arc::clone(&self.nodes),
             is_enforced_for_node: self.is_enforced_for_node,

@@ -106,12 +106,6 @@ impl FqdnCache {
         Self { services, ..self }
     }
 
-    /// Whether nothing is known.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.by_name.is_empty() && self.services.is_empty()
-    }
-
     /// The addresses of the services that a rule means.
     pub(super) fn of_service(&self, wanted: &CiliumService) -> impl Iterator<Item = IpAddr> {
         let services = self.services.iter();

@@ -1,9 +1,10 @@
 //! Nodes that rules name by their labels. A node has no labels in the kernel, so such a rule means its addresses.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::{LabelSelector, cilium_label_key};
+use clustermesh_api::manifest::{CiliumEntity, CiliumRule, LabelSelector, cilium_label_key};
 use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
 use ipnetwork::IpNetwork;
 
@@ -106,9 +107,36 @@ impl PolicyRecords {
             .collect()
     }
 
-    /// Whether rules name nodes by their labels.
+    /// All addresses of the nodes of `cluster` that have one of `hosts`. A node sends to pods from its router address. A machine
+    /// gets no permission that way, because it names its addresses itself.
+    pub(super) fn addresses_of_hosts(
+        &self,
+        cluster: Option<&str>,
+        hosts: &BTreeSet<IpAddr>,
+        is_deny: bool,
+    ) -> Vec<IpAddr> {
+        let mut found = Vec::new();
+        for node in self.nodes.iter().filter(|of| Some(&*of.cluster) == cluster) {
+            let addresses = node.addresses.iter();
+            let counting =
+                addresses.filter(|(_, is_its_own)| is_deny || (*is_its_own && !node.is_machine));
+            let counting = counting.map(|(ip, _)| *ip);
+            if counting.clone().any(|ip| hosts.contains(&ip)) {
+                found.extend(counting);
+            }
+        }
+        found
+    }
+
+    /// Whether rules name nodes by their labels, or as senders that run the API server.
     pub(crate) fn name_nodes(&self) -> bool {
+        let names_sender = |rule: &CiliumRule| {
+            let ingress = rule.ingress.iter().chain(&rule.ingress_deny);
+            let mut entities = ingress.flat_map(|rule| rule.from_entities.iter().flatten());
+            entities.any(|entity| *entity == CiliumEntity::KubeApiserver)
+        };
         let mut rules = self.cilium.values().flat_map(|rules| rules.iter());
-        rules.any(|rule| rule.names_nodes()) || self.tiers.values().any(|spec| spec.names_nodes())
+        rules.any(|rule| rule.names_nodes() || names_sender(rule))
+            || self.tiers.values().any(|spec| spec.names_nodes())
     }
 }

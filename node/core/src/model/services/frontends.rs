@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
-    BACKENDS_PER_LIST_MAX, BackendValue, FRONTEND_HERE, FRONTEND_STICKY, FrontendKey, FrontendValue,
+    BACKENDS_PER_LIST_MAX, BackendValue, FRONTEND_HERE, FRONTEND_PODS_ONLY, FRONTEND_STICKY,
+    FrontendKey, FrontendValue,
 };
 
 use super::{BACKENDS_WANTED_MAX, Choice, FRONTENDS_WANTED_MAX, Model, Origin, Part, ServiceId};
@@ -55,15 +56,21 @@ impl Model {
                 let port = u16::from_be_bytes(backend.port_be);
                 self.is_given_up(ip(&backend.address), port, key.protocol)
             };
-            if !list.iter().all(is_dead) {
+            let is_shared = self.services.is_shared(ip(&key.address));
+            let is_for_pods = is_shared && declaration.is_for_pods_only;
+            // The records may be outdated, and kube-proxy may know where the API server has moved.
+            if is_for_pods || !list.iter().all(is_dead) {
                 list.retain(|backend| !is_dead(backend));
             }
             list.sort_unstable();
             list.dedup();
             let list = self.shared_out(list, &declaration.clusters, &parts);
-            let is_left = list.is_empty() && self.services.is_shared(ip(&key.address));
+            let is_left = list.is_empty() && is_shared;
             let is_sticky = declaration.is_sticky;
-            let flags = if is_sticky { FRONTEND_STICKY } else { 0 };
+            let mut flags = if is_sticky { FRONTEND_STICKY } else { 0 };
+            if is_for_pods {
+                flags |= FRONTEND_PODS_ONLY;
+            }
             if !is_left && self.set_frontend(id, key, list, flags) {
                 kept.push(key);
             } else {
@@ -81,8 +88,11 @@ impl Model {
         if let Some(service) = self.services.list.get_mut(&id) {
             let unlabelled = BTreeMap::new();
             let labels = declaration.as_ref().map_or(&unlabelled, |d| &d.labels);
-            self.policies.has_changed |=
-                is_api_server(&service.name) || self.policies.names_service(&service.name, labels);
+            self.policies.has_changed |= is_api_server(&service.name)
+                || self.policies.names_service(&service.name, labels)
+                || declaration
+                    .as_deref()
+                    .is_some_and(|of| self.policies.names_cluster_ip(of));
             service.frontends = kept;
             service.on_dead_nodes = on_dead_nodes;
             service.declaration = declaration;
