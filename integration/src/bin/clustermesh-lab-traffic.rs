@@ -48,6 +48,13 @@ enum Tool {
         #[arg(long, conflicts_with = "timeout_ms")]
         patient: bool,
     },
+    /// One TCP handshake, for servers that do not answer with a name
+    Handshake {
+        #[arg(long)]
+        to: SocketAddr,
+        #[arg(long, default_value_t = 1000)]
+        timeout_ms: u64,
+    },
     /// Ask all of these at once, and report which of them answer
     Reach {
         #[arg(long)]
@@ -181,6 +188,11 @@ async fn main() -> Result<()> {
             };
             let every = Duration::from_millis(every_ms);
             report(&probe::probe(&to, until, every, patience).await?)
+        }
+        Tool::Handshake { to, timeout_ms } => {
+            let connect = tokio::net::TcpStream::connect(to);
+            let ended = tokio::time::timeout(Duration::from_millis(timeout_ms), connect).await;
+            report(&serde_json::json!({"connected": matches!(ended, Ok(Ok(_)))}))
         }
         Tool::Reach {
             tcp,

@@ -1,5 +1,6 @@
 //! `make demo-kube`: two real Kubernetes clusters on the machines of a lab, joined by the product.
 
+mod api_server;
 mod bandwidth;
 pub mod cluster;
 pub mod conformance;
@@ -122,6 +123,10 @@ const ROWS: &[(&str, &str)] = &[
         "a NetworkPolicy of A lets B's clients in, and B's other pods no more",
     ),
     (
+        "api-server",
+        "policies admit the API server by its own port, and a client of a Service with affinity and an unused port",
+    ),
+    (
         "egress",
         "a namespace's owner writes an EgressGatewayPolicy: it counts while an operator grants its gateway",
     ),
@@ -234,6 +239,7 @@ impl Scene {
             "services" => rows::services(self).await,
             "service-export" => rows::service_export(self).await,
             "policy" => rows::policy(self).await,
+            "api-server" => api_server::api_server(self).await,
             "egress" => egress::egress(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,

@@ -1,5 +1,6 @@
 //! Network policies.
 
+mod api_server;
 mod audit;
 mod enforcement;
 mod truth;

@@ -5,6 +5,7 @@ mod backends;
 mod doubt;
 mod long;
 mod moved;
+mod ports;
 mod world;
 
 use clustermesh_integration::lab::host::{netns_path, run};

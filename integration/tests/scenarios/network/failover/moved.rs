@@ -81,7 +81,15 @@ async fn an_unanswered_syn_reaches_another_backend_and_a_late_answer_breaks_noth
     }
     let before = moves(&world).await.unwrap();
     for to in &client.services {
-        let probe = ["probe", "--patient", "--to", to, "--attempts", "2"];
+        let probe = [
+            "probe",
+            "--to",
+            to,
+            "--attempts",
+            "2",
+            "--timeout-ms",
+            "50000",
+        ];
         let seen = client.pod.traffic(&probe).await.unwrap();
         assert_eq!(seen["by_name"].as_object().unwrap().len(), 1, "{seen}");
     }
