@@ -88,6 +88,8 @@ pub enum Role {
     Operator,
     /// A person or tool that may see the flows of all nodes, such as hubble-relay
     Observer,
+    /// A person or tool that may read status, records and flows, and change nothing
+    Reader,
 }
 
 /// A host name, with `*` for the first label, or an address: what a certificate can be for.
@@ -155,6 +157,7 @@ pub fn issue(args: &IssueArgs) -> Result<bool> {
         Role::Peer => Profile::Peer,
         Role::Operator => Profile::Operator,
         Role::Observer => Profile::Observer,
+        Role::Reader => Profile::Reader,
     };
     let subject = Subject {
         hosts: &args.sans,

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use clustermesh_api::etcd::rpc::{Compare, RequestOp, TxnRequest, request_op};
 use clustermesh_api::keys::{ALLOC_PREFIX, CILIUM_PREFIX, OWN_PREFIX};
 use clustermesh_api::limits::MAX_TXN_OPS;
+use clustermesh_core::auth::Access;
 use clustermesh_mesh::enrolment::NodeCertificate;
 use clustermesh_process::{CertificateSubject, Organisation};
 use tonic::Status;
@@ -63,6 +64,8 @@ pub enum Role {
         /// Common name, for logs.
         name: String,
     },
+    /// Reads status, records and flows.
+    Reader,
     /// Known to the CA, but with no right here.
     Nobody {
         /// Why not, and what would help.
@@ -119,7 +122,7 @@ impl Caller {
         let role = role(identity, cluster);
         let readable = match (&role, cluster) {
             // All records but the server's bookkeeping: hashes of tokens are there, too.
-            (Role::Node { .. }, _) => [
+            (Role::Node { .. } | Role::Reader, _) => [
                 Span::prefix(CILIUM_PREFIX),
                 Span::between(OWN_PREFIX, ALLOC_PREFIX),
                 Span::between(
@@ -260,6 +263,7 @@ impl Caller {
         match &self.role {
             Role::Node { name } => Some(format!("node {name}")),
             Role::Peer { cluster } => Some(format!("peer {cluster}")),
+            Role::Reader => Some("readers".to_owned()),
             Role::Operator { .. } | Role::Nobody { .. } => None,
         }
     }
@@ -270,7 +274,7 @@ impl Caller {
         match &self.role {
             Role::Operator { .. } => true,
             Role::Nobody { .. } => false,
-            Role::Node { .. } | Role::Peer { .. } => {
+            Role::Node { .. } | Role::Peer { .. } | Role::Reader => {
                 self.readable.iter().any(|span| span.covers(key, range_end))
             }
         }
@@ -296,6 +300,17 @@ impl Caller {
         match self.role {
             Role::Operator { .. } => Ok(()),
             _ => Err(self.denied()),
+        }
+    }
+
+    /// Calls about the whole mesh: operators, and readers if the call only reads.
+    ///
+    /// # Errors
+    /// `PermissionDenied` for others.
+    pub fn check_access(&self, access: Access) -> Result<(), Status> {
+        match (&self.role, access) {
+            (Role::Reader, Access::Read) => Ok(()),
+            _ => self.check_operator(),
         }
     }
 
@@ -385,6 +400,7 @@ fn role(identity: &CertificateSubject, cluster: Option<&str>) -> Role {
         Organisation::Operator if own || cluster.is_none() => Role::Operator {
             name: identity.common_name.clone(),
         },
+        Organisation::Reader if own => Role::Reader,
         Organisation::Node if own => Role::Node {
             name: identity.common_name.clone(),
         },

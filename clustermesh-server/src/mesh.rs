@@ -7,3 +7,4 @@ pub mod gossip;
 pub mod peering;
 pub mod planner;
 pub mod reader;
+pub mod tunnel;

@@ -25,6 +25,8 @@ pub enum Profile {
     Operator,
     /// A person or tool that may see all flows.
     Observer,
+    /// A person or tool that may read status, records and flows.
+    Reader,
 }
 
 impl Profile {
@@ -37,6 +39,7 @@ impl Profile {
             Self::Peer => Organisation::Peer,
             Self::Operator => Organisation::Operator,
             Self::Observer => Organisation::Observer,
+            Self::Reader => Organisation::Reader,
         }
     }
 
@@ -44,7 +47,7 @@ impl Profile {
     const fn serves(self) -> bool {
         match self {
             Self::Server | Self::Node | Self::Machine | Self::Observer => true,
-            Self::Peer | Self::Operator => false,
+            Self::Peer | Self::Operator | Self::Reader => false,
         }
     }
 }
@@ -74,12 +77,13 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// The CN. Those of operators and peers are users of the store.
+    /// The CN. Those of operators, readers and peers are users of the store.
     #[must_use]
     pub fn common_name(&self) -> String {
         let name = self.name;
         match self.profile {
             Profile::Operator => format!("admin-{}", self.cluster),
+            Profile::Reader => format!("reader-{}", self.cluster),
             Profile::Peer if name != "remote" && !name.starts_with("remote-") => {
                 format!("remote-{name}")
             }

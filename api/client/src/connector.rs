@@ -10,13 +10,12 @@ use std::{
     time::Duration,
 };
 
-use clustermesh_process::{ClientTls, TlsConnection, dial};
+use clustermesh_process::{ClientTls, dial};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
     sync::oneshot,
     time::{Instant, sleep_until, timeout},
 };
@@ -24,12 +23,14 @@ use tonic::transport::{Channel, Endpoint as ChannelSettings};
 use tracing::{debug, info};
 
 use crate::{
-    ClientError, ConfigError,
+    ClientError, ConfigError, Route, Transport,
     config::{ClientConfig, Endpoint},
 };
 
 /// Time for one endpoint: resolve, connect, handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same by a [`Route`], which needs further round trips.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// First delay after a round in which no endpoint took the connection; doubled with every further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest delay. After a failure, the network is used again this soon.
@@ -50,6 +51,7 @@ pub(crate) struct Connector {
     config: ClientConfig,
     endpoints: Mutex<Arc<[Endpoint]>>,
     tls: Option<ClientTls>,
+    route: Option<Arc<dyn Route>>,
     state: Mutex<State>,
 }
 
@@ -92,7 +94,10 @@ impl fmt::Display for NoEndpoint {
 impl std::error::Error for NoEndpoint {}
 
 impl Connector {
-    pub(crate) fn new(config: &ClientConfig) -> Result<Self, ClientError> {
+    pub(crate) fn new(
+        config: &ClientConfig,
+        route: Option<Arc<dyn Route>>,
+    ) -> Result<Self, ClientError> {
         let endpoints = config.check()?;
         let needs_tls = endpoints.iter().any(|endpoint| endpoint.tls_name.is_some());
         let tls = match &config.tls {
@@ -103,6 +108,7 @@ impl Connector {
             config: config.clone(),
             endpoints: Mutex::new(endpoints.into()),
             tls,
+            route,
             state: Mutex::default(),
         })
     }
@@ -178,6 +184,10 @@ impl Connector {
         let mut reasons = Vec::new();
         let endpoints = self.endpoints();
         let count = endpoints.len();
+        let limit = match self.route {
+            Some(_) => ROUTE_TIMEOUT,
+            None => CONNECT_TIMEOUT,
+        };
         for (index, endpoint) in endpoints
             .iter()
             .enumerate()
@@ -185,7 +195,7 @@ impl Connector {
             .skip(first % count)
             .take(count)
         {
-            let attempt = timeout(CONNECT_TIMEOUT, self.connect_to(endpoint)).await;
+            let attempt = timeout(limit, self.connect_to(endpoint)).await;
             match attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     let (abandon, abandoned) = oneshot::channel();
@@ -221,15 +231,18 @@ impl Connector {
         Err(NoEndpoint(reasons))
     }
 
-    async fn connect_to(&self, endpoint: &Endpoint) -> io::Result<Stream> {
-        let stream = dial::connect((endpoint.host.as_str(), endpoint.port)).await?;
-        stream.set_nodelay(true)?;
-        match (&endpoint.tls_name, &self.tls) {
-            (Some(name), Some(tls)) => {
-                let stream = tls.connect(name.clone(), stream).await?;
-                Ok(Stream::Tls(Box::new(stream)))
+    async fn connect_to(&self, endpoint: &Endpoint) -> io::Result<Box<dyn Transport>> {
+        let stream: Box<dyn Transport> = match &self.route {
+            Some(route) => route.open(&endpoint.host, endpoint.port).await?,
+            None => {
+                let stream = dial::connect((endpoint.host.as_str(), endpoint.port)).await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
             }
-            _ => Ok(Stream::Plain(stream)),
+        };
+        match (&endpoint.tls_name, &self.tls) {
+            (Some(name), Some(tls)) => Ok(Box::new(tls.connect(name.clone(), stream).await?)),
+            _ => Ok(stream),
         }
     }
 }
@@ -288,7 +301,7 @@ impl tower::Service<Uri> for Dial {
 
 /// A stream that the connector can end.
 struct Connection {
-    stream: Stream,
+    stream: Box<dyn Transport>,
     abandoned: Option<oneshot::Receiver<()>>,
     tls: Option<ClientTls>,
     url: String,
@@ -349,51 +362,5 @@ impl AsyncWrite for Connection {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
-    }
-}
-
-/// A connection, in clear or not.
-enum Stream {
-    Plain(TcpStream),
-    Tls(Box<TlsConnection>),
-}
-
-impl AsyncRead for Stream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_read(cx, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for Stream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_write(cx, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_shutdown(cx),
-        }
     }
 }

@@ -32,7 +32,7 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 use tracing::{info, warn};
 
-use crate::{Client, ClientError, ConfigError, kv::timed};
+use crate::{Client, ClientError, ConfigError, Transport, kv::timed};
 
 /// Time limit for a TCP connection. After this time the server counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,6 +123,41 @@ pub async fn enrol(asking: &Enrolling, files: &TlsPaths) -> Result<EnrolResponse
     Ok(answer)
 }
 
+/// Makes a key for [`enrol_over`], in PEM.
+///
+/// # Errors
+/// The system gives no randomness.
+pub fn new_key() -> Result<String, EnrolError> {
+    Ok(KeyPair::generate()?.serialize_pem())
+}
+
+/// Asks once for a certificate for `key`, over a stream that leads to the server called `name`. Writes no file. The caller
+/// sets the timeout.
+///
+/// # Errors
+/// The server refuses the proof, or the stream breaks.
+pub async fn enrol_over(
+    stream: Box<dyn Transport>,
+    name: &str,
+    asking: &Enrolling,
+    key: &str,
+) -> Result<EnrolResponse, EnrolError> {
+    let request = EnrolRequest {
+        signing_request: signing_request(&KeyPair::from_pem(key)?)?.into(),
+        node: asking.node.clone(),
+        proof: Some(asking.proof.clone()),
+    };
+    let name = ServerName::try_from(name.to_owned())
+        .map_err(|_| ClientError::from(ConfigError::ServerName(name.to_owned())))?;
+    let tls = stranger_config(&asking.authority).map_err(ClientError::from)?;
+    let stream = TlsConnector::from(Arc::new(tls))
+        .connect(name, stream)
+        .await;
+    let stream =
+        stream.map_err(|error| ClientError::Connect(format!("{}: {error}", asking.url)))?;
+    Ok(call(asking, stream, request).await?)
+}
+
 /// Asks until the server answers. If many machines ask at once, it may have no time for some of them. The proof counts
 /// only once for the same key.
 async fn ask(asking: &Enrolling, request: &EnrolRequest) -> Result<EnrolResponse, ClientError> {
@@ -199,7 +234,7 @@ async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, Cli
 
 async fn call(
     asking: &Enrolling,
-    stream: TlsStream<TcpStream>,
+    stream: impl Transport + 'static,
     request: EnrolRequest,
 ) -> Result<EnrolResponse, ClientError> {
     let mut stream = Some(TokioIo::new(stream));

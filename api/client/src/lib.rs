@@ -17,7 +17,9 @@ mod maintenance;
 mod members;
 mod mesh;
 mod messages;
+mod route;
 mod session;
+pub mod tunnel;
 mod watch;
 
 use std::error::Error;
@@ -32,6 +34,7 @@ pub use join_token::{JoinToken, JoinTokenError};
 pub use kv::{ListPager, Listing};
 pub use lease::KeepAlive;
 pub use messages::Messages;
+pub use route::{Opening, Route, Transport};
 pub use session::{AgentWatch, NodeSession, SessionSender};
 pub use watch::WatchStream;
 
@@ -51,7 +54,18 @@ impl Client {
     /// # Errors
     /// The configuration is unusable: no endpoint, clear text to another machine, unreadable certificates.
     pub fn new(config: &ClientConfig) -> Result<Self, ClientError> {
-        let connector = Arc::new(Connector::new(config)?);
+        Self::new_through(config, None)
+    }
+
+    /// As [`Client::new`]. With a route, that opens the connections.
+    ///
+    /// # Errors
+    /// As [`Client::new`].
+    pub fn new_through(
+        config: &ClientConfig,
+        route: Option<Arc<dyn Route>>,
+    ) -> Result<Self, ClientError> {
+        let connector = Arc::new(Connector::new(config, route)?);
         let channel = connector::channel(&connector)?;
         Ok(Self { channel, connector })
     }
@@ -61,7 +75,18 @@ impl Client {
     /// # Errors
     /// As [`Client::new`], or none of the endpoints takes the connection; the error says of each one why.
     pub async fn connect(config: &ClientConfig) -> Result<Self, ClientError> {
-        let connector = Arc::new(Connector::new(config)?);
+        Self::connect_through(config, None).await
+    }
+
+    /// As [`Client::connect`]. With a route, that opens the connections.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub async fn connect_through(
+        config: &ClientConfig,
+        route: Option<Arc<dyn Route>>,
+    ) -> Result<Self, ClientError> {
+        let connector = Arc::new(Connector::new(config, route)?);
         let channel = connector::connected_channel(&connector).await?;
         Ok(Self { channel, connector })
     }

@@ -19,14 +19,17 @@ pub enum Organisation {
     Server,
     /// `clustermesh:observer`: a person or tool that may see the flows of this cluster's nodes, and nothing else.
     Observer,
+    /// `clustermesh:reader`: a person or tool that may read status, records and flows, and change nothing.
+    Reader,
 }
 
-const ORGANISATIONS: [Organisation; 5] = [
+const ORGANISATIONS: [Organisation; 6] = [
     Organisation::Node,
     Organisation::Peer,
     Organisation::Operator,
     Organisation::Server,
     Organisation::Observer,
+    Organisation::Reader,
 ];
 
 impl Organisation {
@@ -39,6 +42,7 @@ impl Organisation {
             Self::Operator => "clustermesh:operator",
             Self::Server => "clustermesh:server",
             Self::Observer => "clustermesh:observer",
+            Self::Reader => "clustermesh:reader",
         }
     }
 
@@ -71,7 +75,7 @@ pub enum IdentityError {
     Attribute(&'static str),
     /// Subject O is not one of this project's roles.
     #[error(
-        "the certificate's organisation {0:?} is not known; it must be clustermesh:node, clustermesh:peer, clustermesh:operator, clustermesh:observer or clustermesh:server"
+        "the certificate's organisation {0:?} is not known; it must be clustermesh:node, clustermesh:peer, clustermesh:operator, clustermesh:reader, clustermesh:observer or clustermesh:server"
     )]
     Organisation(String),
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_api::etcd::rpc::AlarmType;
+use clustermesh_core::auth::Access;
 use clustermesh_process::AdminPages;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -100,10 +101,10 @@ impl Pages {
 
     /// Metrics name peers and nodes: not everyone with a certificate may read them.
     fn metrics(&self, caller: &Caller) -> Response<Full<Bytes>> {
-        if caller.check_operator().is_err() {
+        if caller.check_access(Access::Read).is_err() {
             return text(
                 StatusCode::FORBIDDEN,
-                "metrics on this port are for an operator's certificate; on the machine itself they are in clear on listen_admin\n".to_owned(),
+                "metrics on this port are for an operator's or a reader's certificate; on the machine itself they are in clear on listen_admin\n".to_owned(),
             );
         }
         self.admin

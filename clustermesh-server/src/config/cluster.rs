@@ -41,6 +41,13 @@ pub struct ClusterConfig {
     /// its agents come back first. 0 for a cluster that never ran before.
     #[serde(default = "default_settle_seconds")]
     pub settle_seconds: u32,
+    /// `hubble.port` of the agents. The server connects clients to it that cannot reach the nodes.
+    #[serde(default = "default_agent_port")]
+    pub agent_port: u16,
+}
+
+fn default_agent_port() -> u16 {
+    4_244
 }
 
 fn default_max_connected_clusters() -> u32 {

@@ -68,6 +68,10 @@ pub struct KubernetesSection {
     pub node_account: String,
     /// Pods of this account get an operator's.
     pub operator_account: Option<String>,
+    /// Tokens of this account get an operator's certificate for an hour at most. RBAC decides which users get such tokens.
+    pub cli_operator_account: Option<String>,
+    /// The same for a reader's certificate.
+    pub cli_reader_account: Option<String>,
     /// Life of these certificates.
     pub certificate_life_seconds: u32,
 }
@@ -82,12 +86,14 @@ impl KubernetesSection {
                 "name the audience of the pods' projected tokens",
             ));
         }
-        let operators = self
-            .operator_account
-            .iter()
-            .map(|account| ("operator_account", account));
-        for (name, account) in operators.chain([("node_account", &self.node_account)]) {
-            if !account.starts_with("system:serviceaccount:") {
+        let accounts = [
+            ("node_account", Some(&self.node_account)),
+            ("operator_account", self.operator_account.as_ref()),
+            ("cli_operator_account", self.cli_operator_account.as_ref()),
+            ("cli_reader_account", self.cli_reader_account.as_ref()),
+        ];
+        for (name, account) in accounts {
+            if account.is_some_and(|account| !account.starts_with("system:serviceaccount:")) {
                 return Err(fault(
                     &key(name),
                     "write it as system:serviceaccount:NAMESPACE:NAME",

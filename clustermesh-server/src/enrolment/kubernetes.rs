@@ -20,6 +20,8 @@ const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 const REVIEWS_MAX: usize = 16;
 /// Time that a caller waits for its turn. The limits of the port say how many can.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A user's certificate stays valid for this long after RBAC has taken the permission away.
+const USER_LIFE_MAX: Duration = Duration::from_secs(3_600);
 
 /// Why a pod gets no certificate.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,12 +80,8 @@ impl Kubernetes {
         })
     }
 
-    pub fn certificate_life(&self) -> Duration {
-        Duration::from_secs(self.settings.certificate_life_seconds.into())
-    }
-
-    /// Says which certificate the pod with this token gets. An agent's pod must ask for its own `node`.
-    pub async fn check(&self, token: &str, node: &str) -> Result<Profile, Refusal> {
+    /// Says which certificate the pod with this token gets, and for how long. An agent's pod must ask for its own `node`.
+    pub async fn check(&self, token: &str, node: &str) -> Result<(Profile, Duration), Refusal> {
         let reviewed = self
             .review(token)
             .await
@@ -113,14 +111,29 @@ impl Kubernetes {
     }
 }
 
-fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result<Profile, Refusal> {
+fn judge(
+    settings: &KubernetesSection,
+    reviewed: Reviewed,
+    node: &str,
+) -> Result<(Profile, Duration), Refusal> {
     // An authenticator that knows no audiences takes tokens that are meant for the API server itself.
     if !reviewed.authenticated || !reviewed.audiences.contains(&settings.audience) {
         return Err(Refusal::UnknownToken(settings.audience.clone()));
     }
     let User { username, extra } = reviewed.user;
-    if settings.operator_account.as_ref() == Some(&username) {
-        return Ok(Profile::Operator);
+    let life = Duration::from_secs(settings.certificate_life_seconds.into());
+    let of_users = life.min(USER_LIFE_MAX);
+    for (account, granted) in [
+        (&settings.operator_account, (Profile::Operator, life)),
+        (&settings.cli_reader_account, (Profile::Reader, of_users)),
+        (
+            &settings.cli_operator_account,
+            (Profile::Operator, of_users),
+        ),
+    ] {
+        if account.as_ref() == Some(&username) {
+            return Ok(granted);
+        }
     }
     if username != settings.node_account {
         return Err(Refusal::Stranger {
@@ -129,7 +142,7 @@ fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result
         });
     }
     match extra.get(NODE_NAME).map(Vec::as_slice) {
-        Some([found]) if found == node => Ok(Profile::Node),
+        Some([found]) if found == node => Ok((Profile::Node, life)),
         Some([found]) => Err(Refusal::OtherNode {
             found: found.clone(),
             wanted: node.to_owned(),

@@ -52,9 +52,9 @@ impl MachinesService {
         Self { shared }
     }
 
-    /// Requires an operator's certificate and, where the store checks users, this access to all mesh records.
+    /// Requires this access of the certificate and, where the store checks users, to all mesh records.
     async fn permit<T>(&self, request: &Request<T>, access: Access) -> Result<(), Status> {
-        Caller::of(request)?.check_operator()?;
+        Caller::of(request)?.check_access(access)?;
         let asker = self.shared.store.asked_by(request)?;
         asker.linearize().await?;
         asker.permit_records(access)

@@ -116,7 +116,7 @@ impl EnrolmentService {
                 "this server takes no tokens of pods; add [enrolment.kubernetes] to its configuration",
             ));
         };
-        let holder = kubernetes.check(token, &node).await.map_err(|refusal| {
+        let (holder, life) = kubernetes.check(token, &node).await.map_err(|refusal| {
             let status = match refusal {
                 Refusal::NoAnswer(_) => Status::unavailable(refusal.to_string()),
                 _ => Status::permission_denied(refusal.to_string()),
@@ -128,14 +128,13 @@ impl EnrolmentService {
             }
             status
         })?;
-        let life = kubernetes.certificate_life();
         let namespace = String::new();
         let admitted = Admitted { node, namespace };
         self.certificate(
             request,
             admitted,
             Terms { holder, life },
-            "by the token of a pod",
+            "by a service-account token",
         )
     }
 

@@ -80,10 +80,10 @@ impl MeshService {
 }
 
 impl Shared {
-    /// Requires an operator's certificate and, where the store checks users, this access to all mesh records. Reads the
+    /// Requires this access of the certificate and, where the store checks users, to all mesh records. Reads the
     /// newest state first, so that a revoked right counts at once.
     async fn permit<T>(&self, request: &Request<T>, access: Access) -> Result<Store, Status> {
-        Caller::of(request)?.check_operator()?;
+        Caller::of(request)?.check_access(access)?;
         let asker = self.store.asked_by(request)?;
         asker.linearize().await?;
         asker.permit_records(access)?;
@@ -148,7 +148,7 @@ impl Mesh for MeshService {
         &self,
         request: Request<MeshStatusRequest>,
     ) -> Result<Response<MeshStatusResponse>, Status> {
-        Caller::of(&request)?.check_operator()?;
+        Caller::of(&request)?.check_access(Access::Read)?;
         let store = self.shared.store.asked_by(&request)?;
         let stale = if request.get_ref().accept_stale {
             !store.linearize_within(QUORUM_PATIENCE).await?

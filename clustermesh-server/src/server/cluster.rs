@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
+use clustermesh_api::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
+use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{Drain, ReadyToken, TaskGroup};
 use tonic::service::RoutesBuilder;
@@ -22,6 +24,7 @@ use crate::mesh::controllers::{egress, identities, machines, own_records, servic
 use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::Peering;
 use crate::mesh::planner::Planner;
+use crate::mesh::tunnel::TunnelService;
 use crate::metrics::Metrics;
 use crate::store::Store;
 
@@ -36,6 +39,7 @@ struct ClusterParts {
     gossip: Gossip,
     peers: Vec<String>,
     peers_see_all_flows: bool,
+    agent_port: u16,
 }
 
 /// Parts of every server.
@@ -67,6 +71,10 @@ pub(super) async fn start(
         gossip,
         peers: config.peers.iter().map(|peer| peer.name.clone()).collect(),
         peers_see_all_flows: config.peers_see_all_flows,
+        agent_port: config
+            .cluster
+            .as_ref()
+            .map_or(0, |cluster| cluster.agent_port),
         settings: Arc::new(settings),
     };
     let written = match store.check_leader() {
@@ -233,8 +241,17 @@ fn add_services(
         parts.peers_see_all_flows,
         drain.clone(),
     );
+    let tunnel = TunnelService::new(
+        store.clone(),
+        parts.settings.name.clone(),
+        parts.agent_port,
+        drain.clone(),
+    );
     routes
         .add_service(stream)
+        .add_service(
+            AgentTunnelServer::new(tunnel).max_decoding_message_size(2 * MESSAGE_BYTES_MAX),
+        )
         .add_service(NodeSessionServer::new(session).max_decoding_message_size(MAX_GRPC_RECV_BYTES))
         .add_service(MeshServer::new(mesh).max_decoding_message_size(MAX_GRPC_RECV_BYTES));
 }

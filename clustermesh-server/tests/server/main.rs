@@ -25,3 +25,4 @@ mod slow;
 mod strangers;
 mod support;
 mod traffic;
+mod tunnel;

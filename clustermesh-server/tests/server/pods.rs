@@ -78,7 +78,8 @@ async fn cluster(pki: &Pki) -> Cluster {
     let settings = format!(
         "machines = false\n[enrolment.kubernetes]\nurl = \"https://{address}\"\nca = \"{dir}/ca.crt\"\n\
          token_file = \"{dir}/token\"\naudience = \"{AUDIENCE}\"\ncertificate_life_seconds = 7200\n\
-         node_account = \"system:serviceaccount:mesh:agent\"\noperator_account = \"system:serviceaccount:mesh:page\"\n"
+         node_account = \"system:serviceaccount:mesh:agent\"\noperator_account = \"system:serviceaccount:mesh:page\"\n\
+         cli_reader_account = \"system:serviceaccount:mesh:reader\"\ncli_operator_account = \"system:serviceaccount:mesh:operator\"\n"
     );
     cluster_with(pki, 1, &settings).await
 }
@@ -112,6 +113,37 @@ async fn an_agents_pod_speaks_for_its_node_and_the_page_for_the_operator() {
             .put(crate::support::put("key", "value"))
             .await;
         assert_eq!(written.is_ok(), account == "page", "{written:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_get_certificates_for_an_hour_and_readers_change_nothing() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki).await;
+    for (account, is_operator) in [("reader", false), ("operator", true)] {
+        let files = files(&folder, account);
+        let asks = asking(&pki, &cluster, "cli", token(account, ""));
+        let answer = enrol(&asks, &files).await.unwrap();
+        let life_ms = answer.expires_unix_ms - answer.now_unix_ms;
+        assert!((3_500_000..=3_600_000).contains(&life_ms), "{life_ms}");
+        let client = cluster.client(files);
+        client.mesh_status().await.unwrap();
+        client.traffic(1, false).await.unwrap();
+        client.get("cilium/cluster-config/c1").await.unwrap();
+        for outcome in [
+            client
+                .put(crate::support::put("cilium/a", "b"))
+                .await
+                .map(drop),
+            client.apply(Vec::new(), false).await.map(drop),
+            client.delete(Vec::new()).await.map(drop),
+            client.promote_member(1).await.map(drop),
+            // Hashes of join tokens are there.
+            client.get("clustermesh.io/alloc/a").await.map(drop),
+        ] {
+            let is_denied = outcome.as_ref().is_err_and(|error| error.is_denied());
+            assert_eq!(is_denied, !is_operator, "{account}: {outcome:?}");
+        }
     }
 }
 

@@ -135,6 +135,7 @@ pub struct Cluster {
     pub allow_overlap: bool,
     /// `settle_seconds` of the configuration.
     pub settle_seconds: u32,
+    pub agent_port: u16,
     /// Further top-level keys of the configuration.
     pub extra: &'static str,
     server: Option<Server>,
@@ -160,6 +161,7 @@ impl Cluster {
             pods: id,
             allow_overlap: false,
             settle_seconds: 0,
+            agent_port: 0,
             extra,
             server: None,
         };
@@ -176,6 +178,7 @@ impl Cluster {
             pods,
             allow_overlap,
             settle_seconds,
+            agent_port,
             extra,
             ..
         } = self;
@@ -189,7 +192,7 @@ impl Cluster {
         let mut text = format!(
             "data_dir = \"data\"\nlisten_client = \"127.0.0.1:{port}\"\nlisten_admin = \"127.0.0.1:0\"\ndrain_seconds = 5\n{extra}\n\
              [cluster]\nname = \"{name}\"\nid = {id}\nsettle_seconds = {settle_seconds}\npod_cidr_v4 = \"10.{pods}.0.0/16\"\npod_cidr_v6 = \"fd00:{id}::/48\"\n\
-             service_cidr_v4 = \"10.10{id}.0.0/16\"\n[tls]\n{}",
+             agent_port = {agent_port}\nservice_cidr_v4 = \"10.10{id}.0.0/16\"\n[tls]\n{}",
             paths(&server)
         );
         for (peer, ports) in &self.peers {

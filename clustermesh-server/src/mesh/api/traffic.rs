@@ -34,7 +34,7 @@ pub(super) async fn answer(
     let caller = Caller::of(request)?;
     let peer = caller.peer();
     if peer.is_none() {
-        caller.check_operator()?;
+        caller.check_access(Access::Read)?;
     }
     let store = shared.store.asked_by(request)?;
     // Operators get an answer without a quorum, too: the sums are in memory. The limits of a peer stand in the store.

@@ -108,17 +108,18 @@ async fn open(
 fn check(subject: &CertificateSubject, cluster: &str) -> Result<(), String> {
     let may_look = matches!(
         subject.organisation,
-        Organisation::Operator | Organisation::Observer
+        Organisation::Operator | Organisation::Reader | Organisation::Observer
     );
     if may_look && subject.cluster == cluster {
         return Ok(());
     }
     Err(format!(
-        "the certificate of {:?} is of {} in cluster {:?}; flows are for {} and {} in {cluster:?}",
+        "the certificate of {:?} is of {} in cluster {:?}; flows are for {}, {} and {} in {cluster:?}",
         subject.common_name,
         subject.organisation.as_str(),
         subject.cluster,
         Organisation::Observer.as_str(),
+        Organisation::Reader.as_str(),
         Organisation::Operator.as_str(),
     ))
 }
@@ -160,7 +161,11 @@ mod tests {
             };
             check(&subject, "east")
         };
-        for organisation in [Organisation::Operator, Organisation::Observer] {
+        for organisation in [
+            Organisation::Operator,
+            Organisation::Reader,
+            Organisation::Observer,
+        ] {
             assert_eq!(check(organisation, "east"), Ok(()));
             assert!(check(organisation, "west").is_err());
         }
