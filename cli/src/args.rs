@@ -48,6 +48,7 @@ pub enum Command {
     #[command(after_help = "\
 Examples:
   clustermesh status
+  clustermesh status --context east
   clustermesh status --wait --timeout 30s
   clustermesh status -o json | jq '.nodes[].applied'")]
     Status(StatusArgs),
@@ -123,6 +124,7 @@ Examples:
 Examples:
   clustermesh encryption status
   clustermesh encryption status --verify
+  clustermesh encryption status --context east --node n1
   clustermesh encryption rotate --wait
   clustermesh encryption status -o json | jq '.peers[] | select(.traffic != \"encrypted\")'")]
     Encryption(EncryptionArgs),
@@ -161,12 +163,13 @@ Examples:
     #[command(after_help = "\
 The answer follows from what is on record. Nothing is sent to SRC or DST. Network
 policies stand only in the store of their own cluster: if DST is in another one,
-name its server, too.
+name its context or its server, too.
 
 Examples:
   clustermesh explain shop/web-1 shop/db:5432
   clustermesh explain shop/web-1 203.0.113.7:443
   clustermesh explain shop/web-1 west/shop/db-0:5432 --peer-endpoint https://west.example.net:2379
+  clustermesh explain shop/web-1 west/shop/db-0:5432 --context east --peer-context west
   clustermesh explain w1 shop/dns:53 --protocol udp -o json | jq .verdict")]
     Explain(ExplainArgs),
     /// See what network policies would change before they do

@@ -1,19 +1,91 @@
 //! From flags to a connection.
 
 use std::path::Path;
+use std::sync::{Arc, Once};
+use std::time::Duration;
 
-use anyhow::{Error, Result, bail};
-use clustermesh_client::{Client, ClientConfig, ClientError, TlsPaths};
+use anyhow::{Error, Result, anyhow, bail};
+use clustermesh_client::{Client, ClientConfig, ClientError, Route, TlsPaths};
+use clustermesh_kubernetes::access::{Access, Installation, NoKubeconfig, wait_until_ready};
 use clustermesh_process::{CertificateSubject, Organisation, said_once};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use crate::global::GlobalArgs;
+use crate::output;
 
 /// etcd's text, also in a replica's status.
 const NO_LEADER: &str = "etcdserver: no leader";
 
-/// The client's settings, from the flags.
+const GIVE_CERTIFICATE: &str =
+    "give --ca, --cert and --key, or set CLUSTERMESH_CA, CLUSTERMESH_CERT and CLUSTERMESH_KEY";
+
+/// How to reach a cluster's servers and agents.
+#[derive(Debug, Clone)]
+pub struct Way {
+    pub config: ClientConfig,
+    /// `None`: by TCP, with the certificate of the flags.
+    pub access: Option<Arc<Access>>,
+}
+
+impl Way {
+    /// Chooses the way that the flags name. With a kubeconfig, the first call gets a certificate.
+    pub async fn of(global: &GlobalArgs) -> Result<Self> {
+        Self::within(global, None).await
+    }
+
+    /// The same, but waits up to `limit` for a server on Kubernetes that is not ready.
+    pub async fn within(global: &GlobalArgs, limit: Option<Duration>) -> Result<Self> {
+        let Some(access) = &global.access else {
+            static NOTED: Once = Once::new();
+            if global.names_cluster() {
+                NOTED.call_once(|| output::note(
+                    "clustermesh: --context and --kubeconfig are ignored, because --endpoint, --ca, --cert, --key or their \
+                     CLUSTERMESH_ variables are set",
+                ));
+            }
+            let config = config(global)?;
+            return Ok(Self {
+                config,
+                access: None,
+            });
+        };
+        let access = access.get_or_try_init(|| open(global, limit)).await?;
+        Ok(Self {
+            config: access.config(),
+            access: Some(Arc::clone(access)),
+        })
+    }
+
+    /// The route to servers.
+    pub fn route(&self) -> Option<Arc<dyn Route>> {
+        self.access.clone().map(|access| access as Arc<dyn Route>)
+    }
+
+    /// A client of the servers, which connects with its first call.
+    pub fn client(&self) -> Result<Client, ClientError> {
+        Client::new_through(&self.config, self.route())
+    }
+
+    pub async fn connect(&self) -> Result<Client, ClientError> {
+        Client::connect_through(&self.config, self.route()).await
+    }
+}
+
+async fn open(global: &GlobalArgs, limit: Option<Duration>) -> Result<Arc<Access>> {
+    let found = Installation::find(&global.target()).await;
+    let installation = found.map_err(|error| match error.is::<NoKubeconfig>() {
+        true => anyhow!("{error}. For a cluster without Kubernetes, {GIVE_CERTIFICATE}"),
+        false => error,
+    })?;
+    let open = || Access::open(installation.clone());
+    Ok(Arc::new(match limit {
+        Some(limit) => wait_until_ready(limit, output::note, open).await?,
+        None => open().await?,
+    }))
+}
+
+/// The client's settings, from the flags that name a server and a certificate.
 pub fn config(global: &GlobalArgs) -> Result<ClientConfig> {
     let tls = match (&global.ca, &global.cert, &global.key) {
         (Some(ca), Some(cert), Some(key)) => Some(TlsPaths {
@@ -44,28 +116,22 @@ pub fn config(global: &GlobalArgs) -> Result<ClientConfig> {
 /// Connects to the server. Of several endpoints, skips those whose replica reports that it has no leader, unless all
 /// do. Such a replica is cut off, or was taken out of service.
 pub async fn connect(global: &GlobalArgs) -> Result<Client> {
-    let mut config = config(global)?;
-    if config.tls.is_none()
-        && config
-            .endpoints
-            .iter()
-            .any(|url| url.starts_with("https://"))
-    {
-        bail!(
-            "give --ca, --cert and --key, or set CLUSTERMESH_CA, CLUSTERMESH_CERT and CLUSTERMESH_KEY"
-        );
+    let mut way = Way::of(global).await?;
+    let endpoints = &way.config.endpoints;
+    if way.config.tls.is_none() && endpoints.iter().any(|url| url.starts_with("https://")) {
+        bail!(GIVE_CERTIFICATE);
     }
-    for _ in 1..config.endpoints.len() {
-        let client = Client::connect(&config).await?;
+    for _ in 1..way.config.endpoints.len() {
+        let client = way.connect().await?;
         match client.store_status().await {
             Ok(status) if status.errors.iter().any(|error| error == NO_LEADER) => {
-                config.endpoints.rotate_left(1);
+                way.config.endpoints.rotate_left(1);
             }
             // If this call is refused or fails, the command itself reports the reason.
             _ => return Ok(client),
         }
     }
-    Ok(Client::connect(&config).await?)
+    Ok(way.connect().await?)
 }
 
 /// The error's text for the operator: every cause once, and a remedy if a connection failed or the server refused the
@@ -86,6 +152,9 @@ pub fn explain(global: &GlobalArgs, error: &Error) -> String {
 
 fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
     let text = error.to_string();
+    if let Some(access) = global.access.as_ref().and_then(|access| access.get()) {
+        return remedy_on_kubernetes(access, error);
+    }
     if error.is_denied() {
         return global.cert.as_deref().map(holder);
     }
@@ -130,6 +199,22 @@ fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
         return None;
     };
     Some(remedy.to_owned())
+}
+
+fn remedy_on_kubernetes(access: &Access, error: &ClientError) -> Option<String> {
+    if error.is_denied() {
+        let missing = access.missing_permission()?;
+        return Some(format!("you may only read, because {missing}"));
+    }
+    if error.is_unimplemented() {
+        return Some(
+            "the server is of an older release than this command: upgrade the chart".to_owned(),
+        );
+    }
+    let flags = access.installation().flags();
+    error
+        .is_transient()
+        .then(|| format!("`kubectl {flags} get pods` shows whether the server's pods are ready"))
 }
 
 fn holder(cert: &Path) -> String {
@@ -221,6 +306,20 @@ mod tests {
                 text.starts_with("https://s1:2379: ") && text.contains(remedy),
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn the_kubeconfig_is_used_unless_a_server_or_a_certificate_is_named() {
+        for (words, has_endpoint, is_used) in [
+            (&[][..], false, true),
+            (&["--context", "east"], false, true),
+            (&["--context", "east"], true, false),
+            (&["--context", "east", "--cert", "a.crt"], false, false),
+        ] {
+            let mut global = GlobalArgs::of(words);
+            global.choose_way(has_endpoint);
+            assert_eq!(global.access.is_some(), is_used, "{words:?}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! `encryption`: WireGuard between this machine and the other nodes, as its agent sees it.
 
+mod remote;
 mod rotate;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,8 @@ use crate::{
 };
 use rotate::RotateArgs;
 
+const DEFAULT_SOCKET: &str = "/run/clustermesh/agent.sock";
+
 #[derive(Debug, Args)]
 pub struct EncryptionArgs {
     #[command(subcommand)]
@@ -32,9 +35,12 @@ pub struct EncryptionArgs {
         global = true,
         value_name = "FILE",
         env = "CLUSTERMESH_AGENT_SOCKET",
-        default_value = "/run/clustermesh/agent.sock"
+        default_value = DEFAULT_SOCKET
     )]
     pub socket: PathBuf,
+    /// With a kubeconfig: the node whose agent is asked [default: any]. It needs the permission to exec into the agent's pod
+    #[arg(long, global = true, value_name = "NAME")]
+    pub node: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -51,6 +57,9 @@ pub enum EncryptionCommand {
 }
 
 pub async fn run(global: &GlobalArgs, args: &EncryptionArgs) -> Result<()> {
+    if let Some(cluster) = remote::cluster(global, args).await? {
+        return remote::run(global, args, &cluster).await;
+    }
     let channel = local::connect(&args.socket)
         .await
         .map_err(|error| anyhow!(error))?;

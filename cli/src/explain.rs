@@ -55,6 +55,9 @@ pub struct ExplainArgs {
     /// Protocol
     #[arg(long, value_enum, default_value_t = Protocol::Tcp)]
     pub protocol: Protocol,
+    /// Context of the other cluster in the kubeconfig, to check its network policies, too
+    #[arg(long, value_name = "NAME", conflicts_with = "peer_endpoint")]
+    pub peer_context: Option<String>,
     /// Server of the other cluster, to check its network policies, too; only its own store has them
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     pub peer_endpoint: Vec<String>,
@@ -99,13 +102,21 @@ pub async fn run(global: &GlobalArgs, args: &ExplainArgs) -> Result<()> {
         let client = connect(&peer).await.context("--peer-endpoint")?;
         worlds.push(world(&client).await.context("--peer-endpoint")?);
     }
+    if let Some(context) = &args.peer_context {
+        let client = connect(&global.of_context(context))
+            .await
+            .context("--peer-context")?;
+        worlds.push(world(&client).await.context("--peer-context")?);
+    }
     let question = Question {
         source: args.source.clone(),
         destination: args.destination.clone(),
         protocol: args.protocol.number(),
     };
     let found = explain(&worlds, &question).map_err(|fault| match fault {
-        Fault::ElsewhereSource { .. } => anyhow!("{fault} with --endpoint or --peer-endpoint"),
+        Fault::ElsewhereSource { .. } => anyhow!(
+            "{fault} with --endpoint or --peer-endpoint, or with --context or --peer-context"
+        ),
         other => other.into(),
     })?;
     match global.output {
@@ -122,7 +133,7 @@ fn peer(global: &GlobalArgs, args: &ExplainArgs) -> GlobalArgs {
         cert: args.peer_cert.clone().or_else(|| global.cert.clone()),
         key: args.peer_key.clone().or_else(|| global.key.clone()),
         server_name: args.peer_server_name.clone(),
-        output: global.output,
+        ..global.blank()
     }
 }
 

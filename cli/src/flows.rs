@@ -23,9 +23,10 @@ use clustermesh_client::{Client, ClientConfig, local};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use crate::connect::{config, connect};
+use crate::connect::{Way, connect};
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::output;
+use crate::resume::Resume;
 pub use others::Others;
 
 /// Nodes that are asked at most; a cluster has fewer.
@@ -176,7 +177,7 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     let print = |message: &GetFlowsResponse| match global.output {
         Output::Json => output::print(&format!("{}\n", hubble_json::response(message))),
         Output::Table => {
-            let line = line(message, !args.others.also.is_empty());
+            let line = line(message, !args.others.is_empty());
             output::print(&format!("{}\n", output::printable(&line)))
         }
     };
@@ -205,7 +206,8 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     }
     if silent == asked {
         bail!(
-            "no node has answered: agents do if `[hubble] enabled = true` stands in their configuration"
+            "no node has answered: agents do if `[hubble] enabled = true` stands in their configuration, which on Kubernetes is the \
+             Helm value node.config"
         );
     }
     Ok(())
@@ -257,8 +259,7 @@ fn ask_all(nodes: Vec<(String, Client)>, request: &GetFlowsRequest) -> mpsc::Rec
         let turns = Arc::clone(&turns);
         tokio::spawn(async move {
             let _turn = turns.acquire().await;
-            if let Err(status) = ask(&node, client, request, &sender).await {
-                let reason = reason(&status);
+            if let Err(reason) = keep_asking(&node, &client, request, &sender).await {
                 // This fails only if the receiver is gone.
                 let _ = sender.send((node, Err(reason))).await;
             }
@@ -319,6 +320,7 @@ pub async fn nodes(
 ) -> Result<Vec<(String, Client)>> {
     let cluster = server.mesh_status().await?.cluster;
     let listed = server.list_prefix(&Kind::Nodes.state_prefix(&cluster));
+    let way = Way::of(global).await?;
     let mut nodes = Vec::new();
     for kv in listed.collect(NODES_MAX).await?.kvs {
         let node = Node::decode(&kv.value).context("a node's record")?;
@@ -332,9 +334,13 @@ pub async fn nodes(
         let config = ClientConfig {
             endpoints: vec![format!("https://{address}")],
             server_name: Some(hubble_server_name(&cluster, &node.name)),
-            ..config(global)?
+            ..way.config.clone()
         };
-        nodes.push((node.name, Client::new(&config)?));
+        let route = way
+            .access
+            .as_ref()
+            .map(|access| access.to_agent(server, &node.name));
+        nodes.push((node.name, Client::new_through(&config, route)?));
     }
     Ok(nodes)
 }
@@ -348,16 +354,51 @@ fn reason(status: &Status) -> String {
         .map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
+/// Asks a node. A request for new flows is repeated after a break, and continues behind the last flow.
+async fn keep_asking(
+    node: &str,
+    client: &Client,
+    mut request: GetFlowsRequest,
+    sender: &mpsc::Sender<Said>,
+) -> Result<(), String> {
+    let mut resume = Resume::new(node);
+    let mut next = timestamp(SystemTime::now());
+    loop {
+        let ended = ask(
+            node,
+            client,
+            request.clone(),
+            sender,
+            &mut resume,
+            &mut next,
+        )
+        .await;
+        let ended = ended.map_err(|status| reason(&status));
+        let why = ended
+            .as_ref()
+            .err()
+            .map_or("its agent has stopped", String::as_str);
+        if !request.follow || sender.is_closed() || !resume.again(why).await {
+            return ended;
+        }
+        request.since = Some(next);
+    }
+}
+
+/// Passes the answers on, and sets `next` to the time after the last one.
 async fn ask(
     node: &str,
-    client: Client,
+    client: &Client,
     request: GetFlowsRequest,
     sender: &mpsc::Sender<Said>,
+    resume: &mut Resume,
+    next: &mut Timestamp,
 ) -> Result<(), Status> {
     let mut observer = ObserverClient::new(client.channel());
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, observer.get_flows(request)).await;
     let answer = answer.map_err(|_| Status::unavailable("its agent does not answer"))?;
     let mut flows = answer?.into_inner();
+    resume.answered();
     loop {
         let message = tokio::select! {
             message = flows.message() => message?,
@@ -366,6 +407,13 @@ async fn ask(
         let Some(message) = message else {
             return Ok(());
         };
+        if let Some(time) = message.time {
+            *next = Timestamp {
+                nanos: time.nanos.saturating_add(1),
+                ..time
+            }
+            .normalized();
+        }
         if sender.send((node.to_owned(), Ok(message))).await.is_err() {
             return Ok(());
         }

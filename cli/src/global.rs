@@ -1,14 +1,28 @@
 //! The flags that all commands have, and parsers of values that several commands take.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
+use clustermesh_kubernetes::access::{Access, Target};
+use tokio::sync::OnceCell;
 
-/// The server's address, our certificate, and the output format.
+/// The way to the server, and the output format.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Server of the cluster, https://HOST:PORT; several: separated by commas
+    /// Context of the cluster in the kubeconfig [default: the current one]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
+    /// kubeconfig file [default: as kubectl finds it]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Namespace of the Helm chart [default: wherever it is found]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub chart_namespace: Option<String>,
+    /// `Some` if the kubeconfig leads to the server. It is filled by the first connection.
+    #[arg(skip)]
+    pub access: Option<Arc<OnceCell<Arc<Access>>>>,
+    /// Server of the cluster, https://HOST:PORT; several: separated by commas. With this or a certificate, no kubeconfig is used
     #[arg(
         long,
         global = true,
@@ -44,6 +58,54 @@ pub struct GlobalArgs {
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
     pub output: Output,
+}
+
+impl GlobalArgs {
+    /// Chooses the kubeconfig, unless flags or variables name a server or a certificate.
+    pub fn choose_way(&mut self, has_endpoint: bool) {
+        let has_files = self.ca.is_some() || self.cert.is_some() || self.key.is_some();
+        self.access = (!has_endpoint && !has_files).then(Arc::default);
+    }
+
+    /// Whether a flag names a Kubernetes cluster.
+    pub fn names_cluster(&self) -> bool {
+        self.context.is_some() || self.kubeconfig.is_some()
+    }
+
+    pub fn target(&self) -> Target {
+        Target {
+            kubeconfig: self.kubeconfig.clone(),
+            context: self.context.clone(),
+            namespace: self.chart_namespace.clone(),
+        }
+    }
+
+    /// The settings for another context of the same kubeconfig.
+    pub fn of_context(&self, context: &str) -> Self {
+        Self {
+            context: Some(context.to_owned()),
+            kubeconfig: self.kubeconfig.clone(),
+            chart_namespace: self.chart_namespace.clone(),
+            access: Some(Arc::default()),
+            ..self.blank()
+        }
+    }
+
+    /// Settings that lead to no server yet, with the same output format.
+    pub fn blank(&self) -> Self {
+        Self {
+            context: None,
+            kubeconfig: None,
+            chart_namespace: None,
+            access: None,
+            endpoint: Vec::new(),
+            ca: None,
+            cert: None,
+            key: None,
+            server_name: None,
+            output: self.output,
+        }
+    }
 }
 
 /// Form of the output.

@@ -19,6 +19,7 @@ mod output;
 mod pair;
 mod policy;
 mod replicas;
+mod resume;
 mod selector;
 mod service;
 mod shell;
@@ -33,7 +34,8 @@ mod vm;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::parser::ValueSource;
+use clap::{CommandFactory as _, FromArgMatches as _};
 
 use args::{Cli, Command};
 use global::GlobalArgs;
@@ -46,7 +48,12 @@ const EXIT_FAILED: u8 = 1;
 #[must_use]
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    let Cli { global, command } = Cli::parse();
+    let matches = Cli::command().get_matches();
+    let Cli {
+        mut global,
+        command,
+    } = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    global.choose_way(matches.value_source("endpoint") != Some(ValueSource::DefaultValue));
     match run(&global, command).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -78,7 +85,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Policy(args) => policy::run(global, &args).await,
         Command::Egress(args) => egress::run(global, &args).await,
         Command::Vm(args) => vm::run(global, &args).await,
-        Command::Connect(args) => pair::run(&args, global.output).await,
+        Command::Connect(args) => pair::run(global, &args).await,
         Command::DevCa(args) => dev_ca::run(&args, global.output),
         Command::Completion { shell } => shell::completion(shell),
         Command::Man { directory } => shell::man_pages(&directory),

@@ -2,33 +2,32 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use clustermesh_api::names::check_cluster_name;
-use clustermesh_kubernetes::connect::{Declaration, Target, connect, declare};
+use clustermesh_kubernetes::access::{Installation, Target, wait_until_ready};
+use clustermesh_kubernetes::connect::{Declaration, check_started, connect, declare};
 use serde_json::{Value, json};
 
-use crate::global::Output;
+use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::output;
 
 #[derive(Debug, Args)]
 pub struct ConnectArgs {
-    /// Context of one cluster in the kubeconfig [default: the current one]
-    #[arg(long, value_name = "NAME")]
-    pub context: Option<String>,
-    /// Context of the other cluster
+    /// Context of the other cluster; --context names the first one
     #[arg(long, value_name = "NAME", required_unless_present = "to_kubeconfig")]
     pub to_context: Option<String>,
-    /// kubeconfig of one cluster [default: as kubectl finds it]
-    #[arg(long, value_name = "FILE")]
-    pub kubeconfig: Option<PathBuf>,
     /// kubeconfig of the other cluster [default: the same]
     #[arg(long, value_name = "FILE")]
     pub to_kubeconfig: Option<PathBuf>,
-    /// Namespace of the chart in both clusters
-    #[arg(short, long, value_name = "NAME", default_value = "clustermesh")]
-    pub namespace: String,
+    /// Namespace of the chart in both clusters [default: wherever it is found]
+    #[arg(short, long, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// Longest wait for each server to start: a number with ms, s or m
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    pub timeout: Duration,
     /// Connect them also if their pods have the same IPv4 range. They then reach each other's global services
     #[arg(long)]
     pub allow_overlap: bool,
@@ -41,21 +40,22 @@ pub struct ConnectArgs {
     pub declare: Option<PathBuf>,
 }
 
-pub async fn run(args: &ConnectArgs, form: Output) -> Result<()> {
-    clustermesh_process::install_crypto_provider();
-    let one = Target {
-        kubeconfig: args.kubeconfig.clone(),
-        context: args.context.clone(),
-        namespace: args.namespace.clone(),
-    };
+pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
+    let form = global.output;
+    let mut one = global.target();
+    one.namespace = args.namespace.clone().or(one.namespace);
     let other = Target {
-        kubeconfig: args
-            .to_kubeconfig
-            .clone()
-            .or_else(|| args.kubeconfig.clone()),
+        kubeconfig: args.to_kubeconfig.clone().or(one.kubeconfig.clone()),
         context: args.to_context.clone(),
-        namespace: args.namespace.clone(),
+        namespace: one.namespace.clone(),
     };
+    let (one, other) = (
+        Installation::find(&one).await?,
+        Installation::find(&other).await?,
+    );
+    for cluster in [&one, &other] {
+        wait_until_ready(args.timeout, output::note, || check_started(cluster)).await?;
+    }
     if let Some(folder) = &args.declare {
         let mut files = Vec::new();
         for declaration in declare(&one, &other, args.allow_overlap).await? {

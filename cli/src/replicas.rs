@@ -4,18 +4,21 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clustermesh_api::etcd::rpc::{AlarmMember, Member, StatusResponse};
-use clustermesh_client::{Client, ClientConfig, ClientError};
+use clustermesh_client::{Client, ClientError};
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    alarm, connect,
+    alarm,
+    connect::Way,
     global::GlobalArgs,
     output::{NONE, Table},
 };
 
 /// A replica that does not answer by then is shown as unreachable.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same through the API server, which takes further round trips.
+const FORWARDED_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for an answer that needs a quorum.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -52,16 +55,14 @@ pub async fn ask(global: &GlobalArgs, client: &Client) -> Result<(Vec<Replica>, 
     let alarms = alarms.unwrap_or_default();
     let mut asking = JoinSet::new();
     for (index, member) in members.iter().enumerate() {
-        let config = ClientConfig {
-            endpoints: member.client_ur_ls.clone(),
-            ..connect::config(global)?
-        };
+        let mut way = Way::of(global).await?;
+        way.config.endpoints.clone_from(&member.client_ur_ls);
         let own_id = own.header.as_ref().map(|header| header.member_id);
         let known = (own_id == Some(member.id)).then(|| own.clone());
         asking.spawn(async move {
             match known {
                 Some(own) => (index, Ok(own)),
-                None => (index, ask_one(config).await),
+                None => (index, ask_one(way).await),
             }
         });
     }
@@ -83,20 +84,24 @@ pub async fn ask(global: &GlobalArgs, client: &Client) -> Result<(Vec<Replica>, 
     Ok((replicas, quorum))
 }
 
-async fn ask_one(config: ClientConfig) -> Result<StatusResponse, String> {
-    if config.endpoints.is_empty() {
+async fn ask_one(way: Way) -> Result<StatusResponse, String> {
+    if way.config.endpoints.is_empty() {
         let reason = "its address for clients is unknown: start it, or set replica.client_urls in its \
                       configuration";
         return Err(reason.to_owned());
     }
     let asking = async {
-        let client = Client::connect(&config).await?;
+        let client = way.connect().await?;
         client.store_status().await
     };
-    match timeout(ANSWER_TIMEOUT, asking).await {
+    let limit = match way.access {
+        Some(_) => FORWARDED_ANSWER_TIMEOUT,
+        None => ANSWER_TIMEOUT,
+    };
+    match timeout(limit, asking).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", limit.as_secs())),
     }
 }
 

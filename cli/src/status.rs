@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    connect::connect,
+    connect::{Way, connect},
     evacuate,
     global::{GlobalArgs, Output, parse_duration},
     output::{self, NONE, Table},
@@ -40,6 +40,7 @@ pub struct StatusArgs {
 }
 
 pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
+    Way::within(global, args.wait.then_some(args.timeout)).await?;
     let client = connect(global).await?;
     if args.wait {
         wait(&client, args.timeout).await?;

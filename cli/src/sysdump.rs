@@ -23,7 +23,7 @@ use clustermesh_process::clock::unix_seconds;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::connect::{config, connect};
+use crate::connect::{Way, config, connect};
 use crate::get::GetKind;
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::troubleshoot::probe::{Target, page};
@@ -207,10 +207,12 @@ async fn collect(global: &GlobalArgs, args: &SysdumpArgs, dump: &mut Dump) {
     if let Some(checks) = dump.ask(name, checks(global, &wanted)).await {
         dump.add_json(name, json!(checks));
     }
-    if let Some(client) = dump.ask("server", connect(global)).await {
-        from_server(&client, dump).await;
+    if let Some(way) = dump.ask("server", Way::of(global)).await {
+        if let Some(client) = dump.ask("server", connect(global)).await {
+            from_server(&client, dump).await;
+        }
+        from_pages(&way, dump).await;
     }
-    from_pages(global, dump).await;
     let name = "agent.txt";
     match dump
         .ask(name, async { anyhow::Ok(agent_status(&args.socket).await) })
@@ -299,10 +301,8 @@ fn versions(status: &MeshStatusResponse) -> Value {
 }
 
 /// Metrics of every configured server.
-async fn from_pages(global: &GlobalArgs, dump: &mut Dump) {
-    // The flags were checked at the beginning.
-    let targets = config(global).map(|config| targets(&config));
-    for (index, target) in targets.unwrap_or_default().iter().enumerate() {
+async fn from_pages(way: &Way, dump: &mut Dump) {
+    for (index, target) in targets(way).iter().enumerate() {
         let name = format!("metrics-{}.txt", index + 1);
         if let Some(text) = dump.ask(&name, metrics(target)).await {
             dump.add_text(&name, &text);

@@ -22,7 +22,7 @@ use clustermesh_process::clock::unix_seconds;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::connect::{config, explain};
+use crate::connect::{Way, config, explain};
 use crate::global::{GlobalArgs, Output};
 use crate::output;
 use certificate::{Certificate, authorities};
@@ -67,11 +67,21 @@ pub async fn run(global: &GlobalArgs, args: &TroubleshootArgs) -> Result<()> {
 
 /// All checks, in the order of the path.
 pub async fn checks(global: &GlobalArgs, args: &TroubleshootArgs) -> Result<Vec<Check>> {
-    let servers = config(global)?;
+    // Wrong flags are an error, not a finding.
+    config(global)?;
     let file = args.server_config.as_deref().map(ServerConfig::load);
     let file = file.transpose()?;
     let peer = args.peer.as_deref();
-    let mut checks = to_servers(global, &servers, peer).await;
+    let mut checks = match Way::of(global).await {
+        Ok(way) => to_servers(global, &way, peer).await,
+        // The text has its remedy.
+        Err(error) => vec![Check::wrong(
+            HERE,
+            "kubeconfig",
+            explain(global, &error),
+            "",
+        )],
+    };
     checks.extend(from_agent(args).await);
     if let Some(file) = &file {
         let is_wanted = |known: &&Peer| peer.is_none_or(|peer| known.name == peer);
@@ -89,8 +99,8 @@ pub async fn checks(global: &GlobalArgs, args: &TroubleshootArgs) -> Result<Vec<
 }
 
 /// From this machine to its cluster's servers, and what they say of the mesh.
-async fn to_servers(global: &GlobalArgs, servers: &ClientConfig, peer: Option<&str>) -> Vec<Check> {
-    let client = match Client::new(servers) {
+async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<Check> {
+    let client = match way.client() {
         Ok(client) => client,
         Err(error) => {
             let remedy =
@@ -98,8 +108,20 @@ async fn to_servers(global: &GlobalArgs, servers: &ClientConfig, peer: Option<&s
             return vec![Check::wrong(HERE, "flags", error.to_string(), remedy)];
         }
     };
-    let targets = targets(servers);
-    let mut checks = ways("server", servers, targets, &OF_FLAGS).await;
+    let mut checks = ways("server", &way.config, targets(way), &OF_FLAGS).await;
+    if let Some(access) = &way.access {
+        let installation = access.installation();
+        let role = access
+            .missing_permission()
+            .map_or("an operator", |_| "a reader");
+        let text = format!(
+            "{installation} has the chart in namespace {}; you are {role}",
+            installation.namespace()
+        );
+        // The certificate was issued a moment ago, and is short-lived on purpose.
+        checks.retain(|check| check.check != "own certificate");
+        checks.insert(0, Check::ok(HERE, "kubeconfig", text));
+    }
     // If no server answers even this page, the checks above have the reason.
     if !checks
         .iter()
@@ -138,12 +160,14 @@ async fn to_servers(global: &GlobalArgs, servers: &ClientConfig, peer: Option<&s
 }
 
 /// The configured servers. The large request asks for a large answer, which operators get.
-pub fn targets(servers: &ClientConfig) -> Vec<Target> {
+pub fn targets(way: &Way) -> Vec<Target> {
+    let servers = &way.config;
     let target = |url: &String| Target {
         url: url.clone(),
         tls: servers.tls.clone(),
         server_name: servers.server_name.clone(),
         large_page: "/metrics",
+        route: way.route(),
     };
     servers.endpoints.iter().map(target).collect()
 }

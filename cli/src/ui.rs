@@ -22,7 +22,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::LocalSet;
 
-use crate::connect::{config, connect, explain};
+use crate::connect::{Way, connect, explain};
 use crate::flows::Others;
 use crate::global::{GlobalArgs, Output};
 use crate::output;
@@ -86,7 +86,7 @@ async fn server(global: &GlobalArgs) -> Result<Client> {
             output::note(&format!(
                 "clustermesh: {reason}. The page asks again until the server answers."
             ));
-            Ok(Client::new(&config(global)?)?)
+            Ok(Way::of(global).await?.client()?)
         }
         connected => connected,
     }

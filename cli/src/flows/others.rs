@@ -1,6 +1,7 @@
 //! Other clusters that are asked for their flows, too, each with a certificate of its own.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
@@ -18,14 +19,29 @@ pub struct Others {
     /// each line; can be repeated
     #[arg(long, value_name = "FILE")]
     pub also: Vec<PathBuf>,
+    /// Flows of the cluster of this context of the kubeconfig, too; can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub also_context: Vec<String>,
+    /// Their settings, which keep their certificates from one question to the next.
+    #[arg(skip)]
+    contexts: OnceLock<Vec<(String, GlobalArgs)>>,
 }
 
 impl Others {
-    /// How to reach the other clusters, each with the name of its file.
+    pub fn is_empty(&self) -> bool {
+        self.also.is_empty() && self.also_context.is_empty()
+    }
+
+    /// How to reach the other clusters, each with the name of its file or context.
     pub fn places(&self, global: &GlobalArgs) -> Result<Vec<(String, GlobalArgs)>> {
+        let of_context = |name: &String| (format!("context {name}"), global.of_context(name));
+        let contexts = self
+            .contexts
+            .get_or_init(|| self.also_context.iter().map(of_context).collect());
         let files = self.also.iter();
         files
             .map(|file| anyhow::Ok((file.display().to_string(), read(global, file)?)))
+            .chain(contexts.iter().cloned().map(Ok))
             .collect()
     }
 
@@ -39,24 +55,20 @@ impl Others {
     ) -> Result<Vec<(String, Client)>> {
         // All at once: one that does not answer takes its time.
         let mut asking = JoinSet::new();
-        for (place, file) in self.also.iter().enumerate() {
-            let other = read(global, file)?;
+        for (place, (name, other)) in self.places(global)?.into_iter().enumerate() {
             asking.spawn(async move {
                 let found = ask(&other, agent_port).await;
                 let found = found.map_err(|error| crate::connect::explain(&other, &error));
-                (place, found)
+                (place, name, found)
             });
         }
         let mut all = nodes(global, server, agent_port).await?;
         let mut answers = asking.join_all().await;
-        answers.sort_by_key(|(place, _)| *place);
-        for ((_, found), file) in answers.into_iter().zip(&self.also) {
+        answers.sort_by_key(|(place, ..)| *place);
+        for (_, name, found) in answers {
             match found {
                 Ok(found) => all.extend(found),
-                Err(cause) => output::note(&format!(
-                    "clustermesh: the cluster of {}: {cause}",
-                    file.display()
-                )),
+                Err(cause) => output::note(&format!("clustermesh: the cluster of {name}: {cause}")),
             }
         }
         Ok(all)
@@ -78,14 +90,7 @@ fn read(global: &GlobalArgs, file: &Path) -> Result<GlobalArgs> {
 }
 
 fn parse(global: &GlobalArgs, file: &Path, text: &str) -> Result<GlobalArgs> {
-    let mut other = GlobalArgs {
-        endpoint: Vec::new(),
-        ca: None,
-        cert: None,
-        key: None,
-        server_name: None,
-        output: global.output,
-    };
+    let mut other = global.blank();
     // Names of files are relative to this one's folder.
     let path = |value: &str| Some(file.parent().unwrap_or(Path::new("")).join(value));
     for line in text.lines().map(str::trim) {

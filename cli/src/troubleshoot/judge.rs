@@ -261,6 +261,7 @@ fn failed(
                 "is clustermesh-server running there, does a firewall let its port through, and is {endpoint} right?"
             ),
         ),
+        Failure::Forward(_) => ("port-forward", "check that this pod runs and that its node is ready".to_owned()),
         Failure::OwnFiles(_) => ("own certificate", format!("correct {ca} and {cert}")),
         Failure::Handshake(refusal) => ("TLS", match refusal {
             Refusal::Expired => {
@@ -307,6 +308,7 @@ mod tests {
             tls: None,
             server_name: None,
             large_page: "/version",
+            route: None,
         }
     }
 

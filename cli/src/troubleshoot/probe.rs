@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use clustermesh_client::{Route, Transport};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::{ClientTls, TlsPaths};
 use rustls::client::WebPkiServerVerifier;
@@ -45,6 +46,8 @@ pub struct Target {
     pub server_name: Option<String>,
     /// Page that the large request asks for.
     pub large_page: &'static str,
+    /// Opens the connection in place of TCP.
+    pub route: Option<Arc<dyn Route>>,
 }
 
 impl Target {
@@ -93,6 +96,8 @@ pub struct Found {
 pub enum Failure {
     /// The host has no address.
     Name(String),
+    /// The API server opens no port-forward.
+    Forward(String),
     /// No address takes a connection.
     Connect,
     /// Our own certificate files cannot be used.
@@ -125,6 +130,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(reason) => write!(f, "the host has no address: {reason}"),
+            Self::Forward(reason) => write!(f, "no port-forward: {reason}"),
             Self::Connect => f.write_str("no address takes a connection"),
             Self::OwnFiles(reason) => f.write_str(reason),
             Self::Handshake(refusal) => write!(f, "{refusal}"),
@@ -236,10 +242,14 @@ async fn within<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     })
 }
 
-async fn connect(target: &Target, found: &mut Found) -> Result<TcpStream, Failure> {
+async fn connect(target: &Target, found: &mut Found) -> Result<Box<dyn Transport>, Failure> {
     let Some((host, port)) = target.host_and_port() else {
         return Err(Failure::Name("it is not https://HOST:PORT".to_owned()));
     };
+    if let Some(route) = &target.route {
+        let opened = within(route.open(host, port)).await;
+        return opened.map_err(|error| Failure::Forward(error.to_string()));
+    }
     let looked_up = within(async {
         let found = lookup_host((host, port)).await;
         found.map(|found| found.collect::<Vec<SocketAddr>>())
@@ -257,7 +267,7 @@ async fn connect(target: &Target, found: &mut Found) -> Result<TcpStream, Failur
         match within(TcpStream::connect((address, port))).await {
             Ok(stream) => {
                 found.connected = Some((address, begun.elapsed()));
-                return Ok(stream);
+                return Ok(Box::new(stream));
             }
             Err(error) => {
                 found.is_slow |= error.kind() == io::ErrorKind::TimedOut;
@@ -270,9 +280,9 @@ async fn connect(target: &Target, found: &mut Found) -> Result<TcpStream, Failur
 
 async fn shake(
     target: &Target,
-    stream: TcpStream,
+    stream: Box<dyn Transport>,
     found: &mut Found,
-) -> Result<TlsStream<TcpStream>, Failure> {
+) -> Result<TlsStream<Box<dyn Transport>>, Failure> {
     let paths = target.tls.as_ref();
     let paths = paths.ok_or_else(|| Failure::OwnFiles("no certificate is given".to_owned()))?;
     let (config, witness) = tls(paths).map_err(Failure::OwnFiles)?;

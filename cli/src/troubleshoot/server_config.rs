@@ -102,6 +102,7 @@ impl ServerConfig {
             tls: Some(self.files(peer)),
             server_name: peer.server_name.clone(),
             large_page: "/version",
+            route: None,
         };
         peer.urls().into_iter().map(target).collect()
     }

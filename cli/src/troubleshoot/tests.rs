@@ -79,6 +79,7 @@ fn target(address: SocketAddr, tls: TlsPaths) -> Target {
         tls: Some(tls),
         server_name: None,
         large_page: "/version",
+        route: None,
     }
 }
 

@@ -9,8 +9,9 @@ const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml"
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
 /// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
-const TEMPLATES: [&str; 7] = [
+const TEMPLATES: [&str; 8] = [
     include_str!("../../../deploy/kubernetes/chart/templates/rbac.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/users.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),

@@ -35,8 +35,14 @@ pub const SERVER: &str = "clustermesh-server";
 pub const NODE: &str = "clustermesh-node";
 /// ServiceAccount of the page's pod.
 pub const PAGE: &str = "clustermesh-ui";
+/// ServiceAccount and ClusterRole of users who may only read.
+pub const READER: &str = "clustermesh-reader";
+/// ServiceAccount and ClusterRole of users who may change the mesh.
+pub const OPERATOR: &str = "clustermesh-operator";
+/// Audience of the tokens that the server exchanges for certificates. The API server takes none of them for itself.
+pub(crate) const AUDIENCE: &str = "clustermesh.io/enrolment";
 /// Keys of a certificate and its key.
-const CERTIFICATE: &str = "ca.crt";
+pub(crate) const CERTIFICATE: &str = "ca.crt";
 const KEY: &str = "ca.key";
 /// Key of the replicas that the server began with.
 const REPLICAS: &str = "replicas";

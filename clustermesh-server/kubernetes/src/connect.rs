@@ -1,7 +1,6 @@
 //! `clustermesh connect`: gives each of two clusters the address of the other, its CA, and a certificate to read with.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -10,11 +9,11 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Api, Client, Config};
+use kube::{Api, Client};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use crate::access::Installation;
 use crate::certificates::{Pair, connection_key, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, write_peer};
 use crate::connections::declaration;
@@ -27,17 +26,6 @@ const PEERS_VERSION: &str = "clustermesh.io/peers-version";
 /// Time limit for the restart of the server's pods.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(180);
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// One of the two clusters.
-#[derive(Clone, Debug)]
-pub struct Target {
-    /// kubeconfig file; `None`: as kubectl finds it.
-    pub kubeconfig: Option<PathBuf>,
-    /// Context in it; `None`: the current one.
-    pub context: Option<String>,
-    /// Namespace of the chart.
-    pub namespace: String,
-}
 
 /// Outcome of [`connect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +53,8 @@ struct Side {
 /// # Errors
 /// A cluster cannot be reached, has no server yet, or clashes with the other or one of its peers.
 pub async fn connect(
-    a: &Target,
-    b: &Target,
+    a: &Installation,
+    b: &Installation,
     allow_overlap: bool,
     is_dry_run: bool,
 ) -> Result<Connected> {
@@ -116,7 +104,11 @@ pub struct Declaration {
 ///
 /// # Errors
 /// As [`connect`].
-pub async fn declare(a: &Target, b: &Target, allow_overlap: bool) -> Result<[Declaration; 2]> {
+pub async fn declare(
+    a: &Installation,
+    b: &Installation,
+    allow_overlap: bool,
+) -> Result<[Declaration; 2]> {
     connect(a, b, allow_overlap, true).await?;
     let (a, b) = (Side::open(a).await?, Side::open(b).await?);
     let declare = |side: &Side, other: &Side| {
@@ -132,43 +124,38 @@ pub async fn declare(a: &Target, b: &Target, allow_overlap: bool) -> Result<[Dec
     Ok([declare(&a, &b)?, declare(&b, &a)?])
 }
 
-async fn client(target: &Target) -> Result<Client> {
-    let kubeconfig = match &target.kubeconfig {
-        Some(path) => Kubeconfig::read_from(path),
-        None => Kubeconfig::read(),
+/// Checks that the server has started far enough to be connected: it has its CA, and all replicas have their nodes.
+///
+/// # Errors
+/// [`NotReady`](crate::access::NotReady) if it has not, or the API server refuses.
+pub async fn check_started(cluster: &Installation) -> Result<()> {
+    let (client, namespace) = (cluster.client(), cluster.namespace());
+    let sets: Api<StatefulSet> = Api::namespaced(client.clone(), namespace);
+    let set = sets.get_opt(SERVER).await.said();
+    let set =
+        set.with_context(|| format!("{cluster}: cannot read StatefulSet {namespace}/{SERVER}"))?;
+    let ready = set.and_then(|set| set.status?.ready_replicas);
+    // A server that has run once may be down now. `connect` may be what repairs it.
+    if ready.unwrap_or(0) > 0 || cluster::first_replicas(client, namespace).await?.is_some() {
+        return Ok(());
     }
-    .with_context(|| match &target.kubeconfig {
-        Some(path) => format!("cannot read the kubeconfig {}", path.display()),
-        None => "cannot read the kubeconfig; name it with --kubeconfig or KUBECONFIG".to_owned(),
-    })?;
-    let options = KubeConfigOptions {
-        context: target.context.clone(),
-        ..KubeConfigOptions::default()
-    };
-    let config = Config::from_custom_kubeconfig(kubeconfig, &options)
-        .await
-        .with_context(|| format!("context {}", name_of(target)))?;
-    Ok(Client::try_from(config)?)
-}
-
-fn name_of(target: &Target) -> &str {
-    target.context.as_deref().unwrap_or("(current)")
+    Err(cluster.not_started().await.into())
 }
 
 impl Side {
-    async fn open(target: &Target) -> Result<Self> {
+    async fn open(target: &Installation) -> Result<Self> {
         Self::read(target)
             .await
-            .with_context(|| format!("cluster of context {}", name_of(target)))
+            .with_context(|| format!("cluster of {target}"))
     }
 
-    async fn read(target: &Target) -> Result<Self> {
-        let client = client(target).await?;
-        let namespace = target.namespace.clone();
+    async fn read(target: &Installation) -> Result<Self> {
+        let client = target.client().clone();
+        let namespace = target.namespace().to_owned();
         let facts = facts(&client, &namespace).await?;
         let ca = cluster::authority(&client, &namespace).await?;
         let (Some(ca), false) = (ca, facts.endpoints.is_empty()) else {
-            bail!("the server has not started yet; look at `kubectl -n {namespace} get pods`");
+            return Err(target.not_started().await.into());
         };
         let peers = cluster::peers(&client, &namespace).await?;
         let is_restarted = is_restarted(&client, &namespace).await?;

@@ -3,10 +3,12 @@
 //! [`translate`], [`labels`], [`objects`] and [`peers`] are pure. The [`controller`] follows an API server ([`watch`]).
 //! It writes what differs by the same call as `clustermesh apply` ([`writer`]). Of several controllers, one works
 //! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
+//! [`access`] lets `clustermesh` reach the server with a kubeconfig.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
 //! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
 //! [`crds`] generates the definitions of ours. [`events`] tells people what the mesh does not do.
 
+pub mod access;
 pub mod certificates;
 pub mod chart;
 pub mod cluster;

@@ -17,13 +17,11 @@ use tracing::{info, warn};
 use super::renewal::age;
 use super::{ServerArgs, path_value, replace, section};
 use crate::certificates::Pair;
-use crate::cluster::{self, NODE, PAGE};
+use crate::cluster::{self, AUDIENCE, NODE, OPERATOR, PAGE, READER};
 
 /// A pod gets a new certificate each day, and can do without for two more.
 pub(super) const RENEWED_AFTER: Duration = Duration::from_secs(86_400);
 const LIFE_SECONDS: i64 = 3 * 86_400;
-/// Audience of the tokens in the chart. The API server takes none of them for itself.
-const AUDIENCE: &str = "clustermesh.io/enrolment";
 /// The kubelet gives each container the API server's CA and the pod's own token here.
 const ACCOUNT_FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Key of the cluster's CA, in the server's folder.
@@ -114,12 +112,14 @@ pub(super) fn serve(args: &ServerArgs, ca: &Pair, listen: &str, table: &mut Tabl
     };
     let account = |name: &str| format!("system:serviceaccount:{}:{name}", args.namespace);
     let own = |file: &str| path_value(&Path::new(ACCOUNT_FOLDER).join(file));
-    let settings: [(&str, Value); 6] = [
+    let settings: [(&str, Value); 8] = [
         ("url", url(host, giving.api_port).into()),
         ("ca", own("ca.crt")),
         ("token_file", own("token")),
         ("audience", AUDIENCE.into()),
         ("node_account", account(NODE).into()),
+        ("cli_operator_account", account(OPERATOR).into()),
+        ("cli_reader_account", account(READER).into()),
         ("certificate_life_seconds", LIFE_SECONDS.into()),
     ];
     let page = giving

@@ -14,7 +14,7 @@ const PROGRAM: &str = "/usr/local/bin/clustermesh-vm";
 /// Settings that machines get when they join, in the server's folder.
 const MACHINE_SETTINGS: &str = "machines.toml";
 /// Settings of the chart's agents, beside those of the server.
-const AGENT_SETTINGS: &str = "node.toml";
+pub(super) const AGENT_SETTINGS: &str = "node.toml";
 /// Settings that must be the same on all nodes, besides `[encryption]`. Machines in reduced mode reach no node with
 /// another `tunnel_port`.
 const SHARED: [&str; 3] = ["policy_mode", "routing", "tunnel_port"];

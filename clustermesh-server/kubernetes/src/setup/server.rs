@@ -113,6 +113,15 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let listen = if has_ipv6 { "[::]" } else { "0.0.0.0" };
     let mut table = configuration(args, settings(&args.settings)?, listen, &peers, is_new)?;
     let cluster = section(&mut table, "cluster")?;
+    // Agents report mistakes in their own settings. The server must start all the same.
+    let agents =
+        settings(&args.settings.with_file_name(machines::AGENT_SETTINGS)).unwrap_or_default();
+    let port = agents
+        .get("hubble")
+        .and_then(|hubble| hubble.get("port")?.as_integer());
+    if let Some(port) = port.filter(|port| u16::try_from(*port).is_ok()) {
+        cluster.entry("agent_port").or_insert(Value::Integer(port));
+    }
     // Nodes keep the ranges that Kubernetes gives them.
     for cidr in cluster::pod_cidrs(&node) {
         let family = if cidr.contains(':') { "v6" } else { "v4" };

@@ -8,6 +8,7 @@ data:
   id: {{ .Values.cluster.id | quote }}
   podCIDRs: {{ .Values.cluster.podCIDR | quote }}
   port: {{ .Values.server.port | quote }}
+  enrolmentPort: {{ .Values.machines.port | quote }}
   server.toml: |
     # Settings of the chart's server.config
     {{- .Values.server.config | nindent 4 }}

@@ -1,0 +1,227 @@
+//! Finds the chart in a cluster, and waits for its server.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clustermesh_process::LastFault;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::ListParams;
+use kube::{Api, Client, Resource};
+use tokio::time::{Instant, sleep};
+
+use super::kubeconfig::{ApiError, Context, Target};
+use super::pods;
+use crate::cluster::{CONFIG, READER};
+
+/// The namespace of the docs, which is tried first.
+const USUAL_NAMESPACE: &str = "clustermesh";
+/// Pause between two looks at a server that is not ready.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// A wait without news says this often that it goes on.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The chart in one cluster. Its objects have the same names in every Helm release.
+#[derive(Clone)]
+pub struct Installation {
+    context: Context,
+    namespace: String,
+    /// The data of the chart's ConfigMap.
+    settings: BTreeMap<String, String>,
+}
+
+/// The server does not answer, and waiting may help.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server of context {context} is not ready: {reason}; look at `kubectl {flags} get pods`"
+)]
+pub struct NotReady {
+    context: String,
+    reason: String,
+    flags: String,
+}
+
+impl fmt::Display for Installation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "context {}", self.context.name)
+    }
+}
+
+impl Installation {
+    /// Reads the kubeconfig, and finds the chart.
+    ///
+    /// # Errors
+    /// The kubeconfig or its credentials do not work, or the chart is in no namespace or in several.
+    pub async fn find(target: &Target) -> Result<Self> {
+        Self::find_in(Context::load(target).await?, target.namespace.as_deref()).await
+    }
+
+    pub(super) async fn find_in(context: Context, namespace: Option<&str>) -> Result<Self> {
+        let name = &context.name;
+        let found = match namespace {
+            Some(namespace) => match config_in(&context, namespace).await? {
+                Some(found) => found,
+                None => bail!(
+                    "context {name} has no Clustermesh in namespace {namespace}: the ConfigMap {CONFIG} is not there"
+                ),
+            },
+            None => search(&context).await?,
+        };
+        Ok(Self {
+            context,
+            namespace: found.metadata.namespace.unwrap_or_default(),
+            settings: found.data.unwrap_or_default(),
+        })
+    }
+
+    /// Namespace of the chart.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// The flags by which kubectl gets there.
+    #[must_use]
+    pub fn flags(&self) -> String {
+        format!("--context {} -n {}", self.context.name, self.namespace)
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.context.client
+    }
+
+    pub(super) fn port(&self, key: &str) -> Option<u16> {
+        self.settings.get(key)?.parse().ok()
+    }
+
+    pub(super) fn api<K>(&self) -> Api<K>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        Api::namespaced(self.context.client.clone(), &self.namespace)
+    }
+
+    /// Makes a call about an object in the chart's namespace. `action` is a verb and a resource of RBAC.
+    pub(super) async fn call<T>(
+        &self,
+        action: &str,
+        object: &str,
+        role: Option<&str>,
+        call: impl Future<Output = Result<T, kube::Error>>,
+    ) -> Result<T, ApiError> {
+        let permission = format!("{action} {}/{object}", self.namespace);
+        self.context.call(&permission, role, call).await
+    }
+
+    pub(super) fn not_ready(&self, reason: &str) -> NotReady {
+        NotReady {
+            context: self.context.name.clone(),
+            reason: reason.to_owned(),
+            flags: self.flags(),
+        }
+    }
+
+    /// The error for a server that has not started, with the state of its pods if the user may see it.
+    pub(crate) async fn not_started(&self) -> NotReady {
+        match self.server_pods().await {
+            Ok(pods) => self.not_ready(&pods::describe(&pods)),
+            Err(_) => self.not_ready("it has not started yet"),
+        }
+    }
+}
+
+async fn config_in(context: &Context, namespace: &str) -> Result<Option<ConfigMap>, ApiError> {
+    let maps = Api::<ConfigMap>::namespaced(context.client.clone(), namespace);
+    let permission = format!("get configmaps {namespace}/{CONFIG}");
+    context
+        .call(&permission, Some(READER), maps.get_opt(CONFIG))
+        .await
+}
+
+/// Looks in the usual namespace, then in all. For a user who may not, the context's namespace is the last place.
+async fn search(context: &Context) -> Result<ConfigMap> {
+    match config_in(context, USUAL_NAMESPACE).await {
+        Ok(Some(found)) => return Ok(found),
+        Err(error) if !error.is_forbidden() => return Err(error.into()),
+        _ => {}
+    }
+    // With this selector, a permission for the one name is enough.
+    let params = ListParams::default().fields(&format!("metadata.name={CONFIG}"));
+    let maps = Api::<ConfigMap>::all(context.client.clone());
+    let permission = format!("list configmaps named {CONFIG} in all namespaces");
+    let mut found = match context
+        .call(&permission, Some(READER), maps.list(&params))
+        .await
+    {
+        Ok(listed) => listed.items,
+        Err(error) if error.is_forbidden() => {
+            let own = config_in(context, context.client.default_namespace()).await;
+            let Ok(Some(found)) = own else {
+                bail!(
+                    "{error}. If it is bound in one namespace only, name that with --chart-namespace"
+                );
+            };
+            vec![found]
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let name = &context.name;
+    if found.len() > 1 {
+        let namespaces: Vec<String> = found
+            .into_iter()
+            .filter_map(|map| map.metadata.namespace)
+            .collect();
+        bail!(
+            "context {name} has a ConfigMap {CONFIG} in the namespaces {}: choose one with --chart-namespace",
+            namespaces.join(", ")
+        );
+    }
+    match found.pop() {
+        Some(found) => Ok(found),
+        None => bail!(
+            "context {name} has no Clustermesh: no namespace has the ConfigMap {CONFIG}. Install the chart, or choose another \
+             cluster with --context"
+        ),
+    }
+}
+
+/// Repeats `attempt` while it fails with [`NotReady`], for `limit` at most. `progress` gets lines for the user.
+///
+/// # Errors
+/// That of the last attempt.
+pub async fn wait_until_ready<T, F>(
+    limit: Duration,
+    progress: impl Fn(&str),
+    attempt: impl Fn() -> F,
+) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let (begun, mut last) = (Instant::now(), LastFault::default());
+    let mut told = begun;
+    loop {
+        let error = match attempt().await {
+            Ok(done) => return Ok(done),
+            Err(error) => error,
+        };
+        let Some(NotReady {
+            context, reason, ..
+        }) = error.downcast_ref::<NotReady>()
+        else {
+            return Err(error);
+        };
+        if begun.elapsed() >= limit {
+            return Err(error.context(format!("gave up after {} s", limit.as_secs())));
+        }
+        if last.raise(reason) || told.elapsed() >= PROGRESS_INTERVAL {
+            told = Instant::now();
+            let seconds = begun.elapsed().as_secs();
+            progress(&format!(
+                "waiting for the server of context {context} ({seconds} s): {reason}"
+            ));
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}

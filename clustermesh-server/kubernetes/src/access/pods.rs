@@ -1,0 +1,93 @@
+//! The state of the server's pods.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use futures_util::future::try_join_all;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::Installation;
+use super::kubeconfig::ApiError;
+use crate::cluster::{READER, SERVER};
+
+/// Most replicas that the chart allows.
+const REPLICAS_MAX: usize = 5;
+/// The container that runs the server.
+const CONTAINER: &str = "server";
+
+#[derive(Clone, Debug)]
+pub(super) struct ServerPod {
+    pub name: String,
+    pub addresses: Vec<IpAddr>,
+    pub is_running: bool,
+    pub is_ready: bool,
+    /// In kubectl's words.
+    state: String,
+}
+
+impl fmt::Display for ServerPod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is {}", self.name, self.state)
+    }
+}
+
+impl From<Pod> for ServerPod {
+    fn from(pod: Pod) -> Self {
+        let status = pod.status.unwrap_or_default();
+        let containers = status.container_statuses.unwrap_or_default();
+        let server = containers.iter().find(|one| one.name == CONTAINER);
+        let state = server.and_then(|server| server.state.as_ref());
+        let conditions = status.conditions.unwrap_or_default();
+        let unmet = |kind: &str| {
+            conditions
+                .iter()
+                .find(|one| one.type_ == kind && one.status != "True")
+        };
+        let all = status
+            .init_container_statuses
+            .iter()
+            .flatten()
+            .chain(server);
+        let waiting = all
+            .filter_map(|one| one.state.as_ref()?.waiting.as_ref()?.reason.clone())
+            .next();
+        let addresses = status.pod_ips.into_iter().flatten();
+        Self {
+            name: pod.metadata.name.unwrap_or_default(),
+            addresses: addresses.filter_map(|one| one.ip.parse().ok()).collect(),
+            is_running: state.is_some_and(|state| state.running.is_some()),
+            // After a node's death only the condition changes.
+            is_ready: server.is_some_and(|server| server.ready) && unmet("Ready").is_none(),
+            state: match unmet("PodScheduled").and_then(|one| one.message.as_ref()) {
+                Some(reason) => format!("Pending ({reason})"),
+                None => waiting
+                    .or(status.phase)
+                    .unwrap_or_else(|| "Pending".to_owned()),
+            },
+        }
+    }
+}
+
+pub(super) fn describe(pods: &[ServerPod]) -> String {
+    if pods.is_empty() {
+        return format!("the StatefulSet {SERVER} has no pod");
+    }
+    let states: Vec<String> = pods.iter().map(ToString::to_string).collect();
+    states.join("; ")
+}
+
+impl Installation {
+    /// Asks for each pod by name, because RBAC can limit that to these pods.
+    pub(super) async fn server_pods(&self) -> Result<Vec<ServerPod>, ApiError> {
+        let pods = self.api::<Pod>();
+        let names: Vec<String> = (0..REPLICAS_MAX)
+            .map(|number| format!("{SERVER}-{number}"))
+            .collect();
+        let mut asking = Vec::new();
+        for name in &names {
+            asking.push(self.call("get pods", name, Some(READER), pods.get_opt(name)));
+        }
+        let found = try_join_all(asking).await?;
+        Ok(found.into_iter().flatten().map(ServerPod::from).collect())
+    }
+}

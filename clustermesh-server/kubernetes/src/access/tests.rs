@@ -1,0 +1,297 @@
+//! The way to the server up to the port-forward, against a fake API server.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::future::pending;
+
+use http::{Request, Response};
+use k8s_openapi::api::core::v1::Pod;
+use kube::client::Body;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::kubeconfig::Context;
+use super::*;
+
+/// Parts of URLs with their answers. The first that matches counts, and without one the object is not found.
+type Answers = Vec<(&'static str, u16, Value)>;
+
+fn context(answers: Answers) -> Context {
+    let service = tower::service_fn(move |request: Request<Body>| {
+        let url = request.uri().to_string();
+        let found = answers.iter().find(|(part, ..)| url.contains(part));
+        let (code, mut body) =
+            found.map_or((404, Value::Null), |(_, code, body)| (*code, body.clone()));
+        if code >= 400 {
+            let reason = if code == 404 { "NotFound" } else { "Other" };
+            body = json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": "no"});
+        }
+        let response = Response::builder().status(code);
+        let response = response.body(Body::from(body.to_string().into_bytes()));
+        async move { Ok::<_, Infallible>(response.unwrap()) }
+    });
+    Context {
+        name: "east".to_owned(),
+        url: "https://east.test".to_owned(),
+        client: kube::Client::new(service, "own"),
+    }
+}
+
+fn refused(part: &'static str, code: u16) -> (&'static str, u16, Value) {
+    (part, code, Value::Null)
+}
+
+fn settings(namespace: &str) -> Value {
+    json!({"metadata": {"namespace": namespace}, "data": {"port": "12379", "enrolmentPort": "12381"}})
+}
+
+fn listed(namespaces: &[&str]) -> (&'static str, u16, Value) {
+    let items: Vec<Value> = namespaces.iter().map(|one| settings(one)).collect();
+    (
+        "/v1/configmaps?",
+        200,
+        json!({"metadata": {}, "items": items}),
+    )
+}
+
+fn pod(number: usize, state: &Value, is_ready: bool) -> Value {
+    let server = json!({"name": "server", "image": "", "imageID": "", "restartCount": 0, "ready": is_ready, "state": state});
+    json!({"metadata": {"name": format!("{SERVER}-{number}")}, "status": {"phase": "Running", "containerStatuses": [server]}})
+}
+
+fn running() -> Value {
+    json!({"running": {}})
+}
+
+/// A cluster in which all is well but for `changes`.
+async fn installed(mut changes: Answers) -> Installation {
+    let token = json!({"spec": {"audiences": []}, "status": {"token": "t", "expirationTimestamp": "2030-01-01T00:00:00Z"}});
+    changes.extend([
+        (
+            "/clustermesh/configmaps/clustermesh-config",
+            200,
+            settings("clustermesh"),
+        ),
+        (
+            "/configmaps/clustermesh-ca",
+            200,
+            json!({"data": {"ca.crt": "x"}}),
+        ),
+        ("/token", 201, token),
+        refused("/portforward", 500),
+        ("/pods/clustermesh-server-0", 200, pod(0, &running(), true)),
+    ]);
+    Installation::find_in(context(changes), None).await.unwrap()
+}
+
+fn assert_says(outcome: Result<impl Sized>, parts: &[&str]) -> Error {
+    let error = outcome.map(drop).unwrap_err();
+    let text = format!("{error:#}");
+    assert!(
+        parts.iter().all(|part| text.contains(part)),
+        "{parts:?}: {text}"
+    );
+    error
+}
+
+#[tokio::test]
+async fn the_chart_is_found_in_any_namespace() {
+    let own = ("/own/configmaps/", 200, settings("own"));
+    for (answers, named, expected) in [
+        (vec![listed(&["mesh"])], None, "mesh"),
+        (vec![own.clone(), refused("configmaps", 403)], None, "own"),
+        (vec![own, listed(&["mesh", "own"])], Some("own"), "own"),
+    ] {
+        let found = Installation::find_in(context(answers), named).await;
+        assert_eq!(found.unwrap().namespace(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_chart_that_is_not_found_comes_with_the_remedy() {
+    for (answer, named, said) in [
+        (
+            listed(&[]),
+            None,
+            &["context east has no Clustermesh", "Install the chart"][..],
+        ),
+        (listed(&["a", "b"]), None, &["a, b", "--chart-namespace"]),
+        (
+            listed(&["a"]),
+            Some("b"),
+            &["no Clustermesh in namespace b"],
+        ),
+        (
+            refused("/", 401),
+            None,
+            &["context east", "has expired", "Log in again"],
+        ),
+        (
+            refused("/", 403),
+            None,
+            &["list configmaps", "ClusterRole clustermesh-reader"],
+        ),
+    ] {
+        assert_says(
+            Installation::find_in(context(vec![answer]), named).await,
+            said,
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_missing_permission_or_an_older_release_ends_a_wait_and_a_starting_server_does_not() {
+    let older = json!({"metadata": {"namespace": "clustermesh"}, "data": {"port": "12379"}});
+    let pulling = pod(
+        0,
+        &json!({"waiting": {"reason": "ImagePullBackOff"}}),
+        false,
+    );
+    for (change, may_come, said) in [
+        (
+            ("clustermesh-config", 200, older),
+            false,
+            &["older release", "-n clustermesh exec"][..],
+        ),
+        (
+            refused("/token", 403),
+            false,
+            &["create serviceaccounts/token clustermesh/clustermesh-reader"],
+        ),
+        (
+            refused("/portforward", 403),
+            false,
+            &["pods/portforward clustermesh/clustermesh-server-0"],
+        ),
+        (
+            refused("/pods/", 404),
+            true,
+            &["is not ready", "has no pod"],
+        ),
+        (refused("clustermesh-ca", 404), true, &["is not ready"]),
+        (
+            ("/pods/clustermesh-server-0", 200, pulling),
+            true,
+            &["clustermesh-server-0 is ImagePullBackOff"],
+        ),
+        // This user is a reader, and gets as far as the kubelet.
+        (
+            refused("clustermesh-operator/token", 403),
+            true,
+            &["clustermesh-server-0: ", "pods/portforward"],
+        ),
+    ] {
+        let error = assert_says(Access::open(installed(vec![change]).await).await, said);
+        assert_eq!(error.is::<NotReady>(), may_come, "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_replica_among_three_costs_half_a_second() {
+    let installation = installed(Vec::new()).await;
+    let pods = [(0, false), (1, true), (2, true)].map(|(number, is_ready)| {
+        let pod: Pod = serde_json::from_value(pod(number, &running(), is_ready)).unwrap();
+        ServerPod::from(pod)
+    });
+    let ask = |dead: &'static str| {
+        first_answer(&installation, &pods, move |pod| async move {
+            if pod.contains(dead) {
+                pending::<()>().await;
+            }
+            Ok(())
+        })
+    };
+    let begun = Instant::now();
+    assert_eq!(ask("-1").await.unwrap().0, "clustermesh-server-2");
+    assert_eq!(begun.elapsed(), NEXT_REPLICA_PAUSE);
+    assert_says(
+        ask("server").await,
+        &["-0: no answer", "-1: no answer", "-2: no answer"],
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_tells_news_and_has_an_end() {
+    let installation = installed(Vec::new()).await;
+    let (looks, lines) = (Cell::new(0), RefCell::new(Vec::new()));
+    let progress = |line: &str| lines.borrow_mut().push(line.to_owned());
+    let attempt = || async {
+        match looks.replace(looks.get() + 1) {
+            0..3 => Err(Error::new(installation.not_ready("pulling"))),
+            20 => Ok(()),
+            _ => Err(Error::new(installation.not_ready("starting"))),
+        }
+    };
+    let limit = Duration::from_secs(60);
+    wait_until_ready(limit, progress, attempt).await.unwrap();
+    let expected = ["(0 s): pulling", "(3 s): starting", "(18 s): starting"];
+    assert_eq!(
+        lines.take(),
+        expected.map(|end| format!("waiting for the server of context east {end}"))
+    );
+    assert_says(
+        wait_until_ready(limit, progress, attempt).await,
+        &["gave up after 60 s", "starting"],
+    );
+}
+
+#[tokio::test]
+async fn faults_of_the_kubeconfig_are_named_and_show_no_credentials() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("config");
+    let load = async |context: Option<&str>| {
+        let target = Target {
+            kubeconfig: Some(path.clone()),
+            context: context.map(str::to_owned),
+            namespace: None,
+        };
+        Context::load(&target).await
+    };
+    assert_says(
+        load(None).await,
+        &["cannot read the kubeconfig", "config: No such file"],
+    );
+    let plugin = |command: &str, script: &str| {
+        json!({"exec": {"apiVersion": "client.authentication.k8s.io/v1", "interactiveMode": "Never",
+            "command": command, "args": ["-c", script], "installHint": "Ask the help desk"}})
+    };
+    let users = [
+        (
+            "fails",
+            plugin("sh", "echo SECRET; echo session ended >&2; exit 3"),
+        ),
+        ("babbles", plugin("sh", "echo SECRET")),
+        ("absent", plugin("/nonexistent/login", "")),
+        (
+            "works",
+            plugin("sh", r#"echo '{"status": {"token": "SECRET"}}'"#),
+        ),
+    ];
+    let config = json!({
+        // No call is made.
+        "clusters": [{"name": "c", "cluster": {"server": "https://east.test", "insecure-skip-tls-verify": true}}],
+        "users": users.each_ref().map(|(name, user)| json!({"name": name, "user": user})),
+        "contexts": users.each_ref().map(|(name, _)| json!({"name": name, "context": {"cluster": "c", "user": name}})),
+    });
+    std::fs::write(&path, config.to_string()).unwrap();
+    assert!(load(Some("works")).await.is_ok());
+    for (context, said) in [
+        (
+            None,
+            &[
+                "no current context",
+                "--context takes one of fails, babbles",
+            ][..],
+        ),
+        (Some("west"), &["no context west", "one of fails"]),
+        (
+            Some("fails"),
+            &["exec plugin sh failed (exit status: 3): session ended"],
+        ),
+        (Some("babbles"), &["no valid ExecCredential"]),
+        (Some("absent"), &["/nonexistent/login", "Ask the help desk"]),
+    ] {
+        let error = assert_says(load(context).await, said);
+        assert!(!format!("{error:#}").contains("SECRET"), "{error:#}");
+    }
+}
