@@ -180,6 +180,7 @@ pub async fn start_api_server(
     api.args([
         &format!("--etcd-servers=http://{STORE}"),
         &format!("--advertise-address={address}"),
+        &format!("--client-ca-file={pki}/ca.crt"),
         &format!("--tls-cert-file={pki}/api.crt"),
         &format!("--tls-private-key-file={pki}/api.key"),
         &format!("--service-account-key-file={pki}/api.crt"),

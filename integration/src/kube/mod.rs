@@ -11,6 +11,7 @@ mod etcd;
 pub mod fake;
 mod family;
 mod images;
+mod laptop;
 pub mod machine;
 mod manifests;
 mod memory;
@@ -113,6 +114,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "page",
         "the page as a Deployment shows who uses that Service, by what the server knows",
+    ),
+    (
+        "laptop",
+        "a laptop that reaches only the API server runs the commands with a kubeconfig: a reader reads, an operator changes",
     ),
     (
         "service-export",
@@ -243,6 +248,7 @@ impl Scene {
             "egress" => egress::egress(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,
+            "laptop" => laptop::laptop(self).await,
             "page" => page::page(self).await,
             "server-away" => rows::server_away(self).await,
             "machine" => outside::machine(self).await,
