@@ -1,6 +1,8 @@
 //! Answers DNS queries of pods and of this machine. Names of the mesh are answered from memory, all others by upstream
 //! resolvers.
 //!
+//! Queries that pods send to other servers come here too, if their policies have `rules.dns`: see `redirect`.
+//!
 //! The names come from the records. A copy in the state directory keeps them known on a node that starts while its server
 //! is down.
 
@@ -9,6 +11,7 @@ mod fallback;
 mod feature;
 mod forward;
 mod listen;
+mod redirect;
 mod resolver;
 pub mod standby;
 

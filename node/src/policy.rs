@@ -2,6 +2,7 @@
 //! a pod's first packet.
 
 mod conntrack;
+mod dns;
 mod earlier;
 mod feature;
 mod fqdn;
@@ -26,7 +27,7 @@ use crate::base::metrics::metrics;
 use crate::contract::node::Node;
 
 use fqdn::Names;
-pub(crate) use fqdn::{Askers, is_among, may_ask, now_unix_seconds};
+pub(crate) use fqdn::{Askers, Heard, is_among, may_ask, now_unix_seconds};
 pub(crate) use state::POLICY_NAMES_FILE;
 
 metrics! {
@@ -43,6 +44,7 @@ pub struct PolicyFeature {
     metrics: PolicyMetrics,
     inner: Mutex<Inner>,
     names: Names,
+    dns: dns::Rules,
     /// Rules that would apply if the policies in audit mode were in force, too. Empty if there are none.
     audited: RwLock<PolicyTables>,
 }
@@ -101,6 +103,7 @@ impl PolicyFeature {
             .set_flag(CONFIG_POLICY, !inner.tables.policed.is_empty())?;
         let keeper = Self {
             names: Names::open(&node.files)?,
+            dns: dns::Rules::open(&node.files)?,
             node,
             metrics,
             inner: Mutex::new(inner),

@@ -33,6 +33,10 @@ pub const CONFIG_EGRESS_FAST: u32 = 1 << 8;
 /// [`NodeConfig::flags`], beside [`CONFIG_FLOWS`]: forwarded packets that look alike share a record, for a third of a second at
 /// most.
 pub const CONFIG_FLOWS_BRIEF: u32 = 1 << 9;
+/// [`NodeConfig::flags`]: netfilter leads DNS queries with [`crate::DNS_MARK`] to the node's resolver.
+pub const CONFIG_DNS: u32 = 1 << 16;
+/// [`NodeConfig::flags`]: the stand-by resolver takes these queries while the agent is down.
+pub const CONFIG_DNS_STANDBY: u32 = 1 << 17;
 
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;
@@ -116,8 +120,8 @@ pub struct NodeConfig {
     pub flags: u32,
     /// MAC of `host_ifindex`.
     pub host_mac: [u8; 6],
-    /// Zero.
-    pub reserved2: [u8; 2],
+    /// Port of the agent's resolver on the router addresses, big-endian.
+    pub dns_port_be: [u8; 2],
     /// WireGuard devices, the present one first; 0 = none.
     pub wireguard_ifindexes: [u32; WIREGUARD_DEVICES_MAX],
     /// `SO_MARK` of the sockets from which the WireGuard devices send (`fwmark`); 0 = none is known by it.
@@ -145,7 +149,7 @@ impl NodeConfig {
         host_ifindex: 0,
         flags: 0,
         host_mac: [0; 6],
-        reserved2: [0; 2],
+        dns_port_be: [0; 2],
         wireguard_ifindexes: [0; WIREGUARD_DEVICES_MAX],
         wireguard_mark: 0,
         wireguard_ports_be: [[0; 2]; WIREGUARD_DEVICES_MAX],

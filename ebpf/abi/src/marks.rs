@@ -8,6 +8,8 @@
 //! | 16 to 23 | [`EGRESS_ADDRESS_MASK`] |
 //! | 24 | [`TRANSLATED_MARK_BIT`] |
 //!
+//! With [`DNS_UPSTREAM_MARK`], bits 16 to 31 hold an identity instead.
+//!
 //! The values outlive an agent in sockets, conntrack entries and rules, so they cannot change. Add a new one to the
 //! assertions at the end of this file.
 
@@ -21,6 +23,15 @@ pub const WIREGUARD_MARK: u32 = 0xe00;
 /// `SO_MARK` of the agent's probes of paths and ports: they are sent even if they are larger than the path is known to take.
 /// Marks of pods do not leave their namespaces.
 pub const PROBE_MARK: u32 = 0xe01;
+
+/// The whole mark of a pod's DNS query that netfilter must lead to the agent's resolver.
+pub const DNS_MARK: u32 = 0x151;
+/// The same for the stand-by resolver.
+pub const DNS_STANDBY_MARK: u32 = 0x152;
+/// `SO_MARK` with which a resolver forwards such a query. The programs give it the pod's identity.
+pub const DNS_UPSTREAM_MARK: u32 = 0x153;
+/// Position of that identity's lower 16 bits in the mark. The cluster's id supplies the rest.
+pub const DNS_IDENTITY_SHIFT: u32 = 16;
 
 /// `SO_MARK` of a machine's connections to servers and relays. They take no egress gateway, or the machine could not learn
 /// of a new one.
@@ -113,6 +124,9 @@ const _: () = {
     ]);
     assert_disjoint_ranges(
         &[
+            (DNS_MARK, 1),
+            (DNS_STANDBY_MARK, 1),
+            (DNS_UPSTREAM_MARK, 1),
             (CONTROL_MARK, 1),
             (TO_GATEWAY_MARK, 1),
             (LEAVES_HERE_MARK, 1 << u8::BITS),

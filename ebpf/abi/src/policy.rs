@@ -26,6 +26,13 @@ pub const POLICED_DENIES: u32 = 1 << 3;
 /// [`PolicedValue::flags`]: what this node itself sends to the pods needs an entry, too.
 pub const POLICED_HOST: u32 = 1 << 4;
 
+/// [`PolicedValue::flags`]: some entries of these pods have [`DIRECTION_DNS`].
+pub const POLICED_DNS: u32 = 1 << 8;
+/// [`PolicedValue::flags`]: some of those are for another port than [`DNS_PORT`]. Without it, other packets cost no lookup.
+pub const POLICED_DNS_OTHER_PORTS: u32 = 1 << 9;
+/// Port of DNS.
+pub const DNS_PORT: u16 = 53;
+
 /// [`PolicyKey::direction`]: to the pod.
 pub const DIRECTION_INGRESS: u8 = 1;
 /// [`PolicyKey::direction`]: from the pod.
@@ -34,6 +41,11 @@ pub const DIRECTION_EGRESS: u8 = 2;
 pub const DIRECTION_DENIES: u8 = 1 << 7;
 /// Bit of [`PolicyKey::direction`]: the entry is about a range, and only about addresses in it that are outside the mesh.
 pub const DIRECTION_OUTSIDE: u8 = 1 << 6;
+
+/// Bit of [`PolicyKey::direction`]: if another entry allows the packet, it is redirected to the node's resolver.
+pub const DIRECTION_DNS: u8 = 1 << 5;
+/// Bit of [`PolicyKey::direction`]: such a packet may ask for any name, so it goes to its server while no resolver runs.
+pub const DIRECTION_DNS_ANY_NAME: u8 = 1 << 4;
 
 /// [`PolicyKey::other`]: whoever it is, also outside the mesh.
 pub const IDENTITY_ANY: u32 = 0;

@@ -5,6 +5,7 @@
 //! Otherwise a first policy would not know it.
 
 pub mod cleartext;
+pub mod dns;
 pub mod mesh;
 
 use aya_ebpf::bindings::__sk_buff;
@@ -79,7 +80,8 @@ fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropRe
         return Ok(());
     }
     let how = flags | IS_EGRESS;
-    conclude(enforce_policy(frame.skb, own, IDENTITY_ANY, how))
+    conclude(enforce_policy(frame.skb, own, IDENTITY_ANY, how))?;
+    dns::redirect(frame, own, flags)
 }
 
 /// Evaluates what comes to a pod. `is_hosts`: this node's own host sent it, see [`is_own_host`]. Such a packet always passes, unless

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use clustermesh_integration::traffic::{
-    dial, forge, forward, health, names, probe, reach, resolver, serve, spin, spread, stream, udp,
+    dial, forge, forward, health, lookup, names, probe, reach, resolver, serve, spin, spread,
+    stream, udp,
 };
 use serde::Serialize;
 
@@ -70,7 +71,16 @@ enum Tool {
         listen: SocketAddr,
         /// NAME=ADDRESS
         #[arg(long, value_parser = names::parse)]
-        name: Vec<(String, Ipv4Addr)>,
+        name: Vec<(String, IpAddr)>,
+    },
+    /// Ask DNS servers for both kinds of addresses at once, until each has answered
+    Lookup {
+        #[arg(long)]
+        to: Vec<SocketAddr>,
+        #[arg(long)]
+        name: String,
+        #[arg(long, value_enum)]
+        by: lookup::Socket,
     },
     /// New connections at a fixed rate, each with its time and outcome, until SIGTERM
     Dial {
@@ -199,6 +209,7 @@ async fn main() -> Result<()> {
             udp,
             timeout_ms,
         } => report(&reach::reach(tcp, udp, Duration::from_millis(timeout_ms)).await),
+        Tool::Lookup { to, name, by } => report(&lookup::lookup(&to, &name, by).await?),
         Tool::Names { listen, name } => names::names(listen, name).await,
         Tool::Dial {
             to,

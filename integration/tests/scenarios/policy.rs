@@ -2,5 +2,6 @@
 
 mod api_server;
 mod audit;
+mod dns;
 mod enforcement;
 mod truth;

@@ -232,22 +232,36 @@ pub enum Reply {
     Ignore,
 }
 
+/// Returns the header and the question of an ordinary query, and otherwise the reaction to the message.
+fn question(query: &[u8]) -> Result<(Header, Query), Reply> {
+    let (header, question) = head(query).ok_or(Reply::Ignore)?;
+    let asked = header.metadata;
+    if asked.message_type != MessageType::Query {
+        return Err(Reply::Ignore);
+    }
+    if asked.op_code != OpCode::Query {
+        return Err(refuse(&asked, ResponseCode::NotImp));
+    }
+    // A server that echoes a query's answer records would let the client choose the addresses that policies allow.
+    let is_plain = header.counts.queries == 1 && header.counts.answers == 0;
+    match question {
+        Some(question) if is_plain && query.len() <= QUERY_BYTES_MAX => Ok((header, question)),
+        _ => Err(refuse(&asked, ResponseCode::FormErr)),
+    }
+}
+
+/// The reaction to a message that no server may get; `None` for an ordinary query with one question.
+#[must_use]
+pub fn screen(query: &[u8]) -> Option<Reply> {
+    question(query).err()
+}
+
 /// Answers one query. Without `names` nothing is known yet, and the asker is to try again.
 #[must_use]
 pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
-    let Some((header, question)) = head(query) else {
-        return Reply::Ignore;
-    };
-    let asked = header.metadata;
-    if asked.message_type != MessageType::Query {
-        return Reply::Ignore;
-    }
-    if asked.op_code != OpCode::Query {
-        return refuse(&asked, ResponseCode::NotImp);
-    }
-    let is_plain = header.counts.queries == 1 && query.len() <= QUERY_BYTES_MAX;
-    let Some(question) = question.filter(|_| is_plain) else {
-        return refuse(&asked, ResponseCode::FormErr);
+    let (asked, question) = match question(query) {
+        Ok((header, question)) => (header.metadata, question),
+        Err(reply) => return reply,
     };
     let Some(labels) = labels_below_domain(&question.name) else {
         return Reply::Forward;

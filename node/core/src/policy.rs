@@ -43,7 +43,9 @@ use cluster::Asked;
 
 pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
-pub use compile::{Compiled, KnownPort, RANGES_PER_IDENTITY_MAX, Room, TooLarge};
+pub use compile::{
+    Compiled, DnsRules, DnsServer, KnownPort, RANGES_PER_IDENTITY_MAX, Room, TooLarge,
+};
 pub use host::Host;
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, answered};

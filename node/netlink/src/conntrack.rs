@@ -1,6 +1,7 @@
 //! Conntrack entries with SNAT: events of their beginning and end, and a list of all
 //! (`linux/netfilter/nfnetlink_conntrack.h`).
 
+mod original;
 mod put;
 
 use std::io;
@@ -13,6 +14,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::NetlinkError;
 use super::raw::{self, ACK, DUMP, find, number};
 
+pub use original::{Original, Originals};
 pub use put::put_translations;
 
 /// Number of the subsystem, in the upper byte of a message's type.

@@ -25,7 +25,8 @@ use std::io;
 
 pub use changes::changes;
 pub use conntrack::{
-    Tracked, Translation, Translations, forget_connections, put_translations, translations,
+    Original, Originals, Tracked, Translation, Translations, forget_connections, put_translations,
+    translations,
 };
 pub use floating::{
     HeldAddress, drop_address, drop_floating, held_addresses, other_holder, take_floating,

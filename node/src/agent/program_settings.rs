@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::base::config::{Config, Routing};
 use crate::base::state::NodeFacts;
+use crate::dns::config::Dns;
 use crate::kernel::host::{HostPair, Underlay};
 
 /// The eBPF programs' settings.
@@ -40,6 +41,7 @@ pub fn node_config(
         flags: flag(config.routing == Routing::Direct, CONFIG_DIRECT)
             | flag(config.is_world_routed(), CONFIG_WORLD),
         host_mac: pair.host_mac,
+        dns_port_be: config.section::<Dns>().port.to_be_bytes(),
         ..NodeConfig::EMPTY
     }
 }

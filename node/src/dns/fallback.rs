@@ -2,7 +2,8 @@
 //! [stand-by resolver](super::standby) where one runs, otherwise those of other nodes.
 //!
 //! The kernel checks whether somebody listens here, query by query. So it also helps after the agent was killed. Other nodes get
-//! no queries of pods that may ask for certain names only, because they cannot tell which pod asks.
+//! no queries of pods that may ask for certain names only, because they cannot tell which pod asks. For
+//! [redirected](super::redirect) queries the datapath makes that check, and only the stand-by resolver gets them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -10,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clustermesh_ebpf::abi::CONFIG_DNS_STANDBY;
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, Set, Table, TableId};
@@ -20,7 +22,7 @@ use tracing::warn;
 
 use super::forward::{RESOLV_CONF, forward, upstreams};
 use super::router_addresses;
-use super::standby::{Orders, STANDBY_FILE};
+use super::standby::{Orders, REDIRECT_PROBE, STANDBY_FILE};
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -61,7 +63,10 @@ pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
             () = checks.tick() => {}
             // A pod may have got limits.
             Ok(()) = compiled.changed() => {}
-            Some(Ok(found)) = probes.join_next() => others = Some(found),
+            Some(Ok((found, takes_redirected))) = probes.join_next() => {
+                others = Some(found);
+                fallback.takes_redirected = takes_redirected;
+            }
             () = drain.draining() => return,
         }
         let Some(own) = node.signals.facts.borrow().as_ref().map(router_addresses) else {
@@ -75,7 +80,12 @@ pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
             let dns = &node.config.section::<Dns>();
             let standby = own.iter().map(|ip| SocketAddr::new(*ip, dns.standby_port));
             let of_nodes = routers.iter().map(|ip| SocketAddr::new(*ip, dns.port));
-            probes.spawn(answering(standby.chain(of_nodes).collect()));
+            let all = answering(standby.clone().chain(of_nodes).collect(), QUERY);
+            let (redirecting, count) = (answering(standby.collect(), REDIRECT_PROBE), own.len());
+            probes.spawn(async move {
+                let (all, redirecting) = tokio::join!(all, redirecting);
+                (all, redirecting.len() == count)
+            });
         }
         let Some(others) = &others else { continue };
         let (table, stored) = fallback.plan(&node, policy.askers(), own, others);
@@ -95,6 +105,8 @@ struct Fallback {
     orders: Orders,
     /// Some pods would get no answers.
     leaves_some_out: bool,
+    /// The stand-by resolver can take redirected queries. One of an earlier release would send them to the wrong server.
+    takes_redirected: bool,
 }
 
 impl Fallback {
@@ -139,14 +151,18 @@ impl Fallback {
             }
         }
         // With outdated orders, as on a full disk, it would not know the pods' limits.
-        let resolvers = if standby.is_empty() || stored.is_err() {
-            of_nodes
-        } else {
+        let has_standby = !standby.is_empty() && stored.is_ok();
+        let resolvers = if has_standby {
             pods.extend(limited);
             standby
+        } else {
+            of_nodes
         };
+        let redirects = has_standby && self.takes_redirected;
+        let switched = node.settings.set_flag(CONFIG_DNS_STANDBY, redirects);
         let table = rules(dns.port, &own, &pods, &resolvers);
-        (table, stored.map_err(Into::into))
+        let stored = stored.map_err(anyhow::Error::from);
+        (table, stored.and(switched.map_err(Into::into)))
     }
 }
 
@@ -158,9 +174,9 @@ fn next_routers(node: &Node) -> Option<Vec<IpAddr>> {
 }
 
 /// Returns those resolvers that answer.
-async fn answering(resolvers: Vec<SocketAddr>) -> BTreeSet<SocketAddr> {
+async fn answering(resolvers: Vec<SocketAddr>, query: &'static [u8]) -> BTreeSet<SocketAddr> {
     let asked = resolvers.into_iter().map(|resolver| async move {
-        let answer = forward(&[resolver], QUERY, true).await;
+        let answer = forward(&[resolver], query, true).await;
         let (place, mask) = OUTCOME;
         let outcome = answer.ok()?.get(place)? & mask;
         (outcome == 0).then_some(resolver)
@@ -283,6 +299,9 @@ mod tests {
             });
         }
         let resolvers = [1, 2].map(|host| SocketAddr::from(([127, 0, 0, host], port)));
-        assert_eq!(answering(resolvers.into()).await, [resolvers[0]].into());
+        assert_eq!(
+            answering(resolvers.into(), QUERY).await,
+            [resolvers[0]].into()
+        );
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::CniDns;
+use clustermesh_ebpf::abi::{CONFIG_DNS, CONFIG_DNS_STANDBY};
 use clustermesh_node_core::dns::MESH_DOMAIN;
 use clustermesh_node_core::endpoints::cni::CniError;
 use clustermesh_process::Drain;
@@ -14,7 +15,7 @@ use tracing::debug;
 use super::config::Dns;
 use super::resolver::{self, AgentResolver, DnsMetrics};
 use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
-use super::{NAMES_FILE, fallback};
+use super::{NAMES_FILE, fallback, redirect};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature, Ports};
@@ -39,6 +40,10 @@ impl Lifecycle for DnsFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let settings = setup.node.config.section::<Dns>();
         let metrics = DnsMetrics::register(setup.registry);
+        // The redirect of an earlier run goes on until the tasks have checked it.
+        let held = setup.node.maps.config()?.filter(|_| settings.enabled);
+        let flags = held.map_or(0, |held| held.flags) & (CONFIG_DNS | CONFIG_DNS_STANDBY);
+        setup.node.settings.set_flag(flags, true)?;
         let resolver = settings
             .enabled
             .then(|| AgentResolver::new(setup.node.clone(), metrics));
@@ -49,6 +54,7 @@ impl Lifecycle for DnsFeature {
     }
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
+        netlink::delete_table(redirect::TABLE).await?;
         Ok(netlink::delete_table(fallback::TABLE).await?)
     }
 
@@ -65,8 +71,10 @@ impl Feature for DnsFeature {
         let Some(resolver) = self.resolver.clone() else {
             // An earlier run may have answered.
             drain.spawn_finite("dns", async {
-                if let Err(error) = netlink::delete_table(fallback::TABLE).await {
-                    debug!(%error, "the table that sends DNS queries to other nodes stays");
+                for table in [fallback::TABLE, redirect::TABLE] {
+                    if let Err(error) = netlink::delete_table(table).await {
+                        debug!(%error, %table, "a table that redirects DNS queries stays");
+                    }
                 }
             });
             return Ok(());
@@ -75,6 +83,9 @@ impl Feature for DnsFeature {
         let input = node
             .inputs
             .track("dns", &[Topic::Services, Topic::Workloads]);
+        let policies = node.inputs.track("dns-redirect", &[Topic::Policies]);
+        let redirect = redirect::run(Arc::clone(&resolver), policies, drain.clone());
+        drain.spawn("dns-redirect", redirect);
         drain.spawn("dns-fallback", fallback::run(node, policy, drain.clone()));
         drain.spawn("dns", resolver::run(resolver, input, drain.clone()));
         Ok(())

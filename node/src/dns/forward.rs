@@ -5,11 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use clustermesh_ebpf::abi::{DNS_IDENTITY_SHIFT, DNS_UPSTREAM_MARK};
 use clustermesh_node_core::dns::is_response_to;
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout_at};
 
+use super::listen::Client;
 use crate::dns::config::{Dns, PORT_DEFAULT};
 
 /// The machine's own list of resolvers.
@@ -81,15 +84,8 @@ pub async fn forward(
     let end = Instant::now() + ALL_WITHIN;
     let mut last = ForwardError::NoUpstream;
     for resolver in upstreams {
-        let asked = async {
-            if by_udp {
-                ask_by_udp(*resolver, query).await
-            } else {
-                ask_by_tcp(*resolver, query).await
-            }
-        };
-        let answered = timeout_at(end.min(Instant::now() + ANSWER_WITHIN), asked).await;
-        match answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        let until = end.min(Instant::now() + ANSWER_WITHIN);
+        match ask(*resolver, None, query, by_udp, until).await {
             Ok(answer) => return Ok(answer),
             Err(error) => last = ForwardError::Failed(*resolver, error),
         }
@@ -97,13 +93,51 @@ pub async fn forward(
     Err(last)
 }
 
+/// Asks the server that the client has chosen, under the client's identity. Asks `upstreams` if it has chosen this resolver.
+pub(super) async fn forward_for(
+    client: &Client,
+    upstreams: impl FnOnce() -> Vec<SocketAddr>,
+    query: &[u8],
+) -> Result<Vec<u8>, ForwardError> {
+    let Some(redirected) = client.redirected else {
+        let upstreams = upstreams();
+        return forward(&upstreams, query, client.by_udp).await;
+    };
+    let server = redirected.server.address;
+    let mark = DNS_UPSTREAM_MARK | (redirected.asker << DNS_IDENTITY_SHIFT);
+    let until = Instant::now() + ALL_WITHIN;
+    let answer = ask(server, Some(mark), query, client.by_udp, until).await;
+    answer.map_err(|error| ForwardError::Failed(server, error))
+}
+
+async fn ask(
+    resolver: SocketAddr,
+    mark: Option<u32>,
+    query: &[u8],
+    by_udp: bool,
+    until: Instant,
+) -> io::Result<Vec<u8>> {
+    let asked = async {
+        if by_udp {
+            ask_by_udp(resolver, mark, query).await
+        } else {
+            ask_by_tcp(resolver, mark, query).await
+        }
+    };
+    let answered = timeout_at(until, asked).await;
+    answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
 /// Sends the query from a port of its own with a random id, so that a forged answer must guess both.
-async fn ask_by_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn ask_by_udp(resolver: SocketAddr, mark: Option<u32>, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = match resolver {
         SocketAddr::V4(_) => std::net::Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).await?;
+    if let Some(mark) = mark {
+        SockRef::from(&socket).set_mark(mark)?;
+    }
     socket.connect(resolver).await?;
     let (sent, id) = with_new_id(query);
     socket.send(&sent).await?;
@@ -117,8 +151,15 @@ async fn ask_by_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-async fn ask_by_tcp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(resolver).await?;
+async fn ask_by_tcp(resolver: SocketAddr, mark: Option<u32>, query: &[u8]) -> io::Result<Vec<u8>> {
+    let socket = match resolver {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if let Some(mark) = mark {
+        SockRef::from(&socket).set_mark(mark)?;
+    }
+    let mut stream = socket.connect(resolver).await?;
     let (sent, id) = with_new_id(query);
     write_message(&mut stream, &sent).await?;
     let answer = read_message(&mut stream, ANSWER_BYTES_MAX).await?;

@@ -14,14 +14,47 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::forward::{read_message, write_message};
+use super::redirect::Redirected;
 
 /// Time after which a TCP connection without a query is closed.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Length of the queue of connections to be accepted.
 const BACKLOG: i32 = 128;
+
+/// The sender of a query.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Client {
+    pub address: IpAddr,
+    pub by_udp: bool,
+    /// `None` if it has asked this resolver itself.
+    pub redirected: Option<Redirected>,
+}
+
+impl Client {
+    /// Returns `None` if the resolver cannot tell which server the client has asked.
+    fn of(
+        resolver: &impl Resolver,
+        remote: SocketAddr,
+        local: SocketAddr,
+        by_udp: bool,
+    ) -> Option<Self> {
+        let redirected = resolver.redirected(remote, local, by_udp);
+        let failed = |error: &anyhow::Error| debug!(%error, "query not answered");
+        Some(Self {
+            address: remote.ip(),
+            by_udp,
+            redirected: redirected.inspect_err(failed).ok()?,
+        })
+    }
+
+    /// See [`FqdnAddress::asker`](clustermesh_node_core::policy::FqdnAddress::asker).
+    pub fn asker(&self) -> u32 {
+        self.redirected.map_or(0, |redirected| redirected.asker)
+    }
+}
 
 /// Decides what a query is answered with.
 pub(super) trait Resolver: Send + Sync + 'static {
@@ -34,11 +67,23 @@ pub(super) trait Resolver: Send + Sync + 'static {
     /// Returns `None` while this client, or all clients together, are at their limit of pending queries.
     fn permit(&self, client: IpAddr) -> Option<Permit>;
 
+    /// Returns the server and the pod of a query that was redirected to `local`.
+    fn redirected(
+        &self,
+        client: SocketAddr,
+        local: SocketAddr,
+        by_udp: bool,
+    ) -> anyhow::Result<Option<Redirected>>;
+
     /// Returns the answer from memory; `Err` if an upstream resolver must be asked.
-    fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()>;
+    fn answer(&self, client: &Client, query: &[u8]) -> Result<Option<Vec<u8>>, ()>;
 
     /// Returns an upstream resolver's answer, or an error message if none answers.
-    fn forward(&self, query: &[u8], by_udp: bool) -> impl Future<Output = Option<Vec<u8>>> + Send;
+    fn forward(
+        &self,
+        client: &Client,
+        query: &[u8],
+    ) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
     /// Learns of an answer that is on its way to a client.
     fn observe(&self, _client: IpAddr, _answer: &[u8]) {}
@@ -99,7 +144,7 @@ fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sock
     tcp.listen(BACKLOG)?;
     let listener = TcpListener::from_std(tcp.try_clone()?.into())?;
     let mut tasks = JoinSet::new();
-    tasks.spawn(serve_udp(Arc::new(udp), Arc::clone(resolver)));
+    tasks.spawn(serve_udp(Arc::new(udp), address, Arc::clone(resolver)));
     tasks.spawn(serve_tcp(listener, Arc::clone(resolver)));
     Ok(Sockets { tasks, tcp })
 }
@@ -123,7 +168,7 @@ fn bind(address: SocketAddr, kind: Type, is_shared: bool) -> io::Result<Socket> 
     Ok(socket)
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<impl Resolver>) {
+async fn serve_udp(socket: Arc<UdpSocket>, local: SocketAddr, resolver: Arc<impl Resolver>) {
     let mut buffer = vec![0; QUERY_BYTES_MAX + 1];
     loop {
         let (length, client) = match socket.recv_from(&mut buffer).await {
@@ -137,7 +182,10 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<impl Resolver>) {
             continue;
         }
         let query = buffer.get(..length).unwrap_or_default();
-        match resolver.answer(client.ip(), query, true) {
+        let Some(sender) = Client::of(&*resolver, client, local, true) else {
+            continue;
+        };
+        match resolver.answer(&sender, query) {
             // If the client is gone, a failed send does not matter.
             Ok(Some(answer)) => {
                 resolver.observe(client.ip(), &answer);
@@ -151,7 +199,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<impl Resolver>) {
                 let (socket, resolver) = (Arc::clone(&socket), Arc::clone(&resolver));
                 let query = query.to_vec();
                 tokio::spawn(async move {
-                    if let Some(answer) = resolver.forward(&query, true).await {
+                    if let Some(answer) = resolver.forward(&sender, &query).await {
                         resolver.observe(client.ip(), &answer);
                         drop(socket.send_to(&answer, client).await);
                     }
@@ -171,26 +219,29 @@ async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {
     let serve = move |stream, client: SocketAddr| {
         let resolver = Arc::clone(&resolver);
         // The result is ignored: the client events when the connection ends.
-        async move { drop(serve_connection(stream, client.ip(), &*resolver).await) }
+        async move { drop(serve_connection(stream, client, &*resolver).await) }
     };
     listener.serve_until_dropped(serve).await;
 }
 
 async fn serve_connection(
     mut stream: TcpStream,
-    client: IpAddr,
+    remote: SocketAddr,
     resolver: &impl Resolver,
 ) -> io::Result<()> {
+    let Some(client) = Client::of(resolver, remote, stream.local_addr()?, false) else {
+        return Ok(());
+    };
     loop {
         let query = timeout(IDLE_MAX, read_message(&mut stream, QUERY_BYTES_MAX)).await??;
-        let answer = match resolver.answer(client, &query, false) {
+        let answer = match resolver.answer(&client, &query) {
             Ok(answer) => answer,
-            Err(()) => resolver.forward(&query, false).await,
+            Err(()) => resolver.forward(&client, &query).await,
         };
         let Some(answer) = answer else {
             return Ok(());
         };
-        resolver.observe(client, &answer);
+        resolver.observe(client.address, &answer);
         timeout(IDLE_MAX, write_message(&mut stream, &answer)).await??;
     }
 }
@@ -212,11 +263,20 @@ mod tests {
             self.0.take(None).ok()
         }
 
-        fn answer(&self, _: IpAddr, query: &[u8], _: bool) -> Result<Option<Vec<u8>>, ()> {
+        fn redirected(
+            &self,
+            _: SocketAddr,
+            _: SocketAddr,
+            _: bool,
+        ) -> anyhow::Result<Option<Redirected>> {
+            Ok(None)
+        }
+
+        fn answer(&self, _: &Client, query: &[u8]) -> Result<Option<Vec<u8>>, ()> {
             Ok(Some(query.to_vec()))
         }
 
-        async fn forward(&self, _: &[u8], _: bool) -> Option<Vec<u8>> {
+        async fn forward(&self, _: &Client, _: &[u8]) -> Option<Vec<u8>> {
             None
         }
     }

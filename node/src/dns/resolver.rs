@@ -1,10 +1,11 @@
 //! The agent's own resolver.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
+use anyhow::Context as _;
 use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
 use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
 use clustermesh_process::permits::{Permit, Permits};
@@ -15,7 +16,8 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::config::Dns;
-use super::listen::{Listeners, Resolver};
+use super::listen::{Client, Listeners, Resolver};
+use super::redirect::{self, Redirected};
 use super::{
     CHECK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward, router_addresses, standby,
 };
@@ -25,6 +27,7 @@ use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::flows::FlowsFeature;
 use crate::flows::hubble::Outside;
+use crate::netlink::Originals;
 use crate::policy::PolicyFeature;
 
 metrics! {
@@ -50,6 +53,7 @@ pub struct AgentResolver {
     outside: Option<Outside>,
     names: RwLock<Option<Arc<Names>>>,
     permits: Permits,
+    originals: Originals,
 }
 
 /// Answers until the drain.
@@ -83,7 +87,8 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
                 let has_new_addresses = resolver.policy.hear_of(|| standby::take_heard(&resolver.node.files));
                 // Until the switch to a new layout, the connections are in maps that nobody reads here.
                 let may_forget = !*resolver.node.signals.is_taking_over.borrow();
-                if resolver.policy.expire_names(may_forget) || has_new_addresses {
+                let has_new_cache = resolver.policy.find_dns_caches();
+                if resolver.policy.expire_names(may_forget) || has_new_addresses || has_new_cache {
                     reconciler.round();
                 }
             }
@@ -126,6 +131,7 @@ impl AgentResolver {
             resolvers: watch::Sender::new(None),
             names: RwLock::new(names),
             permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
+            originals: Originals::default(),
         })
     }
 
@@ -153,7 +159,10 @@ impl AgentResolver {
             None if fault.clear() => info!("DNS queries are answered again"),
             _ => {}
         }
-        self.resolvers.send_replace(Some(listeners.served()));
+        let served = Some(listeners.served());
+        if *self.resolvers.borrow() != served {
+            self.resolvers.send_replace(served);
+        }
     }
 
     fn names(&self) -> Option<Arc<Names>> {
@@ -237,12 +246,43 @@ impl Resolver for AgentResolver {
         permit
     }
 
-    fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()> {
-        if !self.policy.may_ask(client, query) {
+    fn redirected(
+        &self,
+        client: SocketAddr,
+        local: SocketAddr,
+        by_udp: bool,
+    ) -> anyhow::Result<Option<Redirected>> {
+        if !self.policy.may_have_redirected() {
+            return Ok(None);
+        }
+        let find = || -> anyhow::Result<Option<Redirected>> {
+            let found = redirect::original_server(&self.originals, client, local, by_udp)?;
+            let Some(mut server) = found else {
+                return Ok(None);
+            };
+            server.identity = Some(self.policy.identity_at(server.address.ip())?);
+            let pods = self.node.pods.borrow();
+            let pod = pods.iter().find(|pod| pod.addresses.contains(&client.ip()));
+            let pod =
+                pod.with_context(|| format!("no pod of this node has the address {client}"))?;
+            Ok(Some(Redirected {
+                server,
+                asker: pod.identity,
+            }))
+        };
+        find().inspect_err(|_| self.count("redirect_failed"))
+    }
+
+    fn answer(&self, client: &Client, query: &[u8]) -> Result<Option<Vec<u8>>, ()> {
+        let reply = if let Some(Redirected { server, asker }) = &client.redirected {
+            redirect::check(self.policy.dns_rules().get(asker), server, query)
+        } else if self.policy.may_ask(client.address, query) {
+            answer(self.names().as_deref(), query, client.by_udp)
+        } else {
             self.count("policy_denied");
             return Ok(hidden(query));
-        }
-        match answer(self.names().as_deref(), query, by_udp) {
+        };
+        match reply {
             Reply::Answer { bytes, outcome } => {
                 self.count(outcome);
                 Ok(Some(bytes))
@@ -255,21 +295,26 @@ impl Resolver for AgentResolver {
         }
     }
 
-    async fn forward(&self, query: &[u8], by_udp: bool) -> Option<Vec<u8>> {
-        let own = self.resolvers.borrow().clone().unwrap_or_default();
-        let config = &self.node.config.section::<Dns>();
-        let upstreams = forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own);
+    async fn forward(&self, client: &Client, query: &[u8]) -> Option<Vec<u8>> {
+        let upstreams = || {
+            let own = self.resolvers.borrow().clone().unwrap_or_default();
+            let config = &self.node.config.section::<Dns>();
+            forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own)
+        };
         let started = Instant::now();
-        match forward::forward(&upstreams, query, by_udp).await {
+        match forward::forward_for(client, upstreams, query).await {
             Ok(answer) => {
                 let took = started.elapsed().as_secs_f64();
                 self.metrics.forward_seconds.observe(took);
-                self.count("forwarded");
+                self.count(match client.redirected {
+                    Some(_) => "redirected",
+                    None => "forwarded",
+                });
                 if let Some(outside) = &self.outside {
                     outside.learn(&answer);
                 }
                 let reconciler = &self.node.reconciler;
-                if self.policy.hear(&answer) {
+                if self.policy.hear(client.asker(), &answer) {
                     tokio::task::block_in_place(|| reconciler.round());
                 }
                 Some(answer)

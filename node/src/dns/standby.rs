@@ -10,21 +10,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
+use anyhow::Context as _;
 use clustermesh_node_core::dns::{
     NamedService, Names, Reply, answer, answer_known, failure, hidden,
 };
-use clustermesh_node_core::policy::{Answered, FqdnAddress, FqdnCache, answered};
+use clustermesh_node_core::policy::{FqdnAddress, FqdnCache, answered};
 use clustermesh_process::files;
 use clustermesh_process::permits::{Permit, Permits};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
 
-use super::listen::{Listeners, Resolver};
+use super::listen::{Client, Listeners, Resolver};
+use super::redirect::{self, Redirected};
 use super::{CHECK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
 use crate::base::state::{self, StateFiles};
 use crate::base::ticks;
-use crate::policy::{Askers, POLICY_NAMES_FILE, is_among, may_ask, now_unix_seconds};
+use crate::netlink::Originals;
+use crate::policy::{Askers, Heard, POLICY_NAMES_FILE, is_among, may_ask, now_unix_seconds};
 
 /// Orders for the stand-by resolver.
 pub(super) const STANDBY_FILE: &str = "standby.json";
@@ -34,6 +37,9 @@ pub(super) const STANDBY_HEARD_FILE: &str = "standby-heard.json";
 const HEARD_MAX: usize = 256;
 /// Addresses that are kept of each; programs try the first ones.
 const HEARD_ADDRESSES_MAX: usize = 16;
+/// Asks for `_redirect.clusterset.local`. Only a stand-by resolver that can take redirected queries answers without an error.
+pub(super) const REDIRECT_PROBE: &[u8] =
+    b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x09_redirect\x0aclusterset\x05local\0\0\x01\0\x01";
 
 /// The agent tells the stand-by resolver this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +53,7 @@ pub(super) struct Orders {
 }
 
 /// Returns the answers that the stand-by resolver has left for the agent, once.
-pub(super) fn take_heard(files: &StateFiles) -> Vec<Answered> {
+pub(super) fn take_heard(files: &StateFiles) -> Vec<Heard> {
     let path = files.dir().join(STANDBY_HEARD_FILE);
     let heard = state::read(&path);
     if !matches!(heard, Ok(None)) {
@@ -96,6 +102,8 @@ struct Standby {
     known: WatchedFile<FqdnCache>,
     heard_file: Mutex<PathBuf>,
     permits: Permits,
+    /// `None` without the privileges for redirected queries.
+    originals: Option<Originals>,
 }
 
 /// Answers until SIGTERM.
@@ -109,11 +117,21 @@ pub async fn run(state_dir: &Path) -> anyhow::Result<()> {
         known: WatchedFile::new(state_dir.join(POLICY_NAMES_FILE)),
         heard_file: Mutex::new(state_dir.join(STANDBY_HEARD_FILE)),
         permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
+        originals: open_originals(),
     });
     tokio::select! {
         signal = clustermesh_process::shutdown_signal() => Ok(signal?),
         () = listen(&standby, state_dir) => Ok(()),
     }
+}
+
+fn open_originals() -> Option<Originals> {
+    let (originals, nobody) = (Originals::default(), SocketAddr::from(([0; 4], 0)));
+    if let Err(error) = redirect::original_server(&originals, nobody, nobody, true) {
+        warn!(%error, "pods that ask another DNS server get no answers here; grant CAP_NET_ADMIN and AF_NETLINK");
+        return None;
+    }
+    Some(originals)
 }
 
 /// Keeps the sockets where the agent wants them. Does not end.
@@ -150,22 +168,22 @@ impl Standby {
     }
 
     /// Leaves an answer for the agent, which allows its addresses when it is back.
-    fn leave(&self, mut answer: Answered) -> anyhow::Result<()> {
+    fn leave(&self, mut new: Heard) -> anyhow::Result<()> {
         let path = self
             .heard_file
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let heard = state::read(&path).ok().flatten();
-        let mut heard: Vec<Answered> = heard.unwrap_or_default();
-        answer.addresses.truncate(HEARD_ADDRESSES_MAX);
-        if heard
-            .iter()
-            .any(|held| held.name == answer.name && held.addresses == answer.addresses)
+        let mut heard: Vec<Heard> = heard.unwrap_or_default();
+        new.answer.addresses.truncate(HEARD_ADDRESSES_MAX);
+        let mut answers = heard.iter().map(|held| &held.answer);
+        if answers
+            .any(|held| held.name == new.answer.name && held.addresses == new.answer.addresses)
         {
             return Ok(());
         }
         heard.drain(..heard.len().saturating_sub(HEARD_MAX - 1));
-        heard.push(answer);
+        heard.push(new);
         // Not synced: after a boot, no pod waits for these addresses.
         let bytes = serde_json::to_vec(&heard)?;
         Ok(files::write_unsynced(&path, &bytes, files::PRIVATE)?)
@@ -187,26 +205,52 @@ impl Resolver for Standby {
         self.permits.take(Some(client.to_string())).ok()
     }
 
-    fn answer(&self, client: IpAddr, query: &[u8], by_udp: bool) -> Result<Option<Vec<u8>>, ()> {
+    fn redirected(
+        &self,
+        client: SocketAddr,
+        local: SocketAddr,
+        by_udp: bool,
+    ) -> anyhow::Result<Option<Redirected>> {
         let orders = self.orders();
-        if orders
-            .pods
-            .limited
-            .get(&client)
-            .is_some_and(|names| !may_ask(names, query))
-        {
+        let Some(originals) = self
+            .originals
+            .as_ref()
+            .filter(|_| !orders.pods.rules.is_empty())
+        else {
+            return Ok(None);
+        };
+        let Some(server) = redirect::original_server(originals, client, local, by_udp)? else {
+            return Ok(None);
+        };
+        let asker = orders.pods.redirected.get(&client.ip());
+        let asker = *asker.with_context(|| format!("the agent has left no rules for {client}"))?;
+        Ok(Some(Redirected { server, asker }))
+    }
+
+    fn answer(&self, client: &Client, query: &[u8]) -> Result<Option<Vec<u8>>, ()> {
+        let (orders, by_udp) = (self.orders(), client.by_udp);
+        let limits = orders.pods.limited.get(&client.address);
+        let reply = if let Some(Redirected { server, asker }) = &client.redirected {
+            redirect::check(orders.pods.rules.get(asker), server, query)
+        } else if limits.is_some_and(|names| !may_ask(names, query)) {
             return Ok(hidden(query));
-        }
-        let names = self
-            .names
-            .get(|services: Vec<NamedService>| Some(Names::new(services)));
-        match answer(Option::as_ref(&names), query, by_udp) {
+        } else if self.originals.is_some() && query.get(2..) == REDIRECT_PROBE.get(2..) {
+            return Ok(answer_known(query, by_udp, |_, _| {
+                vec![[127, 0, 0, 1].into()]
+            }));
+        } else {
+            let names = self
+                .names
+                .get(|services: Vec<NamedService>| Some(Names::new(services)));
+            answer(Option::as_ref(&names), query, by_udp)
+        };
+        match reply {
             Reply::Answer { bytes, .. } => Ok(Some(bytes)),
             Reply::Ignore => Ok(None),
             Reply::Forward => {
                 let known = self.known.get(|all: Vec<FqdnAddress>| FqdnCache::new(all));
                 let latest = |name: &str, is_v6| match is_among(&orders.pods.allowed, name) {
-                    true => known.latest(name, is_v6, now_unix_seconds()),
+                    true => known.latest(client.asker(), name, is_v6, now_unix_seconds()),
                     false => Vec::new(),
                 };
                 answer_known(query, by_udp, latest).map(Some).ok_or(())
@@ -214,9 +258,9 @@ impl Resolver for Standby {
         }
     }
 
-    async fn forward(&self, query: &[u8], by_udp: bool) -> Option<Vec<u8>> {
+    async fn forward(&self, client: &Client, query: &[u8]) -> Option<Vec<u8>> {
         let orders = self.orders();
-        let answer = match forward::forward(&orders.upstreams, query, by_udp).await {
+        let answer = match forward::forward_for(client, || orders.upstreams.clone(), query).await {
             Ok(answer) => answer,
             Err(error) => {
                 debug!(%error, "query not answered");
@@ -224,7 +268,8 @@ impl Resolver for Standby {
             }
         };
         let allowed = answered(&answer).filter(|found| is_among(&orders.pods.allowed, &found.name));
-        if let Some(Err(error)) = allowed.map(|found| self.leave(found)) {
+        let asker = client.asker();
+        if let Some(Err(error)) = allowed.map(|answer| self.leave(Heard { answer, asker })) {
             debug!(%error, "cannot leave an answer for the agent; its addresses count once a pod asks the agent");
         }
         Some(answer)

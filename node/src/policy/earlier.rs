@@ -45,6 +45,7 @@ impl PolicyFeature {
             }
         }
         let stored = &inner.stored;
+        self.note_dns_rules(stored);
         let own = stored.subjects.keys().copied();
         self.names.update(stored, &PolicyRecords::default(), own);
         if !maps.endpoints.is_empty()? {

@@ -11,7 +11,7 @@ use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::dns::asked_name;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
-    API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, PolicyRecords, answered,
+    API_SERVER_NAME, Answered, DnsRules, FqdnAddress, FqdnCache, PolicyRecords, answered,
 };
 use clustermesh_process::clock;
 use serde::{Deserialize, Serialize};
@@ -58,6 +58,22 @@ pub struct Askers {
     pub limited: BTreeMap<IpAddr, Vec<CiliumName>>,
     /// Names whose addresses some policy allows.
     pub allowed: Vec<CiliumName>,
+    /// Identities of the pods whose queries to other servers are redirected.
+    #[serde(default)]
+    pub redirected: BTreeMap<IpAddr, u32>,
+    /// The rules of these identities.
+    #[serde(default)]
+    pub rules: BTreeMap<u32, DnsRules>,
+}
+
+/// An answer that a resolver has passed on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heard {
+    #[serde(flatten)]
+    pub answer: Answered,
+    /// See [`FqdnAddress::asker`].
+    #[serde(default)]
+    pub asker: u32,
 }
 
 /// Whether one of the patterns fits a name.
@@ -92,6 +108,7 @@ impl Names {
             address,
             until_unix_seconds: u64::MAX,
             is_latest: false,
+            asker: 0,
         }));
         Ok(Self(Mutex::new(State {
             known: FqdnCache::new(known),
@@ -101,6 +118,14 @@ impl Names {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`FqdnCache::set_host`].
+    pub(super) fn set_host(&self, addresses: BTreeSet<IpAddr>) -> bool {
+        let mut state = self.lock();
+        let has_changed = state.known.set_host(addresses);
+        state.version += u64::from(has_changed);
+        has_changed
     }
 
     /// Returns whether the kernel's addresses are out of date.
@@ -143,23 +168,24 @@ impl Names {
 impl PolicyFeature {
     /// Learns addresses from an answer before the resolver passes it on. If it returns true, a round must first bring
     /// them into the kernel, because the pod connects at once.
-    pub fn hear(&self, answer: &[u8]) -> bool {
-        self.hear_of(|| answered(answer))
+    pub fn hear(&self, asker: u32, answer: &[u8]) -> bool {
+        self.hear_of(|| answered(answer).map(|answer| Heard { answer, asker }))
     }
 
     /// As [`Self::hear`], for answers that are read only if some policy allows a name.
-    pub fn hear_of<A: IntoIterator<Item = Answered>>(&self, answers: impl FnOnce() -> A) -> bool {
+    pub fn hear_of<A: IntoIterator<Item = Heard>>(&self, answers: impl FnOnce() -> A) -> bool {
         let mut state = self.names.lock();
         if state.allowed.is_empty() {
             return false;
         }
         let mut is_any_allowed = false;
-        for answer in answers() {
-            if !is_among(&state.allowed, &answer.name) {
+        for Heard { answer, asker } in answers() {
+            // No DNS server decides who the entity `kube-apiserver` is.
+            if !is_among(&state.allowed, &answer.name) || *answer.name == *API_SERVER_NAME {
                 continue;
             }
             is_any_allowed = true;
-            if state.known.learn(&answer, now_unix_seconds()) {
+            if state.known.learn_for(asker, &answer, now_unix_seconds()) {
                 state.version += 1;
                 state.is_unstored = true;
             }
@@ -184,8 +210,10 @@ impl PolicyFeature {
     /// Returns this node's pods with the names that they may ask for.
     #[must_use]
     pub fn askers(&self) -> Askers {
+        let rules = BTreeMap::clone(&self.dns_rules());
         let state = self.names.lock();
         let mut askers = Askers {
+            rules,
             allowed: state.allowed.clone(),
             ..Askers::default()
         };
@@ -195,6 +223,10 @@ impl PolicyFeature {
             .filter(|pod| pod.host_interface != HOST_DEVICE)
         {
             let addresses = pod.addresses.iter().copied();
+            if askers.rules.contains_key(&pod.identity) {
+                let identities = addresses.clone().map(|at| (at, pod.identity));
+                askers.redirected.extend(identities);
+            }
             match state.asked.get(&pod.identity) {
                 Some(names) => askers
                     .limited

@@ -78,6 +78,7 @@ impl PolicyFeature {
         if !is_due && own == inner.own {
             return true;
         }
+        self.note_dns_rules(model.policies());
         let (names, version) = self.names.known();
         model.set_known_names(&names);
         model.set_enforced_for_node(self.node.config.policies_for_node);
@@ -104,6 +105,8 @@ impl PolicyFeature {
         let asking = own.iter().copied().filter(|_| !self.is_audit());
         self.names
             .update(policies, model.audited_policies(), asking);
+        let stays = |identity: &u32| keeps_all || compiled.unknown.contains(identity);
+        self.dns.update(std::mem::take(&mut compiled.dns), stays);
         self.compile_audited(model, &own);
         let lacks_pods =
             model.lacks_remote_pods() && (!waiting.is_empty() || enforce_egress(&self.audited()));
@@ -241,7 +244,9 @@ impl PolicyFeature {
     }
 
     fn store(&self, inner: &mut Inner, model: &Model) {
-        if let Err(error) = state::store(&self.node.files, &mut inner.stored, model.policies()) {
+        let files = &self.node.files;
+        let stored = state::store(files, &mut inner.stored, model.policies());
+        if let Err(error) = stored.and(self.dns.store(files)) {
             warn!(%error, "cannot store the network policies; a start without the server would use older ones");
         }
     }

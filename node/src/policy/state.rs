@@ -13,7 +13,10 @@ pub(super) const CILIUM_POLICIES_FILE: &str = "cilium-policies.json";
 const TIER_POLICIES_FILE: &str = "tier-policies.json";
 /// Addresses of the FQDNs that policies allow.
 pub const POLICY_NAMES_FILE: &str = "policy-names.json";
-pub(super) const FILES: [&str; 4] = [
+/// The rules for redirected queries. They name identities, which the stored policies do not.
+pub(super) const DNS_RULES_FILE: &str = "dns-rules.json";
+pub(super) const FILES: [&str; 5] = [
+    DNS_RULES_FILE,
     POLICIES_FILE,
     CILIUM_POLICIES_FILE,
     TIER_POLICIES_FILE,

@@ -200,7 +200,7 @@ fn is_service(service: &CiliumService) -> bool {
     }
 }
 
-pub(super) fn is_name(name: &CiliumName) -> bool {
+pub(in crate::manifest) fn is_name(name: &CiliumName) -> bool {
     let is_written = |text: &str, has_stars: bool| {
         let is_good = |byte: u8| {
             byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) || (has_stars && byte == b'*')

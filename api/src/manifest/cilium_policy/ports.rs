@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::CiliumName;
+use crate::manifest::check::cilium_policy::is_name;
 use crate::manifest::{IpFamily, PolicyPort, PolicyProtocol, PortNumberOrName};
 use crate::records::json::null_is_default;
 
@@ -18,7 +19,7 @@ pub struct CiliumPortRule {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub ports: Vec<CiliumPort>,
-    /// Rules about requests. Only `dns` with the pattern `*` is enforced, because it allows all of them.
+    /// Rules about requests. `dns` is enforced where [`CiliumSide::checks_dns`](super::CiliumSide::checks_dns) says so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<Value>,
     /// Not enforced.
@@ -56,6 +57,24 @@ impl CiliumPortRule {
         ];
         let mut fields = fields.into_iter();
         fields.find(|(_, is_there)| *is_there).map(|(name, _)| name)
+    }
+
+    /// Whether its only condition is `rules.dns`, with names that can be enforced.
+    #[must_use]
+    pub fn is_for_dns(&self) -> bool {
+        let Some(rules) = self.rules.as_ref().and_then(Value::as_object) else {
+            return false;
+        };
+        let Some(list) = rules.get("dns").and_then(Value::as_array) else {
+            return false;
+        };
+        let plain = Self {
+            rules: None,
+            ..self.clone()
+        };
+        let valid = self.asked_names().into_iter().filter(is_name).count();
+        let is_valid = self.dropped().is_none() || (valid != 0 && valid == list.len());
+        rules.len() == 1 && is_valid && plain.dropped().is_none()
     }
 
     /// Names that pods may ask for at these ports; empty if there is no such rule.

@@ -33,6 +33,8 @@ pub struct CiliumSide<'a> {
     pub nodes: Option<&'a [LabelSelector]>,
     /// Ports; empty = all.
     pub ports: &'a [CiliumPortRule],
+    /// Lists of names in `rules.dns` are enforced: it allows egress of pods, with the default deny.
+    pub checks_dns: bool,
     /// Kinds of ICMP messages in place of ports.
     pub icmps: Option<&'a [CiliumIcmps]>,
     /// Fields that select others on the other side and are not enforced.
@@ -77,12 +79,21 @@ impl CiliumSide<'_> {
         if !self.conditions.is_empty() || self.icmps.is_some() || is_empty {
             return None;
         }
-        let enforced = self.ports.iter().filter(|rule| rule.dropped().is_none());
+        let enforced = self
+            .ports
+            .iter()
+            .filter(|rule| self.dropped_of(rule).is_none());
         let ports: Vec<PolicyPort> = enforced
             .flat_map(|rule| &rule.ports)
             .flat_map(CiliumPort::ports)
             .collect();
         (self.ports.is_empty() || !ports.is_empty()).then_some(ports)
+    }
+
+    /// The first field of one of its port rules that is not enforced.
+    fn dropped_of(&self, rule: &CiliumPortRule) -> Option<&'static str> {
+        rule.dropped()
+            .filter(|_| !(self.checks_dns && rule.is_for_dns()))
     }
 
     /// Its ranges of addresses, without those of groups.
@@ -114,7 +125,7 @@ impl CiliumSide<'_> {
             }
         }
         for (index, rule) in self.ports.iter().enumerate() {
-            if let Some(name) = rule.dropped() {
+            if let Some(name) = self.dropped_of(rule) {
                 dropped.push(format!("{place}.toPorts[{index}].{name}"));
             }
         }
@@ -142,6 +153,7 @@ impl CiliumIngress {
             services: None,
             nodes: self.from_nodes.as_deref(),
             ports: &self.to_ports,
+            checks_dns: false,
             other_peers: present([("fromGroups", &self.from_groups)]),
             icmps: self.icmps.as_deref(),
             conditions: present([("authentication", &self.authentication)]),
@@ -163,6 +175,7 @@ impl CiliumEgress {
             services: self.to_services.as_deref(),
             nodes: self.to_nodes.as_deref(),
             ports: &self.to_ports,
+            checks_dns: false,
             other_peers: present([("toGroups", &self.to_groups)]),
             icmps: self.icmps.as_deref(),
             conditions: present([("authentication", &self.authentication)]),
@@ -188,6 +201,10 @@ impl CiliumRule {
         ] {
             let rules = rules.iter().enumerate();
             sides.extend(rules.map(|(index, rule)| rule.side(name, index, is_deny)));
+        }
+        let is_closed = self.node_selector.is_none() && self.is_default_deny(PolicyType::Egress);
+        for side in &mut sides {
+            side.checks_dns = is_closed && side.direction == PolicyType::Egress && !side.is_deny;
         }
         sides
     }

@@ -33,7 +33,7 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL], add: [NET_BIND_SERVICE]}
+            capabilities: {drop: [ALL], add: [NET_BIND_SERVICE, NET_ADMIN]}
           resources:
             requests: {cpu: 1m, memory: 16Mi}
           volumeMounts:

@@ -106,6 +106,8 @@ pub enum Sender {
     Host,
     /// The host, for somebody else.
     HandedOn,
+    /// The node's resolver, under the identity of a pod. Only the tunnel carries an identity that is not the source's.
+    Resolver,
 }
 
 /// Sends the packet to the pod or node that has its destination, or to the pod's egress gateway.
@@ -121,8 +123,9 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
         node_index = value.node_index;
         tunnelled = sender != Sender::Pod
             && config.flags & CONFIG_DIRECT != 0
-            && seen.identity == IDENTITY_WORLD
-            && Entry::find(config, value.identity, &packet.source).is_served();
+            && (sender == Sender::Resolver
+                || (seen.identity == IDENTITY_WORLD
+                    && Entry::find(config, value.identity, &packet.source).is_served()));
     }
     if node_index == NODE_INDEX_LOCAL {
         match endpoint(&packet.destination) {

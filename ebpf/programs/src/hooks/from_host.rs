@@ -14,7 +14,7 @@ use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse;
-use crate::policy::machine_may_send;
+use crate::policy::{dns, machine_may_send};
 use crate::scratch::Seen;
 use crate::verdict::{Action, conclude, config};
 
@@ -56,10 +56,12 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         None if ipcache(&seen.packet.source).is_none() => IDENTITY_WORLD,
         Some(_) | None => IDENTITY_REMOTE_NODE,
     };
-    if is_hosts {
+    let asker = dns::take_asker(frame, config)?;
+    let sender = if asker != 0 {
+        seen.identity = asker;
+        Sender::Resolver
+    } else if is_hosts {
         machine_may_send(frame, config, seen)?;
-    }
-    let sender = if is_hosts {
         Sender::Host
     } else {
         Sender::HandedOn

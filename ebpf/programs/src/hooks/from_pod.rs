@@ -13,6 +13,7 @@ use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse::{self, Family, Packet, Words};
 use crate::policy::cleartext::is_node;
+use crate::policy::dns;
 use crate::policy::may_leave;
 use crate::policy::mesh;
 use crate::scratch::Seen;
@@ -47,6 +48,9 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     }
     moved::request(frame, seen);
     may_leave(frame, config, seen)?;
+    if dns::is_redirected(frame) {
+        return to_host(frame, config, seen.packet.family);
+    }
     let (why, reason) = match forward(frame, config, seen, Sender::Pod) {
         Next::Done => return Ok(seen.action),
         // The kernel routes to the world.

@@ -8,12 +8,16 @@ use aya_ebpf::programs::TcContext;
 use crate::egress::snat;
 use crate::lb;
 use crate::packet::frame::Frame;
+use crate::policy::dns;
 use crate::verdict::{Action, uncounted};
 
 /// Entry point.
 #[classifier]
 pub fn from_pods(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
+    if dns::is_redirected(frame) {
+        return uncounted(Action::PASS);
+    }
     uncounted(match lb::from_pods(frame) {
         Action::PASS => snat::leave(frame),
         action => action,

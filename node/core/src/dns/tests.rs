@@ -315,7 +315,9 @@ fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
         let mut query = Message::new(7, MessageType::Query, OpCode::Query);
         query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
         let query = query.to_vec().unwrap();
-        let answer = answer_known(&query, true, |name, is_v6| known.latest(name, is_v6, now));
+        let answer = answer_known(&query, true, |name, is_v6| {
+            known.latest(0, name, is_v6, now)
+        });
         assert!(answer.iter().all(|answer| is_response_to(answer, &query)));
         let found = answer.map(|answer| answered(&answer).unwrap().addresses);
         let expected = expected.map(|address| vec![address.parse::<IpAddr>().unwrap()]);

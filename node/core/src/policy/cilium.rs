@@ -10,16 +10,15 @@ use clustermesh_api::manifest::{
     cilium_label_key, selects_namespaces,
 };
 use clustermesh_api::records::{CLUSTER_LABEL, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
-use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
+use clustermesh_ebpf_abi::{
+    DNS_PORT, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+};
 use ipnetwork::IpNetwork;
 
 use super::compile::{Rule, Subjects, icmp_prefixes, is_port_of};
 use super::meant::{Meant, is_by_cluster};
 use super::{Attempt, PolicyName, PolicyRecords, Subject, value};
 use crate::records::PROTOCOL_UDP;
-
-/// Port of DNS.
-const DNS_PORT: u16 = 53;
 
 /// The rules of one object.
 pub type CiliumRules = Arc<[CiliumRule]>;
@@ -243,7 +242,13 @@ impl PolicyRecords {
             let sides = rule.sides().into_iter();
             for side in sides.filter(|side| side.direction == PolicyType::Egress && !side.is_deny) {
                 // This rule lets pods ask a resolver for any name.
-                let ports = side.enforced_ports().unwrap_or_default();
+                let unlimited = side.ports.iter().filter(|rule| rule.dropped().is_none());
+                let unlimited: Vec<CiliumPortRule> = unlimited.cloned().collect();
+                let unlimited = CiliumSide {
+                    ports: &unlimited,
+                    ..side.clone()
+                };
+                let ports = unlimited.enforced_ports().unwrap_or_default();
                 if !ports.is_empty() && is_port_of(&ports, &query) {
                     return None;
                 }

@@ -2,12 +2,13 @@
 
 mod alike;
 mod cluster_ips;
+mod dns;
 mod ports;
 mod prefixes;
 mod subjects;
 mod tiers;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::kernel::tables;
@@ -28,6 +29,7 @@ use alike::Alike;
 use tiers::{Looks, TierRules};
 
 pub use cluster_ips::KnownPort;
+pub use dns::{DnsRules, DnsServer};
 pub(super) use ports::PortSet;
 pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of};
 pub(super) use subjects::Subjects;
@@ -66,6 +68,8 @@ pub struct TooLarge {
 pub struct Compiled {
     /// Their contents.
     pub tables: PolicyTables,
+    /// Rules for the resolver, by the identities whose queries the kernel redirects to it.
+    pub dns: BTreeMap<u32, DnsRules>,
     /// Identities whose policies found no room.
     pub too_large: Vec<TooLarge>,
     /// Own identities whose labels are not known: nothing is said of them.
@@ -212,6 +216,8 @@ impl PolicyRecords {
             let is_in_tiers =
                 |direction: PolicyType| in_tiers.iter().any(|(_, spec)| spec.is_for(direction));
             let of_kubernetes = policies.iter().filter_map(|(name, _)| rules.get(name));
+            let plain = of_kubernetes.clone().flatten();
+            let (dns, to_cache) = self.dns_rules(&subjects, subject, &selecting, plain);
             let with_cilium = selecting
                 .iter()
                 .filter_map(|(name, place, _)| of_cilium.get(&(*name, *place)));
@@ -231,6 +237,7 @@ impl PolicyRecords {
             let rules: Vec<&Rule> = of_kubernetes
                 .chain(with_cilium)
                 .flatten()
+                .chain(&to_cache)
                 .chain(open)
                 .collect();
             let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
@@ -298,6 +305,10 @@ impl PolicyRecords {
                 if share.has_denials() {
                     flags |= POLICED_DENIES;
                 }
+            }
+            if !dns.is_empty() {
+                flags |= share.add_dns(subject, &dns);
+                compiled.dns.insert(*identity, dns);
             }
             if !share.blocks.is_empty() {
                 flags |= POLICED_BLOCKS;

@@ -9,6 +9,7 @@ use clustermesh_api::manifest::{
     CiliumEntity, CiliumRule, CiliumSide, LabelSelector, PolicyPort, PolicyProtocol, PolicyType,
     PortNumberOrName,
 };
+use clustermesh_ebpf_abi::{DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
 use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
@@ -234,6 +235,7 @@ impl PolicyRecords {
             // Addresses for the node itself (DHCP), and names, which its pods ask for, too.
             rule().ports(&[Udp], Destination, &[53, 67, 547]),
             rule().ports(&[Tcp], Destination, &[53]),
+            rule().mark(MARK_MASK, &[DNS_UPSTREAM_MARK]),
             rule().ports(&[Udp], Destination, host.udp_ports),
             // Behind a NAT, the other node has another port.
             rule().ports(&[Udp], Source, host.udp_ports),

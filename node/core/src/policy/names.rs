@@ -3,7 +3,7 @@
 //! An address stays for some time after its answer is no longer valid, and as long as a connection to it lives:
 //! programs resolve a name once, and keep what they have opened.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{CiliumName, CiliumService, cilium_label_key};
@@ -35,6 +35,9 @@ pub struct FqdnAddress {
     /// The last answer about its name and family had it.
     #[serde(default)]
     pub is_latest: bool,
+    /// Identity of the pod that got this answer from a server of its own choice; 0 if it came from the node's upstreams.
+    #[serde(default)]
+    pub asker: u32,
 }
 
 /// See [`FqdnAddress`].
@@ -42,6 +45,7 @@ pub struct FqdnAddress {
 struct Held {
     until: u64,
     is_latest: bool,
+    asker: u32,
 }
 
 /// A service of this cluster, as rules see it.
@@ -58,6 +62,8 @@ pub struct KnownService {
 pub struct FqdnCache {
     by_name: BTreeMap<Box<str>, BTreeMap<IpAddr, Held>>,
     services: BTreeMap<ServiceName, KnownService>,
+    /// Addresses of this node at which a DNS cache may listen.
+    host: BTreeSet<IpAddr>,
 }
 
 impl FqdnCache {
@@ -69,6 +75,7 @@ impl FqdnCache {
             let held = Held {
                 until: known.until_unix_seconds,
                 is_latest: known.is_latest,
+                asker: known.asker,
             };
             of_name.insert(known.address, held);
         }
@@ -83,6 +90,7 @@ impl FqdnCache {
                 address: *address,
                 until_unix_seconds: held.until,
                 is_latest: held.is_latest,
+                asker: held.asker,
             })
         })
     }
@@ -95,6 +103,7 @@ impl FqdnCache {
         let held = Held {
             until: u64::MAX,
             is_latest: false,
+            asker: 0,
         };
         known.extend(addresses.into_iter().map(|address| (address, held)));
         names
@@ -106,6 +115,15 @@ impl FqdnCache {
         Self { services, ..self }
     }
 
+    /// Sets the addresses of this node at which a DNS cache may listen; true if they have changed.
+    pub fn set_host(&mut self, addresses: BTreeSet<IpAddr>) -> bool {
+        std::mem::replace(&mut self.host, addresses) != self.host
+    }
+
+    pub(super) const fn of_host(&self) -> &BTreeSet<IpAddr> {
+        &self.host
+    }
+
     /// The addresses of the services that a rule means.
     pub(super) fn of_service(&self, wanted: &CiliumService) -> impl Iterator<Item = IpAddr> {
         let services = self.services.iter();
@@ -113,8 +131,13 @@ impl FqdnCache {
         meant.flat_map(|(_, of)| &of.addresses).copied()
     }
 
-    /// Takes an answer; true if it has an address that was not known for the name.
+    /// Takes an answer of the node's upstreams; true if it has an address that was not known for the name.
     pub fn learn(&mut self, answer: &Answered, now_unix_seconds: u64) -> bool {
+        self.learn_for(0, answer, now_unix_seconds)
+    }
+
+    /// As [`Self::learn`], for any [`FqdnAddress::asker`].
+    pub fn learn_for(&mut self, asker: u32, answer: &Answered, now_unix_seconds: u64) -> bool {
         let kept_seconds = u64::from(answer.ttl_seconds).max(KEPT_SECONDS_MIN);
         let until = now_unix_seconds.saturating_add(kept_seconds);
         if answer.addresses.is_empty() {
@@ -139,6 +162,7 @@ impl FqdnCache {
             let held = Held {
                 until,
                 is_latest: true,
+                asker,
             };
             has_news |= of_name.insert(*address, held).is_none();
         }
@@ -182,12 +206,22 @@ impl FqdnCache {
         addresses.into_iter().flat_map(BTreeMap::keys).copied()
     }
 
-    /// The addresses of one family that the last answer about a name had, unless they no longer count.
+    /// The addresses of one family that the last answer about a name had, unless they no longer count. A pod must not
+    /// get what another pod's server has said, so the answer must have been for `asker`.
     #[must_use]
-    pub fn latest(&self, name: &str, is_v6: bool, now_unix_seconds: u64) -> Vec<IpAddr> {
+    pub fn latest(
+        &self,
+        asker: u32,
+        name: &str,
+        is_v6: bool,
+        now_unix_seconds: u64,
+    ) -> Vec<IpAddr> {
         let all = self.by_name.get(name).into_iter().flatten();
         let latest = all.filter(|(address, held)| {
-            held.is_latest && address.is_ipv6() == is_v6 && held.until > now_unix_seconds
+            held.is_latest
+                && held.asker == asker
+                && address.is_ipv6() == is_v6
+                && held.until > now_unix_seconds
         });
         latest.map(|(address, _)| *address).collect()
     }

@@ -14,6 +14,7 @@ use super::*;
 
 mod cilium;
 mod clusters;
+mod dns;
 mod flows;
 mod model;
 mod names;

@@ -12,8 +12,8 @@ use crate::raw::{self, ACK, attribute, nested};
 /// Flags of a request: make a new connection, and change none that is there.
 const CREATE: u16 = 0x400;
 const EXCLUSIVE: u16 = 0x200;
-const FAMILY_V4: u8 = 2;
-const FAMILY_V6: u8 = 10;
+pub(super) const FAMILY_V4: u8 = 2;
+pub(super) const FAMILY_V6: u8 = 10;
 const PROTOCOL_TCP: u8 = 6;
 /// Types of a connection's attributes.
 const DETAILS: u16 = 4;
@@ -95,7 +95,7 @@ fn message(connection: &Translation) -> Vec<u8> {
 }
 
 /// Returns the attributes that name one direction, as [`super::tuple`] reads them.
-fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> [Vec<u8>; 2] {
+pub(super) fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> [Vec<u8>; 2] {
     let first = if from.is_ipv4() { 1 } else { 3 };
     let address = |kind, end: SocketAddr| attribute(kind, &octets(end.ip()));
     let port = |kind, end: SocketAddr| attribute(kind, &end.port().to_be_bytes());

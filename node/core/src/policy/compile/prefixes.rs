@@ -2,12 +2,13 @@
 
 use clustermesh_api::manifest::{PolicyPort, PolicyProtocol, PortNumberOrName};
 use clustermesh_ebpf_abi::{POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey};
+use serde::{Deserialize, Serialize};
 
 use super::PortSet;
 use crate::policy::{ALL_PORTS, Attempt, Subject};
 
 /// Ports as the trie has them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::policy) struct PortPrefix {
     pub(super) prefix_len_bits: u32,
     pub(super) protocol: u8,
