@@ -115,6 +115,9 @@ pub struct CreateArgs {
     /// Namespace of the machines
     #[arg(short, long, value_name = "NAME", default_value = DEFAULT_NAMESPACE)]
     pub namespace: String,
+    /// Service account of the machines, part of their SPIFFE ID
+    #[arg(long, value_name = "NAME")]
+    pub service_account: Option<String>,
     /// Number of machines that may join by it
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: u32,
@@ -215,7 +218,18 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
                 let mut request = request(args)?;
                 // The printed line fetches the program. A server without one refuses, so that no unseen token is made.
                 request.with_program = global.output == Output::Table;
+                let account = request.service_account.clone();
                 let made = client.create_token(request).await?;
+                if let Some(info) = made
+                    .info
+                    .as_ref()
+                    .filter(|info| info.service_account != account)
+                {
+                    client.revoke_token(info.id.clone()).await?;
+                    bail!(
+                        "--service-account: the server is too old to know it; upgrade the server"
+                    );
+                }
                 print_token(&made, global.output)
             }
             TokenCommand::List => print_tokens(&client.tokens().await?, global.output),
@@ -279,6 +293,7 @@ fn request(args: &CreateArgs) -> Result<CreateTokenRequest> {
         labels: args.labels.iter().cloned().collect(),
         ttl_seconds: expiry_seconds(args.expires)?,
         uses: args.uses,
+        service_account: args.service_account.clone().unwrap_or_default(),
         with_program: false,
         forget_after_seconds: args.forget_after.map_or(Ok(0), |life| {
             let seconds = u32::try_from(life.as_secs()).ok();
@@ -338,6 +353,7 @@ fn token_json(token: &Token) -> Value {
         "id": token.id,
         "namespace": token.namespace,
         "labels": token.labels,
+        "serviceAccount": token.service_account,
         "uses": token.uses,
         "usesLeft": token.uses_left,
         "expiresUnixMs": token.expires_unix_ms,

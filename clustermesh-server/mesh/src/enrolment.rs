@@ -72,6 +72,9 @@ pub struct TokenRecord {
     pub namespace: String,
     /// Labels of its machines.
     pub labels: BTreeMap<String, String>,
+    /// Service account of its machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_account: Option<String>,
     /// End of its life, ms since 1970.
     pub expires_unix_ms: i64,
     /// Number of machines that may join with it.
@@ -203,6 +206,7 @@ fn workload(
     namespace: &str,
     name: &str,
     labels: &BTreeMap<String, String>,
+    service_account: Option<&str>,
 ) -> Result<WorkloadManifest, EnrolmentError> {
     let manifest = Manifest::Workload(WorkloadManifest {
         api_version: API_VERSION.to_owned(),
@@ -217,6 +221,7 @@ fn workload(
         // Other nodes then do not learn of it, and cannot attach a pod of the same name under its identity.
         spec: WorkloadSpec {
             node: Some(name.to_owned()),
+            service_account: service_account.map(str::to_owned),
             ..WorkloadSpec::default()
         },
     });
@@ -232,7 +237,7 @@ fn workload(
 /// # Errors
 /// One of them breaks its rule.
 pub fn check_grant(grant: &Grant) -> Result<(), EnrolmentError> {
-    workload(&grant.namespace, "machine", &grant.labels).map(drop)
+    workload(&grant.namespace, "machine", &grant.labels, None).map(drop)
 }
 
 /// Plans a new token under a random `id`.
@@ -245,7 +250,8 @@ pub fn plan_create_token(
     token: &TokenRecord,
     now_unix_ms: i64,
 ) -> Result<Plan<()>, EnrolmentError> {
-    workload(&token.namespace, "machine", &token.labels)?;
+    let account = token.service_account.as_deref();
+    workload(&token.namespace, "machine", &token.labels, account)?;
     let mut draft = Draft::new(reader);
     forget_revoked(&mut draft, now_unix_ms);
     let mut count = 0;
@@ -318,6 +324,7 @@ pub fn plan_redeem(
         node: &asked.node,
         key_sha256: &asked.key_sha256,
         proof: &asked.token,
+        service_account: token.service_account.as_deref(),
         grant: &Grant {
             namespace: token.namespace.clone(),
             labels: token.labels.clone(),
@@ -348,6 +355,7 @@ struct Admission<'a> {
     /// Name of the proof for [`MachineRecord::token`].
     proof: &'a str,
     grant: &'a Grant,
+    service_account: Option<&'a str>,
     certificate_expires_unix_ms: i64,
 }
 
@@ -401,7 +409,7 @@ fn admit(
             None
         }
     };
-    let manifest = workload(namespace, node, &asked.grant.labels)?;
+    let manifest = workload(namespace, node, &asked.grant.labels, asked.service_account)?;
     apply_workload(draft, settings, manifest, now_unix_ms)
         .map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
     let record = MachineRecord {

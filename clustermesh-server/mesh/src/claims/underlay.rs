@@ -152,6 +152,7 @@ mod tests {
     fn lab() -> Lab {
         let mut lab = Lab::new();
         let token = TokenRecord {
+            service_account: None,
             secret_sha256: "5ec1".to_owned(),
             cluster: lab.settings.name.clone(),
             namespace: "shop".to_owned(),

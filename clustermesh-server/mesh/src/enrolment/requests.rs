@@ -198,6 +198,7 @@ pub fn plan_ask(
     if let Some(approval) = approval_of(reader, node, key_sha256, now_unix_ms) {
         draft.guard(approval_key(node));
         let admission = Admission {
+            service_account: None,
             node,
             key_sha256,
             proof: PROOF,
@@ -333,7 +334,7 @@ pub fn plan_approve(
     now_unix_ms: i64,
 ) -> Result<Plan<String>, EnrolmentError> {
     let (node, namespace) = (&asked.node, &asked.grant.namespace);
-    workload(namespace, node, &asked.grant.labels)?;
+    workload(namespace, node, &asked.grant.labels, None)?;
     let mut found = requests_for(reader, node, &asked.key, now_unix_ms)?;
     if asked.key.is_empty() {
         found.retain(|(_, record)| !record.denied);

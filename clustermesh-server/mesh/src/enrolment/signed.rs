@@ -136,6 +136,7 @@ pub fn plan_join_signed(
     }
     let proof = format!("signed-{}", asked.issuer);
     let admission = Admission {
+        service_account: None,
         node: &asked.node,
         key_sha256: &asked.key_sha256,
         proof: &proof,

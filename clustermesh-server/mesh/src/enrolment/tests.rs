@@ -14,6 +14,7 @@ const HOUR_MS: i64 = 3_600_000;
 
 fn token(uses: u32) -> TokenRecord {
     TokenRecord {
+        service_account: None,
         secret_sha256: "5ec1".to_owned(),
         cluster: "c1".to_owned(),
         namespace: "shop".to_owned(),
