@@ -5,6 +5,14 @@ use crate::limits::{MAX_CLUSTER_NAME_BYTES, MAX_DNS_LABEL_BYTES, MAX_DNS_SUBDOMA
 /// Socket in an agent's state folder, for pods that no server has told the agent of. A program beside the agent listens
 /// there. The agent writes `NAMESPACE/NAME` and a newline, and reads the Workload's manifest, or nothing.
 pub const PODS_SOCKET: &str = "pods.sock";
+/// Annotation of a Workload with the UID of its pod, which tells it from other pods that had the same name.
+pub const POD_UID_ANNOTATION: &str = "clustermesh.io/pod-uid";
+
+/// Returns the SPIFFE ID of a cluster's trust domain, which has the cluster's name.
+#[must_use]
+pub fn trust_domain_id(cluster: &str) -> String {
+    format!("spiffe://{cluster}")
+}
 
 /// A name that breaks its rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -18,6 +18,7 @@ use clustermesh_api::manifest::{
     ServicePort, ServiceSpec, SessionAffinity, TrafficDistribution, TrafficPolicy,
     WorkloadManifest, WorkloadSpec,
 };
+use clustermesh_api::names::POD_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{
     Pod, Service, ServicePort as KubernetesPort, ServiceSpec as KubernetesService,
 };
@@ -134,6 +135,12 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
         },
         metadata: Metadata {
             labels,
+            annotations: pod
+                .metadata
+                .uid
+                .iter()
+                .map(|uid| (POD_UID_ANNOTATION.to_owned(), uid.clone()))
+                .collect(),
             ..metadata(&pod.metadata)
         },
     })

@@ -48,6 +48,12 @@ fn translated(changes: serde_json::Value) -> ServiceManifest {
 }
 
 #[test]
+fn a_workload_names_the_uid_of_its_pod() {
+    let workload = workload(pod(json!({"metadata": {"uid": "u1"}}))).unwrap();
+    assert_eq!(workload.metadata.annotations[POD_UID_ANNOTATION], "u1");
+}
+
+#[test]
 fn a_pod_is_a_workload_of_its_node_with_the_labels_of_its_namespace() {
     let workload = workload(pod(json!({}))).unwrap();
     assert_eq!(
