@@ -4,7 +4,7 @@
 use protox::prost::Message;
 use std::{env, error::Error, fs, path::PathBuf};
 
-const PROTOS: [&str; 13] = [
+const PROTOS: [&str; 14] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "etcd/authpb.proto",
@@ -15,6 +15,7 @@ const PROTOS: [&str; 13] = [
     "etcd/election.proto",
     "clustermesh/v1/session.proto",
     "clustermesh/v1/stream.proto",
+    "clustermesh/v1/svids.proto",
     "clustermesh/v1/mesh.proto",
     "clustermesh/v1/local.proto",
     "clustermesh/v1/enrolment.proto",
@@ -37,6 +38,9 @@ const RUNTIME_PROTOS: [&str; 3] = [
 /// The collector that agents send flows to.
 const COLLECTOR_PROTO: &str = "otlp/logs.proto";
 
+/// The SPIFFE Workload API. It has no package, so its messages and its service are generated together.
+const SPIFFE_PROTO: &str = "spiffe/workload.proto";
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     println!("cargo::rerun-if-changed=build.rs");
@@ -58,6 +62,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .compile_fds(descriptors.clone())?;
 
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
+        let spiffe = out.join("spiffe");
+        fs::create_dir_all(&spiffe)?;
+        tonic_prost_build::configure()
+            .build_client(false)
+            .bytes(".")
+            .btree_map(".")
+            .out_dir(&spiffe)
+            .compile_fds(protox::compile([SPIFFE_PROTO], ["proto"])?)?;
+
         let services = out.join("services");
         fs::create_dir_all(&services)?;
         let of_servers = protox::compile(PROTOS, ["proto"])?;

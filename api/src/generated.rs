@@ -145,6 +145,12 @@ pub mod process_events {
     ));
 }
 
+/// The part of the SPIFFE Workload API that agents serve.
+#[cfg(feature = "grpc")]
+pub mod spiffe {
+    include!(concat!(env!("OUT_DIR"), "/spiffe/_.rs"));
+}
+
 /// Logs as OpenTelemetry's collectors take them.
 pub mod otlp {
     pub use crate::generated::messages::otlp::*;

@@ -32,8 +32,8 @@ pub mod stand_in;
 pub mod validate;
 
 #[cfg(feature = "grpc")]
-pub use generated::{FILE_DESCRIPTOR_SET, HUBBLE_DESCRIPTOR_SET};
 pub use generated::{etcd, hubble, otlp, tetragon, v1};
+pub use generated::{FILE_DESCRIPTOR_SET, HUBBLE_DESCRIPTOR_SET, spiffe};
 pub use identity_split::IdentitySplit;
 pub use keys::{Kind, RecordKey, Tree};
 pub use record::{Record, RecordError};

@@ -54,6 +54,12 @@ pub const MAX_FRONTENDS_PER_SERVICE: usize = 64;
 pub const MAX_LABELS_PER_IDENTITY: usize = 128;
 /// Label string of one identity.
 pub const MAX_IDENTITY_LABELS_BYTES: usize = 16 * 1024;
+/// Roots in the SPIFFE bundle of one cluster.
+pub const MAX_SPIFFE_ROOTS: usize = 4;
+/// One such root, DER.
+pub const MAX_SPIFFE_ROOT_BYTES: usize = 2048;
+/// SVIDs that one node may request from one replica in a minute.
+pub const MAX_SVIDS_PER_MINUTE: u32 = 4096;
 /// Addresses of one node record.
 pub const MAX_ADDRESSES_PER_NODE: usize = 64;
 /// Pod CIDRs of one node record, all families.

@@ -58,6 +58,7 @@ pub fn check(config: &Config) -> Result<(), String> {
         issuing_authority(&config.server_tls_paths())
             .map_err(|error| format!("listen_enrolment: {error}"))?;
     }
+    crate::spiffe::Issuer::load(config).map_err(|reason| format!("spiffe: {reason}"))?;
     client_port(config)(&config.server_tls_paths())?;
     replica_tls.map_or(Ok(()), |paths| replica_port(config)(&paths))
 }

@@ -7,6 +7,7 @@ mod enrolment;
 mod issuers;
 mod limits;
 mod replica;
+mod spiffe;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,6 +25,7 @@ pub use enrolment::{EnrolmentSection, KubernetesSection};
 pub use issuers::IssuerSection;
 pub use limits::LimitsConfig;
 pub use replica::ReplicaSection;
+pub use spiffe::SpiffeSection;
 
 /// Endpoints given for one peer.
 pub const MAX_ENDPOINTS_PER_PEER: usize = 16;
@@ -80,6 +82,8 @@ pub struct Config {
     /// Clouds and CI systems whose signed tokens let machines in.
     #[serde(default)]
     pub issuers: Vec<IssuerSection>,
+    /// The CA that signs the SVIDs of workloads. Absent: the cluster has no Workload API.
+    pub spiffe: Option<SpiffeSection>,
     /// Clusters to copy from.
     #[serde(default)]
     pub peers: Vec<PeerConfig>,
@@ -320,12 +324,15 @@ impl Config {
         let enrolment = enrolment.flat_map(EnrolmentSection::paths_mut);
         let issuers = self.issuers.iter_mut();
         let issuers = issuers.flat_map(IssuerSection::paths_mut);
+        let spiffe = self.spiffe.iter_mut();
+        let spiffe = spiffe.flat_map(|section| [&mut section.ca_cert, &mut section.ca_key]);
         for path in tls
             .into_iter()
             .chain(peers)
             .chain(replica)
             .chain(enrolment)
             .chain(issuers)
+            .chain(spiffe)
             .chain([&mut self.data_dir])
         {
             if path.is_relative() {
@@ -383,6 +390,9 @@ impl Config {
         }
         self.check_enrolment()?;
         issuers::check(&self.issuers, self.enrolment.is_some())?;
+        if let Some(spiffe) = &self.spiffe {
+            spiffe.check(self.cluster.is_some())?;
+        }
         match &self.cluster {
             Some(cluster) => cluster.check()?,
             None if !self.peers.is_empty() => {

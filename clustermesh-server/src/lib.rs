@@ -7,6 +7,7 @@
 //! | etcd's API | [`etcd`] |
 //! | records, agents' sessions and other clusters | [`mesh`] |
 //! | how machines outside Kubernetes get a certificate | [`enrolment`] |
+//! | how workloads get a SPIFFE certificate | [`spiffe`] |
 //! | the Raft replica as the others use it | [`store`], [`replication`], [`disk`] |
 
 pub mod auth;
@@ -23,5 +24,6 @@ pub mod metrics;
 pub mod program;
 pub mod replication;
 pub mod server;
+pub mod spiffe;
 pub mod store;
 pub mod version;

@@ -37,6 +37,17 @@ pub struct Metrics {
     pub controllers: ControllerMetrics,
     /// Certificates for machines and nodes.
     pub enrolment: EnrolmentMetrics,
+    /// Certificates for workloads.
+    pub spiffe: SpiffeMetrics,
+}
+
+/// SPIFFE certificates for workloads.
+#[derive(Debug, Clone, Default)]
+pub struct SpiffeMetrics {
+    /// SVIDs signed.
+    pub signed: Counter,
+    /// Requests that were refused, by reason.
+    pub refused: Family<ReasonLabels, Counter>,
 }
 
 /// Certificates for machines and nodes, and the port where they ask.
@@ -226,6 +237,9 @@ impl Metrics {
         metrics
             .enrolment
             .register(registry.sub_registry_with_prefix("enrolment"));
+        metrics
+            .spiffe
+            .register(registry.sub_registry_with_prefix("spiffe"));
         (metrics, all)
     }
 }
@@ -491,6 +505,14 @@ impl ControllerMetrics {
             "Failed runs by controller",
             self.failures.clone(),
         );
+    }
+}
+
+impl SpiffeMetrics {
+    fn register(&self, registry: &mut Registry) {
+        registry.register("signed", "SVIDs signed", self.signed.clone());
+        let help = "Requests for SVIDs that were refused, by reason";
+        registry.register("refused", help, self.refused.clone());
     }
 }
 

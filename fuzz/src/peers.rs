@@ -43,6 +43,7 @@ fn peer() -> Peer {
         services: true,
         endpoint_slices: true,
         overlap: Overlap::Refused,
+        refused_bundle: None,
     }
 }
 

@@ -76,6 +76,27 @@ impl Request {
     }
 }
 
+/// The facts about a CA's certificate that its user must check.
+#[derive(Debug)]
+pub struct Certificate {
+    /// The public key without its algorithm.
+    pub key: Vec<u8>,
+    /// When it expires.
+    pub expires: SystemTime,
+}
+
+impl Certificate {
+    /// Reads DER; `None` if it is no certificate.
+    #[must_use]
+    pub fn read(der: &[u8]) -> Option<Self> {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        Some(Self {
+            key: certificate.public_key().subject_public_key.data.to_vec(),
+            expires: certificate.validity().not_after.to_datetime().into(),
+        })
+    }
+}
+
 /// A CA with its key.
 pub struct Authority(Issuer<'static, KeyPair>);
 
@@ -112,6 +133,12 @@ impl Authority {
         let key = KeyPair::from_pem(&ca.key).map_err(CaError::Key)?;
         let issuer = Issuer::from_ca_cert_pem(&ca.certificate, key);
         issuer.map(Self).map_err(CaError::Certificate)
+    }
+
+    /// Returns whether this CA's key is the one that `certificate` certifies.
+    #[must_use]
+    pub fn has_key_of(&self, certificate: &Certificate) -> bool {
+        self.0.key().der_bytes() == certificate.key
     }
 
     /// Makes a certificate for `known_key`, PEM, if that is a valid key, and otherwise for a new one.

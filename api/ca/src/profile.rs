@@ -3,7 +3,7 @@
 use clustermesh_api::names::hubble_names;
 use clustermesh_process::Organisation;
 use clustermesh_process::identity::MACHINE_TITLE;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 
 use crate::CaError;
 
@@ -27,26 +27,29 @@ pub enum Profile {
     Observer,
     /// A person or tool that may read status, records and flows.
     Reader,
+    /// A pod or VM: an X.509 SVID, whose name is the SPIFFE ID. It has no subject, so it gives no role towards a server.
+    Workload,
 }
 
 impl Profile {
-    /// The subject's O.
+    /// The subject's O; `None` if there is no subject.
     #[must_use]
-    pub const fn organisation(self) -> Organisation {
-        match self {
+    pub const fn organisation(self) -> Option<Organisation> {
+        Some(match self {
             Self::Server => Organisation::Server,
             Self::Node | Self::Machine => Organisation::Node,
             Self::Peer => Organisation::Peer,
             Self::Operator => Organisation::Operator,
             Self::Observer => Organisation::Observer,
             Self::Reader => Organisation::Reader,
-        }
+            Self::Workload => return None,
+        })
     }
 
     /// Agents and hubble-relay serve Hubble's clients.
     const fn serves(self) -> bool {
         match self {
-            Self::Server | Self::Node | Self::Machine | Self::Observer => true,
+            Self::Server | Self::Node | Self::Machine | Self::Observer | Self::Workload => true,
             Self::Peer | Self::Operator | Self::Reader => false,
         }
     }
@@ -105,15 +108,19 @@ impl<'a> Subject<'a> {
         params.subject_alt_names = CertificateParams::new(&*hosts)
             .map_err(|error| CaError::Hosts(hosts.join(", "), error))?
             .subject_alt_names;
-        let name = &mut params.distinguished_name;
-        name.push(
-            DnType::OrganizationName,
-            self.profile.organisation().as_str(),
-        );
-        name.push(DnType::OrganizationalUnitName, self.cluster);
-        name.push(DnType::CommonName, self.common_name());
-        if self.profile == Profile::Machine {
-            name.push(DnType::from_oid(&TITLE), MACHINE_TITLE);
+        if let Some(organisation) = self.profile.organisation() {
+            let name = &mut params.distinguished_name;
+            name.push(DnType::OrganizationName, organisation.as_str());
+            name.push(DnType::OrganizationalUnitName, self.cluster);
+            name.push(DnType::CommonName, self.common_name());
+            if self.profile == Profile::Machine {
+                name.push(DnType::from_oid(&TITLE), MACHINE_TITLE);
+            }
+        } else {
+            let id = self.name.try_into();
+            let id = id.map_err(|error| CaError::Hosts(self.name.to_owned(), error))?;
+            params.subject_alt_names.push(SanType::URI(id));
+            params.is_ca = IsCa::ExplicitNoCa;
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

@@ -421,7 +421,7 @@ fn time_to_renewal(
     Ok((seconds(due.saturating_sub(now)), seconds(third.max(5))))
 }
 
-fn signing_request(key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
+pub(crate) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
     let request = CertificateParams::default().serialize_request(key)?;
     Ok(request.der().to_vec())
 }

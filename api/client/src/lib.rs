@@ -19,6 +19,7 @@ mod mesh;
 mod messages;
 mod route;
 mod session;
+mod svids;
 pub mod tunnel;
 mod watch;
 
@@ -36,6 +37,7 @@ pub use lease::KeepAlive;
 pub use messages::Messages;
 pub use route::{Opening, Route, Transport};
 pub use session::{AgentWatch, NodeSession, SessionSender};
+pub use svids::SvidKey;
 pub use watch::WatchStream;
 
 use connector::Connector;

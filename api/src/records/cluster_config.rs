@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -43,6 +45,9 @@ pub struct ClusterConfigExtension {
     /// In a copy: pods have stand-in addresses where their range is the reader's own too.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_ins: bool,
+    /// Roots of the cluster's SPIFFE trust domain, DER in base64. Empty: the cluster issues no SVIDs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spiffe_roots: Vec<String>,
     /// Fields of newer writers, passed through.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
@@ -153,6 +158,18 @@ impl ClusterConfig {
     /// Sets [`Self::has_stand_ins`].
     pub fn set_stand_ins(&mut self, stand_ins: bool) {
         self.extend(|extension| extension.stand_ins = stand_ins);
+    }
+
+    /// Roots of the cluster's SPIFFE trust domain, DER. One that is no base64 has no bytes.
+    pub fn spiffe_roots(&self) -> impl Iterator<Item = Vec<u8>> {
+        let roots = self.extension.iter().flat_map(|held| &held.spiffe_roots);
+        roots.map(|root| STANDARD.decode(root).unwrap_or_default())
+    }
+
+    /// Sets [`Self::spiffe_roots`].
+    pub fn set_spiffe_roots(&mut self, roots: &[Vec<u8>]) {
+        let roots = roots.iter().map(|root| STANDARD.encode(root)).collect();
+        self.extend(|extension| extension.spiffe_roots = roots);
     }
 
     fn extend(&mut self, change: impl FnOnce(&mut ClusterConfigExtension)) {

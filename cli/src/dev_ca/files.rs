@@ -96,7 +96,7 @@ pub fn compare(dir: &Path, name: &str, wanted: &Subject<'_>, ca_pem: &str) -> Re
         (
             "role",
             only(subject.iter_organization().next()),
-            wanted.profile.organisation().as_str(),
+            wanted.profile.organisation().map_or("", |of| of.as_str()),
         ),
         (
             "cluster",

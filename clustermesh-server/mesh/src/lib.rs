@@ -18,6 +18,7 @@ pub mod peering;
 pub mod policy_agents;
 pub mod services;
 pub mod settings;
+pub mod spiffe;
 
 mod draft;
 mod holders;

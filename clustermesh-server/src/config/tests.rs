@@ -239,6 +239,7 @@ fn the_reference_lists_every_key_and_no_other() {
         "enrolment",
         "issuers",
         "peers",
+        "spiffe",
         "limits",
         "compaction",
         "log",
@@ -250,6 +251,7 @@ fn the_reference_lists_every_key_and_no_other() {
     keys.extend(keys_of::<ReplicaSection>("replica."));
     keys.extend(keys_of::<EnrolmentSection>("enrolment."));
     keys.extend(keys_of::<IssuerSection>("issuers."));
+    keys.extend(keys_of::<SpiffeSection>("spiffe."));
     keys.extend(keys_of::<PeerConfig>("peers."));
     keys.extend(keys_of::<LimitsConfig>("limits."));
     keys.extend(keys_of::<CompactionConfig>("compaction."));
@@ -264,6 +266,7 @@ fn the_reference_lists_every_key_and_no_other() {
 fn the_reference_tells_the_defaults() {
     let base = format!(
         "listen_enrolment = \"192.0.2.1:2381\"\n{GOOD}\n[replica]\nname = \"r1\"\npeer_url = \"https://a:1\"\njoin = [\"https://b:1\"]\n\
+         [spiffe]\nca_cert = \"spiffe.crt\"\nca_key = \"spiffe.key\"\n\
          [enrolment]\nca_cert = \"ca.crt\"\nca_key = \"ca.key\"\n{ISSUER}"
     );
     let read = |table: &toml::Table| {

@@ -28,10 +28,30 @@ pub fn hex(bytes: &[u8]) -> String {
 /// # Errors
 /// The file at fault, and why.
 pub fn load_authority(certificate: &Path, key: &Path, trusted: &Path) -> Result<Authority, String> {
-    let at = |path: &Path| {
-        let path = path.display().to_string();
-        move |error: &dyn fmt::Display| format!("{path}: {error}")
-    };
+    let authority = read_authority(certificate, key)?;
+    let own =
+        CertificateDer::from_pem_file(certificate).map_err(|error| at(certificate)(&error))?;
+    let is_trusted = CertificateDer::pem_file_iter(trusted)
+        .map_err(|error| at(trusted)(&error))?
+        .any(|known| known.is_ok_and(|known| known == own));
+    if !is_trusted {
+        return Err(at(certificate)(&format!(
+            "this authority is not in {}, so nobody would accept its certificates; add it there",
+            trusted.display()
+        )));
+    }
+    Ok(authority)
+}
+
+fn at(path: &Path) -> impl Fn(&dyn fmt::Display) -> String {
+    move |error: &dyn fmt::Display| format!("{}: {error}", path.display())
+}
+
+/// Reads a CA's certificate, and its key, which only its owner may read.
+///
+/// # Errors
+/// The file at fault, and why.
+pub fn read_authority(certificate: &Path, key: &Path) -> Result<Authority, String> {
     let mode = std::fs::metadata(key)
         .map_err(|error| at(key)(&error))?
         .permissions()
@@ -44,17 +64,6 @@ pub fn load_authority(certificate: &Path, key: &Path, trusted: &Path) -> Result<
     }
     let key_pem = std::fs::read_to_string(key).map_err(|error| at(key)(&error))?;
     let pem = std::fs::read_to_string(certificate).map_err(|error| at(certificate)(&error))?;
-    let own =
-        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| at(certificate)(&error))?;
-    let is_trusted = CertificateDer::pem_file_iter(trusted)
-        .map_err(|error| at(trusted)(&error))?
-        .any(|known| known.is_ok_and(|known| known == own));
-    if !is_trusted {
-        return Err(at(certificate)(&format!(
-            "this authority is not in {}, so nobody would accept its certificates; add it there",
-            trusted.display()
-        )));
-    }
     let ca = Pair {
         certificate: pem,
         key: key_pem,

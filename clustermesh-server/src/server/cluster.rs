@@ -26,6 +26,7 @@ use crate::mesh::peering::Peering;
 use crate::mesh::planner::Planner;
 use crate::mesh::tunnel::TunnelService;
 use crate::metrics::Metrics;
+use crate::spiffe::{Issuer, SvidService};
 use crate::store::Store;
 
 /// Pause before the own records are written again, while the group has no leader.
@@ -40,6 +41,7 @@ struct ClusterParts {
     peers: Vec<String>,
     peers_see_all_flows: bool,
     agent_port: u16,
+    spiffe: Option<Arc<Issuer>>,
 }
 
 /// Parts of every server.
@@ -66,6 +68,7 @@ pub(super) async fn start(
         metrics,
         drain,
     } = base;
+    let spiffe = Issuer::load(config).map_err(|reason| anyhow::anyhow!("spiffe: {reason}"))?;
     let parts = ClusterParts {
         planner: Planner::start(store.clone(), &settings.name, drain),
         gossip,
@@ -75,6 +78,7 @@ pub(super) async fn start(
             .cluster
             .as_ref()
             .map_or(0, |cluster| cluster.agent_port),
+        spiffe: spiffe.map(Arc::new),
         settings: Arc::new(settings),
     };
     let written = match store.check_leader() {
@@ -206,7 +210,11 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
     store
         .seed_auth(crate::auth::seed(&parts.settings.name))
         .await?;
-    own_records::write(&parts.planner, &parts.settings).await
+    let roots = parts
+        .spiffe
+        .as_ref()
+        .map_or(&[][..], |issuer| &issuer.roots);
+    own_records::write(&parts.planner, &parts.settings, roots).await
 }
 
 fn add_services(
@@ -247,6 +255,13 @@ fn add_services(
         parts.agent_port,
         drain.clone(),
     );
+    if let Some(issuer) = parts.spiffe.clone() {
+        routes.add_service(SvidService::server(
+            issuer,
+            store.clone(),
+            metrics.spiffe.clone(),
+        ));
+    }
     routes
         .add_service(stream)
         .add_service(

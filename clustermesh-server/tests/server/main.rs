@@ -22,6 +22,7 @@ mod proofs;
 mod replicas;
 mod revocation;
 mod slow;
+mod spiffe;
 mod strangers;
 mod support;
 mod traffic;

@@ -11,6 +11,7 @@ use clustermesh_api::validate::{ClusterError, check_cluster};
 
 use super::stand_in;
 use crate::settings::ClusterSettings;
+use crate::spiffe::{BundleError, check_bundle};
 
 /// A peer whose configuration was accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub struct Peer {
     pub endpoint_slices: bool,
     /// Whether its pod range may be this cluster's, too.
     pub overlap: Overlap,
+    /// Why its SPIFFE bundle is not copied.
+    pub refused_bundle: Option<BundleError>,
 }
 
 /// The will of two operators about pods that could have the same addresses. Each can set `allow_overlap` for the other cluster.
@@ -219,7 +222,12 @@ pub fn accept_config(
         services,
         endpoint_slices,
         overlap,
+        refused_bundle: refused_bundle(name, &config),
     })
+}
+
+fn refused_bundle(peer: &str, config: &ClusterConfig) -> Option<BundleError> {
+    check_bundle(peer, &Vec::from_iter(config.spiffe_roots())).err()
 }
 
 /// The peer's configuration as our agents read it: the data is in the cache, with canaries. Evacuation orders of the
@@ -240,6 +248,9 @@ pub fn copied_config(
     config.capabilities.synced_canaries = true;
     config.capabilities.cached = true;
     config.set_stand_ins(has_stand_ins);
+    if refused_bundle(peer, &config).is_some() {
+        config.set_spiffe_roots(&[]);
+    }
     if !follows {
         config.set_evacuates(BTreeMap::new());
     }
@@ -256,9 +267,18 @@ impl Peer {
         }
     }
 
-    /// A mistake of the two operators that keeps part of the peer's pods from being known here.
+    /// Mistakes of the operators that keep a part of the peer's records from being known here.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
+        let peer = &self.cluster;
+        let bundle = self.refused_bundle.as_ref().map(|error| {
+            format!("the SPIFFE bundle of {peer} is refused, so its SVIDs are not trusted here: {error}; fix spiffe.ca_cert there")
+        });
+        let all = self.overlap_warning().into_iter().chain(bundle);
+        all.reduce(|first, second| format!("{first}. Also, {second}"))
+    }
+
+    fn overlap_warning(&self) -> Option<String> {
         let peer = &self.cluster;
         let said = match self.overlap {
             Overlap::Refused | Overlap::StandIns(_) => return None,

@@ -28,7 +28,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// When the store refuses.
-pub async fn write(planner: &Planner, settings: &ClusterSettings) -> Result<(), Status> {
+pub async fn write(
+    planner: &Planner,
+    settings: &ClusterSettings,
+    spiffe_roots: &[Vec<u8>],
+) -> Result<(), Status> {
     let mut config = ClusterConfig {
         id: settings.id,
         capabilities: ClusterConfigCapabilities {
@@ -42,6 +46,7 @@ pub async fn write(planner: &Planner, settings: &ClusterSettings) -> Result<(), 
         extension: None,
     };
     config.set_overlaps(settings.overlapping_peers.clone());
+    config.set_spiffe_roots(spiffe_roots);
     let key = RecordKey::ClusterConfig {
         cluster: settings.name.clone(),
     };

@@ -21,6 +21,7 @@ fn peer(cluster: &str, cluster_id: u32) -> Peer {
         services: true,
         endpoint_slices: true,
         overlap: Overlap::Refused,
+        refused_bundle: None,
     }
 }
 

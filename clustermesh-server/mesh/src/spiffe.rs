@@ -1,0 +1,173 @@
+//! Workload identity: the SPIFFE ID that a node may request, and the roots that a cluster may publish.
+//!
+//! A trust domain has the name of its cluster. No record names a domain, so no peer can claim another's.
+
+use std::collections::HashMap;
+
+use clustermesh_api::RecordKey;
+use clustermesh_api::limits::{MAX_SPIFFE_ROOT_BYTES, MAX_SPIFFE_ROOTS, MAX_SVIDS_PER_MINUTE};
+use clustermesh_api::names::{POD_UID_ANNOTATION, trust_domain_id};
+use clustermesh_api::records::ClusterConfig;
+use clustermesh_api::v1::SignSvidRequest;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use crate::enrolment::{is_of_pod, member, stored_workload};
+use crate::keys;
+use crate::reader::Reader;
+
+/// The account of a Workload that names none, as in Kubernetes.
+const DEFAULT_ACCOUNT: &str = "default";
+const MINUTE_MS: u64 = 60_000;
+
+/// Why a node gets no SVID for a Workload. The text completes "Workload NAMESPACE/NAME".
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SvidRefused {
+    /// Its record may still come.
+    #[error("is not stored; the node retries")]
+    Unknown,
+    /// The record is that of an earlier or later pod with the same name.
+    #[error("is another pod with the same name; the node retries")]
+    OtherPod,
+    /// Every node could claim it.
+    #[error("names no node, so any node could claim it; set its spec.node")]
+    Unbound,
+    /// It belongs to another node.
+    #[error("does not run on the node that asks")]
+    OtherNode,
+    /// A kubelet creates such pods itself, in any namespace.
+    #[error("is a static pod, which has no service account; run it as a regular pod")]
+    StaticPod,
+}
+
+impl SvidRefused {
+    /// A short stable name, for metrics.
+    #[must_use]
+    pub const fn reason(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown-workload",
+            Self::OtherPod => "other-pod",
+            Self::Unbound => "unbound",
+            Self::OtherNode => "other-node",
+            Self::StaticPod => "static-pod",
+        }
+    }
+}
+
+/// Returns the SPIFFE ID of a Workload on `node`. The request only selects the record, which no node can write.
+///
+/// # Errors
+/// The node gets no SVID for this Workload.
+pub fn identify(
+    reader: &dyn Reader,
+    cluster: &str,
+    node: &str,
+    asked: &SignSvidRequest,
+) -> Result<String, SvidRefused> {
+    let stored = stored_workload(reader, &asked.namespace, &asked.name);
+    let workload = stored.ok_or(SvidRefused::Unknown)?.object;
+    let (metadata, spec) = (&workload.metadata, &workload.spec);
+    // A VM runs no pods, even if a pod names it as its node.
+    let may_run = member(reader, node).is_none_or(|machine| {
+        machine.namespace == metadata.namespace && metadata.name == node && !is_of_pod(&workload)
+    });
+    if spec.node.as_deref().ok_or(SvidRefused::Unbound)? != node || !may_run {
+        return Err(SvidRefused::OtherNode);
+    }
+    let uid = metadata.annotations.get(POD_UID_ANNOTATION);
+    let account = match &spec.service_account {
+        Some(account) => account,
+        None if uid.is_some() => return Err(SvidRefused::StaticPod),
+        None => DEFAULT_ACCOUNT,
+    };
+    if !asked.pod_uid.is_empty() && uid.is_some_and(|uid| *uid != asked.pod_uid) {
+        return Err(SvidRefused::OtherPod);
+    }
+    let (domain, namespace) = (trust_domain_id(cluster), &metadata.namespace);
+    Ok(format!("{domain}/ns/{namespace}/sa/{account}"))
+}
+
+/// Returns whether the cluster's bundle has this root. Without it, nobody could verify an SVID.
+#[must_use]
+pub fn is_published(reader: &dyn Reader, cluster: &str, root: &[u8]) -> bool {
+    let key = keys::bytes(&RecordKey::ClusterConfig {
+        cluster: cluster.to_owned(),
+    });
+    let config = reader.get(&key).map(|kv| ClusterConfig::decode(&kv.value));
+    matches!(config, Some(Ok(config)) if config.spiffe_roots().any(|held| held == root))
+}
+
+/// Why a list of roots is no bundle.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BundleError {
+    /// Too many roots, or one is too large.
+    #[error("a bundle has at most {MAX_SPIFFE_ROOTS} roots of {MAX_SPIFFE_ROOT_BYTES} bytes each")]
+    TooLarge,
+    /// One unreadable root makes clients reject the bundles of all trust domains.
+    #[error("a root is no valid X.509 certificate")]
+    Malformed,
+    /// A leaf or an intermediate CA.
+    #[error("a root is no self-issued CA certificate")]
+    NoRoot,
+    /// The root names another trust domain.
+    #[error("a root is for {0:?}, which is not the cluster's trust domain")]
+    OtherDomain(String),
+}
+
+/// Checks the roots, DER, that `cluster` publishes.
+///
+/// # Errors
+/// The first broken rule.
+pub fn check_bundle(cluster: &str, roots: &[Vec<u8>]) -> Result<(), BundleError> {
+    if roots.len() > MAX_SPIFFE_ROOTS || roots.iter().any(|der| der.len() > MAX_SPIFFE_ROOT_BYTES) {
+        return Err(BundleError::TooLarge);
+    }
+    roots.iter().try_for_each(|der| check_root(cluster, der))
+}
+
+fn check_root(cluster: &str, der: &[u8]) -> Result<(), BundleError> {
+    let Ok(([], root)) = X509Certificate::from_der(der) else {
+        return Err(BundleError::Malformed);
+    };
+    let mut extensions = root.extensions().iter();
+    let is_broken =
+        extensions.any(|of| matches!(of.parsed_extension(), ParsedExtension::ParseError { .. }));
+    if is_broken || root.extensions_map().is_err() || root.public_key().parsed().is_err() {
+        return Err(BundleError::Malformed);
+    }
+    if !root.is_ca() || root.subject().as_raw() != root.issuer().as_raw() {
+        return Err(BundleError::NoRoot);
+    }
+    let names = root.subject_alternative_name().ok().flatten();
+    for name in names.iter().flat_map(|names| &names.value.general_names) {
+        if let GeneralName::URI(uri) = name
+            && *uri != trust_domain_id(cluster)
+        {
+            return Err(BundleError::OtherDomain((*uri).to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Counts the requests of each node in the current minute.
+#[derive(Debug, Default)]
+pub struct SigningRate {
+    minute: u64,
+    requests: HashMap<String, u32>,
+}
+
+impl SigningRate {
+    /// Counts one request. Returns false if the node is beyond [`MAX_SVIDS_PER_MINUTE`].
+    pub fn admit(&mut self, node: &str, now_ms: u64) -> bool {
+        let minute = now_ms / MINUTE_MS;
+        if std::mem::replace(&mut self.minute, minute) != minute {
+            self.requests.clear();
+        }
+        let count = self.requests.entry(node.to_owned()).or_default();
+        *count = count.saturating_add(1);
+        *count <= MAX_SVIDS_PER_MINUTE
+    }
+}
+
+#[cfg(test)]
+mod tests;
