@@ -16,6 +16,7 @@ mod peers;
 mod relays;
 mod replicas;
 mod requests;
+mod spiffe;
 mod stored;
 mod txn;
 mod wireguard;
@@ -32,7 +33,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 19] = [
+pub const TARGETS: [Target; 20] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -77,6 +78,11 @@ pub const TARGETS: [Target; 19] = [
         name: "peer_records",
         run: peers::records,
         seeds: peers::seeds,
+    },
+    Target {
+        name: "spiffe",
+        run: spiffe::read,
+        seeds: spiffe::seeds,
     },
     Target {
         name: "hubble_request",

@@ -27,5 +27,6 @@ pub mod lb;
 pub mod masquerade;
 pub mod policy;
 pub mod runtime;
+pub mod spiffe;
 
 pub use clustermesh_netlink as netlink;

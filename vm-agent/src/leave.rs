@@ -36,6 +36,7 @@ pub async fn run(config: &Config, config_path: &Path) -> anyhow::Result<()> {
     }
     uninstall::cleanup(config, FEATURES).await?;
     remove_files(config_path)?;
+    remove_if_empty(&clustermesh_node::spiffe::directory(config));
     remove_if_empty(&config.run_dir);
     // Other programs may have WireGuard devices, too.
     remove_if_empty(&config.encryption.socket_dir);

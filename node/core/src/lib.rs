@@ -23,6 +23,7 @@ pub mod records;
 pub mod refused;
 pub mod runtime;
 pub mod settings;
+pub mod spiffe;
 
 pub use model::{
     ABSENCE_GRACE_MS, EMPTY_NODE, IPCACHE_WANTED_MAX, KeylessNode, Model, PathTarget, PeerState,

@@ -38,6 +38,7 @@ use crate::records::{
 };
 use crate::refused::{Reason, Refusal, Refused};
 use crate::settings::Settings;
+use crate::spiffe::Bundles;
 
 use absence::Absence;
 use addresses::Addresses;
@@ -63,6 +64,7 @@ use sources::Sources;
 pub struct Model {
     settings: Settings,
     sources: Sources,
+    spiffe_bundles: Bundles,
     nodes: Nodes,
     addresses: Addresses,
     pods: Pods,
@@ -108,6 +110,7 @@ impl Model {
     pub fn new(settings: Settings, actual: Tables) -> Self {
         Self {
             sources: Sources::new(settings.cluster.clone(), settings.cluster_id),
+            spiffe_bundles: Bundles::new(),
             nodes: Nodes::default(),
             addresses: Addresses::default(),
             pods: Pods::default(),
@@ -146,6 +149,7 @@ impl Model {
     /// A full listing begins: what was learnt from records is forgotten, what the kernel holds is not.
     pub fn begin_listing(&mut self) {
         self.sources = Sources::new(self.settings.cluster.clone(), self.settings.cluster_id);
+        self.spiffe_bundles.clear();
         self.nodes = Nodes::default();
         self.addresses = Addresses::default();
         self.pods = Pods::default();
@@ -243,7 +247,12 @@ impl Model {
                 name,
                 config,
                 evacuates,
+                spiffe_roots,
             } => {
+                match spiffe_roots {
+                    Some(roots) => self.spiffe_bundles.insert(name.to_string(), roots),
+                    None => self.spiffe_bundles.remove(&*name),
+                };
                 self.mesh_changed = true;
                 self.apply_cluster(&name, config);
                 if let Some(source) = self.source(&name) {
@@ -383,6 +392,12 @@ impl Model {
             object,
             detail,
         });
+    }
+
+    /// The SPIFFE bundles of this cluster and its peers.
+    #[must_use]
+    pub fn spiffe_bundles(&self) -> &Bundles {
+        &self.spiffe_bundles
     }
 
     /// A workload of this cluster.

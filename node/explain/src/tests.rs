@@ -107,6 +107,7 @@ fn shared() -> Vec<Change> {
             evacuated: false,
         }),
         evacuates: Box::default(),
+        spiffe_roots: None,
     };
     vec![
         config("east", 1),

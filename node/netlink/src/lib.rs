@@ -38,7 +38,7 @@ pub use link::{
     create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,
     interface_name, interfaces, link_addresses, link_by_name, links, set_down, set_link,
 };
-pub use namespace::{inside, open as open_namespace};
+pub use namespace::{id as namespace_id, inside, open as open_namespace};
 pub use nftables::{commit, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
 pub use rate::{Rate, limit_rate, limited_devices};

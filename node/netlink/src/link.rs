@@ -46,6 +46,8 @@ pub struct Link {
     pub vxlan_port: Option<u16>,
     /// True if a VXLAN device takes packets of all networks. It then shares its socket with no other kind of device.
     pub is_external: bool,
+    /// For a veth whose other end is in another network namespace: the ID of that namespace.
+    pub peer_namespace: Option<i32>,
 }
 
 /// Parameters of a pair.
@@ -110,6 +112,7 @@ fn read(message: &LinkMessage) -> Link {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Address(mac) => link.mac = mac[..].try_into().unwrap_or_default(),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(*id),
             // This is part of a bond or bridge, which counts instead.
             LinkAttribute::Controller(_) => link.is_card = false,
             LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| link.read_info(info)),

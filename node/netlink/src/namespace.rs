@@ -3,11 +3,16 @@
 use std::fs::File;
 use std::future::Future;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 
+use futures_util::StreamExt as _;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::statfs::{FsType, fstatfs};
+use rtnetlink::Handle;
+use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::nsid::{NsidAttribute, NsidMessage};
 
 use super::NetlinkError;
 
@@ -29,6 +34,30 @@ pub fn open(path: &Path) -> Result<OwnedFd, NetlinkError> {
         ));
     }
     Ok(file.into())
+}
+
+/// Returns the ID by which links of the handle's namespace refer to `namespace`; `None` if none ever did.
+///
+/// # Errors
+/// The kernel refused the question.
+pub async fn id(handle: &Handle, namespace: BorrowedFd<'_>) -> Result<Option<i32>, NetlinkError> {
+    let failed = |error| NetlinkError::new("look up the ID of a network namespace", error);
+    let mut asked = NsidMessage::default();
+    let descriptor = namespace.as_raw_fd().cast_unsigned();
+    asked.attributes.push(NsidAttribute::Fd(descriptor));
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(asked));
+    request.header.flags = NLM_F_REQUEST;
+    let mut answers = handle.clone().request(request).map_err(failed)?;
+    match answers.next().await.map(|answer| answer.payload) {
+        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(answer))) => {
+            Ok(answer.attributes.iter().find_map(|found| match found {
+                NsidAttribute::Id(id @ 0..) => Some(*id),
+                _ => None,
+            }))
+        }
+        Some(NetlinkPayload::Error(error)) => Err(failed(rtnetlink::Error::NetlinkError(error))),
+        _ => Err(failed(rtnetlink::Error::RequestFailed)),
+    }
 }
 
 /// Runs `work` on a thread that has entered the namespace. The thread ends with it, so nothing of ours stays there.

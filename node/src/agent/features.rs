@@ -16,6 +16,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::flows::FlowsFeature>(),
     Entry::of::<crate::dns::DnsFeature>(),
     Entry::of::<crate::egress::EgressFeature>(),
+    Entry::of::<crate::spiffe::SpiffeFeature>(),
     Entry::of::<crate::masquerade::MasqueradeFeature>(),
 ];
 

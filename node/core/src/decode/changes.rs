@@ -16,6 +16,7 @@ use crate::change::Change;
 use crate::policy::{PolicyName, Rules, Subject};
 use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, WorkloadDeclaration};
 use crate::refused::{Reason, Refusal};
+use crate::spiffe::Der;
 
 impl Decoder {
     /// Returns the change; no record means that it was deleted. Records that this node reads elsewhere change nothing.
@@ -213,6 +214,10 @@ impl Decoder {
                 .collect(),
             _ => Box::default(),
         };
+        let roots: Vec<u8> = match &record {
+            Some(Record::ClusterConfig(config)) => config.spiffe_roots().flatten().collect(),
+            _ => Vec::new(),
+        };
         let config = match record {
             Some(Record::ClusterConfig(config)) => Some(ClusterConfig {
                 id: u16::try_from(config.id).unwrap_or(0),
@@ -229,6 +234,7 @@ impl Decoder {
             name: self.name_of(cluster),
             config,
             evacuates,
+            spiffe_roots: (!roots.is_empty()).then(|| Der(roots.into())),
         }
     }
 

@@ -107,6 +107,7 @@ fn no_pod(of: &str, ip: &str) -> Change {
 fn config(name: &str, id: u16) -> Change {
     Change::Cluster {
         evacuates: Box::default(),
+        spiffe_roots: None,
         name: cluster(name),
         config: Some(ClusterConfig {
             id,

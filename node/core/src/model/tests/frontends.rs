@@ -113,6 +113,7 @@ fn older_peers_are_read_from_their_service_records() {
     let mut changes = two_clusters();
     changes.push(Change::Cluster {
         evacuates: Box::default(),
+        spiffe_roots: None,
         name: cluster("west"),
         config: Some(ClusterConfig {
             id: 2,

@@ -52,6 +52,7 @@ fn a_peer_that_leaves_is_removed() {
     settle(&mut model);
     model.apply(Change::Cluster {
         evacuates: Box::default(),
+        spiffe_roots: None,
         name: cluster("west"),
         config: None,
     });
@@ -81,6 +82,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
     // By the cluster's own word.
     let said = |evacuated| Change::Cluster {
         evacuates: Box::default(),
+        spiffe_roots: None,
         name: cluster("west"),
         config: Some(ClusterConfig {
             id: 2,
@@ -95,6 +97,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
     model.apply(said(false));
     let third = |orders: &[&str]| Change::Cluster {
         evacuates: orders.iter().map(|name| cluster(name)).collect(),
+        spiffe_roots: None,
         name: cluster("north"),
         config: Some(ClusterConfig {
             id: 3,

@@ -1,0 +1,15 @@
+//! The SPIFFE Workload API: pods and VMs get X.509 SVIDs and the bundles of all connected clusters.
+//!
+//! The feature is on while the cluster publishes a root, so the server's `[spiffe]` table is the only switch.
+
+mod api;
+mod attest;
+mod config;
+mod feature;
+mod metrics;
+mod socket;
+mod svids;
+mod sys;
+
+pub use feature::SpiffeFeature;
+pub use socket::directory;

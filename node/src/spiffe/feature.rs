@@ -1,0 +1,97 @@
+//! The Workload API as a feature of the agent.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_client::Client;
+use clustermesh_node_core::spiffe::Cache;
+use clustermesh_process::Drain;
+use clustermesh_process::clock::unix_ms;
+use tokio::sync::watch;
+use tracing::warn;
+
+use super::config::Spiffe;
+use super::metrics::SpiffeMetrics;
+use super::{socket, svids};
+use crate::base::config::Config;
+use crate::base::config::section::SectionReader;
+use crate::contract::feature::Feature;
+use crate::contract::inputs::Topic;
+use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::contract::node::Node;
+
+/// The Workload API, and the SVIDs that it serves.
+pub struct SpiffeFeature {
+    node: Node,
+    client: Client,
+    cache: watch::Sender<Cache>,
+    metrics: SpiffeMetrics,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for SpiffeFeature {
+    const SECTION: Option<SectionReader> = Some(SectionReader::of::<Spiffe>());
+
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        let node = setup.node.clone();
+        let stored = node
+            .files
+            .read_or_default(svids::FILE)
+            .unwrap_or_else(|error| {
+                warn!(%error, "ignoring the stored SVIDs; requesting new ones");
+                Cache::default()
+            });
+        let mut cache = Cache::restore(&node.config.cluster, stored);
+        cache.expire(unix_ms());
+        Ok(Self {
+            node,
+            client: setup.client.clone(),
+            cache: watch::Sender::new(cache),
+            metrics: SpiffeMetrics::register(setup.registry),
+        })
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        vec![config.state_dir.join(svids::FILE), socket::path(config)]
+    }
+}
+
+#[tonic::async_trait]
+impl Feature for SpiffeFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let Self {
+            node,
+            client,
+            cache,
+            metrics,
+        } = &*self;
+        let input = node.inputs.track("spiffe", &[Topic::Mesh]);
+        drain.spawn("spiffe", svids::follow(node.clone(), cache.clone(), input));
+        let renew = svids::renew(node.clone(), cache.clone(), client.clone(), metrics.clone());
+        drain.spawn("spiffe-renewal", renew);
+        drain.spawn(
+            "spiffe-store",
+            svids::store(node.clone(), cache.subscribe(), metrics.clone()),
+        );
+        drain.spawn(
+            "spiffe-api",
+            socket::run(node.clone(), cache.subscribe(), metrics.clone()),
+        );
+        Ok(())
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        let cache = self.cache.borrow();
+        let mut missing = cache
+            .all()
+            .filter_map(|(holder, svid)| Some((holder, svid.err()?)));
+        if let Some((holder, reason)) = missing.next() {
+            let (namespace, name, count) = (&holder.namespace, &holder.name, missing.count() + 1);
+            let warning = format!(
+                "workloads without a SPIFFE SVID: {count}, such as {namespace}/{name}: {reason}"
+            );
+            status.warnings.push(warning);
+        }
+    }
+}
