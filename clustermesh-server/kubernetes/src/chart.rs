@@ -337,6 +337,45 @@ mod tests {
     }
 
     #[test]
+    fn only_the_server_reads_the_spiffe_ca_and_only_if_it_is_enabled() {
+        assert!(!set(&[]).unwrap().contains("spiffe"));
+        let text = set(&["spiffe.enabled=true", "ui.enabled=true"]).unwrap();
+        let mut readers = Vec::new();
+        for document in text.split("\n---\n") {
+            let object: Value = serde_saphyr::from_str(document).expect(document);
+            let has = |list: &Value, word: &str| {
+                list.as_array()
+                    .is_some_and(|all| all.contains(&word.into()))
+            };
+            let reads = |rule: &Value| {
+                let names = &rule["resourceNames"];
+                has(&rule["resources"], "secrets")
+                    && ["get", "list", "watch"]
+                        .iter()
+                        .any(|verb| has(&rule["verbs"], verb))
+                    && (names.is_null() || has(names, "clustermesh-spiffe-ca"))
+            };
+            if object["rules"]
+                .as_array()
+                .is_some_and(|rules| rules.iter().any(reads))
+            {
+                readers.push(object["metadata"]["name"].clone());
+            }
+            let pod = &object["spec"]["template"]["spec"];
+            let is_server = object["kind"] == "StatefulSet";
+            assert_eq!(
+                has(&pod["initContainers"][0]["args"], "--spiffe"),
+                is_server
+            );
+            if object["kind"] == "DaemonSet" && object["metadata"]["name"] == "clustermesh-node" {
+                // The socket's directory is below this one, so it outlives the agent's pod.
+                assert!(document.contains("hostPath: {path: /run/clustermesh,"));
+            }
+        }
+        assert_eq!(readers, ["clustermesh-server"]);
+    }
+
+    #[test]
     fn slips_in_values_are_named() {
         for (pair, expected) in [
             ("cluster.nam=a", "no value cluster.nam"),

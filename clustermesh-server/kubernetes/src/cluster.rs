@@ -121,11 +121,15 @@ pub fn endpoint(address: IpAddr, port: u16) -> String {
 /// # Errors
 /// The API server does not answer, or the Secret is damaged.
 pub async fn authority(client: &Client, namespace: &str) -> Result<Option<Pair>> {
+    read_authority(client, namespace, CA).await
+}
+
+async fn read_authority(client: &Client, namespace: &str, name: &str) -> Result<Option<Pair>> {
     let Some(secret) = Api::<Secret>::namespaced(client.clone(), namespace)
-        .get_opt(CA)
+        .get_opt(name)
         .await
         .said()
-        .with_context(|| format!("cannot read Secret {namespace}/{CA}"))?
+        .with_context(|| format!("cannot read Secret {namespace}/{name}"))?
     else {
         return Ok(None);
     };
@@ -133,7 +137,7 @@ pub async fn authority(client: &Client, namespace: &str) -> Result<Option<Pair>>
     let text = |key: &str| -> Result<String> {
         let bytes = data
             .get(key)
-            .with_context(|| format!("Secret {namespace}/{CA} lacks {key}"))?;
+            .with_context(|| format!("Secret {namespace}/{name} lacks {key}"))?;
         Ok(String::from_utf8(bytes.0.clone())?)
     };
     Ok(Some(Pair {
@@ -142,25 +146,42 @@ pub async fn authority(client: &Client, namespace: &str) -> Result<Option<Pair>>
     }))
 }
 
-/// Stores a new CA, unless somebody was faster.
+/// Returns the CA in the Secret `name`. The first caller creates it.
 ///
 /// # Errors
 /// The API server does not answer or forbids it.
-pub async fn store_authority(client: &Client, namespace: &str, pair: &Pair) -> Result<()> {
+pub async fn shared_authority(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    create: impl FnOnce() -> Result<Pair>,
+) -> Result<Pair> {
+    if let Some(pair) = read_authority(client, namespace, name).await? {
+        return Ok(pair);
+    }
+    store_authority(client, namespace, name, &create()?).await?;
+    tracing::info!(secret = name, "created a certificate authority");
+    // Another pod may have been faster.
+    let stored = read_authority(client, namespace, name).await?;
+    stored.with_context(|| format!("Secret {namespace}/{name} is gone again"))
+}
+
+/// Stores a new CA, unless somebody was faster.
+async fn store_authority(client: &Client, namespace: &str, name: &str, pair: &Pair) -> Result<()> {
     let data = [(CERTIFICATE, &pair.certificate), (KEY, &pair.key)]
         .map(|(key, text)| (key.to_owned(), ByteString(text.clone().into_bytes())));
     let mut secret = Secret {
         data: Some(data.into()),
         ..Secret::default()
     };
-    secret.metadata.name = Some(CA.to_owned());
+    secret.metadata.name = Some(name.to_owned());
     let api = Api::<Secret>::namespaced(client.clone(), namespace);
     match api.create(&PostParams::default(), &secret).await {
         Err(Error::Api(status)) if status.code == CONFLICT => Ok(()),
         outcome => outcome
             .map(drop)
             .said()
-            .with_context(|| format!("cannot create Secret {namespace}/{CA}")),
+            .with_context(|| format!("cannot create Secret {namespace}/{name}")),
     }
 }
 

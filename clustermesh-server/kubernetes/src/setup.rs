@@ -12,6 +12,7 @@ mod renewal;
 mod replicas;
 mod server;
 mod snapshots;
+mod spiffe;
 mod ui;
 
 use std::path::Path;

@@ -60,6 +60,10 @@ node:
   # ready until there is another one.
   removeCNI: false
 
+spiffe:
+  # Pods and VMs get X.509 SVIDs from their node's SPIFFE Workload API: docs/guides/spiffe.md
+  enabled: false
+
 ui:
   # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "Web UI". It listens on its
   # pod's loopback address, which `kubectl port-forward` reaches.

@@ -75,6 +75,9 @@ pub struct ServerArgs {
     /// Snapshots that are kept
     #[arg(long, value_name = "NUMBER", default_value_t = 12)]
     pub snapshots_kept: usize,
+    /// Issue SPIFFE certificates to workloads
+    #[arg(long)]
+    pub spiffe: bool,
     /// Certificates of nodes
     #[command(flatten)]
     pub giving: GivingArgs,
@@ -89,18 +92,8 @@ pub struct ServerArgs {
 /// The API server does not answer, another node has the data, or a file cannot be written.
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let node = replicas::take_node(client, args).await?;
-    let pair = match cluster::authority(client, &args.namespace).await? {
-        Some(pair) => pair,
-        None => {
-            let pair = create_ca(&args.cluster)?;
-            cluster::store_authority(client, &args.namespace, &pair).await?;
-            info!("made the cluster's certificate authority");
-            // Another pod may have been faster.
-            cluster::authority(client, &args.namespace)
-                .await?
-                .context("the Secret of the CA is gone again")?
-        }
-    };
+    let create = || create_ca(&args.cluster);
+    let pair = cluster::shared_authority(client, &args.namespace, cluster::CA, create).await?;
     cluster::publish_ca(client, &args.namespace, &pair.certificate).await?;
     let addresses = cluster::internal_addresses(&node);
     write_certificates(args, &pair, &addresses)?;
@@ -137,6 +130,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     section(&mut table, "replica")?.extend(replicas::section(args, listen, *address, start));
     enrolment::serve(args, &pair, listen, &mut table)?;
     machines::admit(args, *address, &mut table)?;
+    super::spiffe::enable(client, args, &mut table).await?;
     for (name, peer) in &peers {
         let file = |suffix: &str| args.out.join(format!("peer-{name}.{suffix}"));
         replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
@@ -274,6 +268,7 @@ mod tests {
             snapshots: None,
             snapshot_hours: 6,
             snapshots_kept: 12,
+            spiffe: false,
             giving: GivingArgs::default(),
             machines: MachineArgs::default(),
         };

@@ -43,6 +43,12 @@ rules:
     resources: [configmaps]
     resourceNames: [clustermesh-ca]
     verbs: [get, patch]
+  {{- if .Values.spiffe.enabled }}
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [clustermesh-spiffe-ca]
+    verbs: [get]
+  {{- end }}
   # A pod that is not where the data lies deletes itself, and starts there.
   - apiGroups: [""]
     resources: [pods]
