@@ -100,7 +100,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
-TYPED := integration/imports.py integration/links.py
+TYPED := integration/imports.py integration/links.py integration/spiffe/client.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/promises.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing

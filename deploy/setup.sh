@@ -78,6 +78,19 @@ for_build() {
 
 for_demo() {
     packages iproute2 iputils-ping ethtool tcpdump iperf3 nftables procps util-linux
+    for_spiffe
+}
+
+# The SPIFFE project's client. The lab's VMs have only the system's Python.
+for_spiffe() {
+    local target=$tools/spiffe pins
+    pins=$(dirname "$0")/../integration/spiffe/requirements.txt
+    packages openssl python3-venv
+    ! cmp -s "$pins" "$target/requirements.txt" || return 0
+    say "installing the SPIFFE client"
+    /usr/bin/python3 -m venv --clear "$target"
+    "$target/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: --no-deps --requirement "$pins"
+    cp "$pins" "$target/requirements.txt"
 }
 
 for_test() {

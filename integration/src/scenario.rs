@@ -3,6 +3,7 @@
 pub mod encrypted;
 pub mod hubble;
 pub mod outside;
+pub mod spiffe;
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};

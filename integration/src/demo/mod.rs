@@ -15,6 +15,7 @@ mod scene;
 mod services;
 mod setup;
 mod shifting;
+mod spiffe;
 mod wan;
 
 use std::time::Instant;
@@ -75,6 +76,7 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "agent-sigkill", "agent killed with -9 and started under traffic" => continuity::agent_killed;
     "server-killed", "server killed and restarted: nothing lost, watches resume" => continuity::server_killed;
     "cluster-killed", "a whole cluster loses its power under load, and comes back" => power::cluster_killed;
+    "spiffe", "a pod and a VM of another cluster get SPIFFE SVIDs and verify each other" => spiffe::mutual_tls;
     "machine", "a machine without Kubernetes joins by one pasted line and is a backend" => machines::join;
 };
 

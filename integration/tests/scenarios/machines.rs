@@ -4,3 +4,4 @@ mod joining;
 mod membership;
 mod nat;
 mod reduced;
+mod spiffe;
