@@ -94,7 +94,7 @@ pub enum Missing {
 /// A request that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
-    /// Whose SVID to request.
+    /// The workload that needs an SVID.
     pub holder: Holder,
     generation: u64,
 }

@@ -27,7 +27,6 @@ use tracing::{debug, info, warn};
 use super::api::Api;
 use super::attest::Attestor;
 use super::metrics::SpiffeMetrics;
-use super::sys::raise_file_limit;
 use crate::base::config::Config;
 use crate::base::metrics::label;
 use crate::contract::node::Node;
@@ -91,7 +90,9 @@ pub(super) async fn run(node: Node, cache: watch::Receiver<Cache>, metrics: Spif
 }
 
 fn listen(node: &Node, path: &Path) -> anyhow::Result<(UnixListener, Attestor)> {
-    raise_file_limit().context("raise the limit of open files")?;
+    if let Err(error) = clustermesh_process::raise_file_limit() {
+        debug!(%error, "cannot raise the limit of open files");
+    }
     let directory = directory(&node.config);
     fs::create_dir_all(&directory)?;
     fs::set_permissions(&directory, Permissions::from_mode(0o755))?;

@@ -1,5 +1,5 @@
 //! System calls of the Workload API that `nix` does not offer here.
-#![expect(unsafe_code, reason = "an ioctl and resource limits")]
+#![expect(unsafe_code, reason = "an ioctl")]
 
 use std::fs::File;
 use std::io;
@@ -14,19 +14,4 @@ pub(super) fn namespace_of(socket: &impl AsFd) -> io::Result<File> {
     let opened = Errno::result(opened)?;
     // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
     Ok(unsafe { File::from_raw_fd(opened) })
-}
-
-/// Raises the soft limit of open files to the hard one. Some container runtimes allow only 1,024, which the connections
-/// of a few pods could use up.
-pub(super) fn raise_file_limit() -> io::Result<()> {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: the pointer is valid for writes during the call.
-    Errno::result(unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) })?;
-    limit.rlim_cur = limit.rlim_max;
-    // SAFETY: the pointer is valid for reads during the call.
-    Errno::result(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })?;
-    Ok(())
 }
