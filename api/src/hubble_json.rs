@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 
 use crate::hubble::flow::layer4::Protocol;
 use crate::hubble::flow::{
-    DropReason, Endpoint, Flow, FlowType, IpVersion, Layer4, LostEventSource, Policy, Service,
-    TcpFlags, TraceObservationPoint, TrafficDirection, Verdict,
+    DropReason, Endpoint, Flow, FlowType, IpVersion, L7FlowType, Layer4, Layer7, LostEventSource,
+    Policy, Service, TcpFlags, TraceObservationPoint, TrafficDirection, Verdict, layer7,
 };
 use crate::hubble::observer::GetFlowsResponse;
 use crate::hubble::observer::get_flows_response::ResponseTypes;
@@ -69,6 +69,7 @@ pub fn flow(flow: &Flow) -> Value {
     );
     put("Type", name::<FlowType>(flow.r#type));
     put("node_name", flow.node_name.as_str().into());
+    put("l7", flow.l7.as_ref().map_or(Value::Null, self::layer7));
     if let Some(event) = &flow.event_type {
         let mut members = Map::new();
         set(&mut members, "type", event.r#type.into());
@@ -133,6 +134,7 @@ named!(
     Verdict,
     IpVersion,
     FlowType,
+    L7FlowType,
     TrafficDirection,
     TraceObservationPoint,
     DropReason
@@ -166,6 +168,23 @@ fn layer4(layer4: &Layer4) -> Value {
         Some(Protocol::IcmPv6(icmp)) => json!({"ICMPv6": kind(icmp.r#type)}),
         None => Value::Null,
     }
+}
+
+fn layer7(l7: &Layer7) -> Value {
+    let mut members = Map::new();
+    set(&mut members, "type", name::<L7FlowType>(l7.r#type));
+    if l7.latency_ns != 0 {
+        set(&mut members, "latency_ns", l7.latency_ns.to_string().into());
+    }
+    if let Some(layer7::Record::Http(http)) = &l7.record {
+        let mut record = Map::new();
+        set(&mut record, "code", http.code.into());
+        set(&mut record, "method", http.method.as_str().into());
+        set(&mut record, "url", http.url.as_str().into());
+        set(&mut record, "protocol", http.protocol.as_str().into());
+        set(&mut members, "http", record.into());
+    }
+    Value::Object(members)
 }
 
 fn tcp_flags(flags: &TcpFlags) -> Value {

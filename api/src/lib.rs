@@ -25,15 +25,16 @@ pub mod keys;
 pub mod limits;
 pub mod manifest;
 pub mod names;
+pub mod pattern;
 pub mod record;
 pub mod records;
 pub mod runtime;
 pub mod stand_in;
 pub mod validate;
 
+pub use generated::{FILE_DESCRIPTOR_SET, HUBBLE_DESCRIPTOR_SET, spiffe};
 #[cfg(feature = "grpc")]
 pub use generated::{etcd, hubble, otlp, tetragon, v1};
-pub use generated::{FILE_DESCRIPTOR_SET, HUBBLE_DESCRIPTOR_SET, spiffe};
 pub use identity_split::IdentitySplit;
 pub use keys::{Kind, RecordKey, Tree};
 pub use record::{Record, RecordError};

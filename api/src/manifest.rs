@@ -40,10 +40,11 @@ pub use check::{Fault, ManifestError};
 pub use checks::{CheckType, ServiceCheck};
 pub use cidr_group::{CidrGroupManifest, CidrGroupSpec};
 pub use cilium_policy::{
-    CILIUM_API_VERSION, CiliumCidr, CiliumDefaultDeny, CiliumEgress, CiliumEntity, CiliumIcmp,
-    CiliumIcmps, CiliumIngress, CiliumName, CiliumPolicyManifest, CiliumPort, CiliumPortRule,
-    CiliumProtocol, CiliumRule, CiliumService, CiliumServiceName, CiliumServiceSelector,
-    CiliumSide, cilium_label_key, selects_namespaces,
+    CILIUM_API_VERSION, CiliumCidr, CiliumDefaultDeny, CiliumEgress, CiliumEntity,
+    CiliumHeaderMatch, CiliumHttpRule, CiliumIcmp, CiliumIcmps, CiliumIngress, CiliumName,
+    CiliumPolicyManifest, CiliumPort, CiliumPortRule, CiliumProtocol, CiliumProxied, CiliumRule,
+    CiliumService, CiliumServiceName, CiliumServiceSelector, CiliumSide, cilium_label_key,
+    selects_namespaces,
 };
 pub use cluster_policy::{
     CLUSTER_POLICY_API_VERSION, ClusterEgressRule, ClusterIngressRule,

@@ -80,7 +80,7 @@ pub struct FlowsArgs {
     /// Flows to this port
     #[arg(long)]
     pub port: Vec<u16>,
-    /// tcp, udp, sctp or icmp
+    /// tcp, udp, sctp, icmp, or http for the requests that a proxy saw
     #[arg(long)]
     pub protocol: Vec<String>,
     /// Only packets that were dropped

@@ -285,7 +285,8 @@ fn talks(messages: &[GetFlowsResponse]) -> BTreeMap<ObservedConnection, Seen> {
             continue;
         };
         let is_policys = flow.drop_reason_desc() == DropReason::PolicyDenied;
-        if flow.verdict() == Verdict::Dropped && !is_policys {
+        // The connection of a request has flows of its own.
+        if flow.l7.is_some() || (flow.verdict() == Verdict::Dropped && !is_policys) {
             continue;
         }
         let Some((talk, seen)) = talk(flow) else {

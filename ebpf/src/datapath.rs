@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
 
-use crate::layout::SPECS;
+use crate::layout::{PROXY, SPECS};
 use crate::links::{self, AttachMode};
 use crate::maps::{self, Maps};
 use crate::pins::{self, Pins};
@@ -315,6 +315,23 @@ impl Datapath {
         links::detach(&self.pins, Hook::Pod, ifindex)
     }
 
+    /// Redirects connections under HTTP rules to the proxy behind this veth, or drops them.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InterfaceGone`], [`Error::Interface`], [`Error::Pin`], [`Error::Map`].
+    pub fn set_proxy(&mut self, ifindex: Option<u32>) -> Result<(), Error> {
+        if !self.has_programs() {
+            return Ok(());
+        }
+        let map = maps::array::<u32>(&self.pins, &PROXY)?;
+        let before = map.get(0)?;
+        ifindex.map_or(Ok(()), |ifindex| self.attach(Hook::Pod, ifindex))?;
+        map.upsert(&[(0, ifindex.unwrap_or(0))])?;
+        let gone = before.filter(|_| before != ifindex);
+        gone.map_or(Ok(()), |gone| self.detach_pod(gone))
+    }
+
     /// Host-end interfaces to which [`attach_pod`](Self::attach_pod) attached, now or in a process before us.
     ///
     /// # Errors
@@ -325,9 +342,10 @@ impl Datapath {
             return Ok(Vec::new());
         }
         let attached = links::attached(&self.pins)?;
+        let proxy = maps::array::<u32>(&self.pins, &PROXY)?.get(0)?;
         Ok(attached
             .into_iter()
-            .filter(|(hook, _)| *hook == Hook::Pod)
+            .filter(|(hook, ifindex)| *hook == Hook::Pod && Some(*ifindex) != proxy)
             .map(|(_, ifindex)| ifindex)
             .collect())
     }

@@ -158,6 +158,7 @@ pub(crate) const POLICIES: Spec =
     Spec::of::<PolicyKey, PolicyValue>("policies", "POLICIES", Kind::Trie, POLICY_ENTRIES_MAX);
 pub(crate) const BLOCKS: Spec =
     Spec::of::<BlockKey, BlockValue>("blocks", "BLOCKS", Kind::Trie, BLOCKS_MAX);
+pub(crate) const PROXY: Spec = Spec::of::<u32, u32>("proxy", "PROXY", Kind::Array, 1);
 pub(crate) const EGRESS: Spec =
     Spec::of::<EgressKey, EgressValue>("egress", "EGRESS", Kind::Trie, EGRESS_ENTRIES_MAX);
 pub(crate) const SOURCES: Spec =
@@ -197,7 +198,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 29] = [
+pub(crate) const SPECS: [Spec; 30] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -210,6 +211,7 @@ pub(crate) const SPECS: [Spec; 29] = [
     POLICED,
     POLICIES,
     BLOCKS,
+    PROXY,
     EGRESS,
     SOURCES,
     NOTICES,

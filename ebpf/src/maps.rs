@@ -394,7 +394,7 @@ fn table<K: Plain, V: Plain>(pins: &Pins, spec: &Spec) -> Result<Table<K, V>, Er
     Ok(Table::new(fd, spec.name, spec.entries_max))
 }
 
-fn array<V: Plain>(pins: &Pins, spec: &Spec) -> Result<ArrayTable<V>, Error> {
+pub(crate) fn array<V: Plain>(pins: &Pins, spec: &Spec) -> Result<ArrayTable<V>, Error> {
     let fd = open_checked(&pins.map(spec), spec)?;
     Ok(ArrayTable::new(fd, spec.name, spec.entries_max))
 }

@@ -3,6 +3,7 @@
 pub mod config;
 mod epoll;
 mod feature;
+mod http;
 pub(crate) mod hubble;
 mod ring;
 mod stream;
@@ -22,6 +23,7 @@ pub(crate) struct FlowsFeature {
     /// Its process events are served on the same port.
     runtime: Arc<RuntimeFeature>,
     flows: ring::Flows,
+    requests: http::Requests,
     /// Takes DNS answers, which name addresses outside the mesh; `None` while Hubble is off.
     pub outside: Option<hubble::Outside>,
     summary: hubble::Summary,

@@ -26,6 +26,7 @@ pub mod kernel;
 pub mod lb;
 pub mod masquerade;
 pub mod policy;
+pub mod proxy;
 pub mod runtime;
 pub mod spiffe;
 

@@ -12,7 +12,7 @@ mod reconcile;
 mod state;
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS};
@@ -20,6 +20,7 @@ use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::policy::{
     PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room, TooLarge,
 };
+use clustermesh_proxy_core::policy::Grant;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::base::config::PolicyMode;
@@ -66,6 +67,8 @@ struct Inner {
     /// True if the last compilation removed no entries.
     keeps_all: bool,
     too_large: Vec<TooLarge>,
+    /// The HTTP rules by identity; `None` until those behind the entries in the maps are known.
+    grants: Option<BTreeMap<u32, Vec<Grant>>>,
     /// Policies from the state directory, until the records have been read.
     stored: PolicyRecords,
 }
@@ -146,6 +149,12 @@ impl PolicyFeature {
         let inner = self.lock();
         let is_known = !inner.own.is_empty() && inner.known.is_superset(&inner.own);
         is_known.then(|| !inner.tables.policed.is_empty())
+    }
+
+    /// Returns the HTTP rules of this node's identities; `None` until they are known.
+    #[must_use]
+    pub fn http_grants(&self) -> Option<BTreeMap<u32, Vec<Grant>>> {
+        self.lock().grants.clone()
     }
 
     /// Returns a description of each policy that is not fully in force.

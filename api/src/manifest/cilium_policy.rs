@@ -2,6 +2,7 @@
 //!
 //! Some fields are read and not enforced yet. A rule allows nothing by them, and [`CiliumPolicyManifest::dropped`] names them.
 
+mod http;
 mod name;
 mod peers;
 mod ports;
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_default};
 
+pub use http::{CiliumHeaderMatch, CiliumHttpRule, CiliumProxied};
 pub use name::CiliumName;
 pub use peers::{CiliumCidr, CiliumEntity};
 pub use ports::{CiliumIcmp, CiliumIcmps, CiliumPort, CiliumPortRule, CiliumProtocol};
@@ -328,8 +330,13 @@ impl CiliumPolicyManifest {
     pub fn dropped(&self) -> Vec<String> {
         let mut dropped = Vec::new();
         for (place, rule) in self.rules() {
+            let proxied = rule.proxied();
+            let is_proxied = |field: &String| proxied.iter().any(|ports| ports.place == *field);
             for side in rule.sides() {
-                let fields = side.dropped().into_iter();
+                let fields = side
+                    .dropped()
+                    .into_iter()
+                    .filter(|field| !is_proxied(field));
                 dropped.extend(fields.map(|field| format!("{place}.{field}")));
             }
         }
@@ -404,7 +411,8 @@ impl Definition for CiliumPolicyManifest {
     type Stored = Self;
 
     fn faults(&self) -> Vec<(String, Fault)> {
-        Vec::from_iter(check::cilium_policy::check(self).err())
+        let checked = check::cilium_policy::check(self);
+        Vec::from_iter(checked.and_then(|()| check::cilium_http::check(self)).err())
     }
 
     fn needs(&self) -> Capabilities {

@@ -36,7 +36,7 @@ pub const CONNECTION_RESET: u32 = 1 << 4;
 pub const CONNECTION_STACKS: u32 = 1 << 5;
 /// [`ConnectionValue::flags`]: the SYN of a translated connection has been answered, and its client has sent nothing since.
 pub const CONNECTION_UNCONFIRMED: u32 = 1 << 6;
-/// [`ConnectionValue::flags`]: the connection goes through the node's proxy. Nothing uses it yet.
+/// [`ConnectionValue::flags`]: the client's connection ends at the node's proxy.
 pub const CONNECTION_PROXIED: u32 = 1 << 7;
 
 /// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
@@ -132,7 +132,7 @@ pub struct ConnectionKey {
     pub protocol: u8,
     /// The owner of the entry: [`CONNECTION_OF_POD`] or one of the numbers after it.
     pub kind: u8,
-    /// Zero.
+    /// Zero, except that the first byte is 1 for a connection from the node's proxy to a pod.
     pub reserved: [u8; 2],
 }
 

@@ -19,6 +19,8 @@ pub const HOOK_TO_NETWORK: u8 = 5;
 pub const HOOK_TO_PODS: u8 = 6;
 /// [`FlowRecord::hook`]: as [`HOOK_FROM_HOST`], packet of one of the agent's own probes. Users see it as that one.
 pub const HOOK_FROM_PROBE: u8 = 7;
+/// [`FlowRecord::hook`], set by the agent: the node's proxy, a request or response.
+pub const HOOK_PROXY: u8 = 8;
 
 /// [`FlowRecord::verdict`]: delivered or forwarded on `path`.
 pub const VERDICT_FORWARDED: u8 = 0;

@@ -66,6 +66,22 @@ pub const HOMEWARDS_MARK: u32 = EGRESS_MARK_BIT | EGRESS_ADDRESS_MASK;
 /// the bit, and `from_network` clears it.
 pub const TRANSLATED_MARK_BIT: u32 = 1 << 24;
 
+/// The whole mark of a packet that is redirected into the proxy's namespace. It has the sender's identity, and leaves
+/// [`EGRESS_MARK_BIT`] clear, which a later stage reads.
+#[must_use]
+pub const fn proxy_mark(identity: u32) -> u32 {
+    identity.rotate_left(PROXY_MARK_SHIFT)
+}
+
+/// The inverse of [`proxy_mark`].
+#[must_use]
+pub const fn identity_of_proxy_mark(mark: u32) -> u32 {
+    mark.rotate_right(PROXY_MARK_SHIFT)
+}
+
+const PROXY_MARK_SHIFT: u32 = 13;
+const _: () = assert!(proxy_mark((1 << 24) - 1) & EGRESS_MARK_BIT == 0);
+
 /// Protocol number of our routes and rules (`RTPROT_*`, free range).
 pub const ROUTE_PROTOCOL: u8 = 88;
 

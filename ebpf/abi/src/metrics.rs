@@ -61,11 +61,13 @@ pub enum DropReason {
     NoBackend = 26,
     /// A new TCP connection of a pod under policies, while the open ones take all room.
     ConnectionsFull = 27,
+    /// HTTP rules select the connection, and the node's proxy does not run.
+    NoProxy = 28,
 }
 
 impl DropReason {
     /// All reasons, in the order of their numbers.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::Malformed,
         Self::VlanTagged,
         Self::UnknownEthertype,
@@ -94,6 +96,7 @@ impl DropReason {
         Self::NoEgressGateway,
         Self::NoBackend,
         Self::ConnectionsFull,
+        Self::NoProxy,
     ];
 
     /// Label of the metric.
@@ -127,6 +130,7 @@ impl DropReason {
             Self::PolicyFragment => "policy-fragment",
             Self::NoEgressGateway => "no-egress-gateway",
             Self::NoBackend => "no-backend",
+            Self::NoProxy => "no-proxy",
             Self::ConnectionsFull => "connections-full",
         }
     }

@@ -25,6 +25,8 @@ pub const POLICED_BLOCKS: u32 = 1 << 2;
 pub const POLICED_DENIES: u32 = 1 << 3;
 /// [`PolicedValue::flags`]: what this node itself sends to the pods needs an entry, too.
 pub const POLICED_HOST: u32 = 1 << 4;
+/// [`PolicedValue::flags`]: some entries of these pods redirect to the node's proxy.
+pub const POLICED_PROXIED: u32 = 1 << 5;
 
 /// [`PolicedValue::flags`]: some entries of these pods have [`DIRECTION_DNS`].
 pub const POLICED_DNS: u32 = 1 << 8;
@@ -37,6 +39,9 @@ pub const DNS_PORT: u16 = 53;
 pub const DIRECTION_INGRESS: u8 = 1;
 /// [`PolicyKey::direction`]: from the pod.
 pub const DIRECTION_EGRESS: u8 = 2;
+/// Bit of [`PolicyKey::direction`]: the entry is about connections that the other entries drop. If it allows them, they go to
+/// the node's proxy.
+pub const DIRECTION_PROXIED: u8 = 1 << 3;
 /// Bit of [`PolicyKey::direction`]: the entry drops the packet, whatever another one allows.
 pub const DIRECTION_DENIES: u8 = 1 << 7;
 /// Bit of [`PolicyKey::direction`]: the entry is about a range, and only about addresses in it that are outside the mesh.
@@ -104,22 +109,22 @@ pub const POLICY_ALLOW: u16 = 1;
 
 /// The decision on a new connection. Without an entry that allows it, it is dropped.
 ///
-/// Released programs compare both fields as one little-endian word with [`POLICY_ALLOW`], so they ignore an entry that has a
-/// proxy port.
+/// Released programs compare both fields as one little-endian word with [`POLICY_ALLOW`], so they ignore an entry whose
+/// second field is not zero.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PolicyValue {
     /// `POLICY_*`.
     pub action: u16,
-    /// Port of the node's proxy to which the connection is redirected, big-endian; 0 = none. Nothing uses it yet.
-    pub proxy_port_be: [u8; 2],
+    /// Zero.
+    pub reserved: [u8; 2],
 }
 
 impl PolicyValue {
-    /// An entry that is in force, without a proxy.
+    /// An entry that is in force.
     pub const ALLOW: Self = Self {
         action: POLICY_ALLOW,
-        proxy_port_be: [0; 2],
+        reserved: [0; 2],
     };
 }
 

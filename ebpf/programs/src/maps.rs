@@ -110,6 +110,10 @@ pub static POLICIES: LpmTrie<[u32; 3], PolicyValue> =
 pub static BLOCKS: LpmTrie<[u32; 5], BlockValue> =
     LpmTrie::with_max_entries(BLOCKS_MAX, BPF_F_NO_PREALLOC);
 
+/// The host's end of the proxy's veth pair; 0 without a proxy.
+#[map]
+pub static PROXY: Array<u32> = Array::with_max_entries(1, 0);
+
 /// The conntrack table, as far as its entries may be evicted; the programs make them.
 #[map]
 pub static CONNECTIONS: LruHashMap<ConnectionKey, ConnectionValue> =

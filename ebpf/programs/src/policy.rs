@@ -7,6 +7,7 @@
 pub mod cleartext;
 pub mod dns;
 pub mod mesh;
+pub mod proxy;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::maps::lpm_trie::Key;
@@ -14,8 +15,8 @@ use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
     DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH,
     IDENTITY_HOST, IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES,
-    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK,
-    RESERVED_IDENTITY_MAX, all_of_cluster,
+    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_PROXIED, POLICY_ALLOW, POLICY_PORT_BITS,
+    PROBE_MARK, RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
@@ -25,6 +26,7 @@ use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
 use crate::scratch::{Scratch, Seen};
+use crate::verdict::Action;
 
 /// Beside `POLICED_*` bits: the pod is the sender.
 const IS_EGRESS: u32 = 1 << 31;
@@ -64,13 +66,17 @@ struct BlockWords {
     address: [u32; 4],
 }
 
-/// Evaluates what a pod sends.
+/// Evaluates what a pod sends. Anything but [`Action::PASS`] has been the end of the packet's way.
 ///
 /// # Errors
 /// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `Malformed`.
 #[inline(always)]
-pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<(), DropReason> {
-    sent_by(frame, seen, seen.identity, policed(config, seen.identity))
+pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action, DropReason> {
+    let flags = policed(config, seen.identity);
+    match proxy::reply(frame, flags) {
+        Action::PASS => sent_by(frame, seen, seen.identity, flags).map(|()| Action::PASS),
+        redirected => Ok(redirected),
+    }
 }
 
 /// Evaluates what a pod of identity `own` sends. `flags` are its `POLICED_*` bits.
@@ -101,7 +107,11 @@ pub fn may_enter(
     if is_hosts && flags & POLICED_HOST == 0 {
         return Ok(Admitted(()));
     }
-    sent_to(frame, seen, endpoint.identity, flags).map(Admitted)
+    let plain = sent_to(frame, seen, endpoint.identity, flags);
+    if flags & POLICED_PROXIED != 0 {
+        return proxy::enter(frame, endpoint.identity, flags, plain).map(Admitted);
+    }
+    plain.map(Admitted)
 }
 
 /// Evaluates what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.

@@ -54,6 +54,8 @@ pub struct Seen {
     pub action: Action,
     /// Largest packet that the path to its receiver takes, if this one is longer.
     pub path_mtu_bytes: u32,
+    /// Not 0: the packet goes to the proxy by this device, in place of the pod.
+    pub proxy_ifindex: u32,
     /// Of a packet that is addressed to the host.
     pub outer: Outer,
     /// The RST or ICMP error that has replaced the packet.
@@ -74,6 +76,7 @@ impl Seen {
         seen.packet = Packet::EMPTY;
         seen.identity = 0;
         seen.ports = 0;
+        seen.proxy_ifindex = 0;
         Ok(seen)
     }
 

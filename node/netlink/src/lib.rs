@@ -20,6 +20,7 @@ pub mod sock_diag;
 mod sysctl;
 #[cfg(any(test, feature = "test-support"))]
 pub mod test_support;
+mod transparent;
 
 use std::io;
 
@@ -54,6 +55,7 @@ pub use sizes::{follow_routes, limit_sizes};
 pub use sysctl::{
     accept_other_paths, accepts_other_paths, has_ipv6, read as read_sysctl, write as write_sysctl,
 };
+pub use transparent::route_transparently;
 
 use rtnetlink::Handle;
 

@@ -115,7 +115,7 @@ fn invalid(destination: IpNetwork, cause: &dyn Display) -> NetlinkError {
 }
 
 /// Begins a route of ours.
-fn own_route(table: Table, to: IpNetwork) -> Result<RouteMessageBuilder, NetlinkError> {
+pub(super) fn own_route(table: Table, to: IpNetwork) -> Result<RouteMessageBuilder, NetlinkError> {
     let builder = RouteMessageBuilder::<IpAddr>::new().protocol(PROTOCOL);
     let builder = builder.table_id(table.number().into());
     let builder = builder.destination_prefix(to.network(), to.prefix());

@@ -78,7 +78,7 @@ pub async fn set_sealed_table(
 }
 
 /// Makes packets with these attributes use a table; `None` removes the rule.
-async fn set_table(
+pub(super) async fn set_table(
     handle: &Handle,
     table: Table,
     priority: u32,

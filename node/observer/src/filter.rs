@@ -15,6 +15,9 @@ pub const FILTER_VALUES_MAX: usize = 1_024;
 /// A text counts as one more value for each so many bytes, because long patterns take long to compare.
 const VALUE_BYTES: usize = 32;
 
+/// Stands for requests and responses among IP protocols, where the number is reserved.
+const HTTP: u8 = u8::MAX;
+
 /// Why a request cannot be answered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
@@ -133,7 +136,7 @@ fn is_among(values: &[i32], value: i32) -> bool {
 struct Filter {
     source: Side,
     destination: Side,
-    /// IP protocol numbers.
+    /// IP protocol numbers, or [`HTTP`].
     protocols: Vec<u8>,
     nodes: Vec<NodePattern>,
     /// For the values that need no parsing.
@@ -222,7 +225,9 @@ impl Filter {
             && is_among(&request.drop_reason_desc, flow.drop_reason_desc)
             && is_among(&request.ip_version, version)
             && is_among(&request.traffic_direction, flow.traffic_direction)
-            && any(&self.protocols, |wanted| Some(*wanted) == protocol)
+            && any(&self.protocols, |wanted| {
+                Some(*wanted) == protocol || (*wanted == HTTP && flow.l7.is_some())
+            })
             && any(&self.nodes, |node| node.fits(&flow.node_name))
             && any(&request.event_type, |wanted| is_event(wanted, flow))
             && any(&request.reply, |wanted| Some(*wanted) == flow.is_reply)
@@ -349,7 +354,8 @@ fn protocols(text: &str) -> Result<&'static [u8], &'static str> {
         "icmp" => Ok(&[1, 58]),
         "icmpv4" => Ok(&[1]),
         "icmpv6" => Ok(&[58]),
-        _ => Err("tcp, udp, sctp, icmp, icmpv4 or icmpv6"),
+        "http" => Ok(&[HTTP]),
+        _ => Err("tcp, udp, sctp, icmp, icmpv4, icmpv6 or http"),
     }
 }
 

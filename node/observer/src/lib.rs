@@ -3,6 +3,7 @@
 mod connections;
 mod filter;
 mod history;
+mod http;
 mod members;
 mod otlp;
 mod outside;
@@ -25,7 +26,7 @@ use clustermesh_api::manifest::PolicyType;
 use clustermesh_api::records::CLUSTER_LABEL;
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
-    HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_TO_PODS, IDENTITY_HEALTH, IDENTITY_HOST,
+    HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_PROXY, HOOK_TO_PODS, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_REMOTE_NODE, IDENTITY_WORLD, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 
@@ -36,6 +37,7 @@ use clustermesh_node_core::records::{PodName, ServiceName};
 pub use connections::{CONNECTIONS_MAX, Connections};
 pub use filter::{FILTER_VALUES_MAX, Query, QueryError};
 pub use history::{Answer, FLOWS_KEPT_MAX, History, LookBack, Part, Piece, Selection, Unsaved};
+pub use http::{HttpRequest, http_flows};
 pub use members::Members;
 pub use otlp::{log_record, log_resource};
 pub use outside::{DnsLabels, EXTERNAL_DNS_NAMES_MAX, ExternalDnsNames, dns_labels};
@@ -75,6 +77,8 @@ pub struct Seen {
     pub destination: End,
     /// Whether it goes to the side that began the connection; `None` = nobody knows.
     pub is_reply: Option<bool>,
+    /// Set if it is no packet, but this request or its response.
+    pub http: Option<Arc<HttpRequest>>,
 }
 
 /// The verdict on a packet, in Hubble's terms and in ours.
@@ -106,7 +110,7 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
         })
     };
     let names = |end: &End| end.outside.iter().map(ToString::to_string).collect();
-    Flow {
+    let mut flow = Flow {
         time: Some(timestamp(seen.time_unix_ns)),
         verdict: outcome.verdict.into(),
         drop_reason: u32::try_from(i32::from(outcome.reason)).unwrap_or(0),
@@ -116,6 +120,7 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
             ip_version: version.into(),
         }),
         l4: transport::layer4(record),
+        l7: None,
         source: Some(endpoint(record.source_identity, sender, subjects)),
         destination: Some(endpoint(
             record.destination_identity,
@@ -139,7 +144,11 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
             Some(name) => format!("{}; {name}", transport::summary(record)),
             None => transport::summary(record),
         },
+    };
+    if let Some(http) = &seen.http {
+        http.describe(&mut flow);
     }
+    flow
 }
 
 /// Returns the connection that network policies evaluated, if they dropped the packet, or would drop it.
@@ -303,7 +312,9 @@ const fn hubble_reason(reason: DropReason) -> HubbleReason {
         DropReason::EncapsulationFailed => HubbleReason::ErrorWritingToPacket,
         DropReason::NoRoute => HubbleReason::FibLookupFailed,
         DropReason::ExtensionHeaders => HubbleReason::InvalidIpv6ExtensionHeader,
-        DropReason::NotConfigured => HubbleReason::NoConfigurationAvailableToPerformPolicyDecision,
+        DropReason::NotConfigured | DropReason::NoProxy => {
+            HubbleReason::NoConfigurationAvailableToPerformPolicyDecision
+        }
         DropReason::TooBig => HubbleReason::IpFragmentationNotSupported,
         DropReason::AwaitingKey
         | DropReason::ClearReceived
@@ -336,7 +347,7 @@ fn is_forged(record: &FlowRecord) -> bool {
 /// Out of a pod or into one; for a policy's drop the side that it evaluated.
 fn direction(record: &FlowRecord) -> TrafficDirection {
     match (record.policy_direction, record.hook) {
-        (DIRECTION_INGRESS, _) => TrafficDirection::Ingress,
+        (DIRECTION_INGRESS, _) | (_, HOOK_PROXY) => TrafficDirection::Ingress,
         (DIRECTION_EGRESS, _) | (_, HOOK_FROM_POD) => TrafficDirection::Egress,
         (_, HOOK_FROM_HOST | HOOK_FROM_NETWORK | HOOK_FROM_WIREGUARD | HOOK_TO_PODS) => {
             TrafficDirection::Ingress

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{Address, FlowRecord, v4_mapped};
 
-use crate::{End, Seen};
+use crate::{End, HttpRequest, Seen};
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::{ClusterName, PodName, ServiceName};
 
@@ -179,6 +179,7 @@ const REPLY_BITS: u64 = 0b11;
 const HAS_LOSS: u64 = 1 << 2;
 const HAS_SOURCE_SERVICE: u64 = 1 << 3;
 const HAS_DESTINATION_SERVICE: u64 = 1 << 4;
+const HAS_HTTP: u64 = 1 << 5;
 
 /// Numbers of values, in the order in which they came.
 type Numbers<T> = HashMap<T, u64>;
@@ -268,6 +269,7 @@ impl<'a> Writer<'a> {
         self.number(
             seen.is_reply.map_or(0, |is_reply| 1 + u64::from(is_reply))
                 | bit(seen.lost_before > 0, HAS_LOSS)
+                | bit(seen.http.is_some(), HAS_HTTP)
                 | bit(seen.source.service.is_some(), HAS_SOURCE_SERVICE)
                 | bit(seen.destination.service.is_some(), HAS_DESTINATION_SERVICE),
         );
@@ -292,6 +294,13 @@ impl<'a> Writer<'a> {
         let services = [&seen.source.service, &seen.destination.service];
         for service in services.into_iter().flatten() {
             self.service(service);
+        }
+        if let Some(http) = &seen.http {
+            self.text(&http.method);
+            self.text(&http.url);
+            self.text(&http.protocol);
+            self.number(http.status.into());
+            self.number(http.latency_ns);
         }
     }
 }
@@ -444,7 +453,18 @@ impl Reader<'_> {
                 end.service = Some(self.numbered(|own| &mut own.services, Self::new_service)?);
             }
         }
+        let http = match head & HAS_HTTP {
+            0 => None,
+            _ => Some(Arc::new(HttpRequest {
+                method: self.text()?,
+                url: self.text()?,
+                protocol: self.text()?,
+                status: u16::try_from(self.number()?).ok()?,
+                latency_ns: self.number()?,
+            })),
+        };
         Some(Seen {
+            http,
             time_unix_ns,
             lost_before,
             record: FlowRecord {

@@ -235,6 +235,7 @@ mod tests {
     /// From `web-1` to port 5432 of `db-1`.
     fn seen(hook: u8, verdict: u8) -> Seen {
         Seen {
+            http: None,
             time_unix_ns: 1,
             lost_before: 0,
             record: FlowRecord {

@@ -68,7 +68,7 @@ impl EncryptionFeature {
     }
 
     /// Returns the limit of segments in a GSO packet, so that the device in user space takes it in one call.
-    pub(super) fn segments_max(&self) -> Option<u32> {
+    pub fn segments_max(&self) -> Option<u32> {
         let mtu = self.node.signals.underlay.borrow().wireguard_mtu;
         let mtu = usize::try_from(mtu).unwrap_or(usize::MAX);
         self.devices.as_ref().map(|_| segments_per_call(mtu))

@@ -198,6 +198,11 @@ impl Endpoints {
         Ok(())
     }
 
+    /// Attaches the programs to the proxy's interface, which sends as the pods do. `None`: there is no proxy.
+    pub fn attach_proxy(&self, ifindex: Option<u32>) -> Result<(), EndpointError> {
+        Ok(self.datapath().set_proxy(ifindex)?)
+    }
+
     /// Returns the interfaces that have the programs now.
     fn attach_pods<'a>(
         &self,

@@ -27,6 +27,7 @@ impl Lifecycle for FlowsFeature {
         let is_on = settings.enabled && node.signals.reduced.borrow().is_none();
         Ok(Self {
             client: setup.client.clone(),
+            requests: super::http::Requests::new(),
             runtime: node.features.get()?,
             flows: Flows::new(node.maps.clone(), node.settings.clone()),
             outside: is_on.then(|| Outside::new(metrics)),

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use clustermesh_ebpf::Error;
-use clustermesh_ebpf::abi::{CONFIG_POLICY, POLICED_EGRESS, PolicedValue};
+use clustermesh_ebpf::abi::{CONFIG_POLICY, POLICED_EGRESS, POLICED_PROXIED, PolicedValue};
 use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
@@ -75,7 +75,7 @@ impl PolicyFeature {
             || inner.lacks_pods
             || inner.keeps_all != keeps_all
             || self.names.are_due();
-        if !is_due && own == inner.own {
+        if !is_due && own == inner.own && inner.grants.is_some() {
             return true;
         }
         self.note_dns_rules(model.policies());
@@ -115,6 +115,7 @@ impl PolicyFeature {
         inner.known = own.difference(&compiled.unknown).copied().collect();
         inner.own = own;
         inner.keeps_all = keeps_all;
+        keep_grants(&mut inner, &mut compiled);
         let written = self.write(&mut inner, compiled, keeps_all);
         inner.has_missed = written.is_err();
         if let Err(cause) = written {
@@ -250,4 +251,18 @@ impl PolicyFeature {
             warn!(%error, "cannot store the network policies; a start without the server would use older ones");
         }
     }
+}
+
+/// Takes the HTTP rules of a compilation. Identities that keep their entries in the maps keep their rules, too.
+fn keep_grants(inner: &mut Inner, compiled: &mut Compiled) {
+    let mut grants = std::mem::take(&mut compiled.grants);
+    for (identity, policed) in &inner.tables.policed {
+        let stays = inner.keeps_all || compiled.unknown.contains(identity);
+        if stays && policed.flags & POLICED_PROXIED != 0 && !grants.contains_key(identity) {
+            // After a restart only the proxy has them, so it must get no change yet.
+            let Some(before) = &inner.grants else { return };
+            grants.extend(before.get(identity).map(|held| (*identity, held.clone())));
+        }
+    }
+    inner.grants = Some(grants);
 }

@@ -19,7 +19,8 @@ pub struct CiliumPortRule {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub ports: Vec<CiliumPort>,
-    /// Rules about requests. `dns` is enforced where [`CiliumSide::checks_dns`](super::CiliumSide::checks_dns) says so.
+    /// Rules about requests. `dns` is enforced where [`CiliumSide::checks_dns`](super::CiliumSide::checks_dns) says so, and
+    /// `http` where [`CiliumRule::proxied`](super::CiliumRule::proxied) has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<Value>,
     /// Not enforced.

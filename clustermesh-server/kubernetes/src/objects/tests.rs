@@ -330,7 +330,7 @@ fn people_are_told_which_rules_of_a_policy_allow_nothing() {
     };
     objects.see_custom(
         kind,
-        Seen::Changed(policy(json!({"http": [{"method": "GET"}]}))),
+        Seen::Changed(policy(json!({"kafka": [{"role": "produce"}]}))),
     );
     assert_eq!(applied(&objects.take_difference()), ["web"]);
     let notes = objects.notes();

@@ -2,6 +2,7 @@
 //!
 //! Keys and values lie in [`crate::scratch`], to spare the stack.
 
+mod proxied;
 mod related;
 
 use core::ptr::null_mut;
@@ -26,6 +27,8 @@ const ICMPV6_ECHO: u8 = 128;
 const ICMPV6_ECHO_REPLY: u8 = 129;
 /// In [`Key::protocol`], where a connection has zeros: see `CONNECTION_DATAGRAM`.
 const IS_DATAGRAM: u32 = (CONNECTION_DATAGRAM as u32) << 8;
+/// In [`Key::protocol`], above the kind: the connection is the proxy's own, to the pod.
+const IS_UPSTREAM: u32 = 1 << 16;
 /// In place of the flags of an entry: there is none.
 const UNKNOWN: u32 = 1 << 31;
 
@@ -208,6 +211,19 @@ impl Connection {
     /// Notes that a packet passed, so that what answers it passes, too.
     #[inline(always)]
     pub fn note(&mut self, place: Place, is_egress: bool, standing: Standing, known: Known) {
+        self.note_with(place, is_egress, standing, known, 0);
+    }
+
+    /// As [`Self::note`], with further `CONNECTION_*` bits. They last until the next packet.
+    #[inline(always)]
+    pub fn note_with(
+        &mut self,
+        place: Place,
+        is_egress: bool,
+        standing: Standing,
+        known: Known,
+        more: u32,
+    ) {
         if place.is_error {
             return;
         }
@@ -217,7 +233,7 @@ impl Connection {
         } else {
             known.flags
         };
-        let mut flags = before & CONNECTION_ENDED;
+        let mut flags = (before & CONNECTION_ENDED) | more;
         if is_egress == asks {
             flags |= CONNECTION_FROM_POD;
         }
@@ -294,7 +310,7 @@ impl Connection {
     /// True for a TCP connection, and not for a datagram in fragments.
     #[inline(always)]
     pub const fn is_tcp(&self) -> bool {
-        self.key.protocol == PROTOCOL_TCP as u32
+        self.key.protocol & !IS_UPSTREAM == PROTOCOL_TCP as u32
     }
 
     /// Makes the key that of a datagram in fragments: an entry beside the connections.

@@ -50,7 +50,7 @@ fn write_ethernet(frame: Frame, addresses: [u32; 3], family: Family) -> Result<(
 }
 
 /// Sends the packet into a pod's namespace, past the host's stack. This is the only way in, and [`Admitted`] proves
-/// that the pod's policies were asked.
+/// that the pod's policies were asked. They may have chosen the proxy's namespace instead.
 ///
 /// # Errors
 /// `Malformed`.
@@ -58,24 +58,35 @@ fn write_ethernet(frame: Frame, addresses: [u32; 3], family: Family) -> Result<(
 pub fn to_endpoint(
     frame: Frame,
     endpoint: &EndpointValue,
-    family: Family,
+    seen: &Seen,
     path: TrafficPath,
     _: Admitted,
 ) -> Result<Action, DropReason> {
     // SAFETY: the pod's address (destination) and the host end's (source) lie next to each other, from offset 8 on.
     let addresses = unsafe { *(&raw const endpoint.pod_mac).cast::<[u32; 3]>() };
-    write_ethernet(frame, addresses, family)?;
+    write_ethernet(frame, addresses, seen.packet.family)?;
     for_this_host(frame);
     moved::reply(frame);
-    // SAFETY: both take two numbers.
+    // SAFETY: the helpers take two numbers. The field is read anew, because a stage may have written it.
     unsafe {
-        if endpoint.flags & ENDPOINT_QUEUED == 0 {
+        let proxy_ifindex = (&raw const seen.proxy_ifindex).read_volatile();
+        if proxy_ifindex != 0 {
+            bpf_redirect_peer(proxy_ifindex, 0);
+        } else if endpoint.flags & ENDPOINT_QUEUED == 0 {
             bpf_redirect_peer(endpoint.ifindex, 0);
         } else {
             bpf_redirect(endpoint.ifindex, 0);
         }
     }
     Ok(Action::forward(path))
+}
+
+/// Sends a pod's packet into the proxy's namespace.
+#[inline(always)]
+pub fn to_proxy(frame: Frame, ifindex: u32) {
+    for_this_host(frame);
+    // SAFETY: takes two numbers.
+    unsafe { bpf_redirect_peer(ifindex, 0) };
 }
 
 /// A frame that was sent to somebody else's MAC address would be dropped by the IP layer.

@@ -368,7 +368,7 @@ fn deliver(
             let admitted = may_enter(frame, config, endpoint, seen, false)?;
             decapsulate(frame, outer.family, family, outer.congested)?;
             mapped::arrive(frame, config, node)?;
-            to_endpoint(frame, endpoint, family, TrafficPath::TunnelIn, admitted)
+            to_endpoint(frame, endpoint, seen, TrafficPath::TunnelIn, admitted)
         }
         None if has_pod_address => answer_through_tunnel(frame, config, seen, node, node_index),
         None => Err(DropReason::TunnelNotHere),
@@ -425,9 +425,8 @@ fn direct(
             to_host(frame, config, packet.family)
         }
         Some(endpoint) => {
-            let family = packet.family;
             let admitted = may_enter(frame, config, endpoint, seen, false)?;
-            to_endpoint(frame, endpoint, family, TrafficPath::DirectIn, admitted)
+            to_endpoint(frame, endpoint, seen, TrafficPath::DirectIn, admitted)
         }
         None => Ok(answer_directly(frame, source.node_index)),
     }

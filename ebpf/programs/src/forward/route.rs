@@ -131,7 +131,6 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
         match endpoint(&packet.destination) {
             Some(endpoint) if endpoint.flags & ENDPOINT_HOST != 0 => return Next::Host,
             Some(endpoint) => {
-                let family = packet.family;
                 let is_external = sender != Sender::Pod && seen.identity == IDENTITY_WORLD;
                 let is_hosts = sender == Sender::Host && is_own_host(config, &packet.source);
                 if is_hosts {
@@ -143,7 +142,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
                         if is_external {
                             egress::arrived(frame, config, &seen.packet, endpoint.identity);
                         }
-                        to_endpoint(frame, endpoint, family, TrafficPath::Local, admitted)
+                        to_endpoint(frame, endpoint, seen, TrafficPath::Local, admitted)
                     });
                 return done(seen, outcome);
             }

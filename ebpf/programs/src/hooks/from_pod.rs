@@ -1,4 +1,4 @@
-//! Hook: ingress of the host end of a pod's veth pair, that is, what the pod sends.
+//! Hook: ingress of the host end of a pod's veth pair, that is, what the pod sends. The proxy's pair has it, too.
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
@@ -16,6 +16,7 @@ use crate::policy::cleartext::is_node;
 use crate::policy::dns;
 use crate::policy::may_leave;
 use crate::policy::mesh;
+use crate::policy::proxy;
 use crate::scratch::Seen;
 use crate::verdict::{Action, conclude, config};
 
@@ -37,17 +38,24 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         return Ok(Action::IGNORE);
     }
     seen.read_ports(config, frame);
+    // SAFETY: the entry may be replaced while it is read, which no packet can provoke.
     let interface = INTERFACES
         .get_ptr(frame.ifindex())
-        // SAFETY: the entry may be replaced while it is read, which no packet can provoke.
-        .map(|value| unsafe { &*value })
-        .ok_or(DropReason::SourceNotOwn)?;
-    seen.identity = interface.identity;
-    if !may_send(interface, &seen.packet) {
-        return Err(DropReason::SourceNotOwn);
+        .map(|value| unsafe { &*value });
+    let action = match interface {
+        Some(interface) => {
+            seen.identity = interface.identity;
+            if !may_send(interface, &seen.packet) {
+                return Err(DropReason::SourceNotOwn);
+            }
+            moved::request(frame, seen);
+            may_leave(frame, config, seen)?
+        }
+        None => proxy::from_proxy(frame),
+    };
+    if action != Action::PASS {
+        return Ok(action);
     }
-    moved::request(frame, seen);
-    may_leave(frame, config, seen)?;
     if dns::is_redirected(frame) {
         return to_host(frame, config, seen.packet.family);
     }
@@ -58,7 +66,8 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
             mesh::refuse_destination(config, &seen.packet.destination)?;
             return to_host(frame, config, seen.packet.family);
         }
-        Next::TooBig if is_node(&seen.packet.destination) => {
+        // The host would answer the pod, whose address the proxy uses.
+        Next::TooBig if is_node(&seen.packet.destination) || proxy::is_sender(frame) => {
             (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig)
         }
         // This node's host would send it out by itself, not through the gateway.

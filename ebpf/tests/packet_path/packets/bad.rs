@@ -437,6 +437,7 @@ fn bad_packets_are_dropped_and_counted_each_for_its_reason() {
         DropReason::PolicyFragment,
         DropReason::NoEgressGateway,
         DropReason::NoBackend,
+        DropReason::NoProxy,
         DropReason::ConnectionsFull,
     ];
     for reason in DropReason::ALL {

@@ -3,6 +3,7 @@
 mod alike;
 mod cluster_ips;
 mod dns;
+mod http;
 mod ports;
 mod prefixes;
 mod subjects;
@@ -18,6 +19,7 @@ use clustermesh_ebpf_abi::{
     IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICY_ENTRIES_MAX, PolicedValue,
     PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
+use clustermesh_proxy_core::policy::Grant;
 use ipnetwork::IpNetwork;
 
 use super::meant::Meant;
@@ -74,6 +76,8 @@ pub struct Compiled {
     pub too_large: Vec<TooLarge>,
     /// Own identities whose labels are not known: nothing is said of them.
     pub unknown: BTreeSet<u32>,
+    /// The HTTP rules of own identities, for the proxy.
+    pub grants: BTreeMap<u32, Vec<Grant>>,
 }
 
 /// A rule without selectors.
@@ -175,6 +179,7 @@ impl PolicyRecords {
         let mut rules: HashMap<&PolicyName, Vec<Rule>> = HashMap::new();
         let mut of_cilium: HashMap<(&PolicyName, usize), Vec<Rule>> = HashMap::new();
         let mut of_tiers: HashMap<&PolicyName, TierRules> = HashMap::new();
+        let mut of_http = http::HttpRules::new();
         let (open, all_ranges) = (DIRECTIONS.map(Rule::open), Rule::of_all_ranges());
         let mut numbers: HashMap<u32, HashSet<u32>> = HashMap::new();
         for (key, value) in held {
@@ -262,11 +267,15 @@ impl PolicyRecords {
                 is_cut: false,
             };
             let used = numbers.remove(identity).unwrap_or_default();
+            let http = self.http_rules(&mut of_http, &subjects, subject, &selecting);
+            let proxied = http.iter().map(|rule| &rule.connections);
             if in_tiers.is_empty() {
-                share.add_blocks(&rules, held, &used);
+                let named: Vec<&Rule> = rules.iter().copied().chain(proxied).collect();
+                share.add_blocks(&named, held, &used);
                 share.add_entries(subject, &rules);
             } else {
                 let mut named: Vec<&Rule> = ranked.iter().map(|ranked| ranked.rule).collect();
+                named.extend(proxied);
                 if named.iter().any(|rule| rule.has_ranges()) {
                     named.push(&all_ranges);
                 }
@@ -309,6 +318,11 @@ impl PolicyRecords {
             if !dns.is_empty() {
                 flags |= share.add_dns(subject, &dns);
                 compiled.dns.insert(*identity, dns);
+            }
+            if !http.is_empty() {
+                flags |= share.add_proxied(subject, &http, &rules, &ranked, &clusters, &mut looks);
+                let grants = http.iter().map(|rule| rule.grant(subject));
+                compiled.grants.insert(*identity, grants.collect());
             }
             if !share.blocks.is_empty() {
                 flags |= POLICED_BLOCKS;

@@ -9,9 +9,9 @@ use clustermesh_api::manifest::{
     PolicyType,
 };
 use clustermesh_ebpf_abi::{
-    BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_OUTSIDE, IDENTITY_ANY, IDENTITY_HEALTH,
-    IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, POLICED_BLOCKS, POLICED_DENIES,
-    all_of_cluster,
+    BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, IDENTITY_ANY,
+    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, POLICED_BLOCKS,
+    POLICED_DENIES, all_of_cluster,
 };
 
 use super::cluster::Asked;
@@ -146,10 +146,11 @@ impl PolicyRecords {
         let (mut allowing, mut denying) = (Vec::new(), Vec::new());
         for policy in &selecting {
             let tables = all.alone(policy, subject).compiled_for(attempt.own).tables;
-            if is_meant(tables.ports_named(attempt, address, true)) {
+            if is_meant(tables.ports_named(attempt, address, DIRECTION_DENIES)) {
                 denying.push(policy.clone());
             }
-            if is_meant(tables.ports_named(attempt, address, false)) {
+            let named = |kind| is_meant(tables.ports_named(attempt, address, kind));
+            if named(0) || named(DIRECTION_PROXIED) {
                 allowing.push(policy.clone());
             }
         }
@@ -272,23 +273,28 @@ impl PolicyTables {
         if flags & policed_bit(attempt.direction) == 0 {
             return vec![ALL_PORTS];
         }
-        let mut open = self.ports_named(attempt, address, false);
-        if flags & POLICED_DENIES != 0 {
-            open = open.minus(&self.ports_named(attempt, address, true));
-        }
-        open.ranges_of(attempt.protocol)
+        let open = |table: u8| {
+            let allowed = self.ports_named(attempt, address, table);
+            match flags & POLICED_DENIES {
+                0 => allowed,
+                _ => allowed.minus(&self.ports_named(attempt, address, table | DIRECTION_DENIES)),
+            }
+        };
+        open(0)
+            .union(&open(DIRECTION_PROXIED))
+            .ranges_of(attempt.protocol)
     }
 
     fn flags_of(&self, own: u32) -> u32 {
         self.policed.get(&own).map_or(0, |value| value.flags)
     }
 
-    /// Ports that entries of one kind name: those that deny, or those that allow.
-    fn ports_named(&self, attempt: &Attempt, address: IpAddr, denies: bool) -> PortSet {
+    /// Ports that entries of one kind name. `kind` has the `DIRECTION_*` bits beside the direction.
+    fn ports_named(&self, attempt: &Attempt, address: IpAddr, kind: u8) -> PortSet {
         let range = (self.flags_of(attempt.own) & POLICED_BLOCKS != 0)
             .then(|| self.smallest_range(attempt.own, address))
             .flatten();
-        let kind = direction_number(attempt.direction) | if denies { DIRECTION_DENIES } else { 0 };
+        let kind = direction_number(attempt.direction) | kind;
         let is_meant = |direction: u8, other: u32| {
             if direction == kind {
                 other == attempt.other

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::PolicyType;
 use clustermesh_ebpf_abi::{
-    BLOCK_BASE_BITS, BlockKey, DIRECTION_DENIES, DIRECTION_OUTSIDE, FlowRecord, HOOK_FROM_HOST,
-    HOOK_FROM_POD, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD, POLICED_BLOCKS, POLICED_DENIES,
-    POLICED_HOST, POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey, TrafficPath, VERDICT_AUDITED,
-    VERDICT_FORWARDED, all_of_cluster,
+    BLOCK_BASE_BITS, BlockKey, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, FlowRecord,
+    HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD, POLICED_BLOCKS,
+    POLICED_DENIES, POLICED_HOST, POLICED_PROXIED, POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey,
+    TrafficPath, VERDICT_AUDITED, VERDICT_FORWARDED, all_of_cluster,
 };
 
 use super::{Attempt, PolicyTables, direction_number, policed_bit};
@@ -17,7 +17,7 @@ use crate::kernel::tables;
 const LENGTHS: usize = 129;
 
 impl PolicyTables {
-    /// Whether a new connection passes. `address` is the other side's.
+    /// Whether a new connection passes, be it through the proxy. `address` is the other side's.
     #[must_use]
     pub fn passes(&self, attempt: &Attempt, address: IpAddr) -> bool {
         let Some(policed) = self.policed.get(&attempt.own) else {
@@ -46,7 +46,10 @@ impl PolicyTables {
                 || self.has_entry(attempt, kind, all_of_cluster(attempt.other))
                 || is_in_range(kind)
         };
-        !(flags & POLICED_DENIES != 0 && is_named(DIRECTION_DENIES)) && is_named(0)
+        let allows = |table: u8| {
+            !(flags & POLICED_DENIES != 0 && is_named(table | DIRECTION_DENIES)) && is_named(table)
+        };
+        allows(0) || (flags & POLICED_PROXIED != 0 && allows(DIRECTION_PROXIED))
     }
 
     /// Whether an entry of this kind names the other side with the connection's protocol and port.

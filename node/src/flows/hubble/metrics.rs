@@ -258,6 +258,7 @@ mod tests {
             ..End::default()
         };
         Seen {
+            http: None,
             time_unix_ns: 1,
             lost_before: 0,
             record: FlowRecord {

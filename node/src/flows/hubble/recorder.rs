@@ -18,8 +18,8 @@ use super::observer::{FLOWS_AT_ONCE_MAX, Observer};
 use super::remote_pods::RemotePods;
 use super::{Outside, Summary, now_unix_ns};
 use crate::base::state::StoredEndpoint;
-use crate::flows::FlowsFeature;
 use crate::flows::config::Hubble;
+use crate::flows::{FlowsFeature, http};
 use crate::policy::PolicyFeature;
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -31,6 +31,7 @@ const SERVICES_READ_EVERY: Duration = Duration::from_secs(5);
 pub(super) struct Recorder {
     observer: Arc<Observer>,
     records: broadcast::Receiver<FlowRecord>,
+    requests: http::Receiver,
     /// Names of the node's own pods.
     pods: HashMap<IpAddr, Arc<PodName>>,
     endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
@@ -57,6 +58,7 @@ impl Recorder {
         Ok(Self {
             observer,
             records,
+            requests: feature.requests.take_receiver()?,
             pods: HashMap::new(),
             endpoints,
             services: Services::default(),
@@ -76,15 +78,21 @@ impl Recorder {
         let mut waiting = Vec::new();
         loop {
             if waiting.is_empty() {
-                let first = tokio::select! {
-                    first = self.records.recv() => first,
+                tokio::select! {
+                    first = self.records.recv() => match first {
+                        Ok(record) => self.take(record, &mut waiting),
+                        Err(RecvError::Lagged(count)) => self.lose(count),
+                        Err(RecvError::Closed) => return,
+                    },
+                    Some(flows) = self.requests.recv() => waiting.extend(flows),
                     () = drain.draining() => return,
-                };
-                match first {
-                    Ok(record) => self.take(record, &mut waiting),
-                    Err(RecvError::Lagged(count)) => self.lose(count),
-                    Err(RecvError::Closed) => return,
                 }
+            }
+            // Half of a batch at most, so that neither packets nor requests starve.
+            while waiting.len() < FLOWS_AT_ONCE_MAX / 2
+                && let Ok(flows) = self.requests.try_recv()
+            {
+                waiting.extend(flows);
             }
             while waiting.len() < FLOWS_AT_ONCE_MAX {
                 match self.records.try_recv() {
@@ -159,6 +167,7 @@ impl Recorder {
                 source: End::default(),
                 destination: End::default(),
                 is_reply,
+                http: None,
             });
         }
     }
@@ -210,7 +219,7 @@ impl Recorder {
             };
             self.summary.add(&kept, &names);
         }
-        for seen in &kept {
+        for seen in kept.iter().filter(|seen| seen.http.is_none()) {
             self.outside.metrics.count(seen);
         }
         let mut history = self.observer.history();

@@ -71,7 +71,7 @@ pub(super) struct Ranked<'a> {
 
 impl<'a> Ranked<'a> {
     /// One of the middle tier, where the order does not matter.
-    const fn in_middle(rule: &'a Rule) -> Self {
+    pub(super) const fn in_middle(rule: &'a Rule) -> Self {
         Self {
             tier: Tier::Middle,
             action: if rule.is_deny {

@@ -282,7 +282,7 @@ fn written(rule: &ModelRule) -> CiliumRule {
             ports: vec![port.port.clone()],
             rules: port
                 .has_requests
-                .then(|| serde_json::json!({"http": [{"method": "GET"}]})),
+                .then(|| serde_json::json!({"kafka": [{"role": "produce"}]})),
             ..CiliumPortRule::default()
         });
         let to_ports = ports.collect();

@@ -1,0 +1,147 @@
+//! `rules.http` of a port: the requests that the node's proxy lets through.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{CiliumPortRule, CiliumProtocol, CiliumRule};
+use crate::manifest::PolicyType;
+use crate::records::json::null_is_default;
+
+/// The proxy has a listener for each port, so wider ranges are not enforced.
+const RANGE_PORTS_MAX: i64 = 64;
+
+/// A request matches if it meets all conditions that are set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct CiliumHttpRule {
+    /// A [pattern](crate::pattern) for the method.
+    #[serde(deserialize_with = "null_is_default")]
+    pub method: String,
+    /// A pattern for the normalised path, with the query if the request has one.
+    #[serde(deserialize_with = "null_is_default")]
+    pub path: String,
+    /// A pattern for the host, with the port if the request names one.
+    #[serde(deserialize_with = "null_is_default")]
+    pub host: String,
+    /// Required headers, as `Name` or `Name: value`.
+    #[serde(deserialize_with = "null_is_default")]
+    pub headers: Vec<String>,
+    /// Required headers.
+    #[serde(deserialize_with = "null_is_default")]
+    pub header_matches: Vec<CiliumHeaderMatch>,
+}
+
+/// A required header.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CiliumHeaderMatch {
+    /// Its name.
+    pub name: String,
+    /// Its exact value; empty = any.
+    #[serde(deserialize_with = "null_is_default")]
+    pub value: String,
+    /// Not enforced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Value>,
+    /// Not enforced.
+    #[serde(deserialize_with = "null_is_default")]
+    pub mismatch: String,
+}
+
+impl CiliumHttpRule {
+    /// Names and values of the required headers. An empty value stands for any.
+    pub fn required_headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        let short = self.headers.iter().map(|header| {
+            let (name, value) = header.split_once([':', ' ']).unwrap_or((header, ""));
+            (name, value.trim())
+        });
+        let long = self.header_matches.iter();
+        short.chain(long.map(|header| (&*header.name, &*header.value)))
+    }
+
+    fn is_enforced(&self) -> bool {
+        let mut headers = self.header_matches.iter();
+        headers.all(|header| header.secret.is_none() && header.mismatch.is_empty())
+    }
+}
+
+impl CiliumPortRule {
+    /// Its HTTP rules, or why they cannot be read. They are stored untyped, since earlier releases accepted anything there.
+    #[must_use]
+    pub fn http(&self) -> Option<serde_json::Result<Vec<CiliumHttpRule>>> {
+        let rules = self.rules.as_ref()?.get("http");
+        rules.filter(|rules| !rules.is_null()).map(Vec::deserialize)
+    }
+
+    /// Its HTTP rules, if the proxy can enforce them and nothing else restricts these ports.
+    fn enforced_http(&self) -> Option<Vec<CiliumHttpRule>> {
+        let mut rules = self.http()?.ok()?;
+        let mut kinds = self.rules.as_ref()?.as_object()?.iter();
+        let rest = Self {
+            rules: None,
+            ..self.clone()
+        };
+        let fits = self.ports.iter().all(|port| {
+            let first = port.port.parse().unwrap_or(0_i32);
+            let count = i64::from(port.end_port.unwrap_or(0)) - i64::from(first) + 1;
+            matches!(port.protocol, CiliumProtocol::Tcp | CiliumProtocol::Any)
+                && count <= RANGE_PORTS_MAX
+        });
+        let is_enforced = fits
+            && kinds.all(|(kind, list)| kind == "http" || list.is_null())
+            && rest.dropped().is_none()
+            && rules.iter().all(CiliumHttpRule::is_enforced);
+        // As in Cilium, an empty list restricts nothing.
+        if rules.is_empty() {
+            rules.push(CiliumHttpRule::default());
+        }
+        is_enforced.then_some(rules)
+    }
+}
+
+/// One entry of `toPorts` whose connections go through the proxy.
+#[derive(Clone, Debug)]
+pub struct CiliumProxied {
+    /// Its path in the rule.
+    pub place: String,
+    /// A rule that allows just these connections, without conditions on requests.
+    pub connections: CiliumRule,
+    /// A request must match one of these.
+    pub requests: Vec<CiliumHttpRule>,
+}
+
+impl CiliumRule {
+    /// The HTTP rules that are enforced: those for the ingress of pods.
+    #[must_use]
+    pub fn proxied(&self) -> Vec<CiliumProxied> {
+        let mut proxied = Vec::new();
+        if self.endpoint_selector.is_none() || !self.is_default_deny(PolicyType::Ingress) {
+            return proxied;
+        }
+        for (side, ingress) in self.ingress.iter().enumerate() {
+            for (index, ports) in ingress.to_ports.iter().enumerate() {
+                let Some(requests) = ports.enforced_http() else {
+                    continue;
+                };
+                let mut plain = CiliumPortRule {
+                    rules: None,
+                    ..ports.clone()
+                };
+                for port in &mut plain.ports {
+                    port.protocol = CiliumProtocol::Tcp;
+                }
+                let mut alone = ingress.clone();
+                alone.to_ports = vec![plain];
+                proxied.push(CiliumProxied {
+                    place: format!("ingress[{side}].toPorts[{index}].rules"),
+                    connections: Self {
+                        ingress: vec![alone],
+                        ..Self::default()
+                    },
+                    requests,
+                });
+            }
+        }
+        proxied
+    }
+}

@@ -1,0 +1,68 @@
+//! What the redirection to the proxy needs of a pod's connections.
+
+use super::{Connection, IS_UPSTREAM, Known, Place, UNKNOWN};
+use clustermesh_ebpf_abi::DropReason;
+
+use crate::maps::{CONNECTIONS, KEPT};
+use crate::packet::bytes::Bytes;
+use crate::packet::parse::Packet;
+use crate::packet::transport::{TCP_ACK, TCP_FLAGS_OFFSET, TCP_SYN};
+
+impl Known {
+    /// Whether the connection has an entry that is not too old.
+    #[inline(always)]
+    pub const fn is_there(&self) -> bool {
+        self.flags & UNKNOWN == 0
+    }
+}
+
+impl Connection {
+    /// As [`Self::find`] for TCP alone, which spares the verifier the other protocols.
+    ///
+    /// # Errors
+    /// `Malformed` if the header is cut off.
+    #[inline(always)]
+    pub fn find_tcp(
+        &mut self,
+        frame: impl Bytes,
+        packet: &Packet,
+        is_egress: bool,
+    ) -> Result<Place, DropReason> {
+        self.begin(packet, is_egress);
+        self.load::<1>(frame, packet.transport_offset)?;
+        frame.load(
+            packet.transport_offset + TCP_FLAGS_OFFSET,
+            &mut self.tcp_flags,
+        )?;
+        self.key.ports = if is_egress {
+            self.read[0]
+        } else {
+            self.read[0].rotate_right(16)
+        };
+        Ok(self.tcp_place())
+    }
+
+    /// The place of the TCP packet that was found last.
+    #[inline(always)]
+    pub const fn tcp_place(&self) -> Place {
+        Place {
+            is_first: self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN,
+            is_error: false,
+            port: (self.read[0] >> 16) as u16,
+        }
+    }
+
+    /// Makes the key that of the proxy's connection to the pod, with the same addresses and ports.
+    #[inline(always)]
+    pub const fn set_upstream(&mut self) {
+        self.key.protocol |= IS_UPSTREAM;
+    }
+
+    /// Deletes the entry of that connection.
+    #[inline(always)]
+    pub fn forget_upstream(&mut self) {
+        self.set_upstream();
+        let _ = KEPT.remove(self.as_key());
+        let _ = CONNECTIONS.remove(self.as_key());
+    }
+}

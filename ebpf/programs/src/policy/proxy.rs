@@ -1,0 +1,258 @@
+//! Redirects connections that HTTP rules select to the node's proxy, which has a network namespace behind one veth pair.
+//!
+//! ```text
+//! client ─▶ proxy_ingress ─▶ proxy ─▶ from_proxy ─▶ pod         No address or port is rewritten.
+//! client ◀─ from_proxy ◀──── proxy ◀─ proxy_egress ◀─ pod
+//! ```
+//!
+//! The proxy answers from the pod's address, and connects to the pod from the client's. The client's connection has the pod's
+//! usual conntrack entry, with [`CONNECTION_PROXIED`]. The proxy's own has one under [another key](Connection::set_upstream),
+//! so the two may have the same ports. Only pods with [`POLICED_PROXIED`] come here.
+
+use aya_ebpf::bindings::__sk_buff;
+use clustermesh_ebpf_abi::{
+    CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason,
+    ENDPOINT_HOST, POLICED_DENIES, POLICED_PROXIED, POLICY_PORT_BITS, TrafficPath, proxy_mark,
+};
+
+use super::{Admitted, policed};
+use crate::conntrack::pod::{Connection, Standing};
+use crate::forward::deliver::{to_endpoint, to_proxy};
+use crate::forward::route::endpoint;
+use crate::maps::PROXY;
+use crate::packet::frame::Frame;
+use crate::packet::parse::PROTOCOL_TCP;
+use crate::scratch::{Scratch, Seen};
+use crate::verdict::{Action, config};
+
+/// Beside `POLICED_*` bits: the plain entries let the packet pass.
+const HAS_PASSED: u32 = 1 << 31;
+
+/// Results of [`proxy_ingress`].
+const ADMITTED: u32 = 0;
+const DENIED: u32 = 1;
+const NO_PROXY: u32 = 2;
+const FULL: u32 = 3;
+
+/// The host's end of the proxy's veth pair; 0 without a proxy.
+#[inline(always)]
+fn device() -> u32 {
+    PROXY.get(0).map_or(0, |ifindex| *ifindex)
+}
+
+/// Whether the proxy has sent the packet.
+#[inline(always)]
+pub fn is_sender(frame: Frame) -> bool {
+    frame.ifindex() == device()
+}
+
+/// Decides about a packet for a pod with HTTP rules, after the `plain` verdict. It may set [`Seen::proxy_ifindex`].
+///
+/// # Errors
+/// Those of the plain verdict, or `NoProxy`.
+#[inline(always)]
+pub fn enter(
+    frame: Frame,
+    own: u32,
+    flags: u32,
+    plain: Result<(), DropReason>,
+) -> Result<(), DropReason> {
+    let how = match plain {
+        Ok(()) => flags | HAS_PASSED,
+        Err(DropReason::PolicyDenied) => flags,
+        Err(reason) => return Err(reason),
+    };
+    match proxy_ingress(frame.skb, own, how) {
+        ADMITTED => Ok(()),
+        NO_PROXY => Err(DropReason::NoProxy),
+        FULL => Err(DropReason::ConnectionsFull),
+        _ => Err(DropReason::PolicyDenied),
+    }
+}
+
+/// [`Scratch::connection`] is as `enforce_policy` has left it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_ingress(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
+    let Some(Scratch {
+        seen,
+        connection,
+        keys,
+        ..
+    }) = Scratch::here()
+    else {
+        return DENIED;
+    };
+    let (frame, packet) = (Frame { skb }, &seen.packet);
+    let plain = if how & HAS_PASSED == 0 {
+        DENIED
+    } else {
+        ADMITTED
+    };
+    // `enforce_policy` has not looked for the connection of these.
+    if packet.later_fragment || packet.source.equals(&packet.destination) || !connection.is_tcp() {
+        return plain;
+    }
+    if packet.protocol != PROTOCOL_TCP {
+        // An ICMP error about a TCP connection belongs to the socket that has sent the quoted packet.
+        let is_proxied = connection.known(false).flags & CONNECTION_PROXIED != 0;
+        return if plain == ADMITTED && is_proxied {
+            redirect(frame, seen)
+        } else {
+            plain
+        };
+    }
+    let place = connection.tcp_place();
+    if plain == ADMITTED {
+        if place.is_first {
+            // A proxy that has crashed may have left an entry with these ports, which would take the pod's replies.
+            connection.forget_upstream();
+        }
+        return ADMITTED;
+    }
+    keys.policy.prefix_len_bits = POLICY_PORT_BITS;
+    keys.policy.own = own;
+    let flags = how & !HAS_PASSED;
+    let what = u32::from(DIRECTION_INGRESS | DIRECTION_PROXIED)
+        | (u32::from(PROTOCOL_TCP) << 8)
+        | (u32::from(place.port) << 16);
+    let is_denied = flags & POLICED_DENIES != 0
+        && keys.name(
+            packet,
+            seen.identity,
+            flags,
+            what | u32::from(DIRECTION_DENIES),
+        );
+    if is_denied || !keys.name(packet, seen.identity, flags, what) {
+        return DENIED;
+    }
+    if connection.is_refused(place) {
+        return FULL;
+    }
+    // A connection from before the rule gets a reset from the proxy's kernel, which does not know it.
+    let known = connection.known(place.is_first);
+    connection.note_with(place, false, Standing::Request, known, CONNECTION_PROXIED);
+    redirect(frame, seen)
+}
+
+#[inline(always)]
+fn redirect(frame: Frame, seen: &mut Seen) -> u32 {
+    seen.proxy_ifindex = device();
+    if seen.proxy_ifindex == 0 {
+        return NO_PROXY;
+    }
+    frame.set_mark(proxy_mark(seen.identity));
+    ADMITTED
+}
+
+/// Redirects what a pod sends on a connection of the proxy. [`Action::PASS`] for all its other packets.
+#[inline(always)]
+pub fn reply(frame: Frame, flags: u32) -> Action {
+    if flags & POLICED_PROXIED == 0 {
+        return Action::PASS;
+    }
+    Action::of_stage(proxy_egress(frame.skb))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_egress(skb: *mut __sk_buff) -> u32 {
+    with_tcp(Action::PASS, |seen, connection| {
+        let frame = Frame { skb };
+        let place = connection.find_tcp(frame, &seen.packet, true)?;
+        connection.set_upstream();
+        let known = connection.known(true);
+        if place.is_first || !known.is_there() {
+            return Ok(Action::PASS);
+        }
+        connection.note(place, true, Standing::Reply, known);
+        match device() {
+            0 => Err(DropReason::NoProxy),
+            // Counters and flows have the client's connection already.
+            ifindex => {
+                to_proxy(frame, ifindex);
+                Ok(Action::REDIRECTED)
+            }
+        }
+    })
+}
+
+/// Handles a packet from a device that is no pod's. [`Action::PASS`]: it is the proxy's reply to a client, and leaves as a
+/// packet of the pod with [`Seen::identity`].
+#[inline(always)]
+pub fn from_proxy(frame: Frame) -> Action {
+    if !is_sender(frame) {
+        return Action::refuse(DropReason::SourceNotOwn);
+    }
+    match Action::of_stage(proxy_downstream(frame.skb)) {
+        Action::TO_STACK => Action::of_stage(proxy_upstream(frame.skb)),
+        action => action,
+    }
+}
+
+/// [`Action::TO_STACK`] stands for a packet that is no reply to a redirected connection.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_downstream(skb: *mut __sk_buff) -> u32 {
+    with_tcp(Action::IGNORE, |seen, connection| {
+        let Some(pod) = endpoint(&seen.packet.source) else {
+            return Ok(Action::TO_STACK);
+        };
+        seen.identity = pod.identity;
+        let place = connection.find_tcp(Frame { skb }, &seen.packet, true)?;
+        let known = connection.known(true);
+        if place.is_first || known.flags & CONNECTION_PROXIED == 0 {
+            return Ok(Action::TO_STACK);
+        }
+        connection.note_with(place, true, Standing::Reply, known, CONNECTION_PROXIED);
+        Ok(Action::PASS)
+    })
+}
+
+/// The proxy may connect to pods with HTTP rules, and to nothing else.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_upstream(skb: *mut __sk_buff) -> u32 {
+    with_tcp(Action::IGNORE, |seen, connection| {
+        let frame = Frame { skb };
+        let Some(pod) =
+            endpoint(&seen.packet.destination).filter(|pod| pod.flags & ENDPOINT_HOST == 0)
+        else {
+            return Ok(Action::IGNORE);
+        };
+        let place = connection.find_tcp(frame, &seen.packet, false)?;
+        connection.set_upstream();
+        let known = connection.known(true);
+        let is_allowed = if place.is_first {
+            policed(config()?, pod.identity) & POLICED_PROXIED != 0
+        } else {
+            known.is_there()
+        };
+        if !is_allowed {
+            return Ok(Action::IGNORE);
+        }
+        connection.note(place, false, Standing::Request, known);
+        to_endpoint(frame, pod, seen, TrafficPath::Local, Admitted(()))?;
+        Ok(Action::REDIRECTED)
+    })
+}
+
+/// Runs the body of a stage for a TCP packet with its header. Other packets get `otherwise`.
+#[inline(always)]
+fn with_tcp(
+    otherwise: Action,
+    body: impl FnOnce(&mut Seen, &mut Connection) -> Result<Action, DropReason>,
+) -> u32 {
+    let outcome = match Scratch::here() {
+        None => Err(DropReason::NotConfigured),
+        Some(Scratch { seen, .. })
+            if seen.packet.protocol != PROTOCOL_TCP || seen.packet.later_fragment =>
+        {
+            Ok(otherwise)
+        }
+        Some(Scratch {
+            seen, connection, ..
+        }) => body(seen, connection),
+    };
+    Action::of(outcome).number()
+}

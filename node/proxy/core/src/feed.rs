@@ -1,0 +1,75 @@
+//! The messages between agent and proxy. They may only gain fields, because the two are upgraded one after the other.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::policy::Workload;
+
+/// Name of the agent's socket for the proxy, beside its other sockets.
+pub const SOCKET_NAME: &str = "proxy.sock";
+
+/// The host's end of the veth pair into the proxy's network namespace.
+pub const DEVICE: &str = "cm_proxy";
+
+/// One entry of the proxy's configuration.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Item {
+    /// The veth pair through which the eBPF programs redirect connections.
+    Device(Device),
+    /// The HTTP rules of the pods of one identity.
+    Policy(Workload),
+}
+
+/// Settings of [`DEVICE`], which are those of a pod's interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    /// Its MTU.
+    pub mtu_bytes: u32,
+    /// Limit of segments in a GSO packet.
+    pub segments_max: Option<u32>,
+}
+
+/// A message from the proxy to the agent.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Event {
+    /// A request has been answered.
+    Request(Box<Exchange>),
+    /// Sent after each change, and every few seconds.
+    Enforcing {
+        /// Why connections under HTTP rules are dropped.
+        fault: Option<String>,
+    },
+    /// A limit was hit, or something failed, so many times since the last such event.
+    Faults {
+        /// A label of the agent's metric.
+        reason: String,
+        /// How often.
+        count: u64,
+    },
+}
+
+/// A request and the head of its response. Credentials are redacted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exchange {
+    /// When the request's head had been read, in nanoseconds since the Unix epoch.
+    pub time_ns: u64,
+    /// From then until the head of the response.
+    pub latency_ns: u64,
+    /// The client.
+    pub source: SocketAddr,
+    /// The client's security identity; 0 if the proxy does not know it.
+    pub source_identity: u32,
+    /// The backend, or the address that the client has dialled if no backend was chosen.
+    pub destination: SocketAddr,
+    /// Such as `GET`.
+    pub method: String,
+    /// With scheme and host.
+    pub url: String,
+    /// `HTTP/1.1` or `HTTP/2`.
+    pub protocol: String,
+    /// Status of the response.
+    pub status: u16,
+    /// The proxy has refused the request.
+    pub denied: bool,
+}

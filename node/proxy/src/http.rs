@@ -1,0 +1,40 @@
+//! HTTP/1.1 and HTTP/2 on both sides of the proxy.
+
+mod idle;
+mod pool;
+mod server;
+mod upstream;
+
+use std::io;
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
+
+pub use idle::Watched;
+pub use pool::expire_idle;
+pub use server::serve;
+pub use upstream::{ForwardError, Protocol, Upstream, forward};
+
+/// Limit of the head of a request or response, as Envoy's.
+const HEAD_BYTES_MAX: u32 = 60 << 10;
+
+/// A streamed body, with its trailers.
+pub type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+/// A response of the proxy itself.
+#[must_use]
+pub fn answer(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let body = Full::new(text.into()).map_err(io::Error::other);
+    let mut response = Response::new(body.boxed_unsync());
+    *response.status_mut() = status;
+    let plain = HeaderValue::from_static("text/plain");
+    response.headers_mut().insert(CONTENT_TYPE, plain);
+    response
+}
+
+fn streamed(body: hyper::body::Incoming) -> Body {
+    body.map_err(io::Error::other).boxed_unsync()
+}

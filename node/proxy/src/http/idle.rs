@@ -1,0 +1,102 @@
+//! A client's connection that ends when nothing moves on it.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use clustermesh_process::listener::Slot;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
+
+use crate::telemetry::Fault;
+
+/// A connection ends after one to two such periods without a byte. Long polls and WebSockets may be silent for long.
+const IDLE_PERIOD: Duration = Duration::from_secs(3600);
+
+/// An accepted connection. It holds its place in the listener's limit, also after an upgrade.
+pub struct Watched {
+    stream: TcpStream,
+    period: Pin<Box<Sleep>>,
+    has_moved: bool,
+    _slot: Slot,
+}
+
+impl Watched {
+    pub(crate) fn new(stream: TcpStream, slot: Slot) -> Self {
+        Self {
+            stream,
+            period: Box::pin(tokio::time::sleep(IDLE_PERIOD)),
+            has_moved: false,
+            _slot: slot,
+        }
+    }
+
+    /// The socket, for its addresses and options.
+    #[must_use]
+    pub const fn socket(&self) -> &TcpStream {
+        &self.stream
+    }
+
+    fn watch<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        poll: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if poll.is_ready() {
+            self.has_moved = true;
+            return poll;
+        }
+        loop {
+            ready!(self.period.as_mut().poll(context));
+            if !std::mem::take(&mut self.has_moved) {
+                Fault::Idle.count();
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            self.period.as_mut().reset(Instant::now() + IDLE_PERIOD);
+        }
+    }
+}
+
+impl AsyncRead for Watched {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.stream).poll_read(context, into);
+        self.watch(context, poll)
+    }
+}
+
+impl AsyncWrite for Watched {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.watch(context, poll)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

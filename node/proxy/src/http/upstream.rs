@@ -1,0 +1,152 @@
+//! Forwards one request to a backend.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use clustermesh_proxy_core::head;
+use http::header::{HOST, TRANSFER_ENCODING, UPGRADE};
+use http::uri::{Authority, Scheme};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use hyper::body::Body as _;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tracing::debug;
+
+use super::{Body, answer, pool, streamed};
+use crate::namespace::Namespace;
+use crate::telemetry::Fault;
+
+/// The protocol towards a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Protocol {
+    /// HTTP/1.1.
+    Http1,
+    /// HTTP/2 without TLS, by prior knowledge.
+    H2c,
+}
+
+/// A backend, and how to reach it. Requests with equal values share connections.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Upstream {
+    /// The backend.
+    pub address: SocketAddr,
+    /// The source address, which need not be local. Without one the kernel chooses.
+    pub source: Option<IpAddr>,
+    /// The namespace of the socket; `None` is that of the process.
+    pub namespace: Option<Namespace>,
+    /// The protocol.
+    pub protocol: Protocol,
+}
+
+/// Why a backend has not answered.
+#[derive(Debug, thiserror::Error)]
+pub enum ForwardError {
+    /// The backend has not got the request.
+    #[error("cannot connect to the backend: {0}")]
+    Connect(#[from] io::Error),
+    /// The backend may have got it.
+    #[error("the backend has not answered: {0}")]
+    Exchange(#[from] hyper::Error),
+    /// The request cannot be expressed in the backend's protocol, or the backend has switched protocols unasked.
+    #[error("client and backend do not agree on a protocol")]
+    Protocol,
+}
+
+impl ForwardError {
+    /// Counts the failure, and returns the response for the client.
+    #[must_use]
+    pub fn into_response(self) -> Response<Body> {
+        let (fault, status) = match self {
+            Self::Connect(_) => (Fault::BackendUnreachable, StatusCode::SERVICE_UNAVAILABLE),
+            Self::Exchange(_) | Self::Protocol => (Fault::BackendFailed, StatusCode::BAD_GATEWAY),
+        };
+        fault.count();
+        answer(status, format!("{self}\n"))
+    }
+}
+
+/// Sends a [canonical](head::canonicalise) request on a pooled connection, and returns when the response's head is there.
+/// Bodies and trailers stream. After an accepted upgrade or `CONNECT`, a task relays the bytes.
+///
+/// # Errors
+/// There is no response.
+pub async fn forward(
+    mut request: Request<Body>,
+    upstream: &Upstream,
+) -> Result<Response<Body>, ForwardError> {
+    let is_connect = request.method() == Method::CONNECT;
+    let may_switch = is_connect || request.headers().contains_key(UPGRADE);
+    let client = may_switch.then(|| hyper::upgrade::on(&mut request));
+    match upstream.protocol {
+        Protocol::Http1 => as_http1(&mut request),
+        Protocol::H2c => as_http2(&mut request, upstream.address).ok_or(ForwardError::Protocol)?,
+    }
+    let mut response = pool::send(request, upstream).await?;
+    let status = response.status();
+    let protocol = response.headers().get(UPGRADE).cloned();
+    head::remove_hop_by_hop(response.headers_mut());
+    // An HTTP/1.0 backend must not end the client's keep-alive.
+    *response.version_mut() = Version::HTTP_11;
+    let is_upgraded = status == StatusCode::SWITCHING_PROTOCOLS;
+    if is_upgraded || (is_connect && status.is_success()) {
+        let client = client.ok_or(ForwardError::Protocol)?;
+        tokio::spawn(relay(client, hyper::upgrade::on(&mut response)));
+        if let Some(protocol) = protocol.filter(|_| is_upgraded) {
+            head::set_upgrade(response.headers_mut(), protocol);
+        }
+    }
+    Ok(response.map(streamed))
+}
+
+fn as_http1(request: &mut Request<Body>) {
+    let was_http2 = std::mem::replace(request.version_mut(), Version::HTTP_11) == Version::HTTP_2;
+    if !request.headers().contains_key(HOST) {
+        request
+            .headers_mut()
+            .insert(HOST, HeaderValue::from_static(""));
+    }
+    if !was_http2 {
+        return;
+    }
+    // HTTP/2 splits cookies into several fields, which HTTP/1 does not allow (RFC 9113, 8.2.3).
+    let cookies = request.headers().get_all(http::header::COOKIE).iter();
+    let cookies: Vec<_> = cookies.map(HeaderValue::as_bytes).collect();
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
+        request.headers_mut().insert(http::header::COOKIE, joined);
+    }
+    // Otherwise hyper sends a GET without its body.
+    let body = request.body();
+    if !body.is_end_stream()
+        && body.size_hint().exact().is_none()
+        && request.method() == Method::GET
+    {
+        let chunked = HeaderValue::from_static("chunked");
+        request.headers_mut().insert(TRANSFER_ENCODING, chunked);
+    }
+}
+
+fn as_http2(request: &mut Request<Body>, backend: SocketAddr) -> Option<()> {
+    *request.version_mut() = Version::HTTP_2;
+    let host = request.headers_mut().remove(HOST);
+    if request.method() == Method::CONNECT {
+        return Some(());
+    }
+    let mut parts = std::mem::take(request.uri_mut()).into_parts();
+    parts.scheme = Some(Scheme::HTTP);
+    let named = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    parts.authority = named.or_else(|| backend.to_string().parse().ok());
+    *request.uri_mut() = Uri::from_parts(parts).ok()?;
+    Some(())
+}
+
+async fn relay(client: OnUpgrade, backend: OnUpgrade) {
+    let relayed = async {
+        let (client, backend) = tokio::try_join!(client, backend).map_err(io::Error::other)?;
+        tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(backend)).await
+    };
+    if let Err(error) = relayed.await {
+        debug!(%error, "an upgraded connection has failed");
+    }
+}

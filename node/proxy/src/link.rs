@@ -1,0 +1,103 @@
+//! The network namespace to which the eBPF programs redirect connections. It has no address, no firewall and one veth pair.
+//!
+//! It ends with the process, and the pair with it. So nothing can be redirected to a proxy that is gone.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd as _;
+
+use anyhow::Context as _;
+use clustermesh_netlink::{self as netlink, VethPair};
+use clustermesh_proxy_core::feed::{DEVICE, Device};
+use rtnetlink::Handle;
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+
+use crate::namespace::Namespace;
+
+/// The pair's end in the namespace.
+const INNER: &str = "pods";
+/// The kernel lowers this to `somaxconn`.
+const BACKLOG: i32 = 4_096;
+
+const SETTINGS: [(&str, &str); 4] = [
+    // An accepted socket gets the mark of its SYN, which has the client's identity.
+    ("net/ipv4/tcp_fwmark_accept", "1"),
+    // Below the ports of the client's own connections, so that a pod never sees the same ports twice.
+    ("net/ipv4/ip_local_port_range", "1024\t32767"),
+    ("net/ipv4/tcp_tw_reuse", "1"),
+    // The host's own ICMP errors go to the pod, not here.
+    ("net/ipv4/tcp_mtu_probing", "1"),
+];
+
+/// Creates the namespace and its pair. It takes the pair's name from an earlier proxy.
+pub async fn create(device: Device) -> anyhow::Result<Namespace> {
+    let namespace = Namespace::create()
+        .context("cannot create a network namespace; give the proxy CAP_SYS_ADMIN")?;
+    let inside = namespace.enter(|| {
+        for (name, value) in SETTINGS {
+            netlink::write_sysctl(name, value).map_err(io::Error::other)?;
+        }
+        if netlink::has_ipv6() {
+            // The host may disable IPv6 on new devices. Link-local addresses would only send noise.
+            for (name, value) in [("disable_ipv6", "0"), ("addr_gen_mode", "1")] {
+                netlink::write_sysctl(&format!("net/ipv6/conf/default/{name}"), value)
+                    .map_err(io::Error::other)?;
+            }
+        }
+        netlink::connect().map_err(io::Error::other)
+    })?;
+    let host = netlink::connect()?;
+    netlink::delete_link(&host, DEVICE).await?;
+    let pair = VethPair {
+        name: DEVICE,
+        peer: INNER,
+        peer_namespace: Some(namespace.as_fd()),
+        mtu: device.mtu_bytes,
+        peer_segments_max: device.segments_max,
+    };
+    netlink::create_veth(&host, pair).await?;
+    set_up(&host, DEVICE, device).await?;
+    let inner = set_up(&inside, INNER, device).await?;
+    netlink::route_transparently(&inside, &inner).await?;
+    Ok(namespace)
+}
+
+/// Gives both ends a new MTU. Returns false if somebody has deleted the pair.
+pub async fn update(namespace: &Namespace, device: Device) -> anyhow::Result<bool> {
+    let inside = namespace.enter(|| netlink::connect().map_err(io::Error::other))?;
+    if netlink::link_by_name(&inside, INNER).await?.is_none() {
+        return Ok(false);
+    }
+    set_up(&netlink::connect()?, DEVICE, device).await?;
+    set_up(&inside, INNER, device).await?;
+    Ok(true)
+}
+
+async fn set_up(handle: &Handle, name: &str, device: Device) -> anyhow::Result<netlink::Link> {
+    let link = netlink::link_by_name(handle, name).await?;
+    let link = link.with_context(|| format!("interface {name} is gone"))?;
+    netlink::set_link(handle, link.index, device.mtu_bytes, false).await?;
+    Ok(link)
+}
+
+/// Listens on one port of all addresses, of both families.
+pub fn listen(namespace: &Namespace, port: u16) -> io::Result<TcpListener> {
+    let any = match netlink::has_ipv6() {
+        true => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        false => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+    };
+    let address = SocketAddr::new(any, port);
+    let socket = namespace.enter(|| {
+        Socket::new(
+            Domain::for_address(address),
+            Type::STREAM.nonblocking(),
+            None,
+        )
+    })?;
+    socket.set_ip_transparent_v4(true)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}

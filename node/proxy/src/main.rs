@@ -1,0 +1,5 @@
+//! `clustermesh-proxy`.
+
+fn main() -> std::process::ExitCode {
+    clustermesh_proxy::program::main()
+}

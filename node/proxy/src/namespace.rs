@@ -1,0 +1,79 @@
+//! Network namespaces in which the proxy opens sockets. A socket stays in its namespace, whichever thread uses it.
+
+use std::fs::File;
+use std::hash::{Hash, Hasher};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+use nix::sched::{CloneFlags, setns, unshare};
+use tracing::error;
+
+const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
+
+/// A network namespace. Only clones are equal.
+#[derive(Clone, Debug)]
+pub struct Namespace(pub Arc<OwnedFd>);
+
+impl Namespace {
+    /// Creates one that lives as long as this value, or a socket in it.
+    ///
+    /// # Errors
+    /// The process lacks `CAP_SYS_ADMIN`.
+    pub fn create() -> io::Result<Self> {
+        let _back = Return::here()?;
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        Ok(Self(Arc::new(File::open(OF_THIS_THREAD)?.into())))
+    }
+
+    /// Runs `work` with this thread in the namespace.
+    ///
+    /// # Errors
+    /// The process lacks `CAP_SYS_ADMIN`, or `work` has failed.
+    pub fn enter<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let _back = Return::here()?;
+        setns(self, CloneFlags::CLONE_NEWNET)?;
+        work()
+    }
+}
+
+impl AsFd for Namespace {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl PartialEq for Namespace {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Namespace {}
+
+impl Hash for Namespace {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        Arc::as_ptr(&self.0).hash(state);
+    }
+}
+
+/// Takes the thread back to its namespace when dropped.
+struct Return(File);
+
+impl Return {
+    fn here() -> io::Result<Self> {
+        File::open(OF_THIS_THREAD).map(Self)
+    }
+}
+
+impl Drop for Return {
+    fn drop(&mut self) {
+        // Without the privilege the thread has not left.
+        if let Err(error) = setns(&self.0, CloneFlags::CLONE_NEWNET)
+            && error != nix::Error::EPERM
+        {
+            error!(%error, "cannot return to the proxy's network namespace; exiting");
+            std::process::abort();
+        }
+    }
+}

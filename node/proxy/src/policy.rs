@@ -1,0 +1,231 @@
+//! Enforces HTTP rules on the connections that the eBPF programs redirect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use clustermesh_ebpf_abi::identity_of_proxy_mark;
+use clustermesh_process::LastFault;
+use clustermesh_process::feed::Entries;
+use clustermesh_proxy_core::feed::{Device, Event, Item};
+use clustermesh_proxy_core::head;
+use clustermesh_proxy_core::policy::{Connection, Rules};
+use http::{Request, Response, StatusCode, Version};
+use socket2::SockRef;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tracing::{debug, info, warn};
+
+use crate::http::{Body, ForwardError, Protocol, Upstream, Watched, answer, forward, serve};
+use crate::namespace::Namespace;
+use crate::telemetry::{Events, Fault, Pending};
+use crate::{Context, link};
+
+/// Limit of ports that the HTTP rules of a node name. Each has a listener.
+const PORTS_MAX: usize = 1_024;
+
+/// The rules, and a listener for each of their ports. Dropping it closes the listeners.
+pub struct Enforcer {
+    context: Context,
+    rules: watch::Sender<Arc<Rules>>,
+    device: Option<Device>,
+    ports: BTreeSet<u16>,
+    namespace: Option<Namespace>,
+    listeners: BTreeMap<u16, AbortHandle>,
+    tasks: JoinSet<()>,
+    fault: LastFault,
+}
+
+impl Enforcer {
+    pub fn new(context: Context) -> Self {
+        Self {
+            context,
+            rules: watch::Sender::default(),
+            device: None,
+            ports: BTreeSet::new(),
+            namespace: None,
+            listeners: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            fault: LastFault::default(),
+        }
+    }
+
+    /// Puts the rules in force. They count from the next request on, also on open connections.
+    pub async fn apply(&mut self, entries: &Entries<Item>) {
+        let mut workloads = Vec::new();
+        for entry in entries.values() {
+            if let Item::Device(device) = &entry.value {
+                self.device = Some(*device);
+            } else if let Item::Policy(workload) = &entry.value {
+                workloads.push(workload);
+            }
+        }
+        let grants = workloads.iter().flat_map(|workload| &workload.grants);
+        self.ports = grants.flat_map(|grant| &grant.ports).copied().collect();
+        let (rules, faults) = self.rules.borrow().updated(workloads);
+        if let Some(fault) = faults.first() {
+            warn!(
+                fault,
+                count = faults.len(),
+                "invalid HTTP rules allow nothing; apply their policy again to see the field"
+            );
+        }
+        self.rules.send_replace(Arc::new(rules));
+        self.repair().await;
+    }
+
+    /// Creates what is missing of namespace and listeners, and tells the agent whether that has worked.
+    pub async fn repair(&mut self) {
+        let outcome = self.listen().await;
+        match &outcome {
+            Err(error) if self.fault.raise(error) => {
+                warn!(
+                    error = format!("{error:#}"),
+                    "connections under HTTP rules are dropped; retrying"
+                );
+            }
+            Ok(()) if self.fault.clear() => info!("HTTP rules are enforced again"),
+            _ => {}
+        }
+        let fault = self.fault.current().map(str::to_owned);
+        self.context.events.send(Event::Enforcing { fault });
+    }
+
+    async fn listen(&mut self) -> anyhow::Result<()> {
+        let Some(device) = self.device else {
+            return Ok(());
+        };
+        let namespace = match &self.namespace {
+            Some(known) if link::update(known, device).await? => known.clone(),
+            _ => {
+                self.listeners.clear();
+                self.tasks.abort_all();
+                self.namespace.insert(link::create(device).await?).clone()
+            }
+        };
+        self.listeners.retain(|port, listener| {
+            if !self.ports.contains(port) {
+                listener.abort();
+            }
+            self.ports.contains(port)
+        });
+        while self.tasks.try_join_next().is_some() {}
+        let mut outcome = Ok(());
+        for port in self.ports.clone().into_iter().take(PORTS_MAX) {
+            if !self.listeners.contains_key(&port) {
+                let opened = self.open(&namespace, port);
+                outcome =
+                    outcome.and(opened.with_context(|| format!("cannot listen on port {port}")));
+            }
+        }
+        ensure!(
+            self.ports.len() <= PORTS_MAX,
+            "HTTP rules name more than {PORTS_MAX} ports on this node; name fewer"
+        );
+        outcome
+    }
+
+    fn open(&mut self, namespace: &Namespace, port: u16) -> io::Result<()> {
+        let socket = link::listen(namespace, port)?;
+        let (context, rules, namespace) = (
+            self.context.clone(),
+            self.rules.subscribe(),
+            namespace.clone(),
+        );
+        let accept = context.workers.clone().accept(socket, move |io, client| {
+            connection(
+                io,
+                client,
+                context.clone(),
+                rules.clone(),
+                namespace.clone(),
+            )
+        });
+        self.listeners.insert(port, self.tasks.spawn(accept));
+        Ok(())
+    }
+}
+
+/// What the requests of one connection share. Each connection has its own, so that threads share no reference count.
+struct Client {
+    connection: Connection,
+    /// For HTTP/1.1 and HTTP/2. The pod gets the version that the client speaks, as it would without a proxy.
+    upstreams: [Upstream; 2],
+    events: Events,
+}
+
+async fn connection(
+    io: Watched,
+    source: SocketAddr,
+    context: Context,
+    mut rules: watch::Receiver<Arc<Rules>>,
+    namespace: Namespace,
+) {
+    let connection = match redirected(&io, source) {
+        Ok(connection) => connection,
+        Err(error) => return debug!(%error, %source, "cannot read a connection's destination"),
+    };
+    let upstreams = [Protocol::Http1, Protocol::H2c].map(|protocol| Upstream {
+        address: connection.destination,
+        source: Some(source.ip()),
+        namespace: Some(namespace.clone()),
+        protocol,
+    });
+    let client = Arc::new(Client {
+        connection,
+        upstreams,
+        events: context.events,
+    });
+    let mut current = Arc::clone(&rules.borrow_and_update());
+    let handle = move |mut request: Request<Body>| {
+        // This reads one atomic number. The channel's lock is taken only after a change.
+        if rules.has_changed().unwrap_or(false) {
+            current = Arc::clone(&rules.borrow_and_update());
+        }
+        let refusal = match head::normalise_path(&mut request) {
+            Ok(()) if current.allow(&connection, &request) => None,
+            // Cilium's words, which people's tests look for.
+            Ok(()) => Some(answer(StatusCode::FORBIDDEN, "Access denied\r\n")),
+            Err(malformed) => {
+                Fault::Malformed.count();
+                Some(answer(StatusCode::BAD_REQUEST, format!("{malformed}\n")))
+            }
+        };
+        Arc::clone(&client).respond(request, refusal)
+    };
+    serve(io, &context.drain, handle).await;
+}
+
+fn redirected(io: &Watched, source: SocketAddr) -> io::Result<Connection> {
+    let local = io.socket().local_addr()?;
+    Ok(Connection {
+        source,
+        identity: identity_of_proxy_mark(SockRef::from(io.socket()).mark()?),
+        destination: SocketAddr::new(local.ip().to_canonical(), local.port()),
+    })
+}
+
+impl Client {
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Body>,
+        refusal: Option<Response<Body>>,
+    ) -> Response<Body> {
+        let connection = &self.connection;
+        let mut pending =
+            Pending::begin(&request, "http", connection.source, connection.destination);
+        pending.exchange.source_identity = connection.identity;
+        pending.exchange.denied = refusal.is_some();
+        let upstream = &self.upstreams[usize::from(request.version() == Version::HTTP_2)];
+        let response = match refusal {
+            Some(refusal) => refusal,
+            None => forward(request, upstream)
+                .await
+                .unwrap_or_else(ForwardError::into_response),
+        };
+        self.events.finish(pending, response.status());
+        response
+    }
+}

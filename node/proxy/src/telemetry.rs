@@ -1,0 +1,144 @@
+//! Reports to the agent, which has the metrics and the flows. No request ever waits for it.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use clustermesh_process::clock;
+use clustermesh_proxy_core::feed::{Event, Exchange};
+use clustermesh_proxy_core::{head, redact};
+use http::{Request, StatusCode, Version};
+use tokio::sync::mpsc;
+
+/// Limit of events that wait for the agent.
+const EVENTS_MAX: usize = 8192;
+const FAULTS_EVERY: Duration = Duration::from_secs(1);
+/// Limit of a method's name in an event.
+const METHOD_BYTES_MAX: usize = 32;
+
+/// A limit that was hit, or a failure.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// A connection was closed at once.
+    ConnectionLimit,
+    /// A client was silent for too long.
+    Idle,
+    /// A request was ambiguous, too large, or no HTTP.
+    Malformed,
+    /// No connection to a backend.
+    BackendUnreachable,
+    /// No response from a backend.
+    BackendFailed,
+    /// The agent was down or too slow for an event.
+    EventLost,
+}
+
+/// In the order of [`Fault`].
+const REASONS: [&str; 6] = [
+    "connection_limit",
+    "idle",
+    "malformed",
+    "backend_unreachable",
+    "backend_failed",
+    "event_lost",
+];
+
+static FAULTS: [AtomicU64; REASONS.len()] = [const { AtomicU64::new(0) }; REASONS.len()];
+
+impl Fault {
+    /// Counts it in the agent's metrics.
+    pub fn count(self) {
+        FAULTS[self as usize].fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The queue to the agent. Clones share it.
+#[derive(Clone)]
+pub struct Events(mpsc::Sender<Event>);
+
+/// A request whose response is awaited.
+pub struct Pending {
+    /// Set `destination` when a backend is chosen, and `denied` for a refusal.
+    pub exchange: Box<Exchange>,
+    began: Instant,
+}
+
+impl Events {
+    /// Returns the queue, and its other end.
+    #[must_use]
+    pub fn new() -> (Self, mpsc::Receiver<Event>) {
+        let (sender, receiver) = mpsc::channel(EVENTS_MAX);
+        (Self(sender), receiver)
+    }
+
+    /// Queues an event, or counts it as lost.
+    pub fn send(&self, event: Event) {
+        if self.0.try_send(event).is_err() {
+            Fault::EventLost.count();
+        }
+    }
+
+    /// Reports a request with the status of its response.
+    pub fn finish(&self, mut pending: Pending, status: StatusCode) {
+        pending.exchange.status = status.as_u16();
+        pending.exchange.latency_ns = nanoseconds(pending.began.elapsed());
+        self.send(Event::Request(pending.exchange));
+    }
+
+    /// Reports the counts of faults, for ever.
+    pub async fn report_faults(self) {
+        loop {
+            tokio::time::sleep(FAULTS_EVERY).await;
+            for (reason, counter) in REASONS.iter().zip(&FAULTS) {
+                if counter.load(Ordering::Relaxed) > 0
+                    && let Ok(place) = self.0.reserve().await
+                {
+                    place.send(Event::Faults {
+                        reason: (*reason).to_owned(),
+                        count: counter.swap(0, Ordering::Relaxed),
+                    });
+                }
+            }
+        }
+    }
+}
+
+impl Pending {
+    /// Notes a canonical request that has just arrived.
+    #[must_use]
+    pub fn begin<B>(
+        request: &Request<B>,
+        scheme: &str,
+        source: SocketAddr,
+        destination: SocketAddr,
+    ) -> Self {
+        let target = request.uri().path_and_query();
+        let target = target.map_or("", |target| target.as_str());
+        let protocol = match request.version() {
+            Version::HTTP_2 => "HTTP/2",
+            Version::HTTP_10 => "HTTP/1.0",
+            _ => "HTTP/1.1",
+        };
+        let method = request.method().as_str();
+        let exchange = Box::new(Exchange {
+            time_ns: nanoseconds(clock::since_epoch(SystemTime::now())),
+            latency_ns: 0,
+            source,
+            source_identity: 0,
+            destination,
+            method: method[..method.floor_char_boundary(METHOD_BYTES_MAX)].to_owned(),
+            url: redact::url(scheme, head::host(request), target),
+            protocol: protocol.to_owned(),
+            status: 0,
+            denied: false,
+        });
+        Self {
+            exchange,
+            began: Instant::now(),
+        }
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,78 @@
+//! The threads that serve connections. A connection and its upstream connections stay on one thread.
+
+use std::io;
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use clustermesh_process::Listener;
+use clustermesh_process::permits::Permits;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Handle};
+use tracing::debug;
+
+use crate::http::{self, Watched};
+use crate::telemetry::Fault;
+
+/// The threads, and the limit of client connections that all listeners share. Clones share both.
+#[derive(Clone)]
+pub struct Workers {
+    runtimes: Arc<[Handle]>,
+    turn: Arc<AtomicUsize>,
+    permits: Permits,
+}
+
+impl Workers {
+    /// Starts threads that run as long as the process.
+    ///
+    /// # Errors
+    /// The kernel has refused a thread or a file descriptor.
+    pub fn start(threads: NonZeroUsize, permits: Permits) -> io::Result<Self> {
+        let start = |number| {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let handle = runtime.handle().clone();
+            let thread = std::thread::Builder::new().name(format!("worker-{number}"));
+            thread.spawn(move || runtime.block_on(http::expire_idle()))?;
+            Ok(handle)
+        };
+        Ok(Self {
+            runtimes: (0..threads.get()).map(start).collect::<io::Result<_>>()?,
+            turn: Arc::default(),
+            permits,
+        })
+    }
+
+    /// Accepts for ever, and runs `connection` for each client on a worker. Dropping the future closes only the listener.
+    pub async fn accept<F>(
+        self,
+        socket: TcpListener,
+        connection: impl Fn(Watched, SocketAddr) -> F + Clone + Send + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let permits = self.permits.clone();
+        let listener =
+            Listener::refusing("a port of the proxy", socket, move |client: &SocketAddr| {
+                let permit = permits.take(Some(client.ip().to_canonical().to_string()));
+                permit.inspect_err(|_| Fault::ConnectionLimit.count()).ok()
+            });
+        loop {
+            let (stream, client, slot) = listener.accept().await;
+            let client = SocketAddr::new(client.ip().to_canonical(), client.port());
+            // The worker must register the socket with its own event loop.
+            let stream = stream.set_nodelay(true).and_then(|()| stream.into_std());
+            let connection = connection.clone();
+            let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.runtimes.len();
+            self.runtimes[turn].spawn(async move {
+                match stream.and_then(TcpStream::from_std) {
+                    Ok(stream) => {
+                        let served = connection(Watched::new(stream, slot), client);
+                        served.await;
+                    }
+                    Err(error) => debug!(%error, %client, "cannot take a connection"),
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Configures the node's proxy (`clustermesh-proxy`), and turns its events into flows and metrics.
+//!
+//! Features give it entries through a [`Source`]. The first source is this feature's own: the HTTP rules of policies.
+
+mod feature;
+mod rules;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use clustermesh_process::feed::{Entries, Feed};
+use clustermesh_proxy_core::feed::{Event, Item};
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+
+use crate::base::metrics::{Counters, metrics};
+use crate::contract::node::Node;
+use crate::endpoints::Endpoints;
+
+metrics! {
+    /// Metrics of the node's proxy.
+    pub struct ProxyMetrics in "clustermesh_node_proxy" {
+        /// HTTP requests, by verdict and class of the status
+        requests: Counters,
+        /// Limits that were hit and other failures, by reason
+        faults: Counters,
+        /// 1 while this node needs its proxy, and that does not work; see `clustermesh-node status`
+        missing: Gauge,
+    }
+}
+
+type Subscriber = Box<dyn Fn(&Event) + Send + Sync>;
+
+/// The agent's side of the proxy.
+pub struct ProxyFeature {
+    node: Node,
+    endpoints: Arc<Endpoints>,
+    metrics: ProxyMetrics,
+    sources: Arc<Sources>,
+    rules: Source,
+    subscribers: RwLock<Vec<Subscriber>>,
+    /// Why the proxy cannot enforce rules, in its own words.
+    fault: Mutex<Option<String>>,
+}
+
+#[derive(Default)]
+struct Sources {
+    feed: Feed<Item>,
+    /// `None` until that source has published.
+    entries: watch::Sender<BTreeMap<&'static str, Option<Entries<Item>>>>,
+    /// Keeps an older union of the entries from replacing a newer one.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// One feature's share of the proxy's configuration.
+#[derive(Clone)]
+pub struct Source {
+    name: &'static str,
+    sources: Arc<Sources>,
+}
+
+impl Source {
+    fn new(sources: &Arc<Sources>, name: &'static str) -> Self {
+        sources
+            .entries
+            .send_modify(|all| drop(all.insert(name, None)));
+        Self {
+            name,
+            sources: Arc::clone(sources),
+        }
+    }
+
+    /// Replaces this source's entries, and waits until the proxy has applied them. Returns false if no proxy is connected.
+    ///
+    /// It also waits until every source has published once, or a restarted agent would delete the entries of the others.
+    pub async fn publish(&self, entries: Entries<Item>) -> bool {
+        let Sources {
+            feed,
+            entries: all,
+            turn,
+        } = &*self.sources;
+        all.send_modify(|all| drop(all.insert(self.name, Some(entries))));
+        let mut complete = all.subscribe();
+        // The sender lives in `self`.
+        let _ = complete
+            .wait_for(|all| all.values().all(Option::is_some))
+            .await
+            .map(drop);
+        let _turn = turn.lock().await;
+        let mut union = Entries::new();
+        for (name, entries) in &*all.borrow() {
+            let entries = entries.iter().flatten();
+            union.extend(entries.map(|(key, entry)| (format!("{name}/{key}"), entry.clone())));
+        }
+        feed.publish(union).await
+    }
+}
+
+impl ProxyFeature {
+    /// Adds a source, while features are opened. Its keys get the prefix `name/`.
+    #[must_use]
+    pub fn source(&self, name: &'static str) -> Source {
+        Source::new(&self.sources, name)
+    }
+
+    /// Whether a proxy is connected and has applied entries.
+    #[must_use]
+    pub fn serving(&self) -> watch::Receiver<bool> {
+        self.sources.feed.serving()
+    }
+
+    /// Calls `subscriber` with each event of the proxy. It must not block.
+    pub fn on_event(&self, subscriber: impl Fn(&Event) + Send + Sync + 'static) {
+        let mut subscribers = self
+            .subscribers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        subscribers.push(Box::new(subscriber));
+    }
+}

@@ -1,0 +1,117 @@
+//! The proxy as a feature of the agent.
+
+use std::path::PathBuf;
+use std::sync::{Arc, PoisonError};
+
+use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_process::Drain;
+use clustermesh_proxy_core::feed::{Event, SOCKET_NAME};
+
+use super::{ProxyFeature, ProxyMetrics, Source, rules};
+use crate::base::config::Config;
+use crate::base::metrics::{label, labels};
+use crate::base::root_socket::listen_for_root;
+use crate::contract::feature::Feature;
+use crate::contract::inputs::Topic;
+use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::flows::FlowsFeature;
+
+const MISSING: &str = "HTTP rules or gateways need this node's proxy, and none is connected: their connections are dropped. \
+     Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
+const ON_MACHINE: &str = "HTTP rules select this machine, and only pods can have a proxy: connections to those ports are \
+     dropped. Remove `rules.http` from the policies that select it";
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for ProxyFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        let sources = Arc::default();
+        Ok(Self {
+            node: setup.node.clone(),
+            endpoints: Arc::clone(setup.endpoints),
+            metrics: ProxyMetrics::register(setup.registry),
+            rules: Source::new(&sources, "policy"),
+            sources,
+            subscribers: Default::default(),
+            fault: Default::default(),
+        })
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        vec![config.run_dir.join(SOCKET_NAME)]
+    }
+}
+
+impl Feature for ProxyFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let listener = listen_for_root(
+            "the proxy's socket",
+            &self.node.config.run_dir.join(SOCKET_NAME),
+        )?;
+        let (feature, flows) = (Arc::clone(&self), self.node.features.get::<FlowsFeature>()?);
+        let on_event = move |event| feature.take(&flows, event);
+        drain.spawn(
+            "proxy-feed",
+            self.sources.feed.clone().serve(listener, on_event),
+        );
+        let input = self.node.inputs.track("proxy", &[Topic::Policies]);
+        drain.spawn("proxy-rules", rules::run(self, input, drain.clone()));
+        Ok(())
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        status.policy_faults.extend(self.problem());
+    }
+}
+
+impl ProxyFeature {
+    /// Why connections that need the proxy are dropped.
+    pub(super) fn problem(&self) -> Option<String> {
+        let is_needed = {
+            let all = self.sources.entries.borrow();
+            all.values().flatten().any(|entries| !entries.is_empty())
+        };
+        if !is_needed {
+            None
+        } else if self.node.config.machine.is_some() {
+            Some(ON_MACHINE.to_owned())
+        } else if *self.serving().borrow() {
+            let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
+            let fault = fault.as_ref()?;
+            Some(format!(
+                "the proxy drops connections under HTTP rules: {fault}"
+            ))
+        } else {
+            Some(MISSING.to_owned())
+        }
+    }
+
+    fn take(&self, flows: &FlowsFeature, event: Event) {
+        let subscribers = self
+            .subscribers
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        subscribers.iter().for_each(|subscriber| subscriber(&event));
+        match event {
+            Event::Request(exchange) => {
+                let verdict = if exchange.denied {
+                    "denied"
+                } else {
+                    "forwarded"
+                };
+                let class = format!("{}xx", exchange.status / 100);
+                let kind = labels(&[("verdict", verdict), ("status", &class)]);
+                self.metrics.requests.get_or_create(&kind).inc();
+                flows.record_request(*exchange);
+            }
+            Event::Faults { reason, count } => {
+                self.metrics
+                    .faults
+                    .get_or_create(&label("reason", &reason))
+                    .inc_by(count);
+            }
+            Event::Enforcing { fault } => {
+                *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+            }
+        }
+    }
+}

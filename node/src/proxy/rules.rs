@@ -1,0 +1,97 @@
+//! Gives the proxy the HTTP rules of this node's pods, and tells the eBPF programs where the proxy is.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_process::feed::Entries;
+use clustermesh_process::{Drain, LastFault};
+use clustermesh_proxy_core::feed::{DEVICE, Device, Item};
+use clustermesh_proxy_core::policy::Workload;
+use nix::net::if_::if_nametoindex;
+use tracing::{info, warn};
+
+use super::ProxyFeature;
+use crate::base::ticks;
+use crate::contract::inputs::Input;
+use crate::encryption::EncryptionFeature;
+use crate::policy::PolicyFeature;
+
+/// The kernel removes the proxy's device a moment after the proxy has ended, and says nothing on the feed.
+const DEVICE_POLLED_EVERY: Duration = Duration::from_secs(1);
+
+/// Follows the rules until the drain.
+pub(super) async fn run(
+    proxy: Arc<ProxyFeature>,
+    mut input: Input,
+    drain: Drain,
+) -> anyhow::Result<()> {
+    let node = &proxy.node;
+    let policy = node.features.get::<PolicyFeature>()?;
+    let encryption = node.features.get::<EncryptionFeature>()?;
+    let (mut pods, mut serving) = (node.pods.clone(), proxy.serving());
+    let mut underlay = node.signals.underlay.subscribe();
+    let mut polls = ticks::every(DEVICE_POLLED_EVERY);
+    let (mut attached, mut fault) = (None, LastFault::default());
+    let mut is_behind = false;
+    loop {
+        let is_watched = attached != Some(None) || proxy.problem().is_some() || *serving.borrow();
+        let has_changed = tokio::select! {
+            () = input.changed() => true,
+            Ok(()) = pods.changed() => true,
+            Ok(()) = serving.changed() => true,
+            Ok(()) = underlay.changed() => true,
+            () = polls.tick(), if is_watched => is_behind,
+            () = drain.draining() => return Ok(()),
+        };
+        let mut published = None;
+        if has_changed {
+            let pass = input.begin();
+            let device = Device {
+                mtu_bytes: underlay.borrow().pod_mtu,
+                segments_max: encryption.segments_max(),
+            };
+            if let Some(entries) = entries(&proxy, &policy, device) {
+                tokio::select! {
+                    is_confirmed = proxy.rules.publish(entries) => published = Some((pass, is_confirmed)),
+                    () = drain.draining() => return Ok(()),
+                }
+            }
+        }
+        let device = if_nametoindex(DEVICE).ok();
+        if attached != Some(device) {
+            let outcome = proxy.endpoints.attach_proxy(device);
+            match &outcome {
+                Err(error) if fault.raise(error) => {
+                    warn!(%error, "cannot attach the eBPF programs to the proxy; its connections are dropped; retrying");
+                }
+                Ok(()) if fault.clear() => info!("the eBPF programs are attached to the proxy"),
+                _ => {}
+            }
+            attached = outcome.ok().map(|()| device);
+        }
+        if let Some((pass, is_confirmed)) = published {
+            // A proxy that has not connected again yet still enforces older rules.
+            is_behind = attached.is_none() || (device.is_some() && !is_confirmed);
+            if !is_behind {
+                input.finish(pass);
+            }
+        }
+        proxy.metrics.missing.set(proxy.problem().is_some().into());
+    }
+}
+
+/// `None` until the policies have been compiled.
+fn entries(proxy: &ProxyFeature, policy: &PolicyFeature, device: Device) -> Option<Entries<Item>> {
+    let pods = proxy.node.pods.borrow().clone();
+    let mut entries = Entries::new();
+    for (identity, grants) in policy.http_grants()? {
+        let own = pods.iter().filter(|pod| pod.identity == identity);
+        let addresses = own.flat_map(|pod| &pod.addresses).copied().collect();
+        let workload = Item::Policy(Workload { addresses, grants });
+        entries.insert(identity.to_string(), workload.into());
+    }
+    if !entries.is_empty() {
+        entries.insert("device".to_owned(), Item::Device(device).into());
+    }
+    Some(entries)
+}
