@@ -2,6 +2,7 @@
 
 mod connection;
 mod names;
+mod pair;
 mod refusals;
 mod revoked;
 pub mod strangers;
@@ -26,6 +27,7 @@ use crate::LastFault;
 
 pub use connection::TlsConnection;
 pub use names::public_name;
+pub use pair::{PairError, certified_key};
 use refusals::Refusals;
 use revoked::Revoked;
 use validity::Validity;

@@ -25,6 +25,7 @@ use crate::cluster;
 use crate::connections;
 use crate::custom;
 use crate::events;
+use crate::gateway::{self, Exposure};
 use crate::lease::Leadership;
 use crate::objects::{Objects, Seen, Watched};
 use crate::setup::replace;
@@ -52,6 +53,9 @@ pub struct ControllerArgs {
     /// Whether agents serve what kube-proxy would; then the mesh has every Service with an address
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = false)]
     pub replace_kube_proxy: bool,
+    /// Serve Ingress and Gateway API, with addresses from this source. Only then does the controller read TLS Secrets
+    #[arg(long, value_name = "SOURCE", value_enum)]
+    pub gateways: Option<Exposure>,
     /// Namespace of the chart
     #[arg(long, value_name = "NAME", env = "NAMESPACE")]
     pub namespace: String,
@@ -161,6 +165,22 @@ async fn lead(
         folder: args.out.clone(),
     };
     tasks.spawn("connections", connections.run());
+    if let Some(exposure) = args.gateways {
+        let (namespace, objects) = (args.namespace.clone(), changes.clone());
+        let gateways = gateway::run(
+            client.clone(),
+            namespace,
+            exposure,
+            objects,
+            process.clone(),
+        );
+        tasks.spawn("gateways", gateways);
+    } else {
+        // This deletes what an earlier setting has left, private keys included. The queue is still empty.
+        let _ = changes.try_send(Box::new(|objects| {
+            objects.set_routing(Default::default(), true)
+        }));
+    }
     watch::<Node>(&mut tasks, client, &changes);
     watch::<Pod>(&mut tasks, client, &changes);
     watch::<Namespace>(&mut tasks, client, &changes);

@@ -6,6 +6,7 @@
 //! [`access`] lets `clustermesh` reach the server with a kubeconfig.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
 //! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
+//! [`gateway`] translates Ingress and Gateway API.
 //! [`crds`] generates the definitions of ours. [`events`] tells people what the mesh does not do.
 
 pub mod access;
@@ -18,6 +19,7 @@ pub mod controller;
 pub mod crds;
 pub mod custom;
 pub mod events;
+pub mod gateway;
 pub mod labels;
 pub mod lease;
 pub mod multicluster;

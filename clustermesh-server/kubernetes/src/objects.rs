@@ -5,6 +5,7 @@ mod exports;
 mod kinds;
 mod lacks;
 mod notes;
+mod routing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +128,7 @@ pub struct Objects {
     hidden: BTreeSet<&'static str>,
     changed: BTreeSet<Key>,
     exports: exports::Exports,
+    routing: routing::Routing,
     /// Our objects in the store; `None`: not known.
     stored: Option<BTreeMap<Key, Bytes>>,
     /// Objects that the mesh cannot have although somebody wants it to.
@@ -188,6 +190,7 @@ impl Objects {
         self.changed.extend(keys(KIND_SERVICE, &self.services));
         self.changed
             .extend(keys(KIND_NETWORK_POLICY, &self.policies));
+        self.changed.extend(self.routing.manifests.keys().cloned());
         self.touch_all_custom();
         self.stored = Some(stored);
     }
@@ -224,6 +227,7 @@ impl Objects {
         };
         for key in std::mem::take(&mut self.changed) {
             if self.lacks_namespace(&key)
+                || self.routing.lacks(&key)
                 || self.lacks_kind(&key, stored.get(&key))
                 || self.lacks_exports(&key, stored.get(&key))
             {
@@ -298,6 +302,7 @@ impl Objects {
             return Some(manifest.map(|manifest| manifest.to_json()));
         }
         let manifest = match key.kind {
+            _ if key.is_routing() => return self.routing.manifests.get(key).cloned().map(Ok),
             KIND_NODE => return self.nodes.contains(&name).then(|| Ok(Bytes::new())),
             KIND_WORKLOAD => {
                 let labels = self.namespaces.get(&key.namespace)?;

@@ -266,11 +266,17 @@ impl Writer {
         self.metrics
             .left_out
             .set(i64::try_from(count).unwrap_or(i64::MAX));
+        // A route or certificate stays until its replacement is there, so that no request fails in between.
+        let (replaced, delete): (Vec<Key>, Vec<Key>) =
+            delete.into_iter().partition(Key::is_routing);
         for keys in delete.chunks(BATCH_MANIFESTS) {
             self.delete(keys).await?;
         }
         for batch in batches(&apply) {
             self.apply(batch).await?;
+        }
+        for keys in replaced.chunks(BATCH_MANIFESTS) {
+            self.delete(keys).await?;
         }
         // After the writes: what the server refuses is among them.
         let mut notes = self.objects.notes();

@@ -23,6 +23,13 @@ services: all
 # kubernetes.host where there is no kube-proxy.
 kubeProxyReplacement: false
 
+# Ingress and Gateway API, with the class `clustermesh`: docs/guides/gateway.md. It needs proxy.enabled, and lets the controller
+# read Secrets.
+gateway:
+  enabled: false
+  # Source of a gateway's address: LoadBalancer, NodePort or HostNetwork
+  exposure: LoadBalancer
+
 server:
   # 1, or 3 or 5 on as many nodes: then the loss of one (of five: two) stops nothing. Never lower it: the rest would have
   # no majority.

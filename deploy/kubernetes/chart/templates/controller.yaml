@@ -42,6 +42,9 @@ spec:
             - --cluster={{ .Values.cluster.name }}
             - --port={{ .Values.server.port }}
             - --services={{ .Values.services }}
+            {{- if .Values.gateway.enabled }}
+            - --gateways={{ .Values.gateway.exposure }}
+            {{- end }}
             {{- if .Values.kubeProxyReplacement }}
             - --replace-kube-proxy=true
             {{- end }}

@@ -1,0 +1,22 @@
+//! Ingress and Gateway API. Both become ProxyGateways, ProxyRoutes and ProxyCertificates, which the nodes' proxies serve.
+//!
+//! Everything but `run` is pure: `State::plan` turns all objects into manifests, Services, statuses and events.
+
+mod api;
+mod exposure;
+mod gateways;
+mod http_routes;
+mod ingress;
+mod run;
+mod state;
+mod status;
+#[cfg(test)]
+mod tests;
+
+pub use exposure::Exposure;
+pub use run::run;
+
+/// Our name in IngressClasses and GatewayClasses.
+const CONTROLLER: &str = "clustermesh.io/gateway";
+/// Begins the names of the manifests that come from Ingresses. They do not wait for Gateway API's CRDs.
+pub(crate) const INGRESS_PREFIX: &str = "ingress.";

@@ -1,0 +1,279 @@
+//! How a gateway gets its address: from a Service in front of the proxies, or from the nodes themselves.
+//!
+//! All gateways share the nodes' addresses. So behind a Service, each port of a gateway has its own port on the nodes. The
+//! Service's `targetPort` is the only record of that choice. The Service lies in the chart's namespace, where it can select the
+//! proxies' pods. So Kubernetes keeps its endpoints current, also while the controller is down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use clap::ValueEnum as _;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt as _;
+use kube::api::ApiResource;
+use serde_json::json;
+
+use super::api::Infrastructure;
+use super::state::{Action, Plan, State, Verb, annotation, digest};
+use super::status::Problem;
+
+/// On a class, it overrides the chart's value.
+const EXPOSURE_ANNOTATION: &str = "clustermesh.io/exposure";
+/// Marks the Services that the controller keeps. Its value is the kind of their owner.
+const OWNER_LABEL: &str = "clustermesh.io/gateway-of";
+/// A digest of what the controller has applied.
+const APPLIED_ANNOTATION: &str = "clustermesh.io/applied";
+const PROXY_LABEL: (&str, &str) = ("app.kubernetes.io/name", "clustermesh-proxy");
+/// Below the default ranges of NodePorts and of ephemeral ports.
+const HOST_PORTS: Range<u16> = 24_000..28_000;
+/// Gateway API's limit.
+const ADDRESSES_MAX: usize = 16;
+
+/// The source of a gateway's address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[value(rename_all = "PascalCase")]
+pub enum Exposure {
+    /// A Service of that type
+    #[default]
+    LoadBalancer,
+    /// The nodes' addresses, with the ports of a Service of that type
+    NodePort,
+    /// The nodes' addresses, with the listeners' own ports
+    HostNetwork,
+}
+
+/// A pod of the proxy's DaemonSet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proxy {
+    node: String,
+    /// Empty unless it is ready.
+    addresses: Vec<String>,
+}
+
+pub fn proxy(pod: Pod) -> Option<Proxy> {
+    // A kubelet writes its mirror pods itself, and could ask for private keys with one.
+    let is_mirror = annotation(&pod.metadata, "kubernetes.io/config.mirror").is_some();
+    if is_mirror || pod.labels().get(PROXY_LABEL.0)? != PROXY_LABEL.1 {
+        return None;
+    }
+    let status = pod.status.unwrap_or_default();
+    let mut conditions = status.conditions.iter().flatten();
+    let is_ready = conditions.any(|of| of.type_ == "Ready" && of.status == "True");
+    let addresses = status.host_ips.into_iter().flatten().filter(|_| is_ready);
+    Some(Proxy {
+        node: pod.spec?.node_name?,
+        addresses: addresses.map(|address| address.ip).collect(),
+    })
+}
+
+/// The nodes' ports that gateways have, and the Services that are needed.
+#[derive(Debug, Default)]
+pub struct Ports {
+    taken: BTreeSet<u16>,
+    services: BTreeSet<String>,
+}
+
+/// A gateway that needs an address.
+pub struct Wish<'a> {
+    /// `Gateway` or `IngressClass`.
+    pub owner_kind: &'static str,
+    pub service: String,
+    pub exposure: Exposure,
+    pub ports: BTreeSet<u16>,
+    pub infrastructure: &'a Infrastructure,
+}
+
+#[derive(Debug, Default)]
+pub struct Exposed {
+    /// By the listeners' ports. One that is missing is not available.
+    pub host_ports: BTreeMap<u16, u16>,
+    /// IP addresses or DNS names.
+    pub addresses: Vec<String>,
+    /// Why clients cannot connect yet.
+    pub problem: Option<Problem>,
+    /// Tells people where to connect.
+    pub message: String,
+}
+
+/// The node's port for each port of a Service.
+fn target_ports(service: &Service) -> BTreeMap<u16, u16> {
+    let ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
+    let pairs = ports.filter_map(|port| match port.target_port {
+        Some(IntOrString::Int(target)) => {
+            Some((port.port.try_into().ok()?, target.try_into().ok()?))
+        }
+        _ => None,
+    });
+    pairs
+        .filter(|(_, target)| HOST_PORTS.contains(target))
+        .collect()
+}
+
+impl State {
+    pub fn exposure_of(&self, class: &ObjectMeta) -> Result<Exposure, Problem> {
+        let Some(text) = annotation(class, EXPOSURE_ANNOTATION) else {
+            return Ok(self.exposure);
+        };
+        let message =
+            format!("{EXPOSURE_ANNOTATION} must be LoadBalancer, NodePort or HostNetwork");
+        Exposure::from_str(text, true).map_err(|_| Problem::new("InvalidParameters", message))
+    }
+
+    /// The nodes that serve all gateways.
+    pub fn nodes(&self) -> Vec<String> {
+        let nodes = self
+            .proxies
+            .all
+            .values()
+            .flatten()
+            .map(|proxy| proxy.node.clone());
+        Vec::from_iter(BTreeSet::from_iter(nodes))
+    }
+
+    fn own_services(&self) -> impl Iterator<Item = (&String, &Service)> {
+        let services = self.services.of(&self.namespace);
+        services.filter(|(_, service)| service.labels().contains_key(OWNER_LABEL))
+    }
+
+    pub fn ports_in_use(&self) -> Ports {
+        let of_services = self
+            .own_services()
+            .flat_map(|(_, of)| target_ports(of).into_values());
+        Ports {
+            taken: of_services.collect(),
+            services: BTreeSet::new(),
+        }
+    }
+
+    fn service_action(&self, name: &str, verb: Verb) -> Action {
+        Action {
+            resource: ApiResource::erase::<Service>(&()),
+            name: (self.namespace.clone(), name.to_owned()),
+            verb,
+        }
+    }
+
+    pub fn plan_deletions(&self, plan: &mut Plan) {
+        for (name, service) in self.own_services() {
+            let is_known = plan.is_complete
+                || service
+                    .labels()
+                    .get(OWNER_LABEL)
+                    .is_some_and(|of| of != "Gateway");
+            if is_known
+                && !plan.ports.services.contains(name)
+                && service.metadata.deletion_timestamp.is_none()
+            {
+                plan.actions.push(self.service_action(name, Verb::Delete));
+            }
+        }
+    }
+
+    /// Reserves ports on the nodes, plans the Service, and finds the addresses.
+    pub fn expose(&self, plan: &mut Plan, wish: &Wish<'_>) -> Exposed {
+        let proxies = self.proxies.all.values().flatten();
+        let of_nodes: BTreeSet<&String> = proxies.flat_map(|proxy| &proxy.addresses).collect();
+        let mut exposed = Exposed {
+            addresses: of_nodes.iter().map(|address| (*address).clone()).collect(),
+            ..Exposed::default()
+        };
+        if wish.exposure == Exposure::HostNetwork {
+            let free = wish
+                .ports
+                .iter()
+                .filter(|port| plan.ports.taken.insert(**port));
+            exposed.host_ports = free.map(|port| (*port, *port)).collect();
+            exposed.message = "the nodes listen on the listeners' ports".to_owned();
+        } else {
+            self.expose_by_service(plan, wish, &mut exposed);
+        }
+        if of_nodes.is_empty() {
+            let message =
+                "no pod of clustermesh-proxy is ready; check the chart's value proxy.enabled";
+            exposed.problem = Some(Problem::new("NoResources", message));
+        }
+        exposed.addresses.truncate(ADDRESSES_MAX);
+        exposed
+    }
+
+    fn expose_by_service(&self, plan: &mut Plan, wish: &Wish<'_>, exposed: &mut Exposed) {
+        let held = self.services.get(&self.namespace, &wish.service);
+        let before = held.map(target_ports).unwrap_or_default();
+        for port in &wish.ports {
+            // A hash keeps the choice stable until the Service exists, and makes a quick reuse by another gateway unlikely.
+            let start = digest(&format!("{}:{port}", wish.service)) % HOST_PORTS.len() as u64;
+            let all = HOST_PORTS
+                .cycle()
+                .skip(usize::try_from(start).unwrap_or_default());
+            let free = || {
+                all.take(HOST_PORTS.len())
+                    .find(|port| plan.ports.taken.insert(*port))
+            };
+            let chosen = before.get(port).copied().or_else(free);
+            exposed
+                .host_ports
+                .extend(chosen.map(|chosen| (*port, chosen)));
+        }
+        if exposed.host_ports.is_empty() {
+            return exposed.addresses.clear();
+        }
+        plan.ports.services.insert(wish.service.clone());
+        let ports = exposed.host_ports.iter();
+        let ports = ports.map(|(port, target)| json!({"name": format!("port-{port}"), "protocol": "TCP", "port": port, "targetPort": target}));
+        let mut service = json!({"apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": wish.service, "labels": wish.infrastructure.labels, "annotations": wish.infrastructure.annotations},
+            "spec": {"type": format!("{:?}", wish.exposure), "selector": {PROXY_LABEL.0: PROXY_LABEL.1}, "ports": Vec::from_iter(ports)}});
+        service["metadata"]["labels"][OWNER_LABEL] = wish.owner_kind.into();
+        let applied = format!("{:x}", digest(&service.to_string()));
+        let is_current = held.and_then(|held| annotation(&held.metadata, APPLIED_ANNOTATION))
+            == Some(applied.as_str());
+        service["metadata"]["annotations"][APPLIED_ANNOTATION] = applied.into();
+        let action = self.service_action(&wish.service, Verb::Apply(service));
+        let object = action.object();
+        if !is_current || before != exposed.host_ports {
+            plan.actions.push(action);
+        }
+        exposed.message = object.clone();
+        if wish.exposure == Exposure::LoadBalancer {
+            let status = held.and_then(|held| {
+                held.status
+                    .as_ref()?
+                    .load_balancer
+                    .as_ref()?
+                    .ingress
+                    .as_ref()
+            });
+            let addresses = status
+                .into_iter()
+                .flatten()
+                .filter_map(|of| of.ip.clone().or(of.hostname.clone()));
+            exposed.addresses = addresses.collect();
+        } else if let Some(ports) = held.and_then(|held| held.spec.as_ref()?.ports.as_ref()) {
+            let texts = ports
+                .iter()
+                .filter_map(|port| Some(format!("{} for port {}", port.node_port?, port.port)));
+            exposed.message = format!(
+                "{object} has the NodePort {}",
+                Vec::from_iter(texts).join(", ")
+            );
+        } else {
+            exposed.addresses.clear();
+        }
+        if let Some(refusal) = self.refusals.get(&object) {
+            exposed.problem = Some(Problem::new(
+                "NoResources",
+                format!("cannot write {object}: {refusal}"),
+            ));
+        } else if exposed.addresses.is_empty() {
+            let message = format!(
+                "{object} has no address yet; add an address pool, or set {EXPOSURE_ANNOTATION} on the class"
+            );
+            exposed.problem = Some(Problem::new("AddressNotAssigned", message));
+        }
+    }
+}

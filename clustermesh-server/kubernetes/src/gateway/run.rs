@@ -1,0 +1,214 @@
+//! Watches the objects of both APIs and carries out the plan. It has watches of its own, so that no pod waits for it.
+
+use std::collections::BTreeSet;
+use std::convert::identity;
+use std::time::Duration;
+
+use clustermesh_process::{TaskGroup, Tasks};
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
+use kube::{Api, Client, Error};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tracing::warn;
+
+use super::api::{Custom, resource};
+use super::exposure::{Exposure, proxy};
+use super::state::{Action, Listed, State, Verb, certificate, name_of};
+use crate::cluster::{CONFLICT, reason};
+use crate::multicluster::api::MANAGER;
+use crate::objects::Seen;
+use crate::watch::{Object, follow_kind};
+use crate::{events, writer};
+
+/// Limit of changes that wait. Beyond it the watches wait.
+const QUEUE: usize = 1024;
+/// Changes within this time are planned together.
+const GROUP_PAUSE: Duration = Duration::from_millis(50);
+/// Limit of writes between two plans, so that a new route does not wait for thousands of status updates.
+const ACTIONS_AT_ONCE_MAX: usize = 64;
+const RETRY_EVERY: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const NOT_FOUND: u16 = 404;
+
+type Change = Box<dyn FnOnce(&mut State) + Send>;
+
+struct Watches {
+    client: Client,
+    tasks: TaskGroup,
+    changes: mpsc::Sender<Change>,
+}
+
+impl Watches {
+    /// Keeps one list of the state current, with the part of each object that `read` returns.
+    fn add<K: Object, T: 'static>(
+        &mut self,
+        kind: K::DynamicType,
+        fields: Option<String>,
+        read: fn(K) -> T,
+        place: fn(&mut State) -> &mut Listed<T>,
+    ) where
+        K::DynamicType: Send + Sync,
+    {
+        let (seen, mut queue) = mpsc::channel(QUEUE);
+        let may_lack = K::group(&kind) == super::api::GROUP;
+        let following = follow_kind::<K>(self.client.clone(), kind, fields, may_lack, seen);
+        self.tasks.spawn_finite("gateways-watch", following);
+        let changes = self.changes.clone();
+        self.tasks.spawn_finite("gateways-queue", async move {
+            while let Some(seen) = queue.recv().await {
+                let change: Change = Box::new(move |state| learn(place(state), seen, read));
+                if changes.send(change).await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+}
+
+fn learn<K: Object, T>(listed: &mut Listed<T>, seen: Seen<K>, read: fn(K) -> T) {
+    let entry = |mut object: K| {
+        object.meta_mut().managed_fields = None;
+        (name_of(object.meta()), read(object))
+    };
+    match seen {
+        Seen::All(objects) => {
+            listed.all = objects.into_iter().map(entry).collect();
+            listed.is_listed = true;
+        }
+        Seen::Changed(object) => listed.all.extend([entry(object)]),
+        Seen::Gone(object) => drop(listed.all.remove(&name_of(object.meta()))),
+        Seen::Hidden => {}
+    }
+}
+
+/// Serves Ingress, and Gateway API once its CRDs are installed. `namespace` is the chart's, and `objects` gets the manifests.
+pub async fn run(
+    client: Client,
+    namespace: String,
+    exposure: Exposure,
+    objects: mpsc::Sender<writer::Change>,
+    process: Tasks,
+) {
+    let (changes, mut queue) = mpsc::channel(QUEUE);
+    let mut watches = Watches {
+        client: client.clone(),
+        tasks: process.group(),
+        changes,
+    };
+    let labels = |namespace: Namespace| namespace.metadata.labels.unwrap_or_default();
+    let (of_tls, of_chart) = (
+        "type=kubernetes.io/tls".to_owned(),
+        format!("metadata.namespace={namespace}"),
+    );
+    watches.add((), None, labels, |state| &mut state.namespaces);
+    watches.add((), None, identity, |state| &mut state.services);
+    watches.add((), Some(of_tls), certificate, |state| &mut state.secrets);
+    watches.add((), Some(of_chart), proxy, |state| &mut state.proxies);
+    watches.add((), None, identity, |state| &mut state.ingress_classes);
+    watches.add((), None, identity, |state| &mut state.ingresses);
+    watches.add(resource("GatewayClass"), None, Custom::read, |state| {
+        &mut state.classes
+    });
+    watches.add(resource("Gateway"), None, Custom::read, |state| {
+        &mut state.gateways
+    });
+    watches.add(resource("HTTPRoute"), None, Custom::read, |state| {
+        &mut state.routes
+    });
+    watches.add(resource("ReferenceGrant"), None, Custom::read, |state| {
+        &mut state.grants
+    });
+    let (notes, for_events) = watch::channel(BTreeSet::new());
+    watches
+        .tasks
+        .spawn_finite("gateways-events", events::tell(client.clone(), for_events));
+    let mut state = State {
+        namespace,
+        exposure,
+        ..State::default()
+    };
+    // Objects whose last write has failed. They wait for the next tick, so that they cannot starve the others.
+    let mut failed = BTreeSet::new();
+    let mut retry = interval(RETRY_EVERY);
+    retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut has_more = false;
+    loop {
+        tokio::select! {
+            Some(change) = queue.recv() => change(&mut state),
+            _ = retry.tick(), if !failed.is_empty() => failed.clear(),
+            () = async {}, if has_more => {}
+        }
+        sleep(GROUP_PAUSE).await;
+        while let Ok(change) = queue.try_recv() {
+            change(&mut state);
+        }
+        let Some(mut plan) = state.plan(format!("{:.0}", Timestamp::now())) else {
+            continue;
+        };
+        let manifests: writer::Change =
+            Box::new(move |objects| objects.set_routing(plan.manifests, plan.is_complete));
+        if objects.send(manifests).await.is_err() {
+            return;
+        }
+        notes.send_if_modified(|held| std::mem::replace(held, plan.notes) != *held);
+        let planned: BTreeSet<String> = plan.actions.iter().map(Action::object).collect();
+        let refusals_before = state.refusals.clone();
+        state.refusals.retain(|object, _| planned.contains(object));
+        plan.actions
+            .retain(|action| !failed.contains(&action.object()));
+        has_more = plan.actions.len() > ACTIONS_AT_ONCE_MAX;
+        for action in plan.actions.into_iter().take(ACTIONS_AT_ONCE_MAX) {
+            let object = action.object();
+            let is_update = matches!(action.verb, Verb::Status(_));
+            let done = timeout(CALL_TIMEOUT, perform(&client, action)).await;
+            match done.unwrap_or_else(|_| Err(Error::Service("no answer".into()))) {
+                Ok(()) => drop(state.refusals.remove(&object)),
+                // The watch brings the newer version.
+                Err(Error::Api(status)) if is_update && status.code == CONFLICT => {}
+                // The object is gone, or its CRD is not installed.
+                Err(Error::Api(status)) if [NOT_FOUND, CONFLICT].contains(&status.code) => {
+                    failed.insert(object);
+                }
+                Err(error) => {
+                    let text = reason(&error);
+                    if state.refusals.insert(object.clone(), text.clone()).as_ref() != Some(&text) {
+                        warn!(error = text, "cannot write {object}; trying again");
+                    }
+                    failed.insert(object);
+                    // Without an API server the other actions would only wait, too.
+                    if !matches!(error, Error::Api(_)) {
+                        break;
+                    }
+                }
+            }
+        }
+        has_more |= state.refusals != refusals_before;
+    }
+}
+
+async fn perform(client: &Client, action: Action) -> Result<(), Error> {
+    let (namespace, name) = &action.name;
+    let api: Api<DynamicObject> = match namespace.as_str() {
+        "" => Api::all_with(client.clone(), &action.resource),
+        _ => Api::namespaced_with(client.clone(), namespace, &action.resource),
+    };
+    match action.verb {
+        Verb::Create(object) => {
+            let object = serde_json::from_value(object).map_err(Error::SerdeError)?;
+            api.create(&PostParams::default(), &object).await.map(drop)
+        }
+        Verb::Apply(object) => {
+            let params = PatchParams::apply(MANAGER).force();
+            api.patch(name, &params, &Patch::Apply(object))
+                .await
+                .map(drop)
+        }
+        Verb::Status(patch) => api
+            .patch_status(name, &PatchParams::default(), &Patch::Merge(patch))
+            .await
+            .map(drop),
+        Verb::Delete => api.delete(name, &DeleteParams::default()).await.map(drop),
+    }
+}

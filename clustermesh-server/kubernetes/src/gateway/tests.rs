@@ -1,0 +1,458 @@
+use clustermesh_api::manifest::{KIND_PROXY_CERTIFICATE, KIND_PROXY_GATEWAY, KIND_PROXY_ROUTE};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::{Value, from_value, json};
+
+use super::api::Custom;
+use super::state::{Listed, Plan, State, Verb, certificate};
+use super::{CONTROLLER, Exposure, exposure};
+
+const CLUSTER: &str = r#"
+- {kind: Namespace, metadata: {name: blog, labels: {team: web}}}
+- {kind: Service, metadata: {namespace: shop, name: web}, spec: {clusterIP: 10.96.0.5, ports: [{name: http, port: 80}]}}
+- {kind: Pod, metadata: {namespace: mesh, name: p, labels: {app.kubernetes.io/name: clustermesh-proxy}}, spec: {nodeName: n1, containers: []},
+   status: {hostIPs: [{ip: 192.0.2.1}], conditions: [{type: Ready, status: "True"}]}}
+- {kind: IngressClass, metadata: {name: clustermesh}, spec: {controller: clustermesh.io/gateway}}
+- {kind: GatewayClass, metadata: {name: clustermesh}, spec: {controllerName: clustermesh.io/gateway}}
+"#;
+const EDGE: &str = "
+- kind: Gateway
+  metadata: {namespace: shop, name: edge}
+  spec:
+    gatewayClassName: clustermesh
+    listeners:
+      - {name: http, port: 80, protocol: HTTP, allowedRoutes: {namespaces: {from: Selector, selector: {matchLabels: {team: web}}}}}
+      - {name: https, port: 443, protocol: HTTPS, hostname: '*.example', tls: {certificateRefs: [{name: tls}]}}
+";
+
+/// The objects of an API server.
+struct Cluster(Vec<Value>, Exposure);
+
+fn secret(has_own_key: bool) -> Secret {
+    let made = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+    let key = if has_own_key {
+        made.signing_key
+    } else {
+        rcgen::KeyPair::generate().unwrap()
+    };
+    let data = [
+        ("tls.crt", made.cert.pem()),
+        ("tls.key", key.serialize_pem()),
+    ];
+    Secret {
+        data: Some(
+            data.map(|(key, pem)| (key.to_owned(), ByteString(pem.into_bytes())))
+                .into(),
+        ),
+        ..Secret::default()
+    }
+}
+
+fn merge_patch(into: &mut Value, patch: &Value) {
+    match patch.as_object() {
+        Some(fields) => fields
+            .iter()
+            .for_each(|(key, value)| merge_patch(&mut into[key], value)),
+        None => *into = patch.clone(),
+    }
+}
+
+impl Cluster {
+    fn new(yaml: &str) -> Self {
+        let mut objects: Vec<Value> = serde_saphyr::from_str(&format!("{CLUSTER}{yaml}")).unwrap();
+        for (namespace, name, is_valid) in [
+            ("shop", "tls", true),
+            ("shop", "mixed", false),
+            ("blog", "tls", true),
+        ] {
+            let mut object = json!(secret(is_valid));
+            object["metadata"] = json!({"namespace": namespace, "name": name});
+            objects.push(object);
+        }
+        Self(objects, Exposure::LoadBalancer)
+    }
+
+    fn listed<K: serde::de::DeserializeOwned, T>(&self, kind: &str, read: fn(K) -> T) -> Listed<T> {
+        let all = self
+            .0
+            .iter()
+            .filter(|object| object["kind"] == kind)
+            .map(|object| {
+                let text = |key: &str| {
+                    object["metadata"][key]
+                        .as_str()
+                        .unwrap_or_default()
+                        .to_owned()
+                };
+                (
+                    (text("namespace"), text("name")),
+                    read(from_value(object.clone()).unwrap()),
+                )
+            });
+        Listed {
+            all: all.collect(),
+            is_listed: true,
+        }
+    }
+
+    fn state(&self) -> State {
+        State {
+            namespace: "mesh".to_owned(),
+            exposure: self.1,
+            namespaces: self.listed("Namespace", |of: Value| {
+                from_value(of["metadata"]["labels"].clone()).unwrap()
+            }),
+            services: self.listed("Service", |of| of),
+            secrets: self.listed("Secret", certificate),
+            proxies: self.listed("Pod", exposure::proxy),
+            ingress_classes: self.listed("IngressClass", |of| of),
+            ingresses: self.listed("Ingress", |of| of),
+            classes: self.listed("GatewayClass", Custom::read),
+            gateways: self.listed("Gateway", Custom::read),
+            routes: self.listed("HTTPRoute", Custom::read),
+            grants: self.listed("ReferenceGrant", Custom::read),
+            ..State::default()
+        }
+    }
+
+    /// Carries plans out until one has nothing to write, although the time changes.
+    fn settle(&mut self) -> Plan {
+        for second in 0..4 {
+            let plan = self
+                .state()
+                .plan(format!("2026-01-01T00:00:0{second}Z"))
+                .unwrap();
+            if plan.actions.is_empty() {
+                return plan;
+            }
+            for action in plan.actions {
+                let is_meant = |of: &Value| {
+                    of["kind"] == action.resource.kind && of["metadata"]["name"] == action.name.1
+                };
+                match &action.verb {
+                    Verb::Status(patch) => {
+                        merge_patch(self.0.iter_mut().find(|of| is_meant(of)).unwrap(), patch)
+                    }
+                    Verb::Delete => self.0.retain(|of| !is_meant(of)),
+                    Verb::Apply(object) | Verb::Create(object) => {
+                        self.0.retain(|of| !is_meant(of));
+                        let mut object = object.clone();
+                        object["metadata"]["namespace"] = json!(action.name.0);
+                        self.0.push(object);
+                    }
+                }
+            }
+        }
+        panic!("the controller writes for ever");
+    }
+
+    fn find(&mut self, kind: &str, start: &str) -> &mut Value {
+        let mut all = self.0.iter_mut();
+        all.find(|of| {
+            of["kind"] == kind && of["metadata"]["name"].as_str().unwrap().starts_with(start)
+        })
+        .unwrap()
+    }
+}
+
+/// The reasons of all conditions, with `!` before the false ones.
+fn reasons(of: &Value) -> String {
+    let reason = |of: &Value| {
+        format!(
+            "{}{}",
+            if of["status"] == "True" { "" } else { "!" },
+            of["reason"].as_str().unwrap()
+        )
+    };
+    Vec::from_iter(of["conditions"].as_array().unwrap().iter().map(reason)).join(" ")
+}
+
+fn specs(plan: &Plan, kind: &str) -> Vec<Value> {
+    let of_kind = plan.manifests.iter().filter(|(key, _)| key.kind == kind);
+    of_kind
+        .map(|(_, json)| serde_json::from_slice::<Value>(json).unwrap()["spec"].take())
+        .collect()
+}
+
+fn notes(plan: &Plan) -> String {
+    Vec::from_iter(
+        plan.notes
+            .iter()
+            .map(|note| format!("{} {}: {}", note.name, note.reason, note.message)),
+    )
+    .join("\n")
+}
+
+#[test]
+fn a_gateway_gets_the_address_of_its_service_and_keeps_its_ports() {
+    let mut cluster = Cluster::new(EDGE);
+    let plan = cluster.settle();
+    assert_eq!(
+        reasons(&cluster.find("Gateway", "edge")["status"]),
+        "Accepted !AddressNotAssigned"
+    );
+    assert_eq!(
+        specs(&plan, KIND_PROXY_CERTIFICATE).len(),
+        1,
+        "unused Secrets stay in Kubernetes"
+    );
+    let service = cluster.find("Service", "gateway-shop-edge-");
+    let gateway = &specs(&plan, KIND_PROXY_GATEWAY)[0];
+    assert_eq!(gateway["nodes"], json!(["n1"]));
+    assert_eq!(
+        gateway["listeners"][1]["hostPort"],
+        service["spec"]["ports"][1]["targetPort"]
+    );
+    service["spec"]["ports"][1]["targetPort"] = json!(24_001);
+    assert_eq!(
+        specs(&cluster.settle(), KIND_PROXY_GATEWAY)[0]["listeners"][1]["hostPort"],
+        24_001
+    );
+    cluster.find("Service", "gateway-")["status"] =
+        json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.9"}]}});
+    cluster.settle();
+    let status = &cluster.find("Gateway", "edge")["status"];
+    assert_eq!(reasons(status), "Accepted Programmed");
+    assert_eq!(
+        status["addresses"],
+        json!([{"type": "IPAddress", "value": "203.0.113.9"}])
+    );
+
+    cluster.0.retain(|of| of["kind"] != "Gateway");
+    let mut state = cluster.state();
+    state.gateways.is_listed = false;
+    assert!(
+        state.plan(String::new()).unwrap().actions.is_empty(),
+        "the Gateway may still exist"
+    );
+    assert!(cluster.settle().manifests.is_empty());
+    assert_eq!(cluster.state().services.of("mesh").count(), 0);
+}
+
+#[test]
+fn each_listener_says_what_is_wrong_and_the_others_are_served() {
+    let mut cluster = Cluster::new(&format!(
+        "{EDGE}
+- kind: Gateway
+  metadata: {{namespace: shop, name: late, creationTimestamp: '2026-01-01T00:00:00Z'}}
+  spec:
+    gatewayClassName: clustermesh
+    listeners:
+      - {{name: good, port: 1, protocol: HTTP}}
+      - {{name: taken, port: 80, protocol: HTTP}}
+      - {{name: tcp, port: 2, protocol: TCP}}
+      - {{name: missing, port: 3, protocol: HTTPS, tls: {{certificateRefs: [{{name: none}}]}}}}
+      - {{name: mixed, port: 4, protocol: HTTPS, tls: {{certificateRefs: [{{name: mixed}}]}}}}
+      - {{name: foreign, port: 5, protocol: HTTPS, tls: {{certificateRefs: [{{namespace: blog, name: tls}}]}}}}
+      - {{name: mutual, port: 6, protocol: HTTPS, tls: {{certificateRefs: [{{name: tls}}], frontendValidation: {{a: b}}}}}}
+"
+    ));
+    cluster.1 = Exposure::HostNetwork;
+    let plan = cluster.settle();
+    let status = &cluster.find("Gateway", "late")["status"];
+    assert_eq!(reasons(status), "ListenersNotValid Programmed");
+    assert_eq!(status["addresses"][0]["value"], "192.0.2.1");
+    let expected = [
+        "Accepted Programmed ResolvedRefs",
+        "!PortUnavailable !Invalid ResolvedRefs",
+        "!UnsupportedProtocol !Invalid ResolvedRefs",
+        "Accepted !Invalid !InvalidCertificateRef",
+        "Accepted !Invalid !InvalidCertificateRef",
+        "Accepted !Invalid !RefNotPermitted",
+        "!UnsupportedValue !Invalid ResolvedRefs",
+    ];
+    let found = status["listeners"].as_array().unwrap().iter().map(reasons);
+    assert_eq!(
+        Vec::from_iter(found),
+        expected.map(|text| format!("{text} !NoConflicts"))
+    );
+    let served = json!([{"name": "good", "protocol": "HTTP", "port": 1, "hostPort": 1}]);
+    assert_eq!(specs(&plan, KIND_PROXY_GATEWAY)[1]["listeners"], served);
+    assert!(plan.manifests.keys().all(|key| key.namespace != "blog"));
+}
+
+#[test]
+fn a_route_of_another_namespace_needs_the_listeners_consent_and_a_grant() {
+    let mut cluster = Cluster::new(&format!(
+        "{EDGE}
+- kind: HTTPRoute
+  metadata: {{namespace: blog, name: posts}}
+  spec:
+    parentRefs:
+      - {{namespace: shop, name: edge}}
+      - {{namespace: shop, name: edge, sectionName: https}}
+      - {{namespace: shop, name: edge, port: 81}}
+      - {{name: theirs}}
+    rules: [{{backendRefs: [{{namespace: shop, name: web, port: 80, weight: 3}}]}}]
+  status: {{parents: [{{controllerName: other.example/x, parentRef: {{name: theirs}}, conditions: []}}]}}
+"
+    ));
+    let route = specs(&cluster.settle(), KIND_PROXY_ROUTE).remove(0);
+    assert_eq!(
+        route["parents"],
+        json!([{"gateway": {"namespace": "shop", "name": "gateway.edge"}, "listeners": ["http"]}])
+    );
+    assert_eq!(
+        route["rules"][0]["backends"],
+        json!([{"port": 1, "weight": 3}])
+    );
+    let parents = cluster.find("HTTPRoute", "posts")["status"]["parents"]
+        .as_array_mut()
+        .unwrap();
+    let expected = [
+        "",
+        "Accepted !RefNotPermitted",
+        "!NotAllowedByListeners !RefNotPermitted",
+        "!NoMatchingParent !RefNotPermitted",
+    ];
+    assert_eq!(Vec::from_iter(parents.iter().map(reasons)), expected);
+    // The other controller puts its entry last.
+    parents.rotate_left(1);
+    assert!(
+        cluster
+            .state()
+            .plan(String::new())
+            .unwrap()
+            .actions
+            .is_empty()
+    );
+    assert_eq!(
+        cluster.find("Gateway", "edge")["status"]["listeners"][0]["attachedRoutes"],
+        1
+    );
+
+    let from =
+        json!([{"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "namespace": "blog"}]);
+    cluster.0.push(
+        json!({"kind": "ReferenceGrant", "metadata": {"namespace": "shop", "name": "g"},
+        "spec": {"from": from, "to": [{"group": "", "kind": "Service"}]}}),
+    );
+    let route = specs(&cluster.settle(), KIND_PROXY_ROUTE).remove(0);
+    assert_eq!(route["rules"][0]["backends"][0]["clusterIP"], "10.96.0.5");
+
+    cluster.0.retain(|of| of["kind"] != "Gateway");
+    cluster.settle();
+    let parents = cluster.find("HTTPRoute", "posts")["status"]["parents"]
+        .as_array()
+        .unwrap();
+    assert!(parents.len() == 1 && parents[0]["controllerName"] != CONTROLLER);
+}
+
+#[test]
+fn a_rule_that_cannot_be_enforced_fails_and_the_others_are_served() {
+    let mut cluster = Cluster::new(&format!(
+        r#"{EDGE}
+- kind: HTTPRoute
+  metadata: {{namespace: shop, name: cart}}
+  spec:
+    parentRefs: [{{name: edge}}]
+    hostnames: [a.example]
+    rules:
+      - matches: [{{path: {{type: RegularExpression, value: "("}}}}]
+      - filters: [{{type: ExternalAuth}}]
+      - filters: [{{type: RequestHeaderModifier, requestHeaderModifier: {{set: [{{name: a, value: "b\r\nc: d"}}]}}}}]
+      - filters: [{{type: URLRewrite, urlRewrite: {{path: {{replacePrefixMatch: ""}}}}}}]
+        timeouts: {{request: 1m30s, backendRequest: 0s}}
+        retry: {{attempts: 2}}
+"#
+    ));
+    let plan = cluster.settle();
+    let rules = specs(&plan, KIND_PROXY_ROUTE)[0]["rules"].take();
+    let found = rules
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|rule| json!([rule["status"], rule["rewrite"], rule["timeoutMs"]]));
+    assert_eq!(
+        Value::from_iter(found),
+        json!([[500, null, null], [500, null, null], [null, {"path": {"prefix": "/"}}, 90_000]])
+    );
+    let status = &cluster.find("HTTPRoute", "cart")["status"]["parents"][0];
+    assert_eq!(reasons(status), "Accepted ResolvedRefs UnsupportedValue");
+    let message = status["conditions"][2]["message"].as_str().unwrap();
+    assert!(
+        ["RegularExpression", "ExternalAuth", "line break"]
+            .iter()
+            .all(|word| message.contains(word)),
+        "{message}"
+    );
+    assert!(notes(&plan).contains("rule 3 is served without retry"));
+}
+
+fn ingress(annotations: &str) -> Cluster {
+    let mut cluster = Cluster::new(&format!(
+        "
+- kind: Ingress
+  metadata: {{namespace: shop, name: site, annotations: {{{annotations}}}}}
+  spec:
+    ingressClassName: clustermesh
+    defaultBackend: {{service: {{name: web, port: {{number: 80}}}}}}
+    tls: [{{hosts: ['*.example'], secretName: tls}}]
+    rules:
+      - host: a.example
+        http:
+          paths:
+            - {{path: /a, pathType: Exact, backend: {{service: {{name: web, port: {{name: http}}}}}}}}
+            - {{path: '/b/c(/|$)(.*)', pathType: ImplementationSpecific, backend: {{service: {{name: web, port: {{number: 80}}}}}}}}
+- {{kind: Ingress, metadata: {{namespace: shop, name: theirs}}, spec: {{ingressClassName: nginx}}}}
+"
+    ));
+    cluster.1 = Exposure::NodePort;
+    cluster
+}
+
+#[test]
+fn an_ingress_is_served_without_gateway_api() {
+    let mut cluster =
+        ingress("cert-manager.io/issuer: ca, nginx.ingress.kubernetes.io/cors-allow-origin: '*'");
+    cluster.settle();
+    let mut state = cluster.state();
+    state.classes = Listed::default();
+    let plan = state.plan(String::new()).unwrap();
+    let backends = json!([{"service": {"namespace": "shop", "name": "web"}, "port": 80, "weight": 1, "clusterIP": "10.96.0.5"}]);
+    let expected = json!({"parents": [{"gateway": {"namespace": "mesh", "name": "ingress.clustermesh"}}], "singleLabelWildcards": true,
+        "tls": [{"hostnames": ["*.example"], "certificate": {"namespace": "shop", "name": "ingress.tls"}}],
+        "rules": [{"hostnames": ["a.example"], "matches": [{"path": {"exact": "/a"}}], "httpsOnly": true, "backends": backends},
+            {"hostnames": ["a.example"], "httpsOnly": true, "backends": backends}]});
+    assert_eq!(specs(&plan, KIND_PROXY_ROUTE), [expected]);
+    assert_eq!(
+        notes(&plan),
+        "site Ignored: path /b/c(/|$)(.*) is left out: regular expressions are not supported\n\
+         site Ignored: these annotations have no effect: nginx.ingress.kubernetes.io/cors-allow-origin"
+    );
+    assert_eq!(
+        cluster.find("Ingress", "site")["status"],
+        json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}})
+    );
+    assert!(cluster.find("Ingress", "theirs")["status"].is_null());
+}
+
+#[test]
+fn an_ingress_with_access_control_keeps_its_paths_closed() {
+    for key in [
+        "nginx.ingress.kubernetes.io/auth-url",
+        "nginx.ingress.kubernetes.io/whitelist-source-range",
+        "nginx.ingress.kubernetes.io/configuration-snippet",
+        "traefik.ingress.kubernetes.io/router.middlewares",
+        "haproxy.org/allow-list",
+    ] {
+        let mut cluster = ingress(&format!("{key}: x"));
+        let plan = cluster.settle();
+        let rules = specs(&plan, KIND_PROXY_ROUTE)[0]["rules"].take();
+        let found = rules
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|rule| json!([rule["matches"][0]["path"], rule["status"], rule["backends"]]));
+        assert_eq!(
+            Value::from_iter(found),
+            json!([[{"exact": "/a"}, 403, null], [{"prefix": "/b/"}, 403, null], [null, 403, null]])
+        );
+        assert!(
+            notes(&plan).starts_with("site Refused") && notes(&plan).ends_with(key),
+            "{}",
+            notes(&plan)
+        );
+        assert!(cluster.find("Ingress", "site")["status"].is_null());
+    }
+}
