@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
-    CidrGroupManifest, NetworkPolicySpec, StoredEgressGatewayPolicy, TracingPolicyManifest,
+    CidrGroupManifest, ManifestKind, NetworkPolicySpec, StoredEgressGatewayPolicy, StoredManifest,
+    TracingPolicyManifest,
 };
 use ipnetwork::IpNetwork;
 
@@ -143,6 +144,15 @@ pub enum Change {
         policy: PolicyName,
         /// The policy, with the gateways that the server has chosen.
         record: Option<Arc<StoredEgressGatewayPolicy>>,
+    },
+    /// A gateway, a route or a certificate of this cluster.
+    Routing {
+        /// Its kind.
+        kind: ManifestKind,
+        /// Its name.
+        name: ServiceName,
+        /// Its contents.
+        record: Option<Arc<StoredManifest>>,
     },
     /// A record that says nothing to the kernel (canary, heartbeat, session …).
     Nothing,

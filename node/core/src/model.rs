@@ -21,6 +21,7 @@ mod pods;
 mod policies;
 mod refusing;
 mod remote_pods;
+mod routing;
 mod services;
 mod sources;
 mod tracing;
@@ -48,6 +49,7 @@ use nodes::Nodes;
 use pods::Pods;
 use policies::Policies;
 use remote_pods::RemotePods;
+use routing::Routing;
 use services::Services;
 
 pub use absence::ABSENCE_GRACE_MS;
@@ -70,6 +72,7 @@ pub struct Model {
     pods: Pods,
     own_pods: OwnPods,
     remote_pods: RemotePods,
+    routing: Routing,
     services: Services,
     workloads: HashMap<WorkloadName, WorkloadDeclaration>,
     wanted: Tables,
@@ -116,6 +119,7 @@ impl Model {
             pods: Pods::default(),
             own_pods: OwnPods::default(),
             remote_pods: RemotePods::default(),
+            routing: Routing::default(),
             services: Services::new(&actual),
             workloads: HashMap::new(),
             wanted: Tables::default(),
@@ -153,6 +157,7 @@ impl Model {
         self.nodes = Nodes::default();
         self.addresses = Addresses::default();
         self.pods = Pods::default();
+        self.routing.begin_listing();
         self.services.begin_listing(&self.actual);
         self.workloads.clear();
         self.policies = Policies::default();
@@ -302,6 +307,7 @@ impl Model {
                 self.policies.set(|of| &mut of.tiers, policy, spec)
             }
             Change::TracingPolicy { policy, manifest } => self.tracing.set(policy, manifest),
+            Change::Routing { kind, name, record } => self.routing.set(kind, name, record),
             Change::AuditedPolicy { policy, rules } => self.policies.set_audited(policy, rules),
             Change::EgressPolicy { policy, record } => self.apply_egress_policy(policy, record),
             Change::Nothing => {}

@@ -125,6 +125,13 @@ impl Decoder {
                     _ => None,
                 },
             },
+            ManifestKind::ProxyGateway
+            | ManifestKind::ProxyRoute
+            | ManifestKind::ProxyCertificate => Change::Routing {
+                kind,
+                name: service_name(namespace, name),
+                record: record.map(Arc::new),
+            },
             ManifestKind::NetworkPolicy => policy(service_name(namespace, name), record),
             ManifestKind::CiliumPolicy => cilium_policy(service_name(namespace, name), record),
             ManifestKind::CidrGroup => Change::CidrGroup {

@@ -69,6 +69,12 @@ impl Model {
         self.absence.distrusted = true;
     }
 
+    /// True while a new store may still lack records of this cluster.
+    #[must_use]
+    pub fn awaits_own_records(&self) -> bool {
+        self.absence.distrusted && self.absence.own_until_ms.is_some()
+    }
+
     /// True from [`Model::distrust_absence`] on until the grace is over and every known peer's copy is complete.
     #[must_use]
     pub fn is_distrusted(&self) -> bool {

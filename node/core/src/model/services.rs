@@ -169,6 +169,10 @@ impl Services {
             .map(|(of, declared)| (&of.name, declared))
     }
 
+    pub(super) fn declaration(&self, name: &ServiceName) -> Option<&ServiceDeclaration> {
+        self.named(name)?.declaration.as_deref()
+    }
+
     fn named(&self, name: &ServiceName) -> Option<&Service> {
         self.list.get(self.by_name.get(name)?)
     }

@@ -1,0 +1,73 @@
+//! Gateways, routes and certificates, and the backends that the proxy gets for them.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use clustermesh_api::manifest::{ManifestKind, StoredManifest};
+use clustermesh_ebpf_abi::BackendValue;
+
+use super::Model;
+use crate::kernel::tables::{frontend_key, ip};
+use crate::records::{PROTOCOL_TCP, ServiceName};
+
+#[derive(Default)]
+pub(super) struct Routing {
+    records: BTreeMap<(ManifestKind, ServiceName), Arc<StoredManifest>>,
+    version: u64,
+}
+
+impl Routing {
+    pub(super) fn begin_listing(&mut self) {
+        self.records.clear();
+        self.version += 1;
+    }
+
+    pub(super) fn set(
+        &mut self,
+        kind: ManifestKind,
+        name: ServiceName,
+        record: Option<Arc<StoredManifest>>,
+    ) {
+        self.version += 1;
+        match record {
+            Some(record) => self.records.insert((kind, name), record),
+            None => self.records.remove(&(kind, name)),
+        };
+    }
+}
+
+impl Model {
+    /// All gateways, then all routes, then all certificates.
+    pub fn routing_records(&self) -> impl Iterator<Item = &Arc<StoredManifest>> {
+        self.routing.records.values()
+    }
+
+    /// A number that changes with them.
+    #[must_use]
+    pub fn routing_version(&self) -> u64 {
+        self.routing.version
+    }
+
+    /// The list that the eBPF load balancer has for a TCP port of a Service, so with its affinity, weights and health.
+    /// If it has none, kube-proxy may serve `cluster_ip`.
+    #[must_use]
+    pub fn proxy_backends(
+        &self,
+        service: &ServiceName,
+        port: u16,
+        cluster_ip: Option<IpAddr>,
+    ) -> Vec<SocketAddr> {
+        let declared = self.services.declaration(service).into_iter();
+        let vips = declared.flat_map(|of| &of.addresses).chain(&cluster_ip);
+        let lists =
+            vips.filter_map(|vip| self.actual.list_of(&frontend_key(*vip, port, PROTOCOL_TCP)));
+        let address =
+            |of: &BackendValue| SocketAddr::new(ip(&of.address), u16::from_be_bytes(of.port_be));
+        // The first address family that has backends.
+        match lists.min_by_key(|(_, list)| list.is_empty()) {
+            Some((_, list)) => list.iter().map(address).collect(),
+            None => Vec::from_iter(cluster_ip.map(|vip| SocketAddr::new(vip, port))),
+        }
+    }
+}
