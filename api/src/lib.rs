@@ -19,6 +19,7 @@
 mod generated;
 
 pub mod address;
+pub mod bgp;
 pub mod hubble_json;
 pub mod identity_split;
 pub mod keys;

@@ -3,6 +3,7 @@
 //! A kind is a file with a [`Definition`], and a line in the list `kinds!` below.
 
 mod annotations;
+mod bgp_neighbor;
 mod capability;
 mod check;
 mod checks;
@@ -15,6 +16,8 @@ mod egress;
 mod egress_pool;
 mod evacuation;
 mod kinds;
+mod load_balancer_ip;
+mod load_balancer_pool;
 mod network_policy;
 mod nulls;
 mod peer_view;
@@ -35,6 +38,7 @@ pub use annotations::{
     AFFINITY_ANNOTATION, Affinity, AnnotationError, GLOBAL_ANNOTATION, SHARED_ANNOTATION,
     ServiceAnnotations,
 };
+pub use bgp_neighbor::{BgpNeighborManifest, BgpNeighborSpec};
 pub use capability::{Capabilities, Capability};
 pub use check::{Fault, ManifestError};
 pub use checks::{CheckType, ServiceCheck};
@@ -61,6 +65,13 @@ pub use egress::{
 };
 pub use egress_pool::{EgressIpPoolManifest, EgressIpPoolSpec};
 pub use evacuation::{EvacuationManifest, EvacuationSpec, EvacuationStatus, StoredEvacuation};
+pub use load_balancer_ip::{
+    KIND_LOAD_BALANCER_IP, LoadBalancerIpManifest, LoadBalancerIpSpec, LoadBalancerIpStatus,
+    StoredLoadBalancerIp,
+};
+pub use load_balancer_pool::{
+    AddressRange, KIND_LOAD_BALANCER_POOL, LoadBalancerPoolManifest, LoadBalancerPoolSpec,
+};
 pub use network_policy::{
     EgressRule, IngressRule, IpBlock, LabelOperator, LabelRequirement, LabelSelector,
     NETWORK_POLICY_API_VERSION, NetworkPolicyManifest, NetworkPolicySpec, POLICY_MODE_ANNOTATION,
@@ -81,7 +92,7 @@ pub use proxy_route::{
 pub use reach::{EndpointPort, ServiceEndpoints, SessionAffinity, TrafficPolicy};
 pub use service::{
     IpFamily, NoAddress, Protocol, ServiceManifest, ServicePort, ServiceSpec, ServiceStatus,
-    StoredService,
+    ServiceType, StoredService,
 };
 pub use tracing_policy::{
     ExecArgument, ExecCondition, ExecHook, ExecSelector, ExecSubject, KIND_TRACING_POLICY,
@@ -103,6 +114,9 @@ kinds::kinds! {
     TracingPolicy(TracingPolicyManifest),
     EgressGatewayPolicy(EgressGatewayPolicyManifest),
     EgressIpPool(EgressIpPoolManifest),
+    LoadBalancerPool(LoadBalancerPoolManifest),
+    LoadBalancerIp(LoadBalancerIpManifest),
+    BgpNeighbor(BgpNeighborManifest),
     ProxyGateway(ProxyGatewayManifest),
     ProxyRoute(ProxyRouteManifest),
     ProxyCertificate(ProxyCertificateManifest),

@@ -318,13 +318,13 @@ metadata: {name: orders, namespace: shop}
 apiVersion: v1
 kind: Service
 metadata: {name: cart, labels: {version: 2}}
-spec: {type: LoadBalancer, selector: {app: w}, ports: [{port: 80, targetPort: http}, {port: 81}]}
+spec: {type: ExternalName, selector: {app: w}, ports: [{port: 80, targetPort: http}, {port: 81}]}
 ";
         let error = parse(text).unwrap_err().to_string();
         for fault in [
             "document 1: Deployment shop/orders: kind Deployment of apps/v1 is not known here",
             "metadata.labels.version: 2 is no text",
-            "spec.type: \"LoadBalancer\" is not served here",
+            "spec.type: \"ExternalName\" is not served here",
             "spec.ports[0].targetPort: \"http\" names a port",
             "spec.ports[1]: a service with several ports needs a name for each",
         ] {

@@ -1,5 +1,7 @@
 //! `status`: the cluster, its peers and nodes, and what every node's kernel holds; and waiting for it.
 
+mod bgp;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail};
@@ -282,6 +284,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
     if !status.nodes.is_empty() {
         text.push_str(&indent(&node_table(&status.nodes, &targets).render()));
     }
+    text.push_str(&bgp::to_text(&status.nodes));
     text.push_str(&old_agents(&status.nodes));
     text.push_str(&unenforced::tracing_faults(&status.nodes));
     text
@@ -475,6 +478,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "state": node_state(node),
             "applied": applied,
             "laggingFeatures": node.lagging_features,
+            "bgpSessions": bgp::to_json(node),
             "lastReportAgeMs": node.last_report_age_ms,
             "agentVersion": node.agent_version,
             "mapLayoutVersion": node.map_layout_version,

@@ -104,6 +104,13 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [list, watch]
+  # Services of type LoadBalancer get their addresses from the pools.
+  - apiGroups: [clustermesh.io]
+    resources: [loadbalancerippools, bgpneighbors]
+    verbs: [list, watch]
+  - apiGroups: [""]
+    resources: [services/status]
+    verbs: [patch]
   # What the mesh ignores of an object, it says there.
   - apiGroups: [""]
     resources: [events]

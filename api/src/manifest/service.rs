@@ -36,6 +36,16 @@ pub struct ServiceSpec {
     /// More addresses at which outside clients reach the service, on its ports.
     #[serde(rename = "externalIPs", default, skip_serializing_if = "Vec::is_empty")]
     pub external_ips: Vec<IpAddr>,
+    /// `LoadBalancer`: the service also gets addresses from the pools.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    pub service_type: Option<ServiceType>,
+    /// The address that it requests from them.
+    #[serde(
+        rename = "loadBalancerIP",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub load_balancer_ip: Option<IpAddr>,
     /// Whether a client keeps its backend.
     #[serde(default, skip_serializing_if = "SessionAffinity::is_none")]
     pub session_affinity: SessionAffinity,
@@ -71,6 +81,13 @@ impl ServiceSpec {
     pub const fn is_headless(&self) -> bool {
         self.cluster_ip.is_some()
     }
+}
+
+/// The types of service that differ from the usual one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceType {
+    /// Nodes announce its addresses to outside clients.
+    LoadBalancer,
 }
 
 /// The word that takes the place of an address.
@@ -169,6 +186,9 @@ pub struct ServiceStatus {
     /// Virtual addresses.
     #[serde(rename = "clusterIPs")]
     pub cluster_ips: Vec<IpAddr>,
+    /// Addresses from the pools, for [`ServiceType::LoadBalancer`].
+    #[serde(rename = "loadBalancerIPs", skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_ips: Vec<IpAddr>,
 }
 
 impl Object<ServiceSpec> {

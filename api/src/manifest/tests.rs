@@ -233,7 +233,10 @@ fn a_stored_object_is_the_manifest_and_its_status() {
     let cluster_ips = vec!["10.96.0.7".parse().unwrap()];
     let stored = Stored {
         object,
-        status: ServiceStatus { cluster_ips },
+        status: ServiceStatus {
+            cluster_ips,
+            ..ServiceStatus::default()
+        },
     };
     let text = String::from_utf8(stored.encode().to_vec()).unwrap();
     assert!(

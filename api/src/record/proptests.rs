@@ -360,6 +360,7 @@ fn any_stored() -> impl Strategy<Value = (Record, RecordKey)> {
             any_object(spec, "Service").prop_map(move |object| {
                 let status = ServiceStatus {
                     cluster_ips: cluster_ips.clone(),
+                    ..ServiceStatus::default()
                 };
                 (
                     Record::Manifest(StoredManifest::Service(Stored { object, status })),

@@ -133,6 +133,9 @@ fn tidy_service(spec: &mut Map<String, Value>, source: &str) -> Vec<String> {
     let mut faults = Vec::new();
     for (name, same) in AS_HERE {
         let is_same = |value: &Value| value.as_str().is_some_and(|value| same.contains(&value));
+        if name == "type" && spec.get(name).is_some_and(|value| value == "LoadBalancer") {
+            continue;
+        }
         if spec.get(name).is_some_and(is_same) {
             spec.remove(name);
         } else if let Some(value) = spec.remove(name).filter(|value| !value.is_null()) {

@@ -205,6 +205,8 @@ async fn lead(
     };
     let mut writer = Writer::new(store, args.cluster.clone(), served, metrics);
     tasks.spawn("events", events::tell(client.clone(), writer.notes()));
+    let statuses = crate::load_balancer::write_statuses(client.clone(), writer.statuses());
+    tasks.spawn("load-balancers", statuses);
     writer.run(queue, ready).await;
     Ok(())
 }

@@ -22,6 +22,7 @@ pub mod events;
 pub mod gateway;
 pub mod labels;
 pub mod lease;
+pub mod load_balancer;
 pub mod multicluster;
 pub mod objects;
 pub mod peers;

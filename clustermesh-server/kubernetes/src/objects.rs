@@ -4,6 +4,7 @@ mod custom;
 mod exports;
 mod kinds;
 mod lacks;
+mod load_balancers;
 mod notes;
 mod routing;
 
@@ -11,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use clustermesh_api::manifest::{
-    KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD,
-    WorkloadManifest,
+    KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_NODE,
+    KIND_SERVICE, KIND_WORKLOAD, WorkloadManifest,
 };
 use clustermesh_api::v1::ObjectRef;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
@@ -225,10 +226,12 @@ impl Objects {
         let Some(mut stored) = self.stored.take() else {
             return difference;
         };
+        self.touch_claims(&stored);
         for key in std::mem::take(&mut self.changed) {
             if self.lacks_namespace(&key)
                 || self.routing.lacks(&key)
                 || self.lacks_kind(&key, stored.get(&key))
+                || self.lacks_pools(&key)
                 || self.lacks_exports(&key, stored.get(&key))
             {
                 continue;
@@ -272,6 +275,7 @@ impl Objects {
                 }
             }
         }
+        load_balancers::order(&mut difference.apply);
         self.stored = Some(stored);
         difference
     }
@@ -309,6 +313,7 @@ impl Objects {
                 translate::in_namespace(self.pods.get(&name)?.clone(), labels)
             }
             KIND_SERVICE => translate::service(self.services.get(&name)?, &self.backends(&name)),
+            KIND_LOAD_BALANCER_IP => self.claim(&name)?,
             KIND_NETWORK_POLICY => translate::policy(self.policies.get(&name)?),
             KIND_EGRESS_GATEWAY_POLICY => {
                 let grant = self.egress_grants.get(&key.namespace)?;

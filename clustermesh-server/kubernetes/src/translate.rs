@@ -5,6 +5,7 @@ mod cluster_policy;
 mod custom;
 mod egress;
 pub mod endpoints;
+pub mod load_balancer;
 pub mod multicluster;
 mod pods_only;
 mod policy;
@@ -30,7 +31,7 @@ use crate::labels::{self, Labels};
 
 pub use custom::{closed_custom, custom};
 pub use egress::EgressGrant;
-use endpoints::Given;
+use endpoints::{Given, Hosts};
 pub use pods_only::is_api_server;
 pub use policy::{closed_policy, policy};
 
@@ -85,6 +86,8 @@ pub struct Slice {
     pub has_others: bool,
     /// Its addresses, unless the service stays with kube-proxy.
     pub given: Given,
+    /// The nodes of its backends.
+    pub hosts: Hosts,
 }
 
 /// Why the mesh has no such object.
@@ -399,6 +402,7 @@ pub fn slice(slice: &EndpointSlice) -> Option<Slice> {
         ports: ports.collect(),
         has_others: pods.clone().any(|pod| pod.is_none()),
         given: Given::of(slice),
+        hosts: Hosts::of(slice),
         pods: pods.flatten().collect(),
     })
 }

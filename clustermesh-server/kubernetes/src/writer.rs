@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
-use clustermesh_api::manifest::{ApiKind, InKubernetes, KIND_NODE, Manifest, ManifestKind};
+use clustermesh_api::manifest::{
+    ApiKind, InKubernetes, KIND_LOAD_BALANCER_IP, KIND_LOAD_BALANCER_POOL, KIND_NODE, Manifest,
+    ManifestKind, StoredLoadBalancerIp,
+};
 use clustermesh_api::records::Node;
 use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
 use clustermesh_process::{Backoff, LastFault, ReadyToken};
@@ -19,6 +22,7 @@ use tracing::{info, warn};
 
 use crate::cluster::{self, NODE_MARK};
 use crate::events::Note;
+use crate::load_balancer::Status;
 use crate::objects::{Difference, Key, Objects};
 use crate::translate::{OWNER, Served};
 
@@ -150,6 +154,9 @@ pub struct Writer {
     objects: Objects,
     refused: Refused,
     notes: watch::Sender<BTreeSet<Note>>,
+    /// The claims of Services on address pools, with the server's answers.
+    claims: Vec<StoredLoadBalancerIp>,
+    statuses: watch::Sender<BTreeSet<Status>>,
 }
 
 /// Objects that the server refuses, and why.
@@ -182,6 +189,8 @@ impl Writer {
             objects: Objects::new(served),
             refused: Refused::default(),
             notes: watch::Sender::default(),
+            claims: Vec::new(),
+            statuses: watch::Sender::default(),
         }
     }
 
@@ -189,6 +198,12 @@ impl Writer {
     #[must_use]
     pub fn notes(&self) -> watch::Receiver<BTreeSet<Note>> {
         self.notes.subscribe()
+    }
+
+    /// The statuses that Services of type LoadBalancer must get.
+    #[must_use]
+    pub fn statuses(&self) -> watch::Receiver<BTreeSet<Status>> {
+        self.statuses.subscribe()
     }
 
     /// Writes what the changes of `queue` make different, until nobody sends any more. `ready` is dropped when all was
@@ -247,7 +262,8 @@ impl Writer {
         if !self.objects.is_complete() {
             return Ok(false);
         }
-        if self.objects.needs_stored() {
+        let is_compared_anew = self.objects.needs_stored();
+        if is_compared_anew {
             let stored = self.stored().await?;
             self.objects.set_stored(stored);
             // The next round applies what the store lacks.
@@ -278,8 +294,19 @@ impl Writer {
         for keys in replaced.chunks(BATCH_MANIFESTS) {
             self.delete(keys).await?;
         }
+        let mut written = delete.iter().chain(apply.iter().map(|(key, _)| key));
+        if is_compared_anew
+            || written
+                .any(|key| [KIND_LOAD_BALANCER_IP, KIND_LOAD_BALANCER_POOL].contains(&key.kind))
+        {
+            self.claims = self.stored_claims().await?;
+        }
+        let (statuses, pending) = self.objects.answers(&self.claims);
+        self.statuses
+            .send_if_modified(|held| std::mem::replace(held, statuses) != *held);
         // After the writes: what the server refuses is among them.
         let mut notes = self.objects.notes();
+        notes.extend(pending);
         notes.extend(self.refused.notes(&self.objects));
         self.notes.send_if_modified(|held| {
             let is_news = *held != notes;
@@ -359,6 +386,21 @@ impl Writer {
             nodes.extend(found.map(|key| (key, Bytes::new())));
         }
         Ok(nodes)
+    }
+
+    async fn stored_claims(&self) -> Result<Vec<StoredLoadBalancerIp>, ClientError> {
+        let mut claims = Vec::new();
+        let mut pages = self
+            .store
+            .client
+            .list_prefix(ManifestKind::LoadBalancerIp.prefix());
+        while let Some(kvs) = pages.next_page().await? {
+            claims.extend(
+                kvs.iter()
+                    .filter_map(|kv| StoredLoadBalancerIp::decode(&kv.value).ok()),
+            );
+        }
+        Ok(claims)
     }
 
     /// Reads our objects from the store.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use clustermesh_api::manifest::AddressRange;
 pub use clustermesh_api::manifest::IpFamily as Family;
 use ipnetwork::IpNetwork;
 
@@ -82,6 +83,14 @@ pub fn nth(cidr: IpNetwork, index: u128) -> Option<IpAddr> {
     (wanted <= last)
         .then(|| from_number(Family::of(cidr.ip()), wanted))
         .flatten()
+}
+
+/// The lowest address of a pool's range that is not taken. It takes one step for each taken address below that one.
+#[must_use]
+pub fn first_free(range: AddressRange, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+    let numbers = number(range.first)..=number(range.last);
+    let mut addresses = numbers.filter_map(|at| from_number(Family::of(range.first), at));
+    addresses.find(|address| !is_taken(*address))
 }
 
 #[cfg(test)]

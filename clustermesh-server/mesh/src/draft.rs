@@ -96,6 +96,11 @@ impl<'a> Draft<'a> {
         self.txn.writes().len()
     }
 
+    /// Whether the plan deletes a key below this prefix.
+    pub(crate) fn deletes_under(&self, prefix: &[u8]) -> bool {
+        self.pending_under(prefix).any(|(_, value)| value.is_none())
+    }
+
     /// Whether the plan has reached the size limit of a step.
     pub(crate) fn is_full_step(&self) -> bool {
         self.writes() >= MAX_STEP_WRITES || self.txn.guards().len() >= MAX_STEP_GUARDS

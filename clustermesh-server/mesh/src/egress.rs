@@ -4,7 +4,7 @@
 //! list. So a gateway that only part of the mesh can reach still serves that part.
 
 mod machines;
-mod pool;
+pub(crate) mod pool;
 mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,6 +13,7 @@ pub mod claims;
 pub mod egress;
 pub mod enrolment;
 pub mod evacuation;
+pub mod load_balancer;
 pub mod manifests;
 pub mod peering;
 pub mod policy_agents;

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
 use clustermesh_api::manifest::{
-    KIND_EVACUATION, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, Manifest, ManifestError, ManifestKind,
-    POLICY_MODE_ANNOTATION, ServiceManifest, ServiceStatus, StoredService, StoredWorkload,
-    WorkloadManifest, WorkloadStatus,
+    AddressRange, KIND_EVACUATION, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, Manifest, ManifestError,
+    ManifestKind, POLICY_MODE_ANNOTATION, ServiceManifest, ServiceStatus, StoredService,
+    StoredWorkload, WorkloadManifest, WorkloadStatus,
 };
 use clustermesh_api::records::{Identity, IdentityError, IpIdentityPair};
 use clustermesh_api::v1::object_outcome::Action;
@@ -27,7 +27,7 @@ use crate::keys;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 use crate::step::{MAX_STEP_WRITES, Step};
-use crate::{egress, evacuation};
+use crate::{egress, evacuation, load_balancer};
 
 /// Why one object of a list cannot be applied or deleted. Then the whole list is refused.
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +94,16 @@ pub enum ApplyError {
         object: String,
         /// The cause.
         source: EgressError,
+    },
+    /// A pool has addresses that serve another purpose.
+    #[error("{object}: the addresses {range} overlap {other}; choose others")]
+    PoolOverlap {
+        /// Kind and name.
+        object: String,
+        /// The pool's range.
+        range: AddressRange,
+        /// The other owner of the addresses.
+        other: String,
     },
     /// Agents of an earlier release would ignore the policy.
     #[error(
@@ -166,7 +176,14 @@ pub fn plan_apply(
             Manifest::Workload(workload) => check_not_reserved(&draft, &workload)
                 .and_then(|()| apply_workload(&mut draft, settings, workload, now_unix_ms)),
             Manifest::EgressGatewayPolicy(policy) => egress::apply(&mut draft, settings, policy),
-            Manifest::EgressIpPool(pool) => egress::apply_pool(&mut draft, settings, &pool),
+            Manifest::EgressIpPool(pool) => load_balancer::check_egress_pool(&mut draft, &pool)
+                .and_then(|()| egress::apply_pool(&mut draft, settings, &pool)),
+            Manifest::LoadBalancerPool(pool) => {
+                load_balancer::apply_pool(&mut draft, settings, pool)
+            }
+            Manifest::LoadBalancerIp(claim) => {
+                Ok(load_balancer::apply(&mut draft, settings, claim))
+            }
             Manifest::Evacuation(order) => {
                 let cluster = order.metadata.name.clone();
                 evacuation::apply(&mut draft, settings, order, now_unix_ms)
@@ -180,6 +197,7 @@ pub fn plan_apply(
         }
     }
     if errors.is_empty() {
+        load_balancer::reuse_released(&mut draft, settings);
         Ok(Plan {
             txn: draft.into_txn(),
             result: outcomes,
@@ -221,6 +239,7 @@ pub fn plan_delete(
         }
     }
     if errors.is_empty() {
+        load_balancer::reuse_released(&mut draft, settings);
         Ok(Plan {
             txn: draft.into_txn(),
             result: outcomes,
@@ -373,7 +392,11 @@ fn apply_service(
     );
     let object = || object_name(KIND_SERVICE, &namespace, &name);
     let key = keys::bytes(&ManifestKind::Service.key(&namespace, &name));
-    let current = stored_service(draft, &key, &object)?
+    let before = stored_service(draft, &key, &object)?;
+    let had_claim = before
+        .as_ref()
+        .is_some_and(|before| before.object.spec.service_type.is_some());
+    let current = before
         .map(|stored| stored.status.cluster_ips)
         .unwrap_or_default();
     let service = format!("{namespace}/{name}");
@@ -392,10 +415,16 @@ fn apply_service(
         object: object(),
         source,
     })?;
-    let addresses = cluster_ips.iter().map(IpAddr::to_string).collect();
+    let load_balancer_ips =
+        load_balancer::of_service(draft, settings, &manifest, &cluster_ips, had_claim);
+    let addresses = cluster_ips.iter().chain(&load_balancer_ips);
+    let addresses = addresses.map(IpAddr::to_string).collect();
     let stored = StoredService {
         object: manifest,
-        status: ServiceStatus { cluster_ips },
+        status: ServiceStatus {
+            cluster_ips,
+            load_balancer_ips,
+        },
     };
     let action = store(draft, key, stored.encode());
     Ok(ObjectOutcome {
@@ -409,7 +438,7 @@ fn apply_service(
 }
 
 /// Stores a manifest about which the server decides nothing.
-fn apply_plain(draft: &mut Draft<'_>, manifest: &Manifest) -> ObjectOutcome {
+pub(crate) fn apply_plain(draft: &mut Draft<'_>, manifest: &Manifest) -> ObjectOutcome {
     let action = store(draft, keys::bytes(&manifest.key()), manifest.to_json());
     ObjectOutcome {
         kind: manifest.kind().to_owned(),
@@ -435,7 +464,7 @@ fn stored_service(
         })
 }
 
-fn store(draft: &mut Draft<'_>, key: Bytes, value: Bytes) -> Action {
+pub(crate) fn store(draft: &mut Draft<'_>, key: Bytes, value: Bytes) -> Action {
     draft.guard(key.clone());
     let existed = draft.get(&key).is_some();
     match (existed, draft.put(key, value)) {
@@ -481,6 +510,9 @@ fn delete(
             let Some(stored) = stored_service(draft, &key, &object)? else {
                 return Ok(false);
             };
+            if stored.object.spec.service_type.is_some() {
+                load_balancer::delete(draft, namespace, name);
+            }
             let service = format!("{namespace}/{name}");
             release_virtual_addresses(draft, &service, &stored.status.cluster_ips, now_unix_ms)
                 .map_err(|source| ApplyError::Allocate {
@@ -490,6 +522,10 @@ fn delete(
         }
         ManifestKind::EgressGatewayPolicy => return Ok(egress::delete(draft, namespace, name)),
         ManifestKind::EgressIpPool => return egress::delete_pool(draft, name),
+        ManifestKind::LoadBalancerPool => {
+            return Ok(load_balancer::delete_pool(draft, settings, name));
+        }
+        ManifestKind::LoadBalancerIp => return Ok(load_balancer::delete(draft, namespace, name)),
         ManifestKind::Evacuation => return Ok(evacuation::delete(draft, settings, name)),
         _ => {}
     }

@@ -282,6 +282,7 @@ fn service_record(services: Services, service: u32) -> Stored {
         },
         status: ServiceStatus {
             cluster_ips: vec![services.address(service).into()],
+            ..ServiceStatus::default()
         },
     };
     let key = ManifestKind::Service.key("bench", &name);

@@ -83,6 +83,9 @@ fn check_cluster_ips(spec: &ServiceSpec) -> Checked {
     if spec.is_headless() && !spec.cluster_ips.is_empty() {
         return Err((field(), Fault::Headless));
     }
+    if spec.is_headless() && spec.service_type.is_some() {
+        return Err(("spec.type".to_owned(), Fault::Headless));
+    }
     let mut families = BTreeSet::new();
     for address in &spec.cluster_ips {
         if address.is_loopback() || address.is_unspecified() || address.is_multicast() {

@@ -173,6 +173,34 @@ mod tests {
     }
 
     #[test]
+    fn a_tracing_policy_is_not_weakened_without_a_note() {
+        let hooks = json!([{"call": "sys_execve"}]);
+        let by_hash = json!({"matchLabels": {"pod-template-hash": "1"}});
+        for (spec, is_applied, said) in [
+            (json!({"kprobes": hooks}), true, "pods only"),
+            (
+                json!({"kprobes": hooks, "podSelector": by_hash}),
+                false,
+                "pod-template-hash",
+            ),
+            (
+                json!({"kprobes": [{"call": "tcp_connect"}]}),
+                false,
+                "tcp_connect",
+            ),
+        ] {
+            let mut objects = settled();
+            objects.see_custom(named("TracingPolicy"), Seen::Changed(object("a", &spec)));
+            assert_eq!(
+                objects.take_difference().apply.len(),
+                usize::from(is_applied)
+            );
+            let note = objects.notes().pop_first().unwrap();
+            assert!(note.message.contains(said), "{note:?}");
+        }
+    }
+
+    #[test]
     fn an_invalid_peer_view_lets_nothing_through() {
         for namespaces in [json!(["No such name"]), Value::Null] {
             let mut objects = settled();

@@ -4,7 +4,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{KIND_EGRESS_GATEWAY_POLICY, KIND_NETWORK_POLICY, Manifest};
+use clustermesh_api::manifest::{
+    KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, Manifest,
+};
 
 use super::{Key, Objects};
 use crate::translate::{self, LeftOut};
@@ -62,6 +64,8 @@ impl Objects {
                 let policy = self.policies.get(&name);
                 policy.and_then(translate::closed_policy)
             }
+            // Its Service keeps the address.
+            KIND_LOAD_BALANCER_IP => None,
             // A slip must not send its pods out under other addresses. But a grant can be taken back.
             KIND_EGRESS_GATEWAY_POLICY if !self.is_granted(key, stored) => {
                 return (None, Instead::Nothing);

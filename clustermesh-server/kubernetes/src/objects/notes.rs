@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{
-    ApiKind, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_NETWORK_POLICY, KIND_SERVICE,
-    KIND_WORKLOAD, Manifest,
+    ApiKind, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_LOAD_BALANCER_IP,
+    KIND_NETWORK_POLICY, KIND_SERVICE, KIND_TRACING_POLICY, KIND_WORKLOAD, Manifest,
 };
 
 use super::{Instead, Key, Objects};
@@ -28,6 +28,13 @@ impl Objects {
                 field.map(|field| format!("the mesh ignores {field} of a global Service"))
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => self.unenforced(key),
+            KIND_TRACING_POLICY => {
+                let policy = self.source(key).map(|(_, policy)| &policy.data["spec"]);
+                let note = "it applies to pods only: not to processes of the host, and not to pods with hostNetwork";
+                policy
+                    .filter(|spec| spec["podSelector"].is_null())
+                    .map(|_| note.to_owned())
+            }
             _ => self.shadowed(key),
         };
         match ignored {
@@ -69,7 +76,9 @@ impl Objects {
         });
         let ignoring = self.ignoring.iter().map(|(key, message)| {
             let reason = match key.kind {
-                KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => "PartlyEnforced",
+                KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY | KIND_TRACING_POLICY => {
+                    "PartlyEnforced"
+                }
                 _ => "Ignored",
             };
             self.note(key, reason, message.clone())
@@ -87,10 +96,10 @@ impl Objects {
         self.note(key, reason, format!("the server refuses it: {cause}"))
     }
 
-    fn note(&self, key: &Key, reason: &'static str, message: String) -> Note {
+    pub(super) fn note(&self, key: &Key, reason: &'static str, message: String) -> Note {
         let name = key.name();
         let (api_version, kind, metadata) = match key.kind {
-            KIND_SERVICE => {
+            KIND_SERVICE | KIND_LOAD_BALANCER_IP => {
                 let service = self.services.get(&name);
                 ("v1", "Service", service.map(|service| &service.metadata))
             }

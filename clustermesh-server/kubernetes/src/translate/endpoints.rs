@@ -1,5 +1,6 @@
 //! Backends that are no Workloads: pods in their node's network, and addresses that somebody has written down.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{EndpointPort, Protocol, ServiceEndpoints};
@@ -45,6 +46,30 @@ impl Given {
             ready: of(is_ready),
             ending: of(|endpoint| !is_ready(endpoint) && is_ending(endpoint)),
             ports: ports.collect(),
+        }
+    }
+}
+
+/// The nodes of one slice's backends.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Hosts {
+    /// Those with a backend that takes connections.
+    pub ready: BTreeSet<String>,
+    /// Those with a backend that ends and still answers.
+    pub ending: BTreeSet<String>,
+}
+
+impl Hosts {
+    /// Reads them from a slice.
+    #[must_use]
+    pub fn of(slice: &EndpointSlice) -> Self {
+        let of = |is_wanted: fn(&Endpoint) -> bool| {
+            let endpoints = slice.endpoints.iter().filter(|of| is_wanted(of));
+            endpoints.filter_map(|of| of.node_name.clone()).collect()
+        };
+        Self {
+            ready: of(is_ready),
+            ending: of(is_ending),
         }
     }
 }

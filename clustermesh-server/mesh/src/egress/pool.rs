@@ -4,24 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::keys::{CACHE_PREFIX, Kind};
-use clustermesh_api::manifest::{EgressIpPoolSpec, PlannedGateway};
+use clustermesh_api::manifest::{AddressRange, EgressIpPoolSpec, PlannedGateway};
 use clustermesh_api::records::Node;
 use ipnetwork::IpNetwork;
 
 use super::{EgressError, Name, stored_policies};
-use crate::address::{FAMILIES, Family, family_bits, nth, overlaps};
+use crate::address::{FAMILIES, Family, first_free, overlaps};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
 /// The gateway that has each address, by the stored policies.
-pub(super) struct GatewayAddresses {
+pub(crate) struct GatewayAddresses {
     holders: BTreeMap<IpAddr, Name>,
     /// Addresses of nodes, and those that gateways share.
     others: BTreeSet<IpAddr>,
 }
 
 impl GatewayAddresses {
-    pub(super) fn read(reader: &dyn Reader, settings: &ClusterSettings) -> Self {
+    pub(crate) fn read(reader: &dyn Reader, settings: &ClusterSettings) -> Self {
         let nodes = nodes(reader, settings);
         let others = nodes.iter().flat_map(|node| &node.ip_addresses);
         let mut read = Self {
@@ -37,6 +37,11 @@ impl GatewayAddresses {
             read.others.extend(shared);
         }
         read
+    }
+
+    /// Whether a node or a gateway has the address.
+    pub(crate) fn has(&self, ip: IpAddr) -> bool {
+        self.holders.contains_key(&ip) || self.others.contains(&ip)
     }
 
     /// These gateways have their addresses from now on.
@@ -88,16 +93,7 @@ impl GatewayAddresses {
 
     /// The first address of a range that nobody has.
     fn free(&self, range: IpNetwork) -> Option<IpAddr> {
-        let host_bits = family_bits(Family::of(range.ip())) - range.prefix();
-        // Skips the network address and, for IPv4, the broadcast address.
-        let ends = u128::from(host_bits > 1);
-        let taken = self.holders.len() + self.others.len();
-        let tries = u128::try_from(taken).unwrap_or(u128::MAX).saturating_add(1);
-        let mut candidates = (ends..ends.saturating_add(tries)).map_while(|index| {
-            nth(range, index + ends)?;
-            nth(range, index)
-        });
-        candidates.find(|ip| !self.holders.contains_key(ip) && !self.others.contains(ip))
+        first_free(AddressRange::hosts(range), |ip| self.has(ip))
     }
 }
 
@@ -107,11 +103,7 @@ pub(super) fn check(
     settings: &ClusterSettings,
     pool: &EgressIpPoolSpec,
 ) -> Result<(), EgressError> {
-    let own = settings.pod_cidrs.iter().chain(&settings.service_cidrs);
-    let mut inside: Vec<IpNetwork> = own.copied().collect();
-    for node in nodes(reader, settings) {
-        inside.extend(node.pod_cidrs().map(|cidr| cidr.0));
-    }
+    let inside = mesh_ranges(reader, settings);
     for range in &pool.cidrs {
         if let Some(inside) = inside.iter().find(|inside| overlaps(*range, **inside)) {
             return Err(EgressError::PoolInside {
@@ -121,6 +113,16 @@ pub(super) fn check(
         }
     }
     Ok(())
+}
+
+/// The addresses of pods and services.
+pub(crate) fn mesh_ranges(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<IpNetwork> {
+    let own = settings.pod_cidrs.iter().chain(&settings.service_cidrs);
+    let mut inside: Vec<IpNetwork> = own.copied().collect();
+    for node in nodes(reader, settings) {
+        inside.extend(node.pod_cidrs().map(|cidr| cidr.0));
+    }
+    inside
 }
 
 /// The nodes of the mesh.

@@ -146,6 +146,7 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         sending: open.sending,
         policies: open.policies,
         lagging_features: open.lagging_features,
+        bgp_sessions: open.bgp_sessions,
     };
     let session = Session {
         instance_id: open.instance_id,
@@ -172,6 +173,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         sending: report.sending.clone(),
         policies: report.policies.clone(),
         lagging_features: report.lagging_features.clone(),
+        bgp_sessions: report.bgp_sessions.clone(),
     }
 }
 

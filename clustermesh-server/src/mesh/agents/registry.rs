@@ -23,6 +23,8 @@ const MAX_REASONS: usize = 64;
 const MAX_NAME_BYTES: usize = 253;
 /// Longest name of a reason.
 const MAX_REASON_BYTES: usize = 64;
+/// Limit of the texts about one BGP session.
+const MAX_BGP_SESSION_BYTES: usize = 1_024;
 /// Capabilities of one agent that are kept.
 const MAX_CAPABILITIES: usize = 256;
 
@@ -329,6 +331,7 @@ impl OpenSession {
             sending,
             policies,
             mut lagging_features,
+            bgp_sessions,
         } = told;
         // An honest agent has no more to say; another one shall not fill this server's memory.
         let sources = sources.into_iter().take(MAX_PEERS + 1).collect();
@@ -341,6 +344,13 @@ impl OpenSession {
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic());
         lagging_features.retain(|name| name.len() <= MAX_REASON_BYTES && is_name(name));
         lagging_features.truncate(MAX_REASONS);
+        let bgp_sessions = bgp_sessions.iter().take(MAX_REASONS);
+        let bgp_sessions = bgp_sessions
+            .filter(|of| {
+                of.neighbor.len() + of.state.len() + of.problem.len() <= MAX_BGP_SESSION_BYTES
+            })
+            .cloned()
+            .collect();
         let encryption = encryption.filter(|told| told.backend.len() <= MAX_REASON_BYTES);
         let reachability = reachability.map(bounded);
         let sending = sending.filter(is_bounded);
@@ -367,6 +377,7 @@ impl OpenSession {
             entry.report.sending = sending;
             entry.report.policies = policies;
             entry.report.lagging_features = lagging_features;
+            entry.report.bgp_sessions = bgp_sessions;
             entry.report.reported = Some(Instant::now());
         }
         drop(nodes);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::{Capabilities, Capability};
 use clustermesh_api::v1::{
-    EncryptionReport, PolicyReport, ReachabilityReport, SendingReport, SourceRevision,
+    BgpSession, EncryptionReport, PolicyReport, ReachabilityReport, SendingReport, SourceRevision,
 };
 
 /// Layout of the kernel maps since which agents ask each other whether they are there.
@@ -36,6 +36,8 @@ pub struct Report {
     pub policies: Option<PolicyReport>,
     /// Features of the agent that hold `applied` back.
     pub lagging_features: Vec<String>,
+    /// Its sessions with routers.
+    pub bgp_sessions: Vec<BgpSession>,
 }
 
 impl Report {

@@ -161,6 +161,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         sending: report.sending,
         policies: report.policies,
         lagging_features: report.lagging_features,
+        bgp_sessions: report.bgp_sessions,
         ignored_policy_parts: ignored.map(|part| part.description.to_owned()).collect(),
         node: record.name,
     }

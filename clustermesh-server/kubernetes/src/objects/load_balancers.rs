@@ -1,0 +1,278 @@
+//! Services of type LoadBalancer: their claims, and the server's answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use clustermesh_api::manifest::{
+    IpFamily, KIND_LOAD_BALANCER_IP, KIND_LOAD_BALANCER_POOL, KIND_SERVICE, LoadBalancerIpSpec,
+    Manifest, StoredLoadBalancerIp,
+};
+
+use super::{Key, Name, Objects};
+use crate::custom;
+use crate::events::Note;
+use crate::load_balancer::Status;
+use crate::translate::load_balancer::{Cluster, claim, has_type};
+use crate::translate::{LeftOut, OWNER, Served};
+
+impl Objects {
+    /// Marks the claims that depend on changed Services and pools.
+    pub(super) fn touch_claims(&mut self, stored: &BTreeMap<Key, Bytes>) {
+        let names: Vec<Name> = if self
+            .changed
+            .iter()
+            .any(|key| key.kind == KIND_LOAD_BALANCER_POOL)
+        {
+            self.services.keys().cloned().collect()
+        } else {
+            Vec::new()
+        };
+        let changed = self
+            .changed
+            .iter()
+            .filter(|key| key.kind == KIND_SERVICE)
+            .map(Key::name);
+        let claims = changed
+            .chain(names)
+            .map(|name| Key::new(KIND_LOAD_BALANCER_IP, &name));
+        let claims: Vec<Key> = claims
+            .filter(|key| {
+                stored.contains_key(key) || self.services.get(&key.name()).is_some_and(has_type)
+            })
+            .collect();
+        self.changed.extend(claims);
+    }
+
+    /// Whether a stored claim must stay as it is, because the API server has not shown the pools.
+    pub(super) fn lacks_pools(&self, key: &Key) -> bool {
+        key.kind == KIND_LOAD_BALANCER_IP
+            && self.services.get(&key.name()).is_some_and(has_type)
+            && custom::sources(KIND_LOAD_BALANCER_POOL)
+                .all(|kind| !self.listed.contains(kind.plural))
+    }
+
+    pub(super) fn claim(&self, name: &Name) -> Option<Result<Manifest, LeftOut>> {
+        let has_object = |kind| {
+            let first = self.custom.range(Key::new(kind, &Name::default())..).next();
+            first.is_some_and(|(key, _)| key.kind == kind)
+        };
+        let cluster = Cluster {
+            has_pools: custom::sources(KIND_LOAD_BALANCER_POOL).any(|kind| has_object(kind.name)),
+            has_kube_proxy: self.served != Served::Every,
+        };
+        let slices = self.slices_of.get(name).into_iter().flatten();
+        let slices = slices.filter_map(|slice| self.slices.get(&(name.0.clone(), slice.clone())));
+        claim(
+            self.services.get(name)?,
+            cluster,
+            slices.map(|slice| &slice.hosts),
+        )
+    }
+
+    /// Returns the statuses that Services must get, and notes for those that lack an address. `claims` are from the store.
+    #[must_use]
+    pub fn answers(&self, claims: &[StoredLoadBalancerIp]) -> (BTreeSet<Status>, Vec<Note>) {
+        let (mut statuses, mut notes) = (BTreeSet::new(), Vec::new());
+        for StoredLoadBalancerIp { object, status } in claims {
+            let (metadata, spec) = (&object.metadata, &object.spec);
+            let name = (metadata.namespace.clone(), metadata.name.clone());
+            let Some(service) = self
+                .services
+                .get(&name)
+                .filter(|_| metadata.owner.as_deref() == Some(OWNER))
+            else {
+                continue;
+            };
+            if let Some(problem) = &status.problem {
+                notes.push(self.note(
+                    &Key::new(KIND_SERVICE, &name),
+                    "AllocationFailed",
+                    problem.clone(),
+                ));
+            }
+            // An address of another allocator stays beside ours.
+            let of_family = |family: &IpFamily| {
+                let mut all = status.addresses.keys().chain(&spec.published);
+                all.find(|ip| IpFamily::of(**ip) == *family).copied()
+            };
+            let addresses: BTreeSet<_> = spec.ip_families.iter().filter_map(of_family).collect();
+            if !status.addresses.is_empty() && addresses != spec.published.iter().copied().collect()
+            {
+                statuses.insert(Status {
+                    namespace: name.0,
+                    name: name.1,
+                    version: service.metadata.resource_version.clone(),
+                    addresses,
+                });
+            }
+        }
+        (statuses, notes)
+    }
+}
+
+/// Sorts manifests so that pools come first, then claims that name their addresses. Otherwise a new claim could get one of those.
+pub(super) fn order(manifests: &mut [(Key, Bytes)]) {
+    let names_none = |spec: &LoadBalancerIpSpec| {
+        u8::from(spec.published.is_empty()) * 2 + u8::from(spec.requested.is_empty())
+    };
+    manifests.sort_by_cached_key(|(key, json)| {
+        match (key.kind == KIND_LOAD_BALANCER_IP).then(|| Manifest::from_json(json)) {
+            Some(Ok(Manifest::LoadBalancerIp(claim))) => 1 + names_none(&claim.spec),
+            _ => 0,
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_api::manifest::LoadBalancerIpStatus;
+    use k8s_openapi::api::core::v1::Service;
+    use k8s_openapi::api::discovery::v1::EndpointSlice;
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+    use crate::custom::named;
+    use crate::objects::Seen;
+    use crate::objects::tests::settled;
+
+    fn service(name: &str, more: &Value, ingress: &Value) -> Seen<Service> {
+        let mut spec =
+            json!({"type": "LoadBalancer", "clusterIPs": ["10.96.0.9"], "ports": [{"port": 80}]});
+        spec.as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
+        let metadata = json!({"name": name, "namespace": "shop"});
+        let object = json!({"metadata": metadata, "spec": spec, "status": {"loadBalancer": {"ingress": ingress}}});
+        Seen::Changed(from_value(object).unwrap())
+    }
+
+    fn with_pool(mut objects: Objects) -> Objects {
+        let pool = json!({"metadata": {"name": "lan"}, "spec": {"addresses": ["192.0.2.0/28"]}});
+        objects.see_custom(
+            named(KIND_LOAD_BALANCER_POOL),
+            Seen::Changed(from_value(pool).unwrap()),
+        );
+        objects
+    }
+
+    /// The claims that are applied next, in their order.
+    fn claims(objects: &mut Objects) -> Vec<StoredLoadBalancerIp> {
+        let applied = objects.take_difference().apply;
+        let claims =
+            applied
+                .iter()
+                .filter_map(|(_, json)| match Manifest::from_json(json).unwrap() {
+                    Manifest::LoadBalancerIp(object) => Some(StoredLoadBalancerIp {
+                        object,
+                        status: LoadBalancerIpStatus::default(),
+                    }),
+                    _ => None,
+                });
+        claims.collect()
+    }
+
+    fn names(claims: &[StoredLoadBalancerIp]) -> Vec<&str> {
+        claims
+            .iter()
+            .map(|claim| claim.object.metadata.name.as_str())
+            .collect()
+    }
+
+    #[test]
+    fn services_of_other_controllers_are_left_alone() {
+        let mut objects = settled();
+        objects.see(service("a-new", &json!({}), &json!([])));
+        objects.see(service("b-old", &json!({}), &json!([{"ip": "192.0.2.1"}])));
+        objects.see(service(
+            "cloud",
+            &json!({}),
+            &json!([{"hostname": "lb.example"}]),
+        ));
+        objects.see(service(
+            "other",
+            &json!({"loadBalancerClass": "example.org/lb"}),
+            &json!([]),
+        ));
+        objects.see(service(
+            "ours",
+            &json!({"loadBalancerClass": "clustermesh.io/load-balancer"}),
+            &json!([]),
+        ));
+        assert_eq!(names(&claims(&mut objects)), ["ours"]);
+        let mut objects = with_pool(objects);
+        assert_eq!(names(&claims(&mut objects)), ["b-old", "a-new"]);
+        objects.see(service("a-new", &json!({"type": "ClusterIP"}), &json!([])));
+        let deleted = objects.take_difference().delete;
+        assert_eq!(
+            deleted,
+            [Key::new(
+                KIND_LOAD_BALANCER_IP,
+                &("shop".to_owned(), "a-new".to_owned())
+            )]
+        );
+    }
+
+    #[test]
+    fn source_ranges_need_kube_proxy() {
+        for (served, is_blocked) in [(Served::All, false), (Served::Every, true)] {
+            let mut objects = with_pool(settled());
+            objects.served = served;
+            objects.see(service(
+                "a",
+                &json!({"loadBalancerSourceRanges": ["203.0.113.0/24"]}),
+                &json!([]),
+            ));
+            assert_eq!(
+                claims(&mut objects)[0].object.spec.blocked.is_some(),
+                is_blocked
+            );
+        }
+    }
+
+    #[test]
+    fn a_local_service_names_the_nodes_of_its_ready_backends() {
+        let mut objects = with_pool(settled());
+        objects.see(service(
+            "a",
+            &json!({"externalTrafficPolicy": "Local"}),
+            &json!([]),
+        ));
+        assert_eq!(
+            claims(&mut objects)[0].object.spec.nodes,
+            Some(BTreeSet::new())
+        );
+        let slice = json!({
+            "metadata": {"name": "a-x", "namespace": "shop", "labels": {"kubernetes.io/service-name": "a"}},
+            "addressType": "IPv4",
+            "endpoints": [
+                {"addresses": ["10.1.1.3"], "nodeName": "n1", "conditions": {"ready": false}},
+                {"addresses": ["10.1.2.3"], "nodeName": "n2"},
+            ],
+        });
+        objects.see(Seen::<EndpointSlice>::Changed(from_value(slice).unwrap()));
+        assert_eq!(
+            claims(&mut objects)[0].object.spec.nodes,
+            Some(["n2".to_owned()].into())
+        );
+    }
+
+    #[test]
+    fn a_status_is_written_until_it_has_the_address_and_a_problem_is_an_event() {
+        let mut objects = with_pool(settled());
+        for (ingress, expected) in [(json!([]), 1), (json!([{"ip": "192.0.2.1"}]), 0)] {
+            objects.see(service("a", &json!({}), &ingress));
+            let mut stored = claims(&mut objects);
+            stored[0].status.problem = Some("the pool is full".to_owned());
+            let (statuses, notes) = objects.answers(&stored);
+            assert!(
+                statuses.is_empty() && notes[0].kind == "Service",
+                "{notes:?}"
+            );
+            stored[0]
+                .status
+                .addresses
+                .insert([192, 0, 2, 1].into(), "lan".to_owned());
+            assert_eq!(objects.answers(&stored).0.len(), expected);
+        }
+    }
+}

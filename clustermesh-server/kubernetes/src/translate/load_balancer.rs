@@ -1,0 +1,130 @@
+//! Services of type LoadBalancer as claims on the address pools.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use clustermesh_api::manifest::{
+    API_VERSION, IpFamily, KIND_LOAD_BALANCER_IP, LoadBalancerIpSpec, Manifest, Object,
+    TrafficPolicy,
+};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+
+use super::endpoints::Hosts;
+use super::{LeftOut, checked, metadata};
+
+/// The `loadBalancerClass` that asks for the mesh by name.
+pub const CLASS: &str = "clustermesh.io/load-balancer";
+/// Source ranges as cloud providers read them. kube-proxy does not.
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// The facts about the cluster that decide a claim.
+#[derive(Clone, Copy, Debug)]
+pub struct Cluster {
+    /// Without a pool, Services without a class belong to another controller.
+    pub has_pools: bool,
+    /// kube-proxy enforces `loadBalancerSourceRanges`. The agents do not.
+    pub has_kube_proxy: bool,
+}
+
+fn ingress(service: &Service) -> &[LoadBalancerIngress] {
+    let balancer = service
+        .status
+        .as_ref()
+        .and_then(|status| status.load_balancer.as_ref());
+    balancer
+        .and_then(|balancer| balancer.ingress.as_deref())
+        .unwrap_or_default()
+}
+
+/// Whether it has the type.
+#[must_use]
+pub fn has_type(service: &Service) -> bool {
+    service
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
+}
+
+/// Returns the claim of a Service, or `None` if the Service is not ours to serve. `hosts` are of its slices.
+pub fn claim<'a>(
+    service: &Service,
+    cluster: Cluster,
+    hosts: impl Iterator<Item = &'a Hosts> + Clone,
+) -> Option<Result<Manifest, LeftOut>> {
+    let spec = service.spec.as_ref().filter(|_| has_type(service))?;
+    let class = spec.load_balancer_class.as_deref();
+    if !class.map_or(cluster.has_pools, |class| class == CLASS) {
+        return None;
+    }
+    // Only a cloud's controller writes a host name or the mode `Proxy`.
+    let address = |ingress: &LoadBalancerIngress| {
+        let is_vip = ingress.ip_mode.as_deref() != Some("Proxy");
+        ingress
+            .ip
+            .as_ref()
+            .filter(|_| is_vip)?
+            .parse::<IpAddr>()
+            .ok()
+    };
+    let published = ingress(service)
+        .iter()
+        .map(address)
+        .collect::<Option<_>>()?;
+    let annotations = service.metadata.annotations.clone().unwrap_or_default();
+    let mut claim = LoadBalancerIpSpec::requesting(&annotations, spec.load_balancer_ip.as_deref());
+    claim.published = published;
+    let cluster_ips = spec
+        .cluster_ips
+        .iter()
+        .flatten()
+        .filter_map(|ip| ip.parse().ok());
+    claim.ip_families = cluster_ips.map(IpFamily::of).collect();
+    for port in spec.ports.iter().flatten() {
+        let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
+        claim
+            .ports
+            .entry(protocol)
+            .or_default()
+            .extend(u16::try_from(port.port).ok());
+    }
+    if spec.external_traffic_policy.as_deref() == Some("Local") {
+        claim.external_traffic_policy = TrafficPolicy::Local;
+        claim.nodes = Some(nodes(hosts));
+    }
+    let has_ranges = spec
+        .load_balancer_source_ranges
+        .as_ref()
+        .is_some_and(|ranges| !ranges.is_empty());
+    let is_annotated = annotations
+        .get(SOURCE_RANGES_ANNOTATION)
+        .is_some_and(|ranges| !ranges.trim().is_empty());
+    if has_ranges && !cluster.has_kube_proxy {
+        let cause = "the kube-proxy replacement does not enforce loadBalancerSourceRanges; remove them, or run kube-proxy";
+        claim.blocked = Some(cause.to_owned());
+    } else if is_annotated && !has_ranges {
+        claim.blocked = Some(format!(
+            "nothing enforces the annotation {SOURCE_RANGES_ANNOTATION}; write spec.loadBalancerSourceRanges"
+        ));
+    }
+    Some(checked(Manifest::LoadBalancerIp(Object {
+        api_version: API_VERSION.to_owned(),
+        kind: KIND_LOAD_BALANCER_IP.to_owned(),
+        metadata: metadata(&service.metadata),
+        spec: claim,
+    })))
+}
+
+/// The nodes with a ready backend. Backends that are ending count while none is ready.
+fn nodes<'a>(hosts: impl Iterator<Item = &'a Hosts> + Clone) -> BTreeSet<String> {
+    let is_any_ready = hosts.clone().any(|hosts| !hosts.ready.is_empty());
+    hosts
+        .flat_map(|hosts| {
+            if is_any_ready {
+                &hosts.ready
+            } else {
+                &hosts.ending
+            }
+        })
+        .cloned()
+        .collect()
+}
