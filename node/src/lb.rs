@@ -31,3 +31,11 @@ pub struct LbFeature {
     is_filled: watch::Sender<bool>,
     metrics: LbMetrics,
 }
+
+impl LbFeature {
+    /// Returns a channel that changes whenever the external frontends have been written.
+    #[must_use]
+    pub fn written(&self) -> watch::Receiver<bool> {
+        self.is_filled.subscribe()
+    }
+}

@@ -11,6 +11,7 @@
 //! * [`base`] has configuration, state files, metrics and timers.
 
 pub mod agent;
+pub mod announce;
 pub mod base;
 pub mod contract;
 pub mod control;

@@ -8,6 +8,7 @@ use clustermesh_api::manifest::{
 };
 use ipnetwork::IpNetwork;
 
+use crate::announce::Announced;
 use crate::policy::{CiliumRules, PolicyName, Rules, Subject, TierSpec};
 use crate::records::{
     AddressOwner, ClusterConfig, ClusterName, EndpointGroup, NodeRecord, PodName,
@@ -154,6 +155,8 @@ pub enum Change {
         /// Its contents.
         record: Option<Arc<StoredManifest>>,
     },
+    /// An address pool, a claim on it, or a BGP neighbor.
+    Announced(Announced),
     /// A record that says nothing to the kernel (canary, heartbeat, session …).
     Nothing,
 }

@@ -385,7 +385,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
                 })
             })
             .collect(),
-        external_addresses: spec.external_ips.clone(),
+        external_addresses: [&spec.external_ips[..], &stored.status.load_balancer_ips].concat(),
         is_for_pods_only: spec.pods_only,
         is_sticky: !spec.session_affinity.is_none(),
         is_internal_traffic_local: !spec.internal_traffic_policy.is_cluster(),

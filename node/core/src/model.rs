@@ -6,6 +6,7 @@
 
 mod absence;
 mod addresses;
+mod announce;
 mod claims;
 mod egress;
 mod encryption;
@@ -89,6 +90,7 @@ pub struct Model {
     policies: Policies,
     tracing: tracing::Tracing,
     egress: Egress,
+    announced: announce::Records,
     pod_cidrs_changed: bool,
     /// Largest packets that probes have found for paths, bytes, by cluster and node.
     measured: HashMap<Box<str>, HashMap<Box<str>, u16>>,
@@ -134,6 +136,7 @@ impl Model {
             policies: Policies::default(),
             tracing: tracing::Tracing::default(),
             egress: Egress::default(),
+            announced: announce::Records::default(),
             pod_cidrs_changed: false,
             measured: HashMap::new(),
             keeps_measured: true,
@@ -163,6 +166,7 @@ impl Model {
         self.policies = Policies::default();
         self.tracing = tracing::Tracing::default();
         self.egress = Egress::default();
+        self.announced = announce::Records::default();
         self.wanted = Tables::default();
         self.handled = Vector::default();
         self.absence.begin_listing();
@@ -181,6 +185,7 @@ impl Model {
         self.policies.has_changed = true;
         self.tracing.has_changed = true;
         self.egress.has_changed = true;
+        self.announced.has_changed = true;
         self.pod_cidrs_changed = true;
         self.mesh_changed = true;
         self.nodes_changed = true;
@@ -310,6 +315,7 @@ impl Model {
             Change::Routing { kind, name, record } => self.routing.set(kind, name, record),
             Change::AuditedPolicy { policy, rules } => self.policies.set_audited(policy, rules),
             Change::EgressPolicy { policy, record } => self.apply_egress_policy(policy, record),
+            Change::Announced(record) => self.announced.apply(record),
             Change::Nothing => {}
         }
     }

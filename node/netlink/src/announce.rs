@@ -84,22 +84,35 @@ fn sender(message: &[u8; ARP_BYTES]) -> Option<([u8; 6], Ipv4Addr)> {
     Some((mac, ip.into()))
 }
 
-/// Tells all neighbours that this machine now has the address. Another one may have had it before.
-pub fn announce(link: &Link, ip: IpAddr) -> io::Result<()> {
-    match ip {
-        IpAddr::V4(ip) => {
-            let request = arp_request(link.mac, ip, ip);
-            arp_socket(link.index)?.send_to(&request, &everybody(link.index))?;
-        }
-        IpAddr::V6(ip) => {
-            let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
-            socket.set_multicast_hops_v6(HOPS)?;
-            let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-            let to = SocketAddrV6::new(all_nodes, 0, 0, link.index);
-            socket.send_to(&advertisement(link.mac, ip), &to.into())?;
-        }
+/// Tells all neighbours that this machine now has the addresses. Another one may have had them before.
+///
+/// They share one packet socket, because closing one waits for an RCU grace period.
+pub fn announce(link: &Link, ips: &[IpAddr]) -> io::Result<()> {
+    let arp = ips
+        .iter()
+        .any(IpAddr::is_ipv4)
+        .then(|| arp_socket(link.index))
+        .transpose()?;
+    let mut outcome = Ok(());
+    for ip in ips {
+        let sent = match (*ip, &arp) {
+            (IpAddr::V4(ip), Some(arp)) => {
+                arp.send_to(&arp_request(link.mac, ip, ip), &everybody(link.index))
+            }
+            (IpAddr::V4(_), None) => continue,
+            (IpAddr::V6(ip), _) => advertise(link, ip),
+        };
+        outcome = outcome.and(sent.map(drop));
     }
-    Ok(())
+    outcome
+}
+
+fn advertise(link: &Link, ip: Ipv6Addr) -> io::Result<usize> {
+    let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
+    socket.set_multicast_hops_v6(HOPS)?;
+    let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+    let to = SocketAddrV6::new(all_nodes, 0, 0, link.index);
+    socket.send_to(&advertisement(link.mac, ip), &to.into())
 }
 
 /// Builds a neighbour advertisement. The kernel adds the checksum.
@@ -139,7 +152,7 @@ mod tests {
             assert_eq!(holder(&near, taken).await.unwrap(), Some(far.mac));
             assert_eq!(holder(&near, free).await.unwrap(), None);
             let mut neighbour = arp_socket(far.index).unwrap();
-            announce(&near, free.into()).unwrap();
+            announce(&near, &[free.into()]).unwrap();
             let mut heard = [0; ARP_BYTES];
             for _ in 0..100 {
                 if neighbour.read(&mut heard).is_ok() {
@@ -169,7 +182,7 @@ mod tests {
             drop_floating(&handle, moved.into()).await.unwrap();
             // Its own address on the link may not be ready yet.
             for attempt in 0.. {
-                match announce(&near, "2001:db8::7".parse().unwrap()) {
+                match announce(&near, &["2001:db8::7".parse().unwrap()]) {
                     Ok(()) => break,
                     Err(error) => assert!(attempt < 100, "{error}"),
                 }

@@ -1,5 +1,6 @@
 //! Floating addresses. The machine answers for them, but never chooses them as the source of its own packets.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -28,6 +29,8 @@ const ANNOUNCED_EVERY: Duration = Duration::from_secs(1);
 pub struct HeldAddress {
     /// The address.
     pub ip: IpAddr,
+    /// It has the form of those that [`add_floating`] adds.
+    pub is_floating: bool,
     /// Bits of its network.
     prefix_bits: u8,
     /// Its device.
@@ -35,12 +38,17 @@ pub struct HeldAddress {
 }
 
 impl HeldAddress {
+    /// Returns whether it has a network. Addresses of kube-proxy's IPVS mode and floating ones have none.
+    #[must_use]
+    pub fn has_network(&self) -> bool {
+        self.prefix_bits < if self.ip.is_ipv4() { 32 } else { 128 }
+    }
+
     /// Returns whether `ip` is in this address's network.
     fn is_near(&self, ip: IpAddr) -> bool {
-        let all_bits = if self.ip.is_ipv4() { 32 } else { 128 };
         let network = IpNetwork::new(self.ip, self.prefix_bits);
         !self.ip.is_loopback()
-            && self.prefix_bits < all_bits
+            && self.has_network()
             && network.is_ok_and(|network| network.contains(ip))
     }
 }
@@ -53,6 +61,7 @@ pub async fn held_addresses(handle: &Handle) -> Result<Vec<HeldAddress>, Netlink
     let held = |message: AddressMessage| {
         Some(HeldAddress {
             ip: address_of(&message)?,
+            is_floating: is_floating(&message),
             prefix_bits: message.header.prefix_len,
             index: message.header.index,
         })
@@ -107,15 +116,15 @@ pub async fn other_holder(
     Ok(Some(mac).filter(|_| !is_for_all))
 }
 
-/// Adds an address to the device for its network, and tells the neighbours.
+/// Adds an address to the device for its network, without telling the neighbours. Returns the index of that device.
 ///
 /// # Errors
 /// There is no such device, or the kernel refused it.
-pub async fn take_floating(
+pub async fn add_floating(
     handle: &Handle,
     ip: IpAddr,
     held: &[HeldAddress],
-) -> Result<(), NetlinkError> {
+) -> Result<u32, NetlinkError> {
     let action = || format!("take the address {ip}");
     let index = device(handle, ip, held).await?;
     let bits = if ip.is_ipv4() { 32 } else { 128 };
@@ -131,9 +140,47 @@ pub async fn take_floating(
     }
     let added = request.execute().await;
     added.map_err(|error| NetlinkError::new(action(), error))?;
-    let link = link_by_index(handle, index).await?;
+    Ok(index)
+}
+
+/// Sends one gratuitous ARP request or neighbour advertisement for each floating address that `is_meant`.
+///
+/// # Errors
+/// The kernel refused one of them.
+pub async fn announce_floating(
+    handle: &Handle,
+    is_meant: impl Fn(IpAddr) -> bool,
+) -> Result<(), NetlinkError> {
+    let mut by_device: BTreeMap<u32, Vec<IpAddr>> = BTreeMap::new();
+    for held in held_addresses(handle).await? {
+        if held.is_floating && is_meant(held.ip) {
+            by_device.entry(held.index).or_default().push(held.ip);
+        }
+    }
+    let mut outcome = Ok(());
+    for (index, ips) in by_device {
+        let link = link_by_index(handle, index).await?;
+        if !link.noarp {
+            let failed =
+                |error| NetlinkError::other(format!("announce addresses on {}", link.name), error);
+            outcome = outcome.and(announce(&link, &ips).map_err(failed));
+        }
+    }
+    outcome
+}
+
+/// Adds an address to the device for its network, and tells the neighbours.
+///
+/// # Errors
+/// There is no such device, or the kernel refused it.
+pub async fn take_floating(
+    handle: &Handle,
+    ip: IpAddr,
+    held: &[HeldAddress],
+) -> Result<(), NetlinkError> {
+    let link = link_by_index(handle, add_floating(handle, ip, held).await?).await?;
     if !link.noarp {
-        if let Err(error) = announce(&link, ip) {
+        if let Err(error) = announce(&link, &[ip]) {
             // They ask by themselves once what they know is too old.
             warn!(%error, %ip, "neighbours not told of an address; packets for it may go to its last holder for a minute");
         }
@@ -148,7 +195,7 @@ async fn announce_again(handle: Handle, link: Link, ip: IpAddr) {
         tokio::time::sleep(ANNOUNCED_EVERY).await;
         let held = held_addresses(&handle).await.unwrap_or_default();
         let is_here = |held: &HeldAddress| held.ip == ip && held.index == link.index;
-        if !held.iter().any(is_here) || announce(&link, ip).is_err() {
+        if !held.iter().any(is_here) || announce(&link, &[ip]).is_err() {
             return;
         }
     }
@@ -160,12 +207,13 @@ async fn announce_again(handle: Handle, link: Link, ip: IpAddr) {
 /// # Errors
 /// The kernel refused it.
 pub async fn drop_floating(handle: &Handle, ip: IpAddr) -> Result<(), NetlinkError> {
-    let all_bits = if ip.is_ipv4() { 32 } else { 128 };
-    let is_floating = |message: &AddressMessage| {
-        let header = &message.header;
-        header.prefix_len == all_bits && header.flags.contains(AddressHeaderFlags::Deprecated)
-    };
     delete(handle, ip, is_floating).await
+}
+
+fn is_floating(message: &AddressMessage) -> bool {
+    let is_ipv4 = address_of(message).is_some_and(|ip| ip.is_ipv4());
+    let (header, all_bits) = (&message.header, if is_ipv4 { 32 } else { 128 });
+    header.prefix_len == all_bits && header.flags.contains(AddressHeaderFlags::Deprecated)
 }
 
 /// Takes an address away from whatever device has it; none is fine.

@@ -30,7 +30,8 @@ pub use conntrack::{
     translations,
 };
 pub use floating::{
-    HeldAddress, drop_address, drop_floating, held_addresses, other_holder, take_floating,
+    HeldAddress, add_floating, announce_floating, drop_address, drop_floating, held_addresses,
+    other_holder, take_floating,
 };
 pub use ipsec::has_ipsec_policies;
 pub use keeper::{Keeper, Wanted};

@@ -11,6 +11,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::encryption::EncryptionFeature>(),
     Entry::of::<crate::health::HealthFeature>(),
     Entry::of::<crate::lb::LbFeature>(),
+    Entry::of::<crate::announce::AnnounceFeature>(),
     Entry::of::<crate::policy::PolicyFeature>(),
     Entry::of::<crate::runtime::RuntimeFeature>(),
     Entry::of::<crate::flows::FlowsFeature>(),

@@ -27,6 +27,8 @@ pub enum Topic {
     Services,
     /// Backends of UDP services, once they are in the kernel.
     UdpBackends,
+    /// Address pools, claims on them, and BGP neighbors.
+    Announced,
     /// Workloads of this cluster.
     Workloads,
     /// Network policies, once they are compiled.

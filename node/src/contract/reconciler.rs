@@ -150,6 +150,7 @@ impl Reconciler {
                     Topic::UdpBackends,
                     complete && model.take_udp_lists_changed(),
                 ),
+                (Topic::Announced, model.take_announced_changed()),
                 (Topic::Workloads, model.take_workloads_changed()),
             ];
             changed.extend(

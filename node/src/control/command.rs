@@ -104,6 +104,17 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
     if !status.lagging_features.is_empty() {
         line("Lagging:", status.lagging_features.join(", "));
     }
+    if !status.l2_addresses.is_empty() {
+        line("L2 addresses:", status.l2_addresses.join(", "));
+    }
+    for session in &status.bgp_sessions {
+        let (state, routes) = (&session.state, session.routes);
+        let text = format!(
+            "{} {state}, {routes} routes. {}",
+            session.neighbor, session.problem
+        );
+        line("BGP:", text.trim_end().to_owned());
+    }
     for endpoint in &status.endpoints {
         let ports: Vec<String> = endpoint
             .ports
@@ -219,6 +230,11 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
             })
         })
         .collect();
+    let bgp_sessions: Vec<Value> = status
+        .bgp_sessions
+        .iter()
+        .map(|of| json!({"neighbor": of.neighbor, "state": of.state, "problem": of.problem, "routes": of.routes}))
+        .collect();
     json!({
         "node": status.node,
         "cluster": status.cluster,
@@ -226,6 +242,8 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
         "server_problem": status.server_problem,
         "applied": applied,
         "lagging_features": status.lagging_features,
+        "l2_addresses": status.l2_addresses,
+        "bgp_sessions": bgp_sessions,
         "attach_mode": status.attach_mode,
         "routing_mode": status.routing_mode,
         "map_layout_version": status.map_layout_version,

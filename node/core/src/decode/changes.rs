@@ -12,6 +12,7 @@ use clustermesh_api::{
 };
 
 use super::{Decoder, declaration, legacy_groups, node_record, service_name, slice_record};
+use crate::announce::Announced;
 use crate::change::Change;
 use crate::policy::{PolicyName, Rules, Subject};
 use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, WorkloadDeclaration};
@@ -132,6 +133,25 @@ impl Decoder {
                 name: service_name(namespace, name),
                 record: record.map(Arc::new),
             },
+            ManifestKind::LoadBalancerPool => Change::Announced(match record {
+                Some(StoredManifest::LoadBalancerPool(pool)) => {
+                    Announced::Pool(name, Some(Box::new(pool.spec)))
+                }
+                _ => Announced::Pool(name, None),
+            }),
+            ManifestKind::LoadBalancerIp => Change::Announced(Announced::Claim(
+                service_name(namespace, name),
+                match record {
+                    Some(StoredManifest::LoadBalancerIp(claim)) => Some(Box::new(claim)),
+                    _ => None,
+                },
+            )),
+            ManifestKind::BgpNeighbor => Change::Announced(match record {
+                Some(StoredManifest::BgpNeighbor(neighbor)) => {
+                    Announced::Neighbor(name, Some(Box::new(neighbor.spec)))
+                }
+                _ => Announced::Neighbor(name, None),
+            }),
             ManifestKind::NetworkPolicy => policy(service_name(namespace, name), record),
             ManifestKind::CiliumPolicy => cilium_policy(service_name(namespace, name), record),
             ManifestKind::CidrGroup => Change::CidrGroup {

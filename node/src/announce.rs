@@ -1,0 +1,158 @@
+//! Announces this node to its network: addresses of Services by ARP and NDP, and routes through the BGP speaker.
+
+mod bgp;
+mod filter;
+mod l2;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::v1::{AgentStatusResponse, BgpSession, ReportApplied};
+use clustermesh_node_core::announce::Vip;
+use clustermesh_node_core::kernel::tables::frontend_key;
+use clustermesh_process::Drain;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::base::config::Config;
+use crate::base::metrics::metrics;
+use crate::contract::feature::Feature;
+use crate::contract::inputs::{Input, Topic};
+use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
+use crate::contract::node::Node;
+use crate::health::{HealthFeature, Liveness};
+use crate::lb::LbFeature;
+
+/// Pause after each reading of the records, so that further changes are handled together.
+const REST: Duration = Duration::from_millis(100);
+
+metrics! {
+    /// Metrics of announcements.
+    pub struct AnnounceMetrics in "clustermesh_node" {
+        /// Addresses of Services for which this node answers ARP and NDP
+        l2_addresses: Gauge,
+        /// 1 while this node cannot hold the addresses of Services that it should; see the log
+        l2_fault: Gauge,
+        /// BGP sessions of this node that are not established
+        bgp_sessions_down: Gauge,
+    }
+}
+
+/// Announcements by ARP, NDP and BGP.
+pub struct AnnounceFeature {
+    node: Node,
+    lb: Arc<LbFeature>,
+    liveness: Liveness,
+    l2: watch::Sender<l2::Status>,
+    sessions: watch::Sender<Vec<BgpSession>>,
+    metrics: AnnounceMetrics,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for AnnounceFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        let node = setup.node.clone();
+        Ok(Self {
+            lb: node.features.get()?,
+            liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
+            l2: watch::Sender::default(),
+            sessions: watch::Sender::default(),
+            metrics: AnnounceMetrics::register(setup.registry),
+            node,
+        })
+    }
+
+    async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
+        l2::uninstall(host).await
+    }
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        vec![
+            config.run_dir.join(clustermesh_api::bgp::SOCKET),
+            config.state_dir.join(l2::ADDRESSES_FILE),
+        ]
+    }
+}
+
+impl Feature for AnnounceFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        // A VM announces nothing.
+        if self.node.config.machine.is_some() {
+            return Ok(());
+        }
+        drain.spawn(
+            "l2",
+            l2::run(self.clone(), self.changes("l2"), drain.clone()),
+        );
+        bgp::start(self, drain)
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        report.bgp_sessions = self.sessions.borrow().clone();
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        status.bgp_sessions = self.sessions.borrow().clone();
+        let l2 = self.l2.borrow();
+        status.l2_addresses = l2.held.iter().map(ToString::to_string).collect();
+        status.warnings.extend(l2.warnings.iter().cloned());
+    }
+}
+
+impl AnnounceFeature {
+    fn changes(&self, task: &'static str) -> Changes {
+        Changes {
+            input: self.node.inputs.track(task, &[Topic::Announced]),
+            synced: self.node.reconciler.synced.subscribe(),
+            others: self
+                .node
+                .inputs
+                .subscribe(&[Topic::Maps, Topic::Mesh, Topic::Nodes]),
+            frontends: self.lb.written(),
+            is_in_use: false,
+            not_before: Instant::now(),
+        }
+    }
+
+    /// Whether packets for the address reach a backend from this node.
+    fn serves(&self, vip: &Vip) -> bool {
+        if !self.node.config.kube_proxy_replacement {
+            return vip.is_published;
+        }
+        let mut keys = vip
+            .ports
+            .iter()
+            .map(|(protocol, port)| frontend_key(vip.address, *port, *protocol));
+        keys.any(|key| matches!(self.node.maps.outside.get(&key), Ok(Some(_))))
+    }
+}
+
+/// Everything that announcements depend on.
+struct Changes {
+    input: Input,
+    synced: watch::Receiver<bool>,
+    others: watch::Receiver<()>,
+    frontends: watch::Receiver<bool>,
+    /// While false, only pools, claims and neighbors wake the task.
+    is_in_use: bool,
+    not_before: Instant,
+}
+
+impl Changes {
+    /// Waits for a change, once the kernel has the first complete records. It is cancel-safe.
+    async fn changed(&mut self) {
+        // The reconciler outlives the tasks.
+        let _ = self.synced.wait_for(|is_synced| *is_synced).await;
+        sleep_until(self.not_before).await;
+        tokio::select! {
+            () = self.input.changed() => {}
+            Ok(()) = self.others.changed(), if self.is_in_use => {}
+            Ok(()) = self.frontends.changed(), if self.is_in_use => {}
+        }
+        if self.is_in_use {
+            self.not_before = Instant::now() + REST;
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Holds the addresses of Services that this node has won, as floating addresses. The kernel answers ARP and NDP for them, also
+//! while the agent is down.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use clustermesh_node_core::announce::Vip;
+use clustermesh_node_core::announce::election::Election;
+use clustermesh_node_core::health::reachability::Target;
+use clustermesh_node_core::health::reachability::gateways::TICK_MS;
+use clustermesh_process::{Backoff, Drain, LastFault, Stopwatch};
+use rtnetlink::Handle;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tracing::{info, warn};
+
+use super::{AnnounceFeature, Changes, filter};
+use crate::base::ticks;
+use crate::contract::lifecycle::Uninstall;
+use crate::kernel::mesh_echo::MeshEcho;
+use crate::netlink::{self, Keeper, Wanted};
+
+/// The addresses that this node may hold. It lists all of them, so that a failover does not wait for the disk.
+pub(super) const ADDRESSES_FILE: &str = "load-balancer-ips.json";
+/// Pauses between gratuitous announcements. They never end: a neighbour may have heard a second holder that this node never saw.
+const REPEATS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+/// After a start, addresses stay until the probes know which nodes are dead, milliseconds.
+const START_GRACE_MS: u64 = 2_000;
+/// Addresses that the status names as not served.
+const UNSERVED_NAMED_MAX: usize = 10;
+
+/// The task's part of the agent's status.
+#[derive(Debug, Default)]
+pub(super) struct Status {
+    pub held: BTreeSet<IpAddr>,
+    pub warnings: Vec<String>,
+}
+
+/// The parts of the records that the task needs.
+#[derive(Default, PartialEq)]
+struct Records {
+    vips: Vec<Vip>,
+    /// Those that no packet would get through to from this node.
+    unserved: BTreeSet<IpAddr>,
+    others: Vec<Target>,
+}
+
+struct Task {
+    feature: Arc<AnnounceFeature>,
+    netlink: Handle,
+    keeper: Keeper,
+    election: Election,
+    /// Starts with the first records.
+    clock: Stopwatch,
+    /// `None` until they are known. The kernel then keeps what it has.
+    records: Option<Records>,
+    /// The contents of [`ADDRESSES_FILE`].
+    known: BTreeSet<IpAddr>,
+    held: BTreeSet<IpAddr>,
+    repeats: Backoff,
+    announce_at: Instant,
+    cannot_announce: LastFault,
+}
+
+/// Follows the elections until the drain.
+pub(super) async fn run(
+    feature: Arc<AnnounceFeature>,
+    mut changes: Changes,
+    drain: Drain,
+) -> anyhow::Result<()> {
+    let node = feature.node.clone();
+    let config = &node.config;
+    let mut dead = feature.liveness.dead_nodes.subscribe();
+    let known = node.files.read_or_default(ADDRESSES_FILE).unwrap_or_else(|error| {
+        warn!(%error, "addresses of Services that were deleted meanwhile may stay on this node");
+        BTreeSet::new()
+    });
+    let mut task = Task {
+        feature,
+        netlink: netlink::connect()?,
+        keeper: Keeper::new(filter::TABLE),
+        election: Election::new(
+            &config.cluster,
+            &config.node,
+            config.node_probe_interval_ms,
+            rand::random(),
+        ),
+        clock: Stopwatch::start(),
+        records: None,
+        known,
+        held: BTreeSet::new(),
+        repeats: REPEATS,
+        announce_at: Instant::now(),
+        cannot_announce: LastFault::default(),
+    };
+    let (mut echo, mut is_probing) = (MeshEcho::closed(), false);
+    let mut probes = interval(Duration::from_millis(TICK_MS));
+    probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut checks = ticks::every(task.keeper.next_check());
+    loop {
+        if is_probing != (task.election.is_probing() && config.node_probe_interval_ms > 0) {
+            is_probing = !is_probing;
+            // The task that probes all nodes warns of families that do not work.
+            echo = if is_probing {
+                MeshEcho::open(|_, _| ())
+            } else {
+                MeshEcho::closed()
+            };
+        }
+        tokio::select! {
+            // Answers that have arrived are handled before timeouts.
+            biased;
+            () = drain.draining() => return Ok(()),
+            Some(sequence) = echo.answer() => task.election.answered(sequence, task.clock.now_ms()),
+            () = sleep_until(task.announce_at), if !task.held.is_empty() => task.announce().await,
+            _ = probes.tick(), if is_probing => {
+                let (requests, has_changed) = task.election.poll(task.clock.now_ms());
+                for probe in requests {
+                    echo.ask(probe.address, probe.sequence, node.signals.own_pod_cidrs());
+                }
+                if has_changed {
+                    task.announce_anew();
+                    task.reconcile().await;
+                }
+            }
+            Ok(()) = dead.changed() => task.elect().await,
+            () = changes.changed() => {
+                let pass = changes.input.begin();
+                if task.read(&mut changes.is_in_use).await {
+                    changes.input.finish(pass);
+                }
+            }
+            () = checks.tick(), if !task.is_idle() => {
+                task.reconcile().await;
+                checks.next_as_every(task.keeper.next_check());
+            }
+        }
+    }
+}
+
+impl Task {
+    /// Follows the records. Returns false while they are being listed.
+    async fn read(&mut self, is_in_use: &mut bool) -> bool {
+        let node = &self.feature.node;
+        let mut records = Records::default();
+        {
+            let model = node.reconciler.model();
+            let Some(model) = model.as_ref().filter(|model| model.is_listed()) else {
+                return false;
+            };
+            *is_in_use = model.has_pools() || model.is_distrusted();
+            if model.has_pools() {
+                records.vips = model.vips();
+                records.others = model.reachability_targets();
+            } else if model.is_distrusted() {
+                // The store is a new one, and nobody has deleted the pools that it lacks.
+                return true;
+            }
+        }
+        records
+            .others
+            .retain(|other| *other.name.cluster == *node.config.cluster);
+        let unserved = records.vips.iter().filter(|vip| !self.feature.serves(vip));
+        records.unserved = unserved.map(|vip| vip.address).collect();
+        if self.records.is_none() {
+            self.clock = Stopwatch::start();
+        }
+        if self.records.as_ref() != Some(&records) {
+            self.records = Some(records);
+            self.elect().await;
+        }
+        true
+    }
+
+    async fn elect(&mut self) {
+        let Some(Records { vips, others, .. }) = &self.records else {
+            return;
+        };
+        let dead = self.feature.liveness.dead_nodes.borrow().clone();
+        if self.election.set(vips, others, &dead, self.clock.now_ms()) {
+            self.announce_anew();
+        }
+        self.reconcile().await;
+    }
+
+    /// Whether there is nothing to hold and nothing to remove.
+    fn is_idle(&self) -> bool {
+        self.records.as_ref().is_none_or(|records| {
+            records.vips.is_empty() && self.known.is_empty() && !self.keeper.has_fault()
+        })
+    }
+
+    async fn reconcile(&mut self) {
+        if self.is_idle() {
+            return;
+        }
+        let outcome = self.write().await;
+        let failed = "cannot hold all addresses of Services that this node has won; retrying";
+        self.keeper.report(
+            &outcome,
+            failed,
+            "this node holds its addresses of Services again",
+        );
+        let mut warnings =
+            Vec::from_iter(outcome.err().map(|error| format!("{failed}: {error:#}")));
+        let config = &self.feature.node.config;
+        if let Some(records) = &self.records {
+            let own = records
+                .vips
+                .iter()
+                .filter(|vip| vip.nodes.contains(config.node.as_str()));
+            let unserved = own.filter(|vip| records.unserved.contains(&vip.address));
+            warnings.extend(unserved.take(UNSERVED_NAMED_MAX).map(|vip| {
+                format!(
+                    "{} of Service {} is not announced, because this node does not serve it. That needs \
+                     kube_proxy_replacement, or kube-proxy and the address in the Service's status",
+                    vip.address, vip.service
+                )
+            }));
+        }
+        let metrics = &self.feature.metrics;
+        metrics
+            .l2_addresses
+            .set(i64::try_from(self.held.len()).unwrap_or(i64::MAX));
+        metrics.l2_fault.set(self.keeper.has_fault().into());
+        self.feature.l2.send_replace(Status {
+            held: self.held.clone(),
+            warnings,
+        });
+    }
+
+    /// An address is in the file and in the filter for as long as a device has it.
+    async fn write(&mut self) -> anyhow::Result<()> {
+        let (node, Some(records)) = (&self.feature.node, &self.records) else {
+            return Ok(());
+        };
+        let all: BTreeSet<IpAddr> = records.vips.iter().map(|vip| vip.address).collect();
+        let won: BTreeSet<IpAddr> = self
+            .election
+            .won()
+            .filter(|ip| !records.unserved.contains(ip))
+            .collect();
+        let present = netlink::held_addresses(&self.netlink).await?;
+        let own = present
+            .iter()
+            .filter(|of| of.is_floating && (self.known.contains(&of.ip) || all.contains(&of.ip)));
+        self.held = own.map(|of| of.ip).collect();
+        let is_starting = self.clock.now_ms() < START_GRACE_MS;
+        for ip in (&self.held - &won)
+            .into_iter()
+            .filter(|ip| !(is_starting && all.contains(ip)))
+        {
+            netlink::drop_floating(&self.netlink, ip).await?;
+            self.held.remove(&ip);
+            info!(%ip, "this node no longer answers for the address of a Service");
+        }
+        let table = (!all.is_empty())
+            .then(|| filter::table(&records.vips, !node.config.kube_proxy_replacement));
+        self.keeper.keep(Wanted::from(table.as_ref())).await?;
+        if self.known != all {
+            tokio::task::block_in_place(|| node.files.write(ADDRESSES_FILE, &all))?;
+            self.known = all;
+        }
+        let mut outcome = Ok(());
+        for ip in &won - &self.held {
+            if present.iter().any(|of| of.ip == ip && of.has_network()) {
+                outcome = Err(anyhow!(
+                    "{ip} is an address of this node; take it out of its LoadBalancerIPPool"
+                ));
+            } else if let Err(error) = netlink::add_floating(&self.netlink, ip, &present).await {
+                outcome = Err(error.into());
+            } else {
+                info!(%ip, "this node answers for the address of a Service");
+                self.held.insert(ip);
+                self.announce_anew();
+            }
+        }
+        outcome
+    }
+
+    /// Neighbours may have learnt another holder.
+    fn announce_anew(&mut self) {
+        self.repeats.reset();
+        self.announce_at = Instant::now();
+    }
+
+    async fn announce(&mut self) {
+        // An address that stays only for the start's grace belongs to another node.
+        let won: BTreeSet<IpAddr> = self.election.won().collect();
+        match netlink::announce_floating(&self.netlink, |ip| won.contains(&ip)).await {
+            Err(error) if self.cannot_announce.raise(&error) => {
+                warn!(%error, "neighbours may send packets for Services to another node; retrying");
+            }
+            Err(_) => {}
+            Ok(()) => drop(self.cannot_announce.clear()),
+        }
+        self.announce_at = Instant::now() + self.repeats.pause();
+    }
+}
+
+pub(super) async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
+    let known: BTreeSet<IpAddr> = host
+        .files
+        .read_or_default(ADDRESSES_FILE)
+        .unwrap_or_default();
+    for held in netlink::held_addresses(host.netlink).await? {
+        if known.contains(&held.ip) {
+            netlink::drop_floating(host.netlink, held.ip).await?;
+        }
+    }
+    Ok(netlink::delete_table(filter::TABLE).await?)
+}
