@@ -16,6 +16,7 @@ mod peers;
 mod relays;
 mod replicas;
 mod requests;
+mod routers;
 mod spiffe;
 mod stored;
 mod txn;
@@ -33,7 +34,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 21] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -113,6 +114,11 @@ pub const TARGETS: [Target; 20] = [
         name: "operator_files",
         run: operators::files,
         seeds: operators::seeds,
+    },
+    Target {
+        name: "bgp_stream",
+        run: routers::stream,
+        seeds: routers::seeds,
     },
     Target {
         name: "relay_frame",

@@ -9,7 +9,7 @@ const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml"
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
 /// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
-const TEMPLATES: [&str; 9] = [
+const TEMPLATES: [&str; 10] = [
     include_str!("../../../deploy/kubernetes/chart/templates/rbac.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/users.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
@@ -17,6 +17,7 @@ const TEMPLATES: [&str; 9] = [
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/bgp.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/resolver.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/ui.yaml"),
 ];

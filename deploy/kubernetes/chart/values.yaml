@@ -30,6 +30,10 @@ gateway:
   # Source of a gateway's address: LoadBalancer, NodePort or HostNetwork
   exposure: LoadBalancer
 
+bgp:
+  # A pod on each node announces routes to the routers that BGPNeighbors name: docs/guides/load-balancer.md.
+  enabled: false
+
 server:
   # 1, or 3 or 5 on as many nodes: then the loss of one (of five: two) stops nothing. Never lower it: the rest would have
   # no majority.

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 type Main = fn() -> ExitCode;
 
-const PROGRAMS: [(&str, Main); 5] = [
+const PROGRAMS: [(&str, Main); 6] = [
     ("clustermesh", clustermesh_cli::main),
+    ("clustermesh-bgp", clustermesh_bgp::main),
     (
         "clustermesh-kubernetes",
         clustermesh_kubernetes::program::main,

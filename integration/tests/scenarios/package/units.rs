@@ -63,6 +63,7 @@ fn the_servers_unit_gives_it_its_folder_and_nothing_else() {
 fn systemd_understands_the_units() {
     let dir = tempfile::tempdir().unwrap();
     for name in [
+        "clustermesh-bgp.service",
         "clustermesh-node.service",
         "clustermesh-resolver.service",
         "clustermesh-server.service",

@@ -1,0 +1,5 @@
+//! `clustermesh-bgp`.
+
+fn main() -> std::process::ExitCode {
+    clustermesh_bgp::main()
+}
