@@ -40,7 +40,7 @@ const NOT_RUNNING: &str = "clustermesh-runtime is not running, so changes of pod
 metrics! {
     /// Metrics of runtime security.
     pub struct RuntimeMetrics in "clustermesh_node" {
-        /// Process events, by outcome: reported, lost, untracked, killed, kill-failed
+        /// Process events, by outcome: lost, untracked, skipped, killed, kill-failed
         runtime_events: Counters,
         /// 1 while pods are not traced, or lack TracingPolicies that select them; see `clustermesh status`
         runtime_fault: Gauge,

@@ -1,0 +1,168 @@
+//! Finds members of structs and values of enums in the kernel's BTF. aya does not expose them.
+
+use clustermesh_ebpf_runtime::{FIELDS, Field};
+
+use crate::bytes::Bytes;
+
+const MAGIC: u32 = 0xeb9f;
+const STRUCT: u32 = 4;
+const UNION: u32 = 5;
+const ENUM: u32 = 6;
+/// Limit of anonymous members that one search enters. It also ends a cycle.
+const NESTED_MAX: usize = 256;
+
+/// The BTF cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BtfError {
+    /// It is cut off, or has a kind of type that is newer than this reader.
+    #[error("the kernel's BTF has an unknown format")]
+    Format,
+    /// A struct lacks a member.
+    #[error("the kernel's BTF has no {0}.{1}")]
+    Missing(&'static str, &'static str),
+}
+
+/// The values of the eBPF programs' globals that depend on the kernel.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KernelLayout {
+    /// In the order of [`FIELDS`].
+    pub offsets: Vec<u32>,
+    /// A cgroup lists its ancestors by their IDs.
+    pub has_ancestor_ids: bool,
+    /// Index of the cgroup controller `pids`, if the kernel has it.
+    pub pids_controller: Option<u32>,
+}
+
+impl KernelLayout {
+    /// Reads the contents of `/sys/kernel/btf/vmlinux`.
+    ///
+    /// # Errors
+    /// They are malformed, or lack a member that the programs read.
+    pub fn read(bytes: &[u8]) -> Result<Self, BtfError> {
+        let btf = Btf::parse(bytes).ok_or(BtfError::Format)?;
+        let ancestor_ids = btf.offset("cgroup", "ancestor_ids");
+        let offsets = FIELDS.iter().map(|&(field, of, member)| {
+            let older = ancestor_ids.filter(|_| field == Field::CgroupAncestors);
+            let found = older.or_else(|| btf.offset(of, member));
+            found.ok_or(BtfError::Missing(of, member))
+        });
+        Ok(Self {
+            offsets: offsets.collect::<Result<_, _>>()?,
+            has_ancestor_ids: ancestor_ids.is_some(),
+            pids_controller: btf.enumerator("cgroup_subsys_id", "pids_cgrp_id"),
+        })
+    }
+}
+
+struct Type<'a> {
+    name: u32,
+    kind: u32,
+    /// Its members or enumerators.
+    rest: &'a [u8],
+}
+
+struct Btf<'a> {
+    /// Type 1 comes first.
+    types: Vec<Type<'a>>,
+    strings: &'a [u8],
+}
+
+impl<'a> Btf<'a> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let mut header = Bytes(bytes);
+        if header.u32()? & 0xffff != MAGIC {
+            return None;
+        }
+        let body = bytes.get(header.u32()? as usize..)?;
+        let mut section = || {
+            body.get(header.u32()? as usize..)?
+                .get(..header.u32()? as usize)
+        };
+        let (mut left, strings) = (Bytes(section()?), section()?);
+        let mut types = Vec::new();
+        while !left.0.is_empty() {
+            let (name, info, _size) = (left.u32()?, left.u32()?, left.u32()?);
+            let (kind, count) = (info >> 24 & 0x1f, (info & 0xff_ffff) as usize);
+            // The numbers are those of BTF_KIND_* in linux/btf.h.
+            let rest = left.take(match kind {
+                2 | 7..=12 | 16 | 18 => 0,
+                1 | 14 | 17 => 4,
+                3 => 12,
+                ENUM | 13 => 8 * count,
+                STRUCT | UNION | 15 | 19 => 12 * count,
+                _ => return None,
+            })?;
+            types.push(Type { name, kind, rest });
+        }
+        Some(Self { types, strings })
+    }
+
+    fn is_named(&self, name: u32, wanted: &str) -> bool {
+        let text = self.strings.get(name as usize..).unwrap_or_default();
+        let rest = text.strip_prefix(wanted.as_bytes());
+        rest.is_some_and(|rest| rest.first() == Some(&0))
+    }
+
+    fn named(&self, kind: u32, name: &str) -> impl Iterator<Item = &Type<'a>> {
+        let types = self.types.iter();
+        types.filter(move |of| of.kind == kind && self.is_named(of.name, name))
+    }
+
+    /// Returns the offset in bytes. Drivers reuse the names of structs, so the first with such a member counts.
+    fn offset(&self, of: &str, member: &str) -> Option<u32> {
+        let mut structs = self.named(STRUCT, of);
+        structs.find_map(|found| self.offset_in(found, member))
+    }
+
+    fn offset_in(&self, outer: &Type<'a>, member: &str) -> Option<u32> {
+        let mut open = vec![(outer.rest, 0u32)];
+        for _ in 0..NESTED_MAX {
+            let (members, base) = open.pop()?;
+            for entry in members.chunks(12) {
+                let mut entry = Bytes(entry);
+                let (name, of_type, bits) = (entry.u32()?, entry.u32()?, entry.u32()?);
+                // The upper byte is the size of a bit field.
+                let offset = base.checked_add((bits & 0xff_ffff) / 8)?;
+                if self.is_named(name, member) {
+                    return Some(offset);
+                }
+                let inner = self.types.get((of_type as usize).wrapping_sub(1));
+                let inner = inner.filter(|of| name == 0 && matches!(of.kind, STRUCT | UNION));
+                open.extend(inner.map(|inner| (inner.rest, offset)));
+            }
+        }
+        None
+    }
+
+    fn enumerator(&self, of: &str, name: &str) -> Option<u32> {
+        let mut entries = self.named(ENUM, of).flat_map(|found| found.rest.chunks(8));
+        entries.find_map(|entry| {
+            let mut entry = Bytes(entry);
+            self.is_named(entry.u32()?, name).then(|| entry.u32())?
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_found_within_anonymous_unions_and_a_cycle_ends() {
+        let strings = b"\0file\0f_path\0f\0";
+        let (file, f_path, f) = (1, 6, 13);
+        let of_file = [file, STRUCT << 24 | 2, 32, f, 0, 0, 0, 2, 64];
+        let union = [0, UNION << 24 | 2, 16, 0, 2, 0, f_path, 0, 32];
+        let header = [MAGIC, 24, 0, 72, 72, 15];
+        let words = header.iter().chain(&of_file).chain(&union);
+        let mut bytes: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
+        bytes.extend(strings);
+        let btf = Btf::parse(&bytes).unwrap();
+        assert_eq!(btf.offset("file", "f_path"), Some(12));
+        assert_eq!(btf.offset("file", "f"), Some(0));
+        assert_eq!(btf.offset("file", "f_pos"), None);
+        let missing = BtfError::Missing("task_struct", "tgid");
+        assert_eq!(KernelLayout::read(&bytes), Err(missing));
+        assert_eq!(KernelLayout::read(&bytes[..80]), Err(BtfError::Format));
+    }
+}

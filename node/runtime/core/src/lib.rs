@@ -1,0 +1,16 @@
+//! Runtime security without its effects. Nothing here reads a clock, a file, a socket or a map.
+//!
+//! * [`btf`]: offsets of kernel structs, for the loader.
+//! * [`cgroup`]: the names that container runtimes give to a pod's cgroup.
+//! * [`table`]: a pod's TracingPolicies as entries of the eBPF maps.
+//! * [`record`] and [`events`]: bytes of the ring buffer as Tetragon's events.
+//! * [`history`] and [`filter`]: the latest events, and a client's choice among them.
+
+pub mod btf;
+mod bytes;
+pub mod cgroup;
+pub mod events;
+pub mod filter;
+pub mod history;
+pub mod record;
+pub mod table;

@@ -1,0 +1,224 @@
+//! Loads and pins the eBPF programs, and writes their maps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use aya::maps::lpm_trie::{Key, LpmTrie};
+use aya::maps::{HashMap, MapData, PerCpuArray, RingBuf};
+use aya::programs::links::FdLink;
+use aya::programs::{BtfTracePoint, Iter, Program, ProgramError};
+use aya::{Btf, Ebpf, EbpfLoader, Endianness};
+use clustermesh_ebpf_runtime::{COUNTER_NAMES, Hits, KEY_BYTES, LAYOUT_VERSION, Table, UNIFIED};
+use clustermesh_runtime_core::btf::KernelLayout;
+use clustermesh_runtime_core::table::Plan;
+
+/// Compiled by `build.rs`.
+static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("CLUSTERMESH_BPF_OBJECT"));
+
+const ERROR_BYTES_MAX: usize = 4_096;
+const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
+const PINNED_MAPS: [&str; 6] = [
+    "PODS",
+    "TABLES",
+    "PATHS",
+    "PROCESSES",
+    "RECORDS",
+    "COUNTERS",
+];
+/// Programs and their tracepoints. The one that deletes processes is attached first, so that no entry is left behind.
+const HOOKS: [(&str, &str); 3] = [
+    ("on_exit", "sched_process_exit"),
+    ("on_exec", "sched_process_exec"),
+    ("on_fork", "sched_process_fork"),
+];
+
+pub type Ring = RingBuf<MapData>;
+
+/// The attached programs and their maps. Dropping it detaches nothing.
+pub struct Datapath {
+    programs: Ebpf,
+    pins: PathBuf,
+    pods: HashMap<MapData, u64, u64>,
+    tables: HashMap<MapData, u64, Table>,
+    paths: LpmTrie<MapData, [u8; KEY_BYTES], Hits>,
+    counters: PerCpuArray<MapData, u64>,
+}
+
+impl Datapath {
+    /// Takes over the pinned maps, or creates them, and replaces the attached programs without a gap.
+    pub fn open(pins: &Path, is_v1: bool) -> Result<(Self, Ring)> {
+        let pins = pins.join(format!("v{LAYOUT_VERSION}"));
+        fs::create_dir_all(&pins).with_context(|| format!("create {}", pins.display()))?;
+        let bytes = fs::read(KERNEL_BTF).with_context(|| {
+            format!("read {KERNEL_BTF}; runtime security needs a kernel with CONFIG_DEBUG_INFO_BTF")
+        })?;
+        let layout = KernelLayout::read(&bytes)?;
+        let has_ancestor_ids = u32::from(layout.has_ancestor_ids);
+        let controller = match is_v1 {
+            true => layout.pids_controller,
+            false => Some(UNIFIED),
+        };
+        let controller = controller.context("the kernel's BTF has no cgroup controller pids")?;
+        let mut loader = EbpfLoader::new();
+        loader
+            .btf(None)
+            .override_global("OFFSETS", layout.offsets.as_slice(), true)
+            .override_global("ANCESTOR_IDS", &has_ancestor_ids, true)
+            .override_global("CONTROLLER", &controller, true);
+        for name in PINNED_MAPS {
+            loader.map_pin_path(name, pins.join(name));
+        }
+        let loaded = loader.load(OBJECT);
+        let mut programs =
+            loaded.with_context(|| format!("create the eBPF maps in {}", pins.display()))?;
+        let btf = Btf::parse(&bytes, Endianness::default())?;
+        let seed: &mut Iter = program(&mut programs, "seed")?.try_into()?;
+        seed.load("task", &btf)
+            .map_err(|error| refused("seed", &error))?;
+        for (name, tracepoint) in HOOKS {
+            let hook: &mut BtfTracePoint = program(&mut programs, name)?.try_into()?;
+            hook.load(tracepoint, &btf)
+                .map_err(|error| refused(name, &error))?;
+            attach(hook, &pins.join(name)).with_context(|| format!("attach {name}"))?;
+        }
+        let mut take = |name: &'static str| programs.take_map(name).context(name);
+        let ring = take("RECORDS")?.try_into()?;
+        let datapath = Self {
+            pods: take("PODS")?.try_into()?,
+            tables: take("TABLES")?.try_into()?,
+            paths: take("PATHS")?.try_into()?,
+            counters: take("COUNTERS")?.try_into()?,
+            programs,
+            pins,
+        };
+        Ok((datapath, ring))
+    }
+
+    /// Fails after the agent has removed the pins, which it does while runtime security is off.
+    pub fn check_attached(&self) -> Result<()> {
+        let is_pinned = |(name, _): &(&str, &str)| self.pins.join(name).exists();
+        ensure!(
+            HOOKS.iter().all(is_pinned),
+            "the eBPF programs in {} were removed; the next start attaches them if runtime.enabled is on",
+            self.pins.display()
+        );
+        Ok(())
+    }
+
+    /// Detaches the programs of other layouts. Call it once the maps of this one are filled.
+    pub fn remove_other_layouts(&self) -> Result<()> {
+        for entry in fs::read_dir(self.pins.parent().unwrap_or(&self.pins))? {
+            let path = entry?.path();
+            if path != self.pins {
+                fs::remove_dir_all(&path).with_context(|| format!("remove {}", path.display()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a plan's entries, unless they are there. The table comes last, so it marks them as complete.
+    pub fn add_table(&mut self, plan: &Plan) -> Result<()> {
+        if plan.id == 0 || self.tables.get(&plan.id, 0).is_ok() {
+            return Ok(());
+        }
+        let (table, paths) = plan.entries();
+        for (used, hits) in paths {
+            let mut data = [0; KEY_BYTES];
+            data[..used.len()].copy_from_slice(&used);
+            let key = Key::new(u32::try_from(8 * used.len())?, data);
+            self.paths.insert(&key, hits, 0)?;
+        }
+        Ok(self.tables.insert(plan.id, table, 0)?)
+    }
+
+    /// Deletes the entries of all other plans.
+    pub fn keep_tables(&mut self, kept: &BTreeSet<u64>) -> Result<()> {
+        for id in self.tables.keys().collect::<Result<Vec<u64>, _>>()? {
+            if !kept.contains(&id) {
+                self.tables.remove(&id)?;
+            }
+        }
+        let is_kept = |key: &Key<[u8; KEY_BYTES]>| {
+            let id = key.data().first_chunk().copied().map(u64::from_ne_bytes);
+            id.is_some_and(|id| kept.contains(&id))
+        };
+        let keys = self.paths.keys();
+        let unused = keys.filter(|key| !key.as_ref().is_ok_and(is_kept));
+        for key in unused.collect::<Result<Vec<_>, _>>()? {
+            self.paths.remove(&key)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the table of each traced cgroup.
+    pub fn pods(&self) -> Result<BTreeMap<u64, u64>> {
+        Ok(self.pods.iter().collect::<Result<_, _>>()?)
+    }
+
+    /// Switches a pod's policies with one write. `None` ends its tracing.
+    pub fn set_pod(&mut self, cgroup: u64, table: Option<u64>) -> Result<()> {
+        match table {
+            Some(table) => self.pods.insert(cgroup, table, 0)?,
+            None => self.pods.remove(&cgroup)?,
+        }
+        Ok(())
+    }
+
+    /// Makes the programs learn the processes that already run in traced pods.
+    pub fn seed(&mut self) -> Result<()> {
+        let seed: &mut Iter = program(&mut self.programs, "seed")?.try_into()?;
+        let link = seed.attach()?;
+        let mut tasks = seed.take_link(link)?.into_file()?;
+        std::io::copy(&mut tasks, &mut std::io::sink()).context("list the tasks")?;
+        Ok(())
+    }
+
+    /// Returns the programs' counters, by index.
+    pub fn counters(&self) -> Result<[u64; COUNTER_NAMES.len()]> {
+        let mut sums = [0; COUNTER_NAMES.len()];
+        for (sum, values) in sums.iter_mut().zip(self.counters.iter()) {
+            *sum = values?.iter().sum();
+        }
+        Ok(sums)
+    }
+
+    /// Returns how often the kernel has skipped a program, because that one was preempted on the same CPU.
+    pub fn skipped(&self) -> u64 {
+        let of_programs = self.programs.programs().filter_map(|(_, program)| {
+            let descriptor = program.fd().ok()?.as_fd().as_raw_fd();
+            let info = fs::read_to_string(format!("/proc/self/fdinfo/{descriptor}")).ok()?;
+            let mut lines = info.lines();
+            let count = lines.find_map(|line| line.strip_prefix("recursion_misses:"))?;
+            count.trim().parse::<u64>().ok()
+        });
+        of_programs.sum()
+    }
+}
+
+fn program<'a>(programs: &'a mut Ebpf, name: &'static str) -> Result<&'a mut Program> {
+    programs.program_mut(name).context(name)
+}
+
+/// A verifier's log can have megabytes, and its end has the reason.
+fn refused(name: &str, error: &ProgramError) -> anyhow::Error {
+    let text = error.to_string();
+    let start = text.ceil_char_boundary(text.len().saturating_sub(ERROR_BYTES_MAX));
+    anyhow!(
+        "the kernel refuses the eBPF program {name}: {}",
+        &text[start..]
+    )
+}
+
+/// A tracepoint's link cannot be updated. So the new link is attached first, and its pin then replaces the old one.
+fn attach(hook: &mut BtfTracePoint, pin: &Path) -> Result<()> {
+    let link = hook.attach()?;
+    let link = FdLink::from(hook.take_link(link)?);
+    // The BPF file system allows no dot in a name.
+    let begun = pin.with_file_name("next");
+    let _ = fs::remove_file(&begun);
+    link.pin(&begun)?;
+    Ok(fs::rename(begun, pin)?)
+}

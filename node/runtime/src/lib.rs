@@ -1,0 +1,174 @@
+//! `clustermesh-runtime` reports the processes of a node's pods, and enforces TracingPolicies in the kernel.
+//!
+//! The agent feeds it pods and policies. It loads nothing before the first of them arrive. Its eBPF programs and maps are
+//! pinned, so enforcement goes on while it restarts, and records wait in the ring buffer.
+
+mod cgroups;
+mod datapath;
+mod epoll;
+mod service;
+mod tracer;
+
+use std::fs::{self, File};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use clustermesh_api::runtime::{API_SOCKET, FEED_SOCKET, Item, PINS_DIR};
+use clustermesh_process::feed::{self, Change};
+use clustermesh_process::{Listener, LogFormat, logging, memory, notify_ready, shutdown_signal};
+use tokio::net::UnixListener;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::MissedTickBehavior;
+use tracing::{info, warn};
+
+use cgroups::Hierarchy;
+use datapath::Datapath;
+use service::Shared;
+use tracer::Tracer;
+
+/// Interval of reports, of announcements of losses, and of searches for missing cgroups.
+const TICK: Duration = Duration::from_secs(1);
+/// Limit of records between two turns of the clients and the feed.
+const RECORDS_AT_ONCE_MAX: usize = 64;
+/// Limit of connections to the socket. Further clients wait in the backlog.
+const CONNECTIONS_MAX: usize = 64;
+
+/// Reports the processes of this node's pods, and enforces TracingPolicies. The agent needs `[runtime] enabled = true`.
+#[derive(Parser)]
+#[command(name = "clustermesh-runtime", version)]
+struct Arguments {
+    /// The agent's `run_dir`. Tetragon's API is served there, at tetragon.sock
+    #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]
+    run_dir: PathBuf,
+    /// The agent's `bpffs`
+    #[arg(long, value_name = "DIR", default_value = "/sys/fs/bpf")]
+    bpffs: PathBuf,
+    /// The host's cgroups, of either version. Only pods below this directory are traced
+    #[arg(long, value_name = "DIR", default_value = "/sys/fs/cgroup")]
+    cgroup: PathBuf,
+    /// Link this path to the socket, unless it exists; `tetra` looks at /var/run/tetragon/tetragon.sock
+    #[arg(long, value_name = "FILE")]
+    link: Option<PathBuf>,
+    /// text or json
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    log_format: String,
+}
+
+/// Runs the program with the arguments of this process.
+#[must_use]
+#[tokio::main(flavor = "current_thread")]
+pub async fn main() -> ExitCode {
+    match run(&Arguments::parse()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("clustermesh-runtime: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(arguments: &Arguments) -> Result<()> {
+    logging::init(arguments.log_format.parse::<LogFormat>()?)?;
+    let run_dir = &arguments.run_dir;
+    let object = || format!("directory {}", run_dir.display());
+    fs::create_dir_all(run_dir).with_context(object)?;
+    let lock = File::create(run_dir.join("runtime.lock")).with_context(object)?;
+    let locked = lock.try_lock();
+    locked.context("another clustermesh-runtime runs on this node")?;
+    let hierarchy = Hierarchy::at(&arguments.cgroup)?;
+    let socket = std::path::absolute(run_dir.join(API_SOCKET))?;
+    let listener = listen(&socket).with_context(|| format!("socket {}", socket.display()))?;
+    if let Some(link) = &arguments.link {
+        link_socket(&socket, link);
+    }
+    notify_ready()?;
+    let shared = Arc::new(Shared::default());
+    tokio::select! {
+        ended = trace(arguments, hierarchy, Arc::clone(&shared)) => ended,
+        ended = service::serve(listener, shared) => ended,
+        ended = shutdown_signal() => Ok(ended?),
+    }
+}
+
+/// Makes a socket that only root may use. It gets its name only after its mode.
+fn listen(path: &Path) -> std::io::Result<Listener<UnixListener>> {
+    let begun = path.with_extension("new");
+    let _ = fs::remove_file(&begun);
+    let socket = UnixListener::bind(&begun)?;
+    fs::set_permissions(&begun, fs::Permissions::from_mode(0o600))?;
+    fs::rename(begun, path)?;
+    Ok(Listener::queueing(
+        "Tetragon's socket",
+        socket,
+        CONNECTIONS_MAX,
+    ))
+}
+
+/// Leaves an existing file alone, because Tetragon itself may run here.
+fn link_socket(socket: &Path, link: &Path) {
+    if fs::read_link(link).is_ok_and(|target| target == socket) {
+        return;
+    }
+    let directory = link.parent().map_or(Ok(()), fs::create_dir_all);
+    if let Err(error) = directory.and_then(|()| symlink(socket, link)) {
+        let (link, socket) = (link.display(), socket.display());
+        warn!(%error, %link, "cannot link to the socket; give tetra --server-address unix://{socket}");
+    }
+}
+
+/// Follows the agent and reads the ring buffer. Any error of the kernel ends the process, so that nothing is confirmed.
+async fn trace(arguments: &Arguments, hierarchy: Hierarchy, shared: Arc<Shared>) -> Result<()> {
+    let (reporter, reports) = mpsc::channel(4);
+    let (changer, mut changes) = mpsc::channel(1);
+    let socket = arguments.run_dir.join(FEED_SOCKET);
+    let followed = feed::follow(&socket, reports, |change: Change<Item>| {
+        let changer = changer.clone();
+        async move {
+            let (confirm, confirmed) = oneshot::channel::<()>();
+            if changer.send((change, confirm)).await.is_err() || confirmed.await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    });
+    let traced = async {
+        let (first, confirm) = changes.recv().await.context("the feed has ended")?;
+        let (datapath, ring) = Datapath::open(&arguments.bpffs.join(PINS_DIR), hierarchy.is_v1)?;
+        // The kernel's BTF has taken 20 MiB.
+        memory::give_back();
+        let mut ring = epoll::wait_for(ring)?;
+        let mut tracer = Tracer::new(datapath, hierarchy, shared)?;
+        tracer.apply(first.entries)?;
+        info!("tracing the pods of this node");
+        let _ = confirm.send(());
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                ready = ring.readable_mut() => {
+                    let mut ready = ready?;
+                    if tracer.read(ready.get_inner_mut(), RECORDS_AT_ONCE_MAX) < RECORDS_AT_ONCE_MAX {
+                        ready.clear_ready();
+                    }
+                    tokio::task::yield_now().await;
+                    continue;
+                }
+                Some((change, confirm)) = changes.recv() => {
+                    tracer.apply(change.entries)?;
+                    let _ = confirm.send(());
+                }
+                _ = ticks.tick() => tracer.tick()?,
+            }
+            // The queue is full only while the agent is down, and the next tick repeats the report.
+            let _ = reporter.try_send(tracer.report());
+        }
+    };
+    tokio::select! {
+        never = followed => match never {},
+        ended = traced => ended,
+    }
+}

@@ -1,0 +1,5 @@
+//! `clustermesh-runtime`.
+
+fn main() -> std::process::ExitCode {
+    clustermesh_runtime::main()
+}

@@ -1,0 +1,357 @@
+//! Makes the maps follow the feed, and names the records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use anyhow::Result;
+use clustermesh_api::manifest::TracingPolicyManifest;
+use clustermesh_api::runtime::{Item, Pod, Report};
+use clustermesh_api::tetragon::{
+    self, TracingPolicyMode, TracingPolicyState, TracingPolicyStats, TracingPolicyStatus,
+};
+use clustermesh_ebpf_runtime::{COUNTER_NAMES, LOST, UNTRACKED};
+use clustermesh_process::clock::since_epoch;
+use clustermesh_process::feed::Entries;
+use clustermesh_runtime_core::events::Names;
+use clustermesh_runtime_core::record::Record;
+use clustermesh_runtime_core::table::{Plan, Policy, SELECTORS_MAX};
+use nix::time::{ClockId, clock_gettime};
+use tracing::warn;
+
+use crate::cgroups::{Cgroup, Hierarchy};
+use crate::datapath::{Datapath, Ring};
+use crate::service::Shared;
+
+/// Ticks for which a replaced table stays, and the name of a deleted pod. Programs and waiting records still use them.
+const GRACE_TICKS: u32 = 10;
+/// A smaller change of the clock is ignored, so that a process keeps its start time.
+const CLOCK_STEP_NS: u64 = 50_000_000;
+
+pub struct Tracer {
+    datapath: Datapath,
+    hierarchy: Hierarchy,
+    shared: Arc<Shared>,
+    entries: Arc<Entries<Item>>,
+    /// By the pods' keys in the feed.
+    cgroups: BTreeMap<String, Cgroup>,
+    /// The contents of `PODS`.
+    traced: BTreeMap<u64, u64>,
+    names: Names,
+    /// Ticks for which each cgroup and table that is no longer in `traced` stays.
+    retired_pods: BTreeMap<u64, u32>,
+    retired_tables: BTreeMap<u64, u32>,
+    /// `PATHS` may have entries of no plan: from an earlier run, or from a write that failed.
+    has_garbage: bool,
+    policies: Vec<TracingPolicyStatus>,
+    report: Report,
+    announced: u64,
+}
+
+/// A policy of the feed, with the reason why some pod lacks it.
+struct Loaded<'a> {
+    manifest: &'a TracingPolicyManifest,
+    policy: Option<Arc<Policy>>,
+    error: String,
+}
+
+fn monotonic_ns() -> Result<u64> {
+    let now = std::time::Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?);
+    Ok(now.as_nanos().try_into()?)
+}
+
+/// Counts the grace down for those that are not in use. Returns whether one has expired.
+fn expire(retired: &mut BTreeMap<u64, u32>, is_used: impl Fn(u64) -> bool) -> bool {
+    retired.retain(|id, _| !is_used(*id));
+    retired.values_mut().for_each(|ticks| *ticks -= 1);
+    retired.extract_if(.., |_, ticks| *ticks == 0).count() > 0
+}
+
+impl Tracer {
+    pub fn new(datapath: Datapath, hierarchy: Hierarchy, shared: Arc<Shared>) -> Result<Self> {
+        let mut tracer = Self {
+            traced: datapath.pods()?,
+            datapath,
+            hierarchy,
+            shared,
+            entries: Arc::default(),
+            cgroups: BTreeMap::new(),
+            names: Names::default(),
+            retired_pods: BTreeMap::new(),
+            retired_tables: BTreeMap::new(),
+            has_garbage: true,
+            policies: Vec::new(),
+            report: Report::default(),
+            announced: 0,
+        };
+        tracer.follow_clock()?;
+        Ok(tracer)
+    }
+
+    pub fn report(&self) -> Report {
+        self.report.clone()
+    }
+
+    /// Returns once the kernel enforces these entries, or the report says why it does not.
+    pub fn apply(&mut self, entries: Arc<Entries<Item>>) -> Result<()> {
+        self.datapath.check_attached()?;
+        let (mut pods, mut policies) = (Vec::new(), Vec::new());
+        for (key, entry) in entries.iter() {
+            match &entry.value {
+                Item::Node { cluster, name } => {
+                    self.names.cluster.clone_from(cluster);
+                    self.names.node.clone_from(name);
+                }
+                Item::Pod(pod) => pods.push((key, pod)),
+                Item::Policy(manifest) => {
+                    let read = Policy::read(manifest);
+                    policies.push(Loaded {
+                        manifest,
+                        error: read.as_ref().err().cloned().unwrap_or_default(),
+                        policy: read.ok().map(Arc::new),
+                    });
+                }
+            }
+        }
+        let is_first = self.entries.is_empty();
+        let known = self.find_cgroups(&pods);
+        let mut faults = BTreeMap::new();
+        let (before, mut wanted) = (self.traced.clone(), BTreeSet::new());
+        for (key, pod) in pods {
+            let cgroup = self.cgroups.get(key).cloned();
+            wanted.extend(cgroup.as_ref().map(|cgroup| cgroup.id));
+            let fault = match cgroup {
+                Some(cgroup) => self.trace(pod, cgroup, &mut policies),
+                // The pod has ended, and CNI DEL will follow.
+                None if known.contains(key) => None,
+                None => Some(self.untraced(pod, &mut policies)),
+            };
+            let fault = fault.map(|fault| format!("pod {}/{}: {fault}", pod.namespace, pod.name));
+            if let Some(text) = fault
+                .as_ref()
+                .filter(|_| self.report.pods.get(key) != Some(&fault))
+            {
+                warn!("{text}");
+            }
+            faults.insert(key.clone(), fault);
+        }
+        for (cgroup, table) in &before {
+            if !wanted.contains(cgroup) {
+                self.datapath.set_pod(*cgroup, None)?;
+                self.traced.remove(cgroup);
+                self.retired_pods.insert(*cgroup, GRACE_TICKS);
+            }
+            if self.traced.get(cgroup) != Some(table) {
+                self.retired_tables.insert(*table, GRACE_TICKS);
+            }
+        }
+        if is_first || self.traced.keys().any(|id| !before.contains_key(id)) {
+            self.datapath.seed()?;
+        }
+        if is_first {
+            self.datapath.remove_other_layouts()?;
+        }
+        self.report.pods = faults;
+        self.policies = (1..).zip(policies).map(status).collect();
+        self.entries = entries;
+        self.publish();
+        Ok(())
+    }
+
+    /// Updates `cgroups`. Returns the pods whose cgroup has been found before.
+    fn find_cgroups(&mut self, pods: &[(&String, &Pod)]) -> BTreeSet<String> {
+        let mut before = std::mem::take(&mut self.cgroups);
+        let traced = self.report.pods.iter().filter(|(_, fault)| fault.is_none());
+        let known = traced.map(|(key, _)| key.clone()).collect();
+        let mut found = None;
+        for &(key, pod) in pods {
+            let cgroup = before.remove(key).filter(Cgroup::exists).or_else(|| {
+                let found = found.get_or_insert_with(|| self.hierarchy.search());
+                found.of(pod).cloned()
+            });
+            self.cgroups
+                .extend(cgroup.map(|cgroup| (key.clone(), cgroup)));
+        }
+        known
+    }
+
+    fn untraced(&self, pod: &Pod, policies: &mut [Loaded<'_>]) -> String {
+        let root = self.hierarchy.root.display();
+        let fault = format!(
+            "it is not traced, because {root} has no cgroup for its UID {:?}; kubelet needs cgroupsPerQOS",
+            pod.uid
+        );
+        blame(
+            policies.iter_mut().filter(|of| of.selects(pod)),
+            pod,
+            &fault,
+        );
+        fault
+    }
+
+    /// Puts a pod's policies in force. Returns the reason if it lacks one.
+    fn trace(&mut self, pod: &Pod, cgroup: Cgroup, all: &mut [Loaded<'_>]) -> Option<String> {
+        let named = tetragon::Pod {
+            namespace: pod.namespace.clone(),
+            name: pod.name.clone(),
+            uid: cgroup.uid,
+            pod_labels: pod.labels.clone(),
+        };
+        self.names.pods.insert(cgroup.id, named);
+        let mut policies = Vec::from_iter(all.iter_mut().filter(|of| of.selects(pod)));
+        let plan = Plan::new(policies.iter().filter_map(|of| of.policy.clone()).collect());
+        if let Err(error) = self.switch(cgroup.id, &plan) {
+            self.has_garbage = true;
+            let fault =
+                format!("it keeps its earlier policies, because an eBPF map is full: {error:#}");
+            blame(policies, pod, &fault);
+            return Some(fault);
+        }
+        policies.retain(|of| {
+            of.policy
+                .as_ref()
+                .is_none_or(|of| plan.left_out.contains(of))
+        });
+        self.names.plans.insert(plan.id, plan);
+        let lacking = policies.first()?;
+        let name = &lacking.manifest.metadata.name;
+        let fault = match lacking.policy {
+            Some(_) => {
+                format!("it lacks TracingPolicy {name}: a pod can have {SELECTORS_MAX} selectors")
+            }
+            None => format!("it lacks TracingPolicy {name}: {}", lacking.error),
+        };
+        blame(policies, pod, &fault);
+        Some(fault)
+    }
+
+    fn switch(&mut self, cgroup: u64, plan: &Plan) -> Result<()> {
+        if self.traced.get(&cgroup) != Some(&plan.id) {
+            self.datapath.add_table(plan)?;
+            self.datapath.set_pod(cgroup, Some(plan.id))?;
+            self.traced.insert(cgroup, plan.id);
+        }
+        Ok(())
+    }
+
+    /// Turns at most `limit` records into events. Returns their number.
+    pub fn read(&mut self, ring: &mut Ring, limit: usize) -> usize {
+        let (mut events, mut count) = (Vec::new(), 0);
+        while count < limit
+            && let Some(bytes) = ring.next()
+        {
+            count += 1;
+            if let Some(record) = Record::decode(&bytes) {
+                events.extend(self.names.events(&record));
+            }
+        }
+        self.shared.push(events);
+        count
+    }
+
+    /// Announces losses, deletes what has expired, and tries again for pods with faults.
+    pub fn tick(&mut self) -> Result<()> {
+        self.datapath.check_attached()?;
+        let now_ns = self.follow_clock()?;
+        let (counters, skipped) = (self.datapath.counters()?, self.datapath.skipped());
+        // An untracked process has no exit event. Losses of earlier runs are announced again, because they may be news.
+        let lost = counters[LOST as usize] + counters[UNTRACKED as usize] + skipped;
+        if lost > self.announced {
+            let count = lost - std::mem::replace(&mut self.announced, lost);
+            warn!(count, "process events were lost");
+            self.shared.push(vec![self.names.lost(now_ns, count)]);
+        }
+        let named = COUNTER_NAMES.into_iter().zip(counters);
+        let named = named.chain([("skipped", skipped)]);
+        self.report.counters = named.map(|(name, sum)| (name.to_owned(), sum)).collect();
+        let mut tables: BTreeSet<u64> = self.traced.values().copied().collect();
+        expire(&mut self.retired_pods, |id| self.traced.contains_key(&id));
+        self.has_garbage |= expire(&mut self.retired_tables, |id| tables.contains(&id));
+        tables.extend(self.retired_tables.keys());
+        let is_kept = |id: &u64| self.traced.contains_key(id) || self.retired_pods.contains_key(id);
+        self.names.pods.retain(|id, _| is_kept(id));
+        self.names.plans.retain(|id, _| tables.contains(id));
+        if std::mem::take(&mut self.has_garbage) {
+            self.datapath.keep_tables(&tables)?;
+        }
+        if self.report.pods.values().any(Option::is_some) {
+            return self.apply(Arc::clone(&self.entries));
+        }
+        self.publish();
+        Ok(())
+    }
+
+    /// Returns the monotonic time.
+    fn follow_clock(&mut self) -> Result<u64> {
+        let now_ns = monotonic_ns()?;
+        let unix_ns = u64::try_from(since_epoch(SystemTime::now()).as_nanos())?;
+        let boot_ns = unix_ns.saturating_sub(now_ns);
+        if boot_ns.abs_diff(self.names.boot_ns) > CLOCK_STEP_NS {
+            self.names.boot_ns = boot_ns;
+        }
+        Ok(now_ns)
+    }
+
+    /// Shows the policies to clients, and forgets the actions of deleted ones.
+    fn publish(&mut self) {
+        let mut before = std::mem::take(&mut self.names.actions);
+        for policy in &mut self.policies {
+            let name = (policy.namespace.clone(), policy.name.clone());
+            let actions = before.remove(&name).unwrap_or_default();
+            policy.stats = Some(TracingPolicyStats {
+                action_counters: Some(actions),
+            });
+            self.names.actions.insert(name, actions);
+        }
+        self.shared.set_policies(self.policies.clone());
+    }
+}
+
+impl Loaded<'_> {
+    fn selects(&self, pod: &Pod) -> bool {
+        self.manifest.selects(&pod.namespace, &pod.labels)
+    }
+}
+
+fn blame<'a, 'b: 'a>(
+    policies: impl IntoIterator<Item = &'a mut Loaded<'b>>,
+    pod: &Pod,
+    fault: &str,
+) {
+    for policy in policies.into_iter().filter(|of| of.error.is_empty()) {
+        policy.error = format!("pod {}/{}: {fault}", pod.namespace, pod.name);
+    }
+}
+
+fn status((id, loaded): (u64, Loaded<'_>)) -> TracingPolicyStatus {
+    let (state, mode) = match &loaded.policy {
+        None => (
+            TracingPolicyState::TpStateLoadError,
+            TracingPolicyMode::TpModeUnknown,
+        ),
+        Some(policy) => (
+            match loaded.error.is_empty() {
+                true => TracingPolicyState::TpStateEnabled,
+                false => TracingPolicyState::TpStateError,
+            },
+            match (policy.has_sigkill(), policy.is_monitored) {
+                (false, _) => TracingPolicyMode::TpModeMonitorOnly,
+                (true, true) => TracingPolicyMode::TpModeMonitor,
+                (true, false) => TracingPolicyMode::TpModeEnforce,
+            },
+        ),
+    };
+    TracingPolicyStatus {
+        id,
+        name: loaded.manifest.metadata.name.clone(),
+        namespace: loaded.manifest.limited_to().unwrap_or_default().to_owned(),
+        info: "evaluated at sched_process_exec, in pods that do not use the host's network"
+            .to_owned(),
+        sensors: vec!["exec".to_owned()],
+        enabled: loaded.policy.is_some(),
+        error: loaded.error,
+        state: state.into(),
+        mode: mode.into(),
+        stats: None,
+    }
+}
