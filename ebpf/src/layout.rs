@@ -1,15 +1,16 @@
 //! Expected types and sizes of all maps of this layout.
 
 use clustermesh_ebpf_abi::{
-    Address, BACKENDS_MAX, BALANCE_IDLE_ENTRIES, BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue,
-    BlockKey, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue, DROP_REASONS_MAX,
-    EGRESS_ENTRIES_MAX, EgressKey, EgressValue, EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX,
-    FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheKey, IpcacheValue,
-    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue,
-    MeshKey, MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue,
-    OUTSIDE_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey,
-    PolicyValue, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue,
-    TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    AFFINITIES_MAX, Address, AffinityKey, AffinityValue, BACKENDS_MAX, BALANCE_IDLE_ENTRIES,
+    BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue, BlockKey, BlockValue, CONNECTIONS_MAX,
+    ConnectionKey, ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressKey, EgressValue,
+    EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX,
+    InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX,
+    MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshKey, MeshValue, NODES_MAX, NOTICE_RING_BYTES,
+    NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OutsideValue, POLICED_MAX,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, SOURCES_MAX, SUSPECTS_MAX, SentValue,
+    SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue,
+    UdpSocketChoices,
 };
 
 use crate::Error;
@@ -73,6 +74,7 @@ impl Spec {
         self.kind == Kind::SocketStorage
             || [
                 TCP_CHOICES,
+                AFFINITIES,
                 ENDPOINTS,
                 INTERFACES,
                 POLICED,
@@ -190,6 +192,12 @@ pub(crate) const TCP_CHOICES: Spec =
     Spec::of::<u64, SocketChoice>("tcp_choices", "TCP_CHOICES", Kind::Hash, TCP_CHOICES_MAX);
 pub(crate) const SUSPECTS: Spec =
     Spec::of::<FrontendKey, u32>("suspects", "SUSPECTS", Kind::Hash, SUSPECTS_MAX);
+const AFFINITIES: Spec = Spec::of::<AffinityKey, AffinityValue>(
+    "affinities",
+    "AFFINITIES",
+    Kind::LruHash,
+    AFFINITIES_MAX,
+);
 pub(crate) const MOVED_PORTS: Spec =
     Spec::of::<u32, u32>("moved_ports", "MOVED_PORTS", Kind::Array, MOVED_SLOTS);
 pub(crate) const SOCKET_CHOICES: Spec =
@@ -198,7 +206,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 30] = [
+pub(crate) const SPECS: [Spec; 31] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -226,6 +234,7 @@ pub(crate) const SPECS: [Spec; 30] = [
     FLOWS,
     TCP_CHOICES,
     SUSPECTS,
+    AFFINITIES,
     MOVED_PORTS,
     SOCKET_CHOICES,
     UDP_CHOICES,

@@ -16,6 +16,8 @@ pub const BACKENDS_PER_LIST_MAX: u16 = 4_096;
 /// Connected sockets of a node that remember a choice; other TCP sockets are told the backend's address by `getpeername()`. With
 /// more, the map no longer fits into a CPU's cache, and every connect pays for it.
 pub const TCP_CHOICES_MAX: u32 = 1 << 16;
+/// Pairs of a pod and a sticky frontend whose backend a node remembers. The least recently used one chooses anew.
+pub const AFFINITIES_MAX: u32 = 1 << 13;
 /// Backends at which connections have failed, and that the agent has not read yet.
 pub const SUSPECTS_MAX: u32 = 1_024;
 /// Virtual addresses that one unconnected UDP socket remembers; beyond, the oldest is forgotten.
@@ -136,6 +138,26 @@ pub struct UdpChoice {
     pub choice: SocketChoice,
     /// The newest list in which the backend was found.
     pub list_id: u32,
+}
+
+/// A client of a sticky frontend (LRU hash map). Only the programs use the map.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AffinityKey {
+    /// Lower half of the cookie of the client's network namespace. Linux counts these up.
+    pub client: u32,
+    /// [`FrontendKey::tag`].
+    pub frontend_tag: u32,
+}
+
+/// The backend that such a client has.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AffinityValue {
+    /// Address, mapped.
+    pub address: [u32; 4],
+    /// Port, big-endian, in the lower half.
+    pub port: u32,
 }
 
 /// All choices of an unconnected UDP socket (socket storage).

@@ -21,6 +21,7 @@
 //!
 //! This file has the tc stages. [`select`] decides, and knows no hook.
 
+pub mod affinity;
 mod host;
 pub mod host_snat;
 pub mod maglev;

@@ -9,15 +9,15 @@ use aya_ebpf::btf_maps::SkStorage;
 use aya_ebpf::macros::{btf_map, map};
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
 use clustermesh_ebpf_abi::{
-    Address, BACKENDS_MAX, BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue, BlockValue,
-    CONNECTIONS_MAX, ConnectionKey, ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX,
-    EgressValue, EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue,
-    IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX,
-    MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshValue, NODES_MAX,
-    NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OutsideValue,
-    POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SOURCES_MAX, SUSPECTS_MAX,
-    SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX,
-    TrafficValue, UdpSocketChoices,
+    AFFINITIES_MAX, Address, AffinityKey, AffinityValue, BACKENDS_MAX, BEGUN_MAX, BLOCKS_MAX,
+    BackendKey, BackendValue, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue,
+    DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressValue, EndpointValue, FLOW_RING_BYTES,
+    FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue,
+    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue,
+    MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
+    OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SOURCES_MAX,
+    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
+    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
 use crate::nat::NatScratch;
@@ -195,6 +195,11 @@ pub static TCP_CHOICES: HashMap<u64, SocketChoice> =
 #[map]
 pub static SUSPECTS: HashMap<FrontendKey, u32> =
     HashMap::with_max_entries(SUSPECTS_MAX, BPF_F_NO_PREALLOC);
+
+/// The backend of each client of a sticky frontend.
+#[map]
+pub static AFFINITIES: LruHashMap<AffinityKey, AffinityValue> =
+    LruHashMap::with_max_entries(AFFINITIES_MAX, 0);
 
 /// The filter of ports that moved connections have.
 #[map]

@@ -1,10 +1,9 @@
 //! Sockets where the node replaces kube-proxy: ports of the node lead to services, and a pod may keep its backend.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
-use clustermesh_ebpf::abi::{
-    CONFIG_BALANCE, FRONTEND_STICKY, MAGLEV_ROOM, MaglevValue, NodeConfig, OutsideValue,
-};
+use clustermesh_ebpf::abi::{CONFIG_BALANCE, FRONTEND_STICKY, NodeConfig, OutsideValue};
 use clustermesh_ebpf::{Datapath, Options};
 
 use crate::node::{TCP, frontend_key, in_node, set_service, tcp_server};
@@ -51,19 +50,20 @@ fn a_port_of_the_node_leads_to_a_service_whose_clients_may_keep_their_backend() 
         };
         assert_eq!(answered().len(), servers.len());
 
-        let mut value = maps.frontends.get(&service).unwrap().unwrap();
-        value.flags = FRONTEND_STICKY;
-        maps.frontends.upsert(&[(service, value)]).unwrap();
-        assert_eq!(answered().len(), 1);
-        // With a table, that one decides.
-        let mut chosen = BTreeSet::new();
-        for place in 0..4 {
-            let slots = [place; MAGLEV_ROOM];
-            maps.maglev
-                .upsert(&[(LIST, MaglevValue { slots })])
-                .unwrap();
-            chosen.extend(answered());
+        let set_sticky = |list_id: u32, backends: &[SocketAddr]| {
+            set_service(maps, SERVICE, TCP, list_id, backends);
+            let mut value = maps.frontends.get(&service).unwrap().unwrap();
+            value.flags = FRONTEND_STICKY;
+            maps.frontends.upsert(&[(service, value)]).unwrap();
+        };
+        // A client keeps its backend while others come and go, and gets another when its own goes.
+        let mut list_ids = LIST + 1..;
+        for own in &servers {
+            let alone = BTreeSet::from([*own]);
+            set_sticky(list_ids.next().unwrap(), &[*own]);
+            assert_eq!(answered(), alone);
+            set_sticky(list_ids.next().unwrap(), &servers);
+            assert_eq!(answered(), alone);
         }
-        assert_eq!(chosen.len(), servers.len());
     });
 }

@@ -3,8 +3,9 @@
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
 
+use crate::lb::affinity::kept_or_chosen;
 use crate::lb::socket::{
-    ALLOW, TCP, UDP, called, choose, forget_choice, frontend_key, refuse, remember, store,
+    ALLOW, TCP, UDP, called, forget_choice, frontend_key, refuse, remember, store,
 };
 use crate::lb::socket_address::{Family, V4, V6, cookie, protocol, socket};
 use crate::maps::{SOCKET_CHOICES, TCP_CHOICES};
@@ -31,7 +32,7 @@ fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
         forget(ctx, protocol);
         return ALLOW;
     };
-    let Some((chosen, _)) = choose(ctx, &key, frontend) else {
+    let Some(chosen) = kept_or_chosen(ctx, &key, frontend) else {
         return refuse();
     };
     if !F::write(ctx, &chosen) {
