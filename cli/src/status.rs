@@ -286,7 +286,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
     }
     text.push_str(&bgp::to_text(&status.nodes));
     text.push_str(&old_agents(&status.nodes));
-    text.push_str(&unenforced::tracing_faults(&status.nodes));
+    text.push_str(&unenforced::node_faults(&status.nodes));
     text
 }
 
@@ -497,6 +497,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
                 "onTrial": report.on_trial,
                 "hostFirewall": report.host_firewall,
                 "tracingFault": report.tracing_fault,
+                "proxyFault": report.proxy_fault,
             })),
             "ignoredPolicyParts": node.ignored_policy_parts,
         })

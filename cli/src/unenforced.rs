@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clustermesh_api::manifest::ManifestKind;
-use clustermesh_api::v1::NodeStatus;
+use clustermesh_api::v1::{NodeStatus, PolicyReport};
 use clustermesh_client::Client;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -54,10 +54,15 @@ pub fn to_text(policies: &[Unenforced]) -> String {
     text
 }
 
-/// Names the nodes on which TracingPolicies are not in force as they are written.
-pub fn tracing_faults(nodes: &[NodeStatus]) -> String {
+/// Names the nodes whose proxy is missing, and those on which TracingPolicies are not in force as they are written.
+pub fn node_faults(nodes: &[NodeStatus]) -> String {
+    section("Proxy", nodes, |report| &report.proxy_fault)
+        + &section("Runtime security", nodes, |report| &report.tracing_fault)
+}
+
+fn section(title: &str, nodes: &[NodeStatus], fault: fn(&PolicyReport) -> &str) -> String {
     let lines = nodes.iter().filter_map(|node| {
-        let fault = &node.policies.as_ref()?.tracing_fault;
+        let fault = fault(node.policies.as_ref()?);
         (!fault.is_empty()).then(|| output::printable(&format!("{}: {fault}", node.node)))
     });
     let mut lines: Vec<String> = lines.collect();
@@ -70,5 +75,5 @@ pub fn tracing_faults(nodes: &[NodeStatus]) -> String {
             "{more} more nodes: see `clustermesh status -o json`"
         ));
     }
-    format!("\nRuntime security\n  {}\n", lines.join("\n  "))
+    format!("\n{title}\n  {}\n", lines.join("\n  "))
 }

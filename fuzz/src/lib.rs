@@ -5,6 +5,7 @@
 
 mod agents;
 mod flows;
+mod gateways;
 mod input;
 mod log_files;
 mod names;
@@ -12,6 +13,7 @@ mod names;
 #[path = "../../cli/src/manifests.rs"]
 pub mod manifests;
 mod operators;
+mod paths;
 mod peers;
 mod relays;
 mod replicas;
@@ -34,7 +36,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 21] = [
+pub const TARGETS: [Target; 22] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -44,6 +46,11 @@ pub const TARGETS: [Target; 21] = [
         name: "json_request",
         run: requests::json,
         seeds: requests::json_seeds,
+    },
+    Target {
+        name: "http_target",
+        run: paths::target,
+        seeds: paths::seeds,
     },
     Target {
         name: "txn_model",
@@ -109,6 +116,11 @@ pub const TARGETS: [Target; 21] = [
         name: "dns_message",
         run: names::message,
         seeds: names::seeds,
+    },
+    Target {
+        name: "gateway_request",
+        run: gateways::request,
+        seeds: gateways::seeds,
     },
     Target {
         name: "operator_files",

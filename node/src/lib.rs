@@ -22,6 +22,7 @@ pub mod endpoints;
 #[cfg(test)]
 mod fixture;
 pub mod flows;
+pub mod gateway;
 pub mod health;
 pub mod kernel;
 pub mod lb;

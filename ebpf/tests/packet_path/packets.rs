@@ -15,5 +15,6 @@ mod icmp;
 mod moved;
 mod pass;
 mod policy;
+mod proxy;
 mod random_policies;
 mod stand_in;

@@ -18,7 +18,7 @@ use crate::{End, Seen};
 /// `CiliumEventType::type` of a proxy's record.
 const EVENT_ACCESS_LOG: i32 = 129;
 
-/// What the flows of a request and of its response share.
+/// The flows of a request and of its response share this.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpRequest {
     /// Such as `GET`.

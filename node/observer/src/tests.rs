@@ -1,4 +1,5 @@
 mod filters;
+mod http;
 
 use clustermesh_api::hubble::flow::{FlowFilter, LostEventSource};
 use clustermesh_api::hubble::observer::GetFlowsRequest;

@@ -3,6 +3,7 @@
 //! The agent configures it through a [feed](clustermesh_process::feed), and it keeps its configuration while the agent is down.
 //! The main thread applies changes and accepts connections. [`workers`] serve them.
 
+mod gateway;
 pub mod http;
 mod link;
 pub mod namespace;
@@ -13,7 +14,7 @@ pub mod workers;
 
 use clustermesh_process::Drain;
 
-/// What every user of the proxy's machinery gets. Clones share it.
+/// The shared parts that policies and gateways get. Clones share it.
 #[derive(Clone)]
 pub struct Context {
     /// The threads.

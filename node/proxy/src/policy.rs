@@ -148,7 +148,7 @@ impl Enforcer {
     }
 }
 
-/// What the requests of one connection share. Each connection has its own, so that threads share no reference count.
+/// The requests of one connection share this. Each connection has its own, so that threads share no reference count.
 struct Client {
     connection: Connection,
     /// For HTTP/1.1 and HTTP/2. The pod gets the version that the client speaks, as it would without a proxy.

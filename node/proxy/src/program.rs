@@ -1,21 +1,26 @@
 //! The command line of `clustermesh-proxy`, and its main loop.
 
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Parser;
 use clustermesh_process::feed::{self, Change};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
-    LogFormat, drain, logging, notify_ready, raise_file_limit, shutdown_signal,
+    AdminPages, AdminServer, DrainEnd, LogFormat, ReadyToken, Startup, drain, logging,
+    notify_ready, raise_file_limit, shutdown_signal,
 };
 use clustermesh_proxy_core::feed::{Item, SOCKET_NAME};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use crate::Context;
+use crate::gateway::Gateways;
 use crate::policy::Enforcer;
 use crate::telemetry::Events;
 use crate::workers::Workers;
@@ -42,6 +47,9 @@ struct Arguments {
     /// The same limit for one client address.
     #[arg(long, value_name = "NUMBER", default_value_t = 2_048)]
     client_connections_max: usize,
+    /// Serve `/readyz` here. The proxy is ready when it has the agent's configuration. Its metrics are among the agent's.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    admin: Option<SocketAddr>,
     /// `text` or `json`.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: String,
@@ -69,6 +77,14 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         .or(NonZeroUsize::new(processors.min(THREADS_BY_DEFAULT_MAX)));
     let permits = Permits::new(arguments.connections_max, arguments.client_connections_max);
     let (trigger, ending) = drain();
+    let startup = Startup::new();
+    let unconfigured = startup.token("configuration from the agent");
+    if let Some(address) = arguments.admin {
+        let pages = AdminPages::new(Arc::default(), startup, Arc::new(|| Ok(())));
+        let admin = AdminServer::bind(address, pages).await;
+        let admin = admin.with_context(|| format!("--admin {address}"))?;
+        ending.spawn("admin", admin.serve(DrainEnd::of(&ending)));
+    }
     let (events, queued) = Events::new();
     ending.spawn("faults", events.clone().report_faults());
     let (changes, changed) = mpsc::channel(1);
@@ -96,7 +112,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         warn!(%error, "cannot notify the service manager (systemd) that the proxy is ready");
     }
     tokio::select! {
-        () = apply_changes(context, changed) => {}
+        () = apply_changes(context, changed, unconfigured) => {}
         failed = trigger.failed() => return Err(failed.into()),
         signal = shutdown_signal() => signal?,
     }
@@ -109,13 +125,17 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
 async fn apply_changes(
     context: Context,
     mut changes: mpsc::Receiver<(Change<Item>, oneshot::Sender<()>)>,
+    unconfigured: ReadyToken,
 ) {
-    // Users.
+    let mut unconfigured = Some(unconfigured);
+    let mut gateways = Gateways::new(context.clone());
     let mut enforcer = Enforcer::new(context);
     loop {
         match tokio::time::timeout(REPAIR_EVERY, changes.recv()).await {
             Ok(Some((change, confirm))) => {
+                gateways.apply(&change);
                 enforcer.apply(&change.entries).await;
+                drop(unconfigured.take());
                 // The agent may have gone meanwhile.
                 let _ = confirm.send(());
             }

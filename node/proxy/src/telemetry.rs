@@ -29,17 +29,23 @@ pub enum Fault {
     BackendUnreachable,
     /// No response from a backend.
     BackendFailed,
+    /// A gateway has sent a request again, or to another backend.
+    Retried,
+    /// A TLS handshake with the client of a gateway has failed.
+    Handshake,
     /// The agent was down or too slow for an event.
     EventLost,
 }
 
 /// In the order of [`Fault`].
-const REASONS: [&str; 6] = [
+const REASONS: [&str; 8] = [
     "connection_limit",
     "idle",
     "malformed",
     "backend_unreachable",
     "backend_failed",
+    "retried",
+    "tls_handshake",
     "event_lost",
 ];
 

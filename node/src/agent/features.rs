@@ -16,6 +16,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::runtime::RuntimeFeature>(),
     Entry::of::<crate::flows::FlowsFeature>(),
     Entry::of::<crate::proxy::ProxyFeature>(),
+    Entry::of::<crate::gateway::GatewayFeature>(),
     Entry::of::<crate::dns::DnsFeature>(),
     Entry::of::<crate::egress::EgressFeature>(),
     Entry::of::<crate::spiffe::SpiffeFeature>(),

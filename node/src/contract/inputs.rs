@@ -35,6 +35,8 @@ pub enum Topic {
     Policies,
     /// TracingPolicies, or whether all of them are known.
     Tracing,
+    /// Gateways, their routes and their certificates.
+    Routes,
     /// Egress policies, once their entries are in the kernel.
     Egress,
 }

@@ -94,6 +94,7 @@ impl Feature for PolicyFeature {
                 .collect(),
             host_firewall: config.host_firewall,
             tracing_fault: String::new(),
+            proxy_fault: String::new(),
         });
     }
 

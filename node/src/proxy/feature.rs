@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{Event, SOCKET_NAME};
 
@@ -58,6 +58,12 @@ impl Feature for ProxyFeature {
         Ok(())
     }
 
+    fn report(&self, report: &mut ReportApplied) {
+        if let Some(policies) = &mut report.policies {
+            policies.proxy_fault = self.problem().unwrap_or_default();
+        }
+    }
+
     fn status(&self, status: &mut AgentStatusResponse) {
         status.policy_faults.extend(self.problem());
     }
@@ -109,6 +115,7 @@ impl ProxyFeature {
                     .get_or_create(&label("reason", &reason))
                     .inc_by(count);
             }
+            Event::GatewayWarnings(_) => {}
             Event::Enforcing { fault } => {
                 *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
             }

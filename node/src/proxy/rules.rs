@@ -30,16 +30,19 @@ pub(super) async fn run(
     let encryption = node.features.get::<EncryptionFeature>()?;
     let (mut pods, mut serving) = (node.pods.clone(), proxy.serving());
     let mut underlay = node.signals.underlay.subscribe();
+    // Another source may be the first to need the proxy.
+    let mut needed = proxy.sources.entries.subscribe();
     let mut polls = ticks::every(DEVICE_POLLED_EVERY);
     let (mut attached, mut fault) = (None, LastFault::default());
-    let mut is_behind = false;
+    let (mut is_behind, mut reported) = (false, None);
     loop {
-        let is_watched = attached != Some(None) || proxy.problem().is_some() || *serving.borrow();
+        let is_watched = attached != Some(None) || reported.is_some() || *serving.borrow();
         let has_changed = tokio::select! {
             () = input.changed() => true,
             Ok(()) = pods.changed() => true,
             Ok(()) = serving.changed() => true,
             Ok(()) = underlay.changed() => true,
+            Ok(()) = needed.changed() => false,
             () = polls.tick(), if is_watched => is_behind,
             () = drain.draining() => return Ok(()),
         };
@@ -76,7 +79,12 @@ pub(super) async fn run(
                 input.finish(pass);
             }
         }
-        proxy.metrics.missing.set(proxy.problem().is_some().into());
+        let problem = proxy.problem();
+        if problem != reported {
+            proxy.metrics.missing.set(problem.is_some().into());
+            reported = problem;
+            node.inputs.report_again();
+        }
     }
 }
 

@@ -22,6 +22,7 @@ const OBJECT: &[u8] = include_bytes!(env!("CLUSTERMESH_BPF_OBJECT"));
 
 const BPF_MAP_LOOKUP_ELEM: libc::c_long = 1;
 const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
+const BPF_MAP_DELETE_ELEM: libc::c_long = 3;
 const BPF_PROG_TEST_RUN: libc::c_long = 10;
 /// Room for what a program makes of a packet.
 const PACKET_BYTES_MAX: usize = 4096;
@@ -172,6 +173,11 @@ impl Datapath {
         self.update("CONFIG", &0_u32, config);
     }
 
+    /// The device behind which the proxy runs.
+    pub fn set_proxy(&self, ifindex: u32) {
+        self.update("PROXY", &0_u32, &ifindex);
+    }
+
     /// A local endpoint.
     pub fn set_endpoint(&self, address: Address, value: &EndpointValue) {
         self.update("ENDPOINTS", &address, value);
@@ -180,6 +186,12 @@ impl Datapath {
     /// Addresses and identity with which an interface may send.
     pub fn set_interface(&self, ifindex: u32, value: &InterfaceValue) {
         self.update("INTERFACES", &ifindex, value);
+    }
+
+    /// Makes an interface that of no pod.
+    pub fn remove_interface(&self, ifindex: u32) {
+        let mut attributes = MapAttributes::new(self.map_fd("INTERFACES"), bytes_of(&ifindex), 0);
+        call(BPF_MAP_DELETE_ELEM, &mut attributes).expect("the interface is known");
     }
 
     /// Identity and node of a prefix.

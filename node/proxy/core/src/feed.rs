@@ -19,6 +19,8 @@ pub enum Item {
     Device(Device),
     /// The HTTP rules of the pods of one identity.
     Policy(Workload),
+    /// A part of a gateway.
+    Gateway(crate::route::Item),
 }
 
 /// Settings of [`DEVICE`], which are those of a pod's interface.
@@ -40,6 +42,8 @@ pub enum Event {
         /// Why connections under HTTP rules are dropped.
         fault: Option<String>,
     },
+    /// Ports and certificates of gateways that do not work. Sent when they change.
+    GatewayWarnings(Vec<String>),
     /// A limit was hit, or something failed, so many times since the last such event.
     Faults {
         /// A label of the agent's metric.

@@ -5,3 +5,4 @@ pub mod head;
 pub mod path;
 pub mod policy;
 pub mod redact;
+pub mod route;

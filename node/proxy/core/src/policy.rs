@@ -60,10 +60,13 @@ pub struct Connection {
 /// The rules of all pods of the node, compiled.
 #[derive(Debug, Default)]
 pub struct Rules {
-    by_address: HashMap<IpAddr, Arc<[(Grant, Vec<Matcher>)]>>,
+    by_address: HashMap<IpAddr, Grants>,
     /// By their text. Most changes are about clients, and compiling takes long.
     patterns: HashMap<String, Arc<Pattern>>,
 }
+
+/// The grants of one workload, each with its compiled requests.
+type Grants = Arc<[(Grant, Vec<Matcher>)]>;
 
 #[derive(Debug)]
 struct Matcher {
@@ -87,7 +90,7 @@ impl Rules {
                     matchers.filter_map(|matcher| matcher.map_err(|fault| faults.push(fault)).ok());
                 (grant.clone(), matchers.collect())
             });
-            let grants: Arc<[(Grant, Vec<Matcher>)]> = grants.collect();
+            let grants: Grants = grants.collect();
             let addresses = workload.addresses.iter();
             next.by_address
                 .extend(addresses.map(|address| (*address, Arc::clone(&grants))));

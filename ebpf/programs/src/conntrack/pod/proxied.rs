@@ -1,4 +1,4 @@
-//! What the redirection to the proxy needs of a pod's connections.
+//! Conntrack operations for the redirection to the proxy.
 
 use super::{Connection, IS_UPSTREAM, Known, Place, UNKNOWN};
 use clustermesh_ebpf_abi::DropReason;

@@ -1,0 +1,103 @@
+//! The redirection to the proxy. A redirected packet shows by its mark.
+
+use clustermesh_ebpf_abi::{
+    DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, IDENTITY_ANY,
+    POLICED_DENIES, POLICED_INGRESS, POLICED_PROXIED, proxy_mark,
+};
+
+use crate::support::packet::{ICMP, TCP, UDP, ethernet, packet, tcp, tunnelled, udp};
+
+use super::fixture::*;
+use super::policy::{comes_in, policed, port, segment};
+
+const CLIENT: &str = "10.2.0.9";
+const PROXIED: u8 = DIRECTION_INGRESS | DIRECTION_PROXIED;
+const PROXY_IFINDEX: u32 = 77;
+
+#[test]
+fn only_tcp_that_no_plain_entry_allows_goes_to_the_proxy() {
+    let datapath = policed(POLICED_INGRESS | POLICED_PROXIED | POLICED_DENIES);
+    for number in [80, 81, 82] {
+        datapath.allow(&port(PROXIED, IDENTITY_ANY, TCP, number));
+    }
+    datapath.allow(&port(PROXIED, IDENTITY_ANY, UDP, 80));
+    datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, 81));
+    datapath.allow(&port(PROXIED | DIRECTION_DENIES, REMOTE, TCP, 82));
+    let run = |inner: &[u8]| {
+        let outcome = datapath.run(
+            "from_network",
+            &tunnelled("192.168.2.1", "192.168.1.1", REMOTE, inner),
+        );
+        (outcome.verdict, outcome.mark)
+    };
+    let syn = |number| segment((CLIENT, 40_000), (V4, number), SYN);
+    assert_eq!(
+        (run(&syn(80)).0, datapath.drops(DropReason::NoProxy)),
+        (DROP, 1)
+    );
+    assert_eq!(run(&syn(81)), (REDIRECT, 0), "a plain entry needs no proxy");
+
+    datapath.set_proxy(PROXY_IFINDEX);
+    let redirected = (REDIRECT, proxy_mark(REMOTE));
+    assert_eq!(run(&syn(80)), redirected);
+    assert_eq!(run(&segment((CLIENT, 40_001), (V4, 80), ACK)), redirected);
+    assert_eq!(run(&syn(81)), (REDIRECT, 0));
+    for denied in [
+        syn(82),
+        syn(83),
+        packet(CLIENT, V4, UDP, &udp(40_000, 80, b"")),
+    ] {
+        assert_eq!(run(&denied).0, DROP);
+    }
+    assert_eq!(datapath.drops(DropReason::PolicyDenied), 3);
+
+    // "Fragmentation needed" goes to whoever has sent the quoted packet.
+    for (number, expected) in [(80, redirected), (81, (REDIRECT, 0))] {
+        let quoted = segment((V4, number), (CLIENT, 40_000), ACK);
+        let error = [&[3, 4, 0, 0, 0, 0, 5, 0][..], &quoted].concat();
+        assert_eq!(run(&packet(CLIENT, V4, ICMP, &error)), expected, "{number}");
+    }
+}
+
+#[test]
+fn the_proxy_may_answer_its_clients_and_connect_to_their_pod() {
+    let datapath = policed(POLICED_INGRESS | POLICED_PROXIED);
+    datapath.allow(&port(PROXIED, REMOTE, TCP, 80));
+    datapath.remove_interface(LOOPBACK);
+    datapath.set_proxy(LOOPBACK);
+    let sent = |inner: &[u8]| datapath.run("from_pod", &ethernet(inner));
+    let (client, pod) = ((CLIENT, 40_000), (V4, 80));
+    let reply = segment(pod, client, SYN | ACK);
+    assert_eq!(sent(&reply).verdict, DROP, "nobody has asked");
+    assert!(comes_in(&datapath, &segment(client, pod, SYN)));
+    assert_tunnelled(
+        &sent(&reply).packet,
+        "192.168.1.1",
+        "192.168.2.1",
+        POD,
+        &reply,
+    );
+
+    let mut long = tcp(ACK, &[0; MTU as usize]);
+    long[..4].copy_from_slice(&reply[20..24]);
+    let answer = sent(&packet(V4, CLIENT, TCP, &long));
+    assert_eq!(
+        (answer.verdict, &answer.packet[34..36]),
+        (REDIRECT, &[3, 4][..]),
+        "fragmentation needed"
+    );
+
+    assert_eq!(
+        sent(&segment(client, pod, ACK)).verdict,
+        DROP,
+        "it has not connected yet"
+    );
+    let upstream = sent(&segment(client, pod, SYN));
+    assert_eq!(
+        (upstream.verdict, &upstream.packet[..6]),
+        (REDIRECT, &POD_MAC[..])
+    );
+    for elsewhere in [("10.1.0.1", 80), client] {
+        assert_eq!(sent(&segment(pod, elsewhere, SYN)).verdict, DROP);
+    }
+}

@@ -1,0 +1,55 @@
+//! A route that somebody has applied, and a request from the internet for it.
+
+use clustermesh_api::manifest::{GatewayListener, Manifest};
+use clustermesh_proxy_core::head;
+use clustermesh_proxy_core::route::{Arrival, Decision, Item, Router};
+
+/// The input has a line for the host, one for the target, and then the manifest.
+pub(crate) fn request(input: &[u8]) -> bool {
+    let mut parts = input.splitn(3, |byte| *byte == b'\n');
+    let [host, target, manifest] = [(); 3].map(|()| parts.next().unwrap_or_default());
+    let request = http::Request::get(target).header("host", host).body(());
+    let (Ok(mut request), Ok(Manifest::ProxyRoute(route))) =
+        (request, Manifest::from_json(manifest))
+    else {
+        return false;
+    };
+    let gateway = Item::Gateway {
+        namespace: "default".to_owned(),
+        name: "edge".to_owned(),
+        listeners: vec![GatewayListener::default()],
+    };
+    let mut router = Router::default();
+    router.set("gateway", Some(&gateway));
+    router.set("route", Some(&Item::Route(Box::new(route))));
+    let arrival = Arrival {
+        port: 0,
+        client: [192, 0, 2, 1].into(),
+        server_name: None,
+    };
+    if head::canonicalise(&mut request).is_err() {
+        return false;
+    }
+    let decision = router.decide(&arrival, &mut request, 0);
+    // No rewrite may turn the target into the URL of another host.
+    assert!(!matches!(decision, Decision::Forward { .. }) || request.uri().authority().is_none());
+    router.set("route", None);
+    let after = router.decide(&arrival, &mut request, 0);
+    assert!(matches!(after, Decision::Answer(answer) if answer.status().is_client_error()));
+    true
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let rules = [
+        r#"{"hostnames":["*.example"],"matches":[{"path":{"prefix":"/a"},"query":{"q":"b c"}}],"rewrite":{"path":{"prefix":"/"}},
+            "requestHeaders":{"set":{"a":"b"}},"backends":[{"service":{"name":"web"},"port":80,"weight":2}]}"#,
+        r#"{"matches":[{"path":{"exact":"/a/b"},"method":"GET"}],"redirect":{"protocol":"HTTPS","path":{"exact":"/"}}}"#,
+    ];
+    let seed = |rule| {
+        format!(
+            "a.example:80\n/a/./b?q=b%20c\n{{\"apiVersion\":\"clustermesh.io/v1\",\"kind\":\"ProxyRoute\",\"metadata\":{{\"name\":\"a\"}},\
+             \"spec\":{{\"parents\":[{{\"gateway\":{{\"name\":\"edge\"}}}}],\"rules\":[{rule}]}}}}"
+        )
+    };
+    rules.map(seed).map(String::into_bytes).into()
+}

@@ -1,0 +1,136 @@
+//! The connections that HTTP rules redirect, beside plain rules, denials and tiers.
+
+use clustermesh_api::manifest::CiliumRule;
+use clustermesh_ebpf_abi::DIRECTION_PROXIED;
+use serde_json::{Value, json};
+
+use super::*;
+
+const API: u32 = 300;
+const WEB: u32 = 301;
+const ADMIN: u32 = 302;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Path {
+    Dropped,
+    Direct,
+    Proxied,
+}
+
+fn from(app: &str) -> Value {
+    json!([{"matchLabels": {"app": app}}])
+}
+
+fn with_http(port: &str) -> Value {
+    json!([{"ports": [{"port": port}], "rules": {"http": [{"method": "GET"}]}}])
+}
+
+fn records_with(mut rule: Value) -> PolicyRecords {
+    rule["endpointSelector"] = json!({"matchLabels": {"app": "api"}});
+    let rule: CiliumRule = serde_json::from_value(rule).unwrap();
+    let (key, value) = port_name_label("http", PolicyProtocol::Tcp, 80);
+    PolicyRecords {
+        cilium: [(name("shop/api"), CiliumRules::from([rule]))].into(),
+        subjects: [
+            (API, subject("shop", &[("app", "api"), (&key, &value)])),
+            (WEB, subject("shop", &[("app", "web")])),
+            (ADMIN, subject("shop", &[("app", "admin")])),
+        ]
+        .into(),
+        ..PolicyRecords::default()
+    }
+}
+
+/// The paths of `web`, `admin` and the world to TCP port 80.
+fn paths(records: &PolicyRecords) -> [Path; 3] {
+    let tables = records.compile(&[API].into(), ROOM, &HashMap::new()).tables;
+    let mut plain = tables.clone();
+    plain
+        .entries
+        .retain(|key, _| key.direction & DIRECTION_PROXIED == 0);
+    [WEB, ADMIN, IDENTITY_WORLD].map(|other| {
+        let attempt = Attempt {
+            direction: PolicyType::Ingress,
+            own: API,
+            other,
+            protocol: 6,
+            port: 80,
+        };
+        let passes = tables.passes(&attempt, ELSEWHERE);
+        assert_eq!(
+            records.judge(&attempt, ELSEWHERE, true).unwrap().allows(80),
+            passes
+        );
+        match (plain.passes(&attempt, ELSEWHERE), passes) {
+            (true, _) => Path::Direct,
+            (false, true) => Path::Proxied,
+            (false, false) => Path::Dropped,
+        }
+    })
+}
+
+#[test]
+fn plain_rules_lift_http_rules_and_denials_beat_both() {
+    use Path::{Direct, Dropped, Proxied};
+    let everybody = json!({"toPorts": with_http("80")});
+    for (rule, expected) in [
+        (
+            json!({"ingress": [{"fromEndpoints": from("web"), "toPorts": with_http("http")}]}),
+            [Proxied, Dropped, Dropped],
+        ),
+        (
+            json!({"ingress": [{"fromCIDR": ["198.51.100.0/24"], "toPorts": with_http("80")}]}),
+            [Dropped, Dropped, Proxied],
+        ),
+        (
+            json!({"ingress": [{"toPorts": with_http("81")}]}),
+            [Dropped; 3],
+        ),
+        (
+            json!({"ingress": [everybody, {"fromEndpoints": from("admin")}]}),
+            [Proxied, Direct, Proxied],
+        ),
+        (
+            json!({"ingress": [everybody], "ingressDeny": [{"fromEndpoints": from("web")}]}),
+            [Dropped, Proxied, Proxied],
+        ),
+        (
+            json!({"ingress": [{"toPorts": with_http("80"), "authentication": {"mode": "required"}}]}),
+            [Dropped; 3],
+        ),
+    ] {
+        assert_eq!(paths(&records_with(rule.clone())), expected, "{rule}");
+    }
+}
+
+#[test]
+fn the_admin_tier_decides_before_http_rules() {
+    let mut records = records_with(json!({"ingress": [{"toPorts": with_http("80")}]}));
+    let rule = |action: &str, app: &str| json!({"action": action, "from": [{"pods": {"podSelector": from(app)[0]}}]});
+    let guard = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+        "ingress": [rule("Deny", "web"), rule("Accept", "admin")]});
+    let guard = Arc::new(serde_json::from_value(guard).unwrap());
+    records.tiers.insert(name("/guard"), guard);
+    assert_eq!(
+        paths(&records),
+        [Path::Dropped, Path::Direct, Path::Proxied]
+    );
+}
+
+#[test]
+fn the_proxy_gets_identities_and_numbers_of_ports() {
+    let records = records_with(
+        json!({"ingress": [{"fromEndpoints": from("web"), "toPorts": with_http("http")}]}),
+    );
+    let grants = records
+        .compile(&[API, WEB].into(), ROOM, &HashMap::new())
+        .grants;
+    let [grant] = &grants[&API][..] else {
+        panic!("{grants:?}")
+    };
+    assert_eq!(
+        (grants.len(), &grant.ports, &grant.clients),
+        (1, &[80].into(), &[WEB].into())
+    );
+    assert_eq!(grant.requests[0].method, "GET");
+}

@@ -1,0 +1,290 @@
+//! Gateways and their routes: from a request to an answer or a list of backends.
+//!
+//! A request selects a listener by its port and host, and then a rule by its host and path. Each step is a hash lookup, so the
+//! number of routes does not matter. Only rules with the same host and path are tried one after the other.
+
+mod index;
+mod rule;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use clustermesh_api::manifest::{
+    GatewayListener, ListenerProtocol, ProxyCertificateSpec, ProxyRouteManifest, Reference,
+};
+use http::{Method, Request, Response, StatusCode};
+use serde::{Deserialize, Serialize};
+
+use crate::head;
+use index::{Index, host_key, host_keys};
+pub use rule::Rule;
+
+/// RFC 1035, 2.3.4. It bounds the lookups for one request.
+const HOST_BYTES_MAX: usize = 253;
+
+/// One entry of the gateways' configuration.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Item {
+    /// A gateway that this node serves.
+    Gateway {
+        /// Its namespace.
+        namespace: String,
+        /// Its name.
+        name: String,
+        /// Its listeners.
+        listeners: Vec<GatewayListener>,
+    },
+    /// A route of such a gateway.
+    Route(Box<ProxyRouteManifest>),
+    /// The load balancer's list, under a [`backends_key`]. A backend with more weight occurs several times.
+    Backends(Vec<SocketAddr>),
+    /// A certificate, under a [`certificate_key`].
+    Certificate(ProxyCertificateSpec),
+}
+
+/// The key of the backends of a Service's port. `own` is the namespace of the route.
+#[must_use]
+pub fn backends_key(service: &Reference, own: &str, port: u16) -> String {
+    format!("backends/{}:{port}", service.resolve(own))
+}
+
+/// The key of a certificate. `own` is the namespace of the object that refers to it.
+#[must_use]
+pub fn certificate_key(certificate: &Reference, own: &str) -> String {
+    format!("certificate/{}", certificate.resolve(own))
+}
+
+/// The connection on which a request has arrived.
+#[derive(Clone, Debug)]
+pub struct Arrival {
+    /// The node's port.
+    pub port: u16,
+    /// The client's address.
+    pub client: IpAddr,
+    /// The server name of the TLS handshake, in lower case and perhaps empty. `None` in clear text.
+    pub server_name: Option<String>,
+}
+
+/// The outcome for a request.
+#[derive(Debug)]
+pub enum Decision {
+    /// The proxy answers.
+    Answer(Response<&'static str>),
+    /// The request has been changed as the rule says, and goes to a backend.
+    Forward {
+        /// The rule.
+        rule: Arc<Rule>,
+        /// The key for [`Router::backend`].
+        backends: Arc<str>,
+    },
+}
+
+impl Decision {
+    fn error(status: StatusCode, text: &'static str) -> Self {
+        let mut response = Response::new(text);
+        *response.status_mut() = status;
+        Self::Answer(response)
+    }
+}
+
+#[derive(Debug)]
+struct Listener {
+    name: String,
+    /// As clients know it.
+    port: u16,
+    protocol: ListenerProtocol,
+    certificates: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Port {
+    gateway: String,
+    protocol: ListenerProtocol,
+    /// By [`host_key`].
+    listeners: HashMap<String, Listener>,
+}
+
+impl Port {
+    fn listener(&self, host: &str) -> Option<&Listener> {
+        host_keys(host).find_map(|(key, _)| self.listeners.get(key))
+    }
+}
+
+/// All gateways of this node.
+#[derive(Debug, Default)]
+pub struct Router {
+    gateways: BTreeMap<String, (String, String, Vec<GatewayListener>)>,
+    ports: BTreeMap<u16, Port>,
+    conflicts: Vec<String>,
+    index: Index,
+    backends: HashMap<String, Vec<SocketAddr>>,
+}
+
+impl Router {
+    /// Replaces or removes one entry. The work is proportional to that entry, or to all listeners if it is a gateway.
+    pub fn set(&mut self, key: &str, item: Option<&Item>) {
+        self.index.remove(key);
+        self.backends.remove(key);
+        let mut are_ports_new = self.gateways.remove(key).is_some();
+        match item {
+            Some(Item::Gateway {
+                namespace,
+                name,
+                listeners,
+            }) => {
+                let gateway = (namespace.clone(), name.clone(), listeners.clone());
+                self.gateways.insert(key.to_owned(), gateway);
+                are_ports_new = true;
+            }
+            Some(Item::Route(route)) => self.index.insert(key, route),
+            Some(Item::Backends(list)) => drop(self.backends.insert(key.to_owned(), list.clone())),
+            Some(Item::Certificate(_)) | None => {}
+        }
+        if are_ports_new {
+            self.assign_ports();
+        }
+    }
+
+    fn assign_ports(&mut self) {
+        self.ports.clear();
+        self.conflicts.clear();
+        for (namespace, name, listeners) in self.gateways.values() {
+            let gateway = format!("{namespace}/{name}");
+            for listener in listeners {
+                let number = listener.bound_port();
+                let port = self.ports.entry(number).or_insert_with(|| Port {
+                    gateway: gateway.clone(),
+                    protocol: listener.protocol,
+                    listeners: HashMap::new(),
+                });
+                if port.gateway != gateway {
+                    self.conflicts.push(format!(
+                        "gateway {gateway} is not served on port {number}, which {} has; give one of them another hostPort",
+                        port.gateway
+                    ));
+                    continue;
+                }
+                let certificates = listener.certificates.iter();
+                let value = Listener {
+                    name: listener.name.clone(),
+                    port: listener.port,
+                    protocol: listener.protocol,
+                    certificates: Vec::from_iter(
+                        certificates.map(|of| certificate_key(of, namespace)),
+                    ),
+                };
+                let key = host_key(listener.hostname.as_deref().unwrap_or_default());
+                port.listeners.insert(key.to_owned(), value);
+            }
+        }
+    }
+
+    /// The ports to listen on.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
+        self.ports.keys().copied()
+    }
+
+    /// The protocol of a port.
+    #[must_use]
+    pub fn protocol(&self, port: u16) -> Option<ListenerProtocol> {
+        self.ports.get(&port).map(|port| port.protocol)
+    }
+
+    /// Warnings about listeners whose port another gateway has.
+    #[must_use]
+    pub fn conflicts(&self) -> &[String] {
+        &self.conflicts
+    }
+
+    /// The keys of the certificates for a TLS handshake, the best first. `server_name` is in lower case.
+    #[must_use]
+    pub fn certificates(&self, port: u16, server_name: &str) -> Vec<&str> {
+        let Some(port) = self.ports.get(&port) else {
+            return Vec::new();
+        };
+        match port.listener(server_name) {
+            None => Vec::new(),
+            Some(listener) if listener.certificates.is_empty() => {
+                self.index
+                    .certificates(&port.gateway, &listener.name, server_name)
+            }
+            Some(listener) => listener.certificates.iter().map(String::as_str).collect(),
+        }
+    }
+
+    /// Decides about a [canonical](head::canonicalise) request. `random` chooses among the Services of a rule.
+    pub fn decide<B>(&self, arrival: &Arrival, request: &mut Request<B>, random: u64) -> Decision {
+        if request.method() == Method::CONNECT {
+            return Decision::error(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "a gateway opens no tunnels\n",
+            );
+        }
+        let host = without_port(head::host(request)).to_ascii_lowercase();
+        if host.len() > HOST_BYTES_MAX || head::normalise_path(request).is_err() {
+            return Decision::error(
+                StatusCode::BAD_REQUEST,
+                "the host or the path is invalid or ambiguous\n",
+            );
+        }
+        let not_found =
+            || Decision::error(StatusCode::NOT_FOUND, "no route matches this request\n");
+        let Some(port) = self.ports.get(&arrival.port) else {
+            return not_found();
+        };
+        let Some(listener) = port.listener(&host) else {
+            return not_found();
+        };
+        // Browsers reuse a connection for all names of its certificate. Status 421 makes them open another one.
+        let fits = match (&arrival.server_name, listener.protocol) {
+            (Some(name), ListenerProtocol::Https) => port
+                .listener(name)
+                .is_some_and(|of| of.name == listener.name),
+            (None, ListenerProtocol::Http) => true,
+            _ => false,
+        };
+        if !fits {
+            return Decision::error(
+                StatusCode::MISDIRECTED_REQUEST,
+                "this connection is for another listener\n",
+            );
+        }
+        match self
+            .index
+            .find(&port.gateway, &listener.name, &host, request)
+        {
+            Some((rule, matched_bytes)) => {
+                let found = rule::Found {
+                    listener,
+                    client: arrival.client,
+                    host: &host,
+                    matched_bytes,
+                };
+                rule.apply(&found, request, random)
+            }
+            None => not_found(),
+        }
+    }
+
+    /// Chooses a backend that is not among `tried`.
+    #[must_use]
+    pub fn backend(&self, key: &str, random: u64, tried: &[SocketAddr]) -> Option<SocketAddr> {
+        let list = self.backends.get(key)?;
+        let start = usize::try_from(random.checked_rem(list.len() as u64)?).ok()?;
+        let (before, after) = list.split_at(start);
+        let mut all = after.iter().chain(before).copied();
+        all.find(|backend| !tried.contains(backend))
+    }
+}
+
+/// Also removes the dot of an absolute DNS name, which must not lead to another route.
+fn without_port(host: &str) -> &str {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if !port.contains(']') => name,
+        _ => host,
+    };
+    name.strip_suffix('.').unwrap_or(name)
+}

@@ -1,0 +1,296 @@
+//! Finds the rule for a request, in the order of precedence that Gateway API defines.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use clustermesh_api::limits::MAX_ROUTE_PATH_BYTES;
+use clustermesh_api::manifest::{ProxyRouteManifest, RouteMatch, RoutePath};
+use http::Request;
+
+use super::{Rule, certificate_key};
+use crate::path::normalise;
+
+/// `a.example` stays, `*.example` becomes `.example`, and no hostname is the empty key.
+pub(super) fn host_key(hostname: &str) -> &str {
+    hostname.trim_start_matches('*')
+}
+
+/// The keys that fit a host, the most specific first. The flag says that the wildcard stands for several labels.
+pub(super) fn host_keys(host: &str) -> impl Iterator<Item = (&str, bool)> {
+    let suffixes = host.match_indices('.').map(|(at, _)| &host[at..]);
+    let wildcards = suffixes.enumerate().map(|(depth, key)| (key, depth > 0));
+    std::iter::once((host, false))
+        .chain(wildcards)
+        .chain([("", false)])
+}
+
+/// The trimmed prefixes that fit a path, the longest first.
+fn prefixes(path: &str) -> impl Iterator<Item = &str> {
+    let parents = path.rmatch_indices('/').map(|(at, _)| &path[..at]);
+    let all = std::iter::once(path).chain(parents);
+    all.filter(|prefix| prefix.len() <= MAX_ROUTE_PATH_BYTES)
+}
+
+/// One route on one gateway.
+#[derive(Debug)]
+struct Attachment {
+    route: Arc<str>,
+    order: i64,
+    /// Empty: all.
+    listeners: Vec<String>,
+    single_label_wildcards: bool,
+}
+
+impl Attachment {
+    fn serves(&self, listener: &str, is_deep: bool) -> bool {
+        !(is_deep && self.single_label_wildcards)
+            && (self.listeners.is_empty() || self.listeners.iter().any(|name| name == listener))
+    }
+}
+
+#[derive(Debug)]
+struct Candidate {
+    attachment: Arc<Attachment>,
+    rule: Arc<Rule>,
+    /// `None` for a rule without matches.
+    conditions: Option<Arc<RouteMatch>>,
+}
+
+impl Candidate {
+    /// Lower ranks win. Candidates of equal rank are of one route, and stay in the order of its rules.
+    fn rank(&self) -> impl Ord + use<'_> {
+        let conditions = self.conditions.as_deref();
+        let counts = conditions.map(|of| (of.method.is_some(), of.headers.len(), of.query.len()));
+        (
+            Reverse(counts),
+            self.attachment.order,
+            &*self.attachment.route,
+        )
+    }
+
+    fn accepts<B>(&self, request: &Request<B>) -> bool {
+        let Some(conditions) = &self.conditions else {
+            return true;
+        };
+        let has_header = |(name, value): (&String, &String)| {
+            let mut values = request.headers().get_all(name.as_str()).iter();
+            values.any(|found| found.as_bytes() == value.as_bytes())
+        };
+        let has_parameter = |(name, value): (&String, &String)| {
+            let pairs = request.uri().query().unwrap_or_default().split('&');
+            let mut pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+            let first = pairs.find(|(found, _)| decoded(found).eq(name.bytes()));
+            first.is_some_and(|(_, found)| decoded(found).eq(value.bytes()))
+        };
+        let method = conditions.method.as_deref();
+        method.is_none_or(|method| method == request.method().as_str())
+            && conditions.headers.iter().all(has_header)
+            && conditions.query.iter().all(has_parameter)
+    }
+}
+
+/// The bytes of a query's name or value.
+fn decoded(text: &str) -> impl Iterator<Item = u8> {
+    let mut rest = text.as_bytes();
+    let digit = |byte: u8| u8::try_from(char::from(byte).to_digit(16)?).ok();
+    std::iter::from_fn(move || {
+        if let [b'%', high, low, after @ ..] = rest
+            && let Some((high, low)) = digit(*high).zip(digit(*low))
+        {
+            rest = after;
+            return Some(high * 16 + low);
+        }
+        let (first, after) = rest.split_first()?;
+        rest = after;
+        Some(if *first == b'+' { b' ' } else { *first })
+    })
+}
+
+/// Candidates by path, each list in the order of their ranks.
+type Paths = HashMap<String, Vec<Candidate>>;
+
+#[derive(Debug, Default)]
+struct Host {
+    exact: Paths,
+    /// Without a slash at the end, so `/` is the empty key.
+    prefixes: Paths,
+    /// Keys of certificates, in the order of their routes.
+    certificates: Vec<(Arc<Attachment>, String)>,
+}
+
+/// The list in a [`Host`] that has something of a route.
+#[derive(Clone, Debug)]
+enum Slot {
+    Exact(String),
+    Prefix(String),
+    Certificates,
+}
+
+/// The routes of all gateways.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    /// By gateway, then by [`host_key`].
+    gateways: HashMap<String, HashMap<String, Host>>,
+    /// For each route, the gateway, host and list of all its entries.
+    places: HashMap<String, Vec<(String, String, Slot)>>,
+}
+
+impl Index {
+    /// Adds a route that is not in the index.
+    pub(super) fn insert(&mut self, key: &str, route: &ProxyRouteManifest) {
+        let (namespace, spec) = (&route.metadata.namespace, &route.spec);
+        let places = self.places.entry(key.to_owned()).or_default();
+        for parent in &spec.parents {
+            let gateway = parent.gateway.resolve(namespace);
+            let attachment = Arc::new(Attachment {
+                route: key.into(),
+                order: spec.order,
+                listeners: parent.listeners.clone(),
+                single_label_wildcards: spec.single_label_wildcards,
+            });
+            let hosts = self.gateways.entry(gateway.clone()).or_default();
+            for written in &spec.rules {
+                let rule = Arc::new(Rule::new(written, namespace));
+                let matches = written.matches.iter().cloned().map(Arc::new).map(Some);
+                for conditions in matches.chain(written.matches.is_empty().then_some(None)) {
+                    let Some(slot) = slot(conditions.as_deref()) else {
+                        continue;
+                    };
+                    for host in keys_of(&written.hostnames) {
+                        let candidate = Candidate {
+                            attachment: attachment.clone(),
+                            rule: rule.clone(),
+                            conditions: conditions.clone(),
+                        };
+                        let of_host = hosts.entry(host.to_owned()).or_default();
+                        if let Some((paths, path)) = of_host.paths(&slot) {
+                            let list = paths.entry(path.to_owned()).or_default();
+                            let at = list.partition_point(|held| held.rank() <= candidate.rank());
+                            list.insert(at, candidate);
+                        }
+                        places.push((gateway.clone(), host.to_owned(), slot.clone()));
+                    }
+                }
+            }
+            for tls in &spec.tls {
+                for host in keys_of(&tls.hostnames) {
+                    let list = &mut hosts.entry(host.to_owned()).or_default().certificates;
+                    let at =
+                        list.partition_point(|(of, _)| (of.order, &*of.route) <= (spec.order, key));
+                    list.insert(
+                        at,
+                        (
+                            attachment.clone(),
+                            certificate_key(&tls.certificate, namespace),
+                        ),
+                    );
+                    places.push((gateway.clone(), host.to_owned(), Slot::Certificates));
+                }
+            }
+            if hosts.is_empty() {
+                self.gateways.remove(&gateway);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &str) {
+        for (gateway, host, slot) in self.places.remove(key).unwrap_or_default() {
+            let Some(hosts) = self.gateways.get_mut(&gateway) else {
+                continue;
+            };
+            if hosts.get_mut(&host).is_some_and(|of| of.remove(&slot, key)) {
+                hosts.remove(&host);
+            }
+            if hosts.is_empty() {
+                self.gateways.remove(&gateway);
+            }
+        }
+    }
+
+    fn hosts<'a>(&'a self, gateway: &str, host: &str) -> impl Iterator<Item = (&'a Host, bool)> {
+        let hosts = self.gateways.get(gateway);
+        host_keys(host).filter_map(move |(key, is_deep)| Some((hosts?.get(key)?, is_deep)))
+    }
+
+    /// Returns the best rule, and how many bytes of the path it has matched.
+    pub(super) fn find<B>(
+        &self,
+        gateway: &str,
+        listener: &str,
+        host: &str,
+        request: &Request<B>,
+    ) -> Option<(&Arc<Rule>, usize)> {
+        let path = request.uri().path();
+        self.hosts(gateway, host).find_map(|(of, is_deep)| {
+            let prefixed = prefixes(path).map(|prefix| (&of.prefixes, prefix));
+            let mut lists = std::iter::once((&of.exact, path)).chain(prefixed);
+            lists.find_map(|(paths, key)| {
+                let mut list = paths.get(key)?.iter();
+                let found = list
+                    .find(|one| one.attachment.serves(listener, is_deep) && one.accepts(request))?;
+                Some((&found.rule, key.len()))
+            })
+        })
+    }
+
+    /// The keys of the certificates that routes bring for a server name, the best first.
+    pub(super) fn certificates(&self, gateway: &str, listener: &str, name: &str) -> Vec<&str> {
+        let mut keys = Vec::new();
+        for (host, is_deep) in self.hosts(gateway, name) {
+            let fitting = host
+                .certificates
+                .iter()
+                .filter(|(of, _)| of.serves(listener, is_deep));
+            keys.extend(fitting.map(|(_, key)| key.as_str()));
+        }
+        keys
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.gateways.is_empty() && self.places.is_empty()
+    }
+}
+
+impl Host {
+    fn paths<'a>(&mut self, slot: &'a Slot) -> Option<(&mut Paths, &'a str)> {
+        match slot {
+            Slot::Exact(path) => Some((&mut self.exact, path)),
+            Slot::Prefix(path) => Some((&mut self.prefixes, path)),
+            Slot::Certificates => None,
+        }
+    }
+
+    /// Returns whether nothing is left.
+    fn remove(&mut self, slot: &Slot, route: &str) -> bool {
+        match self.paths(slot) {
+            Some((paths, path)) => {
+                if let Some(list) = paths.get_mut(path) {
+                    list.retain(|held| *held.attachment.route != *route);
+                    if list.is_empty() {
+                        paths.remove(path);
+                    }
+                }
+            }
+            None => self.certificates.retain(|(of, _)| *of.route != *route),
+        }
+        self.exact.is_empty() && self.prefixes.is_empty() && self.certificates.is_empty()
+    }
+}
+
+fn keys_of(hostnames: &[String]) -> impl Iterator<Item = &str> {
+    let named = hostnames.iter().map(|name| host_key(name));
+    named.chain(hostnames.is_empty().then_some(""))
+}
+
+/// `None` for a path without a normal form. Requests for such a path get status 400.
+fn slot(conditions: Option<&RouteMatch>) -> Option<Slot> {
+    Some(match conditions.map(|of| &of.path) {
+        None => Slot::Prefix(String::new()),
+        Some(RoutePath::Exact(path)) => Slot::Exact(normalise(path).ok()?.into_owned()),
+        Some(RoutePath::Prefix(path)) => {
+            Slot::Prefix(normalise(path).ok()?.trim_end_matches('/').to_owned())
+        }
+    })
+}

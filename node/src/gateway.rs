@@ -1,0 +1,116 @@
+//! Gives the node's proxy the gateways that name this node, with their routes, certificates and backends.
+
+mod entries;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_process::Drain;
+use clustermesh_process::feed::Entries;
+use clustermesh_proxy_core::feed::Event;
+
+use crate::contract::feature::{Feature, Round};
+use crate::contract::inputs::{Input, Topic};
+use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::contract::node::Node;
+use crate::proxy::{ProxyFeature, Source};
+use entries::Served;
+
+/// The agent's side of gateways.
+pub struct GatewayFeature {
+    node: Node,
+    source: Source,
+    /// The model's routing version at the last round.
+    version: AtomicU64,
+    /// As the proxy has last reported them.
+    warnings: Arc<Mutex<Vec<String>>>,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for GatewayFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        let proxy = setup.node.features.get::<ProxyFeature>()?;
+        let warnings = Arc::<Mutex<Vec<String>>>::default();
+        let reported = warnings.clone();
+        proxy.on_event(move |event| {
+            if let Event::GatewayWarnings(new) = event {
+                reported
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .clone_from(new);
+            }
+        });
+        Ok(Self {
+            node: setup.node.clone(),
+            source: proxy.source("gateway"),
+            version: AtomicU64::new(0),
+            warnings,
+        })
+    }
+}
+
+impl Feature for GatewayFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        let input = self
+            .node
+            .inputs
+            .track("gateway", &[Topic::Routes, Topic::Maps]);
+        let ending = drain.clone();
+        drain.spawn("gateway", async move {
+            tokio::select! {
+                () = self.follow(input) => {}
+                () = ending.draining() => {}
+            }
+        });
+        Ok(())
+    }
+
+    fn reconcile(&self, round: &mut Round<'_>) -> bool {
+        // The end of the wait for a new store is a change, too.
+        let version =
+            round.model.routing_version() * 2 + u64::from(round.model.awaits_own_records());
+        if self.version.swap(version, Ordering::Relaxed) != version {
+            round.changed.push(Topic::Routes);
+        }
+        true
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        let warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        status.warnings.extend(warnings.iter().cloned());
+    }
+}
+
+impl GatewayFeature {
+    async fn follow(&self, mut input: Input) {
+        let (reconciler, name) = (&self.node.reconciler, &self.node.config.node);
+        let (mut served, mut last) = (Served::default(), None);
+        let mut published = Entries::new();
+        loop {
+            input.changed().await;
+            let pass = input.begin();
+            let read = reconciler.read(|model| {
+                let state = (model.routing_version(), model.awaits_own_records());
+                let is_new = last.as_ref().is_none_or(|(known, _)| *known != state);
+                if is_new {
+                    served = Served::new(name, model.routing_records());
+                }
+                (state, served.backends(model))
+            });
+            // The end of a listing wakes this task again.
+            let Some(read) = read else { continue };
+            if last.as_ref() != Some(&read) {
+                let ((_, is_incomplete), backends) = &read;
+                // Gateways keep serving while a new store is being filled.
+                if !is_incomplete {
+                    published.clear();
+                }
+                published.extend(served.entries(backends));
+                self.source.publish(published.clone()).await;
+                last = Some(read);
+            }
+            input.finish(pass);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Selects what this node's proxy needs of the records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use clustermesh_api::manifest::{Metadata, Reference, StoredManifest};
+use clustermesh_node_core::Model;
+use clustermesh_node_core::records::ServiceName;
+use clustermesh_process::feed::Entries;
+use clustermesh_proxy_core::feed;
+use clustermesh_proxy_core::route::{Item, backends_key, certificate_key};
+
+/// Lists of backends, by their keys.
+pub(super) type Backends = BTreeMap<String, Vec<SocketAddr>>;
+
+/// The gateways that name this node, and what they refer to.
+#[derive(Default)]
+pub(super) struct Served {
+    records: BTreeMap<String, Arc<StoredManifest>>,
+    services: BTreeMap<String, (ServiceName, u16, Option<IpAddr>)>,
+}
+
+fn name(of: &Metadata) -> String {
+    format!("{}/{}", of.namespace, of.name)
+}
+
+impl Served {
+    /// `records` has the gateways first, then the routes, then the certificates.
+    pub(super) fn new<'a>(
+        node: &str,
+        records: impl Iterator<Item = &'a Arc<StoredManifest>>,
+    ) -> Self {
+        let mut served = Self::default();
+        let (mut gateways, mut certificates) = (BTreeSet::new(), BTreeSet::new());
+        for record in records {
+            let key = match &**record {
+                StoredManifest::ProxyGateway(gateway)
+                    if gateway.spec.nodes.iter().any(|of| of == node) =>
+                {
+                    let used = gateway
+                        .spec
+                        .listeners
+                        .iter()
+                        .flat_map(|of| &of.certificates);
+                    certificates
+                        .extend(used.map(|of| certificate_key(of, &gateway.metadata.namespace)));
+                    gateways.insert(name(&gateway.metadata));
+                    format!("listeners/{}", name(&gateway.metadata))
+                }
+                StoredManifest::ProxyRoute(route) => {
+                    let (own, spec) = (&route.metadata.namespace, &route.spec);
+                    if !spec
+                        .parents
+                        .iter()
+                        .any(|of| gateways.contains(&of.gateway.resolve(own)))
+                    {
+                        continue;
+                    }
+                    certificates.extend(
+                        spec.tls
+                            .iter()
+                            .map(|of| certificate_key(&of.certificate, own)),
+                    );
+                    for backend in spec.rules.iter().flat_map(|rule| &rule.backends) {
+                        let Some(service) = &backend.service else {
+                            continue;
+                        };
+                        let name = ServiceName {
+                            namespace: service.namespace.as_deref().unwrap_or(own).into(),
+                            name: service.name.as_str().into(),
+                        };
+                        let key = backends_key(service, own, backend.port);
+                        let held = served
+                            .services
+                            .entry(key)
+                            .or_insert((name, backend.port, None));
+                        held.2 = held.2.or(backend.cluster_ip);
+                    }
+                    format!("route/{}", name(&route.metadata))
+                }
+                StoredManifest::ProxyCertificate(certificate) => {
+                    let Metadata {
+                        namespace, name, ..
+                    } = &certificate.metadata;
+                    let itself = Reference {
+                        namespace: None,
+                        name: name.clone(),
+                    };
+                    let Some(key) = certificates.take(&certificate_key(&itself, namespace)) else {
+                        continue;
+                    };
+                    key
+                }
+                _ => continue,
+            };
+            served.records.insert(key, record.clone());
+        }
+        served
+    }
+
+    pub(super) fn backends(&self, model: &Model) -> Backends {
+        let services = self.services.iter();
+        let lists = services
+            .map(|(key, (name, port, vip))| (key.clone(), model.proxy_backends(name, *port, *vip)));
+        lists.collect()
+    }
+
+    pub(super) fn entries(&self, backends: &Backends) -> Entries<feed::Item> {
+        let records = self.records.iter().filter_map(|(key, record)| {
+            let item = match &**record {
+                StoredManifest::ProxyGateway(gateway) => Item::Gateway {
+                    namespace: gateway.metadata.namespace.clone(),
+                    name: gateway.metadata.name.clone(),
+                    listeners: gateway.spec.listeners.clone(),
+                },
+                StoredManifest::ProxyRoute(route) => Item::Route(Box::new(route.clone())),
+                StoredManifest::ProxyCertificate(certificate) => {
+                    Item::Certificate(certificate.spec.clone())
+                }
+                _ => return None,
+            };
+            Some((key, item))
+        });
+        let lists = backends
+            .iter()
+            .map(|(key, list)| (key, Item::Backends(list.clone())));
+        records
+            .chain(lists)
+            .map(|(key, item)| (key.clone(), feed::Item::Gateway(item).into()))
+            .collect()
+    }
+}
