@@ -18,6 +18,7 @@ mod memory;
 mod outside;
 mod page;
 mod rows;
+mod spiffe;
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -130,6 +131,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "api-server",
         "policies admit the API server by its own port, and a client of a Service with affinity and an unused port",
+    ),
+    (
+        "spiffe",
+        "a pod gets the SVID of its service account from the Workload API, and a hostNetwork pod gets none",
     ),
     (
         "egress",
@@ -245,6 +250,7 @@ impl Scene {
             "service-export" => rows::service_export(self).await,
             "policy" => rows::policy(self).await,
             "api-server" => api_server::api_server(self).await,
+            "spiffe" => spiffe::spiffe(self).await,
             "egress" => egress::egress(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,

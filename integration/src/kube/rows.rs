@@ -90,6 +90,7 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             format!("cluster.id={id}"),
             format!("cluster.podCIDR={}", family::pods(id)),
             "machines.enabled=true".to_owned(),
+            "spiffe.enabled=true".to_owned(),
             format!("ui.enabled={}", place == 0),
             format!("node.standbyResolver={}", place == 0),
         ];
