@@ -29,6 +29,22 @@ packages() {
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${wanted[@]}" >/dev/null
 }
 
+# Unpacks a package below the tools, so that its daemon does not start on this machine.
+# Usage: unpack PACKAGE DIRECTORY PROGRAM
+unpack() {
+    local target=$tools/$2 unpacked
+    [ ! -x "$target/$3" ] || return 0
+    say "unpacking $1"
+    mkdir -p "$tools"
+    unpacked=$(mktemp -d "$tools/.$2-XXXXXX")
+    [ "$(id -u)" != 0 ] || [ -n "${lists_are_new:-}" ] || apt-get update -qq
+    lists_are_new=yes
+    (cd "$unpacked" && apt-get download -qq -o APT::Sandbox::User=root "$1" && dpkg-deb -x "$1"_*.deb . && rm "$1"_*.deb)
+    chmod 755 "$unpacked"
+    rm -rf "$target"
+    mv -T "$unpacked" "$target"
+}
+
 # Usage: tool NAME VERSION CARGO-OPTION...
 tool() {
     local name=$1 version=$2 begun=$SECONDS
@@ -78,6 +94,8 @@ for_build() {
 
 for_demo() {
     packages iproute2 iputils-ping ethtool tcpdump iperf3 nftables procps util-linux
+    packages libssh-gcrypt-4 libreadline8
+    unpack bird2 bird usr/sbin/birdc
     for_spiffe
 }
 
@@ -116,17 +134,7 @@ for_resolved() {
 
 # Prometheus checks rules and dashboards. As an installed package it would begin to watch this machine.
 for_monitoring() {
-    local target=$tools/prometheus unpacked
-    [ ! -x "$target/usr/bin/promtool" ] || return 0
-    say "unpacking Prometheus"
-    mkdir -p "$tools"
-    unpacked=$(mktemp -d "$tools/.prometheus-XXXXXX")
-    [ "$(id -u)" != 0 ] || [ -n "${lists_are_new:-}" ] || apt-get update -qq
-    lists_are_new=yes
-    (cd "$unpacked" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x prometheus_*.deb . && rm prometheus_*.deb)
-    chmod 755 "$unpacked"
-    rm -rf "$target"
-    mv -T "$unpacked" "$target"
+    unpack prometheus prometheus usr/bin/promtool
 }
 
 for_go() {

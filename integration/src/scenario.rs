@@ -1,5 +1,6 @@
 //! Helpers that all scenario tests share: bounded waiting, manifests, records written by hand.
 
+pub mod announce;
 pub mod encrypted;
 pub mod hubble;
 pub mod outside;

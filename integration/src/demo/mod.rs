@@ -7,6 +7,7 @@ mod encryption;
 mod flows;
 mod foreign_load;
 mod identity;
+mod load_balancer;
 mod machines;
 mod policy;
 mod power;
@@ -77,6 +78,8 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "server-killed", "server killed and restarted: nothing lost, watches resume" => continuity::server_killed;
     "cluster-killed", "a whole cluster loses its power under load, and comes back" => power::cluster_killed;
     "spiffe", "a pod and a VM of another cluster get SPIFFE SVIDs and verify each other" => spiffe::mutual_tls;
+    "load-balancer", "a LoadBalancer address by ARP and NDP: its node loses power, another one answers" => load_balancer::l2;
+    "bgp", "BIRD learns the pod CIDRs and a LoadBalancer address by BGP" => load_balancer::bgp;
     "machine", "a machine without Kubernetes joins by one pasted line and is a backend" => machines::join;
 };
 

@@ -12,6 +12,7 @@ pub mod fake;
 mod family;
 mod images;
 mod laptop;
+mod load_balancer;
 pub mod machine;
 mod manifests;
 mod memory;
@@ -158,6 +159,14 @@ const ROWS: &[(&str, &str)] = &[
         "each container of the chart has less memory than it requests",
     ),
     (
+        "bgp",
+        "BIRD learns B's pod CIDRs and the address of a LoadBalancer Service",
+    ),
+    (
+        "load-balancer",
+        "a LoadBalancer Service gets an address from a pool; its node is cut off, and the other one answers",
+    ),
+    (
         "node-lost",
         "one of B's nodes loses its power: its pods leave the Service",
     ),
@@ -260,6 +269,8 @@ impl Scene {
             "machine" => outside::machine(self).await,
             "failover" => rows::failover(self).await,
             "memory" => memory::memory(self).await,
+            "bgp" => load_balancer::bgp(self).await,
+            "load-balancer" => load_balancer::l2(self).await,
             "node-lost" => rows::node_lost(self).await,
             _ => bail!("there is no row {id}"),
         }

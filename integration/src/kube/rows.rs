@@ -92,6 +92,7 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             "machines.enabled=true".to_owned(),
             "spiffe.enabled=true".to_owned(),
             format!("ui.enabled={}", place == 0),
+            format!("bgp.enabled={}", place == 1),
             format!("node.standbyResolver={}", place == 0),
         ];
         if super::without_kube_proxy() {

@@ -9,6 +9,7 @@ mod failover;
 mod full_maps;
 mod interop;
 mod lab;
+mod load_balancer;
 mod names;
 mod neighbours;
 mod nodes;
