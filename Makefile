@@ -91,7 +91,7 @@ endef
 build: setup-demo ## Build all programs (PROFILE=release)
 	$(call build,all programs,--bins)
 
-PRODUCT := clustermesh-server clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh
+PRODUCT := clustermesh-server clustermesh-proxy clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh
 # What users of Kubernetes, or its lab, run outside the image.
 KUBE_CLIENTS := clustermesh clustermesh-kubernetes clustermesh-server
 # What the lab's pods run.

@@ -1,5 +1,5 @@
 //! The Helm chart of `deploy/kubernetes/chart` without Helm, for users of kubectl. This module knows only those means
-//! of Helm that its templates use: values, `quote`, `nindent`, and `if` with `end` on lines of their own.
+//! of Helm that its templates use: values, `quote`, `nindent`, `or`, and `if` with `end` on lines of their own.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
@@ -132,8 +132,11 @@ fn fill(template: &str, values: &Value, namespace: &str) -> Result<String> {
             Some("end") => is_shown = true,
             Some(action) if action.starts_with("if ") => {
                 ensure!(is_shown, "an if within another");
-                let condition = value(&action["if ".len()..], values, namespace)?;
-                is_shown = !["", "false"].contains(&condition.as_str());
+                let condition = &action["if ".len()..];
+                is_shown = false;
+                for name in condition.trim_start_matches("or ").split(' ') {
+                    is_shown |= !["", "false"].contains(&value(name, values, namespace)?.as_str());
+                }
             }
             _ if !is_shown => {}
             // `{{-` removes the white space before it, line ends included.

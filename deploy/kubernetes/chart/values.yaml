@@ -23,8 +23,12 @@ services: all
 # kubernetes.host where there is no kube-proxy.
 kubeProxyReplacement: false
 
-# Ingress and Gateway API, with the class `clustermesh`: docs/guides/gateway.md. It needs proxy.enabled, and lets the controller
-# read Secrets.
+proxy:
+  # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
+  enabled: false
+
+# Ingress and Gateway API, with the class `clustermesh`: docs/guides/gateway.md. It also starts the proxy, and lets the
+# controller read Secrets.
 gateway:
   enabled: false
   # Source of a gateway's address: LoadBalancer, NodePort or HostNetwork

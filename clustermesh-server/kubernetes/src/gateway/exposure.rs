@@ -193,8 +193,7 @@ impl State {
             self.expose_by_service(plan, wish, &mut exposed);
         }
         if of_nodes.is_empty() {
-            let message =
-                "no pod of clustermesh-proxy is ready; check the chart's value proxy.enabled";
+            let message = "no pod of clustermesh-proxy is ready; check that DaemonSet";
             exposed.problem = Some(Problem::new("NoResources", message));
         }
         exposed.addresses.truncate(ADDRESSES_MAX);
@@ -226,7 +225,8 @@ impl State {
         let ports = exposed.host_ports.iter();
         let ports = ports.map(|(port, target)| json!({"name": format!("port-{port}"), "protocol": "TCP", "port": port, "targetPort": target}));
         let mut service = json!({"apiVersion": "v1", "kind": "Service",
-            "metadata": {"name": wish.service, "labels": wish.infrastructure.labels, "annotations": wish.infrastructure.annotations},
+            "metadata": {"name": wish.service, "ownerReferences": Vec::from_iter(self.chart_owner()),
+                "labels": wish.infrastructure.labels, "annotations": wish.infrastructure.annotations},
             "spec": {"type": format!("{:?}", wish.exposure), "selector": {PROXY_LABEL.0: PROXY_LABEL.1}, "ports": Vec::from_iter(ports)}});
         service["metadata"]["labels"][OWNER_LABEL] = wish.owner_kind.into();
         let applied = format!("{:x}", digest(&service.to_string()));

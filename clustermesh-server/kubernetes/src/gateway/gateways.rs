@@ -97,14 +97,21 @@ impl State {
         }
     }
 
-    /// The chart cannot bring this class, because its CRD may be installed later or never. It is deleted with the IngressClass.
+    /// A reference to the chart's IngressClass. With it, Kubernetes deletes the controller's objects when the feature is removed.
+    pub fn chart_owner(&self) -> Option<Value> {
+        let uid = &self.ingress_classes.get("", DEFAULT_CLASS)?.metadata.uid;
+        Some(
+            json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "name": DEFAULT_CLASS, "uid": uid.as_ref()?}),
+        )
+    }
+
+    /// The chart cannot bring this class, because its CRD may be installed later or never.
     fn plan_default_class(&self, plan: &mut Plan) {
-        let owner = self.ingress_classes.get("", DEFAULT_CLASS);
+        let owner = self.chart_owner();
         let Some(owner) = owner.filter(|_| self.classes.get("", DEFAULT_CLASS).is_none()) else {
             return;
         };
         let resource = resource("GatewayClass");
-        let owner = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "name": DEFAULT_CLASS, "uid": owner.metadata.uid});
         let class = json!({"apiVersion": resource.api_version, "kind": resource.kind,
             "metadata": {"name": DEFAULT_CLASS, "ownerReferences": [owner]}, "spec": {"controllerName": CONTROLLER}});
         plan.actions.push(Action {

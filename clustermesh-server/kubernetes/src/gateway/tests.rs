@@ -184,6 +184,22 @@ fn notes(plan: &Plan) -> String {
 }
 
 #[test]
+fn one_value_of_the_chart_starts_the_proxy_and_grants_the_secrets() {
+    for is_on in [false, true] {
+        let chart =
+            crate::chart::render("mesh", "", &[format!("gateway.enabled={is_on}")]).unwrap();
+        for text in [
+            "name: clustermesh-proxy",
+            "--gateways=LoadBalancer",
+            "resources: [secrets]\n    verbs: [list, watch]",
+            CONTROLLER,
+        ] {
+            assert_eq!(chart.contains(text), is_on, "{text}");
+        }
+    }
+}
+
+#[test]
 fn a_gateway_gets_the_address_of_its_service_and_keeps_its_ports() {
     let mut cluster = Cluster::new(EDGE);
     let plan = cluster.settle();

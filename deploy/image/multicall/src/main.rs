@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 type Main = fn() -> ExitCode;
 
-const PROGRAMS: [(&str, Main); 6] = [
+const PROGRAMS: [(&str, Main); 7] = [
     ("clustermesh", clustermesh_cli::main),
     ("clustermesh-bgp", clustermesh_bgp::main),
     (
@@ -13,6 +13,7 @@ const PROGRAMS: [(&str, Main); 6] = [
         clustermesh_kubernetes::program::main,
     ),
     ("clustermesh-node", clustermesh_node::agent::program::main),
+    ("clustermesh-proxy", clustermesh_proxy::program::main),
     ("clustermesh-server", clustermesh_server::program::main),
     ("clustermesh-vm", clustermesh_vm_agent::main),
 ];

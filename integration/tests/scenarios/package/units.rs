@@ -65,6 +65,7 @@ fn systemd_understands_the_units() {
     for name in [
         "clustermesh-bgp.service",
         "clustermesh-node.service",
+        "clustermesh-proxy.service",
         "clustermesh-resolver.service",
         "clustermesh-server.service",
         "clustermesh-vm.service",
