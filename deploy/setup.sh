@@ -93,7 +93,7 @@ for_build() {
 }
 
 for_demo() {
-    packages iproute2 iputils-ping ethtool tcpdump iperf3 nftables procps util-linux
+    packages curl iproute2 iputils-ping ethtool tcpdump iperf3 nftables procps util-linux
     packages libssh-gcrypt-4 libreadline8
     unpack bird2 bird usr/sbin/birdc
     for_spiffe
@@ -113,7 +113,7 @@ for_spiffe() {
 
 for_test() {
     for_demo
-    packages curl tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv systemd dbus
+    packages tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv systemd dbus
     for_resolved
     for_monitoring
     prebuilt_tool cargo-nextest "$cargo_nextest_version" --features default-no-update

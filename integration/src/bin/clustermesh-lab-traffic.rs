@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use clustermesh_integration::traffic::{
-    dial, forge, forward, health, lookup, names, probe, reach, resolver, serve, spin, spread,
+    dial, forge, forward, health, http, lookup, names, probe, reach, resolver, serve, spin, spread,
     stream, udp,
 };
 use serde::Serialize;
@@ -28,6 +28,11 @@ enum Tool {
         tcp: Vec<u16>,
         #[arg(long)]
         udp: Vec<u16>,
+    },
+    /// An HTTP server that tells what it got, until SIGTERM
+    Http {
+        #[arg(long)]
+        port: u16,
     },
     /// New connections, one after another
     Probe {
@@ -178,6 +183,7 @@ enum Tool {
 async fn main() -> Result<()> {
     match Arguments::parse().tool {
         Tool::Serve { name, tcp, udp } => serve::serve(name, tcp, udp).await,
+        Tool::Http { port } => http::serve(port).await,
         Tool::Probe {
             to,
             attempts,

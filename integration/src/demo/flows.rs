@@ -92,7 +92,9 @@ pub fn hubble_line(message: &Value) -> String {
         None => format!("{source} <> {destination}"),
     };
     let verdict = text(&flow["verdict"]);
-    let kind = if verdict == "DROPPED" {
+    let kind = if let Some(kind) = flow["l7"]["type"].as_str() {
+        format!("http-{}", kind.to_lowercase())
+    } else if verdict == "DROPPED" {
         let reason = text(&flow["drop_reason_desc"]).replace('_', " ");
         let (first, rest) = reason.split_at(reason.len().min(1));
         format!("{first}{}", rest.to_lowercase())

@@ -6,6 +6,7 @@ mod egress;
 mod encryption;
 mod flows;
 mod foreign_load;
+mod http;
 mod identity;
 mod load_balancer;
 mod machines;
@@ -63,6 +64,7 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "forged-source", "a forged source is dropped and counted" => identity::forged_source;
     "policy", "a network policy lets clients in from every node and cluster, and nobody else" => policy::enforced;
     "policy-named", "a dropped connection is in the flows of the cluster, with its policy" => policy::named;
+    "http-policy", "an HTTP rule lets GET pass and refuses DELETE; the flows show both" => http::enforced;
     "egress-gateway", "an egress gateway dies under load: the next one, in another cluster, takes over" => egress::gateway_dies;
     "global-service", "global service reached from both clusters, spread over both" => services::spread;
     "failover-cni-del", "affinity=local fails over: backend's pod deleted" => services::failover_pod_deleted;

@@ -7,6 +7,7 @@ pub mod dial;
 pub mod forge;
 pub mod forward;
 pub mod health;
+pub mod http;
 pub mod lookup;
 pub mod names;
 pub mod probe;

@@ -4,4 +4,5 @@ mod api_server;
 mod audit;
 mod dns;
 mod enforcement;
+mod http;
 mod truth;

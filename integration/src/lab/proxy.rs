@@ -1,0 +1,65 @@
+//! A node's proxy, and HTTP requests of pods.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+use super::host::run;
+use super::node::Node;
+use super::pod::Pod;
+use super::process::Process;
+use crate::scenario::{WAIT_SECONDS, until};
+
+impl Node {
+    /// Starts `clustermesh-proxy`, and waits until the agent no longer misses one. Dropping the result kills it.
+    ///
+    /// # Errors
+    /// When it does not start, or the agent does not run.
+    pub async fn start_proxy(&self) -> Result<Process> {
+        let mut command = self.command(&self.binaries().join("clustermesh-proxy"));
+        command.arg("--run-dir").arg(self.folder().join("run"));
+        let name = format!("proxy of {}/{}", self.cluster(), self.name());
+        let proxy =
+            Process::start_ready(&name, &mut command, &self.folder().join("proxy.log")).await?;
+        let served = until("the proxy serves", || async {
+            Ok(self.proxy_fault().await?.is_none().then_some(()))
+        });
+        served.await.with_context(|| proxy.log_tail())?;
+        Ok(proxy)
+    }
+
+    /// The agent's status line about a proxy that is missing or failing.
+    ///
+    /// # Errors
+    /// When the agent does not answer.
+    pub async fn proxy_fault(&self) -> Result<Option<String>> {
+        let status = self.agent_status().await?;
+        let faults = status["policy_faults"].as_array().into_iter().flatten();
+        let mut faults = faults.filter_map(|fault| fault.as_str());
+        Ok(faults
+            .find(|fault| fault.contains("proxy"))
+            .map(str::to_owned))
+    }
+}
+
+impl Pod {
+    /// Sends one request with curl. Returns the status and the output.
+    ///
+    /// # Errors
+    /// When no response comes.
+    pub async fn curl(&self, arguments: &[&str]) -> Result<(u16, String)> {
+        let mut command = self.command(Path::new("curl"));
+        command.args([
+            "--silent",
+            "--show-error",
+            "--globoff",
+            "--path-as-is",
+            "--noproxy",
+            "*",
+        ]);
+        command.args(["--max-time", WAIT_SECONDS, "--write-out", "\n%{http_code}"]);
+        let output = String::from_utf8(run(command.args(arguments)).await?.stdout)?;
+        let (text, status) = output.rsplit_once('\n').context("no status")?;
+        Ok((status.parse()?, text.to_owned()))
+    }
+}
