@@ -9,6 +9,7 @@ use crate::dev_ca::DevCaArgs;
 use crate::egress::EgressArgs;
 use crate::encryption::EncryptionArgs;
 use crate::evacuate::EvacuateArgs;
+use crate::events::EventsArgs;
 use crate::explain::ExplainArgs;
 use crate::flows::FlowsArgs;
 use crate::get::GetArgs;
@@ -136,6 +137,13 @@ Examples:
   clustermesh flows --dropped --to shop/db --follow
   clustermesh flows --since 10m --port 5432 -o json | jq .flow.source.pod_name")]
     Flows(FlowsArgs),
+    /// Show what the processes of pods do: exec, exit, and matches of TracingPolicies
+    #[command(after_help = "\
+Examples:
+  clustermesh events --namespace shop
+  clustermesh events --pod shop/web --type exec --follow
+  clustermesh events --type policy --since 10m -o json | jq .process_kprobe.policy_name")]
+    Events(EventsArgs),
     /// Find out why this machine, the servers and their peers cannot reach each other, and what helps
     #[command(after_help = "\
 Checks name, TCP, certificates, versions, rights, clocks and MTU, and exits with 1 if

@@ -21,7 +21,8 @@ use clustermesh_api::names::hubble_server_name;
 use clustermesh_api::records::Node;
 use clustermesh_client::{Client, ClientConfig, local};
 use tokio::sync::{Semaphore, mpsc};
-use tonic::Status;
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
 
 use crate::connect::{Way, connect};
 use crate::global::{GlobalArgs, Output, parse_duration};
@@ -38,11 +39,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Flows that wait to be printed.
 const FLOWS_WAITING_MAX: usize = 1_024;
 /// Flows that are kept to be sorted.
-const LAST_MAX: u64 = 100_000;
+pub const LAST_MAX: u64 = 100_000;
 /// So many more are held before the oldest are dropped: each node may send that many.
 const FLOWS_SPARE_MAX: usize = 10_000;
 /// `hubble.port` of agents whose configuration names no other.
-const AGENT_PORT: u16 = 4_244;
+pub const AGENT_PORT: u16 = 4_244;
 
 #[derive(Debug, Args)]
 pub struct FlowsArgs {
@@ -150,7 +151,7 @@ impl FlowsArgs {
     }
 }
 
-fn timestamp(time: SystemTime) -> Timestamp {
+pub fn timestamp(time: SystemTime) -> Timestamp {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp {
         seconds: i64::try_from(since.as_secs()).unwrap_or(i64::MAX),
@@ -158,8 +159,43 @@ fn timestamp(time: SystemTime) -> Timestamp {
     }
 }
 
+/// A request that agents answer with a stream: for flows, or for process events.
+pub trait Question: Clone + Send + Sync + 'static {
+    type Answer: Send + 'static;
+
+    /// Whether the stream has no end.
+    fn follows(&self) -> bool;
+    /// Makes it begin at this time, after a break.
+    fn resume_at(&mut self, time: Timestamp);
+    fn time_of(answer: &Self::Answer) -> Option<Timestamp>;
+    fn send(
+        self,
+        to: Channel,
+    ) -> impl Future<Output = Result<Response<Streaming<Self::Answer>>, Status>> + Send;
+}
+
+impl Question for GetFlowsRequest {
+    type Answer = GetFlowsResponse;
+
+    fn follows(&self) -> bool {
+        self.follow
+    }
+
+    fn resume_at(&mut self, time: Timestamp) {
+        self.since = Some(time);
+    }
+
+    fn time_of(answer: &GetFlowsResponse) -> Option<Timestamp> {
+        answer.time
+    }
+
+    async fn send(self, to: Channel) -> Result<Response<Streaming<GetFlowsResponse>>, Status> {
+        ObserverClient::new(to).get_flows(self).await
+    }
+}
+
 /// A node's name with one of its answers, or with the reason why no more will come. Its last flow ends silently.
-type Said = (String, Result<GetFlowsResponse, String>);
+type Said<Q> = (String, Result<<Q as Question>::Answer, String>);
 
 pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     if args.summary {
@@ -167,12 +203,7 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     }
     let server = connect(global).await?;
     let nodes = args.others.nodes(global, &server, args.agent_port);
-    let mut nodes = nodes.await?;
-    nodes.retain(|(name, _)| args.node.is_empty() || args.node.contains(name));
-    if nodes.is_empty() {
-        bail!("no such node is on record; `clustermesh get nodes` lists all");
-    }
-    let asked = nodes.len();
+    let nodes = nodes.await?;
     let request = args.request(SystemTime::now());
     let print = |message: &GetFlowsResponse| match global.output {
         Output::Json => output::print(&format!("{}\n", hubble_json::response(message))),
@@ -181,30 +212,7 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
             output::print(&format!("{}\n", output::printable(&line)))
         }
     };
-    let mut silent = 0;
-    let mut note_silent = |node: &str, reason: &str| {
-        silent += 1;
-        output::note(&format!("clustermesh: node {node}: {reason}"));
-    };
-    if args.follow {
-        let mut said = ask_all(nodes, &request);
-        while let Some((node, said)) = said.recv().await {
-            match said {
-                Ok(message) => print(&message)?,
-                Err(reason) => note_silent(&node, &reason),
-            }
-        }
-    } else {
-        let last_max = usize::try_from(args.last_max()).unwrap_or(usize::MAX);
-        let latest = latest_of(nodes, &request, last_max).await;
-        for (node, reason) in &latest.silent {
-            note_silent(node, reason);
-        }
-        for message in &latest.flows {
-            print(message)?;
-        }
-    }
-    if silent == asked {
+    if !print_answers(nodes, &args.node, &request, args.last_max(), print).await? {
         bail!(
             "no node has answered: agents do if `[hubble] enabled = true` stands in their configuration, which on Kubernetes is the \
              Helm value node.config"
@@ -213,43 +221,85 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     Ok(())
 }
 
+/// Prints the answers of the nodes in `only`, or of all. Returns false if none has answered to the end.
+pub async fn print_answers<Q: Question>(
+    mut nodes: Vec<(String, Client)>,
+    only: &[String],
+    request: &Q,
+    last_max: u64,
+    print: impl Fn(&Q::Answer) -> Result<()>,
+) -> Result<bool> {
+    nodes.retain(|(name, _)| only.is_empty() || only.contains(name));
+    if nodes.is_empty() {
+        bail!("no such node is on record; `clustermesh get nodes` lists all");
+    }
+    let asked = nodes.len();
+    let mut silent = 0;
+    let mut note_silent = |node: &str, reason: &str| {
+        silent += 1;
+        output::note(&format!("clustermesh: node {node}: {reason}"));
+    };
+    if request.follows() {
+        let mut said = ask_all(nodes, request);
+        while let Some((node, said)) = said.recv().await {
+            match said {
+                Ok(message) => print(&message)?,
+                Err(reason) => note_silent(&node, &reason),
+            }
+        }
+    } else {
+        let last_max = usize::try_from(last_max).unwrap_or(usize::MAX);
+        let latest = latest_of(nodes, request, last_max).await;
+        for (node, reason) in &latest.silent {
+            note_silent(node, reason);
+        }
+        for message in &latest.flows {
+            print(message)?;
+        }
+    }
+    Ok(silent < asked)
+}
+
 /// The latest flows of several nodes.
-#[derive(Debug, Default)]
-pub struct Latest {
+#[derive(Debug)]
+pub struct Latest<Answer = GetFlowsResponse> {
     /// In the order of their times.
-    pub flows: Vec<GetFlowsResponse>,
+    pub flows: Vec<Answer>,
     /// Nodes that did not answer to the end, and why.
     pub silent: Vec<(String, String)>,
 }
 
 /// Asks the nodes for flows of the past, and keeps the latest `flows_max` of all.
-pub async fn latest_of(
+pub async fn latest_of<Q: Question>(
     nodes: Vec<(String, Client)>,
-    request: &GetFlowsRequest,
+    request: &Q,
     flows_max: usize,
-) -> Latest {
+) -> Latest<Q::Answer> {
     let mut said = ask_all(nodes, request);
-    let mut latest = Latest::default();
+    let mut latest = Latest {
+        flows: Vec::new(),
+        silent: Vec::new(),
+    };
     while let Some((node, said)) = said.recv().await {
         match said {
             Ok(message) => {
                 latest.flows.push(message);
                 if latest.flows.len() >= flows_max.saturating_add(FLOWS_SPARE_MAX) {
-                    keep_last(&mut latest.flows, flows_max);
+                    keep_last::<Q>(&mut latest.flows, flows_max);
                 }
             }
             Err(reason) => latest.silent.push((node, reason)),
         }
     }
-    keep_last(&mut latest.flows, flows_max);
+    keep_last::<Q>(&mut latest.flows, flows_max);
     latest
 }
 
 /// Asks all nodes, and returns their answers as they arrive.
-fn ask_all(nodes: Vec<(String, Client)>, request: &GetFlowsRequest) -> mpsc::Receiver<Said> {
+fn ask_all<Q: Question>(nodes: Vec<(String, Client)>, request: &Q) -> mpsc::Receiver<Said<Q>> {
     let (sender, said) = mpsc::channel(FLOWS_WAITING_MAX);
     // Answers with new flows have no end, so nobody can wait for a turn.
-    let turns = match request.follow {
+    let turns = match request.follows() {
         true => Semaphore::MAX_PERMITS,
         false => NODES_AT_ONCE_MAX,
     };
@@ -304,9 +354,9 @@ pub async fn latest_here(socket: &Path, number: u64) -> Result<Vec<GetFlowsRespo
 }
 
 /// Sorts by time and keeps the latest ones.
-fn keep_last(flows: &mut Vec<GetFlowsResponse>, last_max: usize) {
+fn keep_last<Q: Question>(flows: &mut Vec<Q::Answer>, last_max: usize) {
     flows.sort_by_key(|message| {
-        let time = message.time.unwrap_or_default();
+        let time = Q::time_of(message).unwrap_or_default();
         (time.seconds, time.nanos)
     });
     flows.drain(..flows.len().saturating_sub(last_max));
@@ -355,11 +405,11 @@ fn reason(status: &Status) -> String {
 }
 
 /// Asks a node. A request for new flows is repeated after a break, and continues behind the last flow.
-async fn keep_asking(
+async fn keep_asking<Q: Question>(
     node: &str,
     client: &Client,
-    mut request: GetFlowsRequest,
-    sender: &mpsc::Sender<Said>,
+    mut request: Q,
+    sender: &mpsc::Sender<Said<Q>>,
 ) -> Result<(), String> {
     let mut resume = Resume::new(node);
     let mut next = timestamp(SystemTime::now());
@@ -378,24 +428,23 @@ async fn keep_asking(
             .as_ref()
             .err()
             .map_or("its agent has stopped", String::as_str);
-        if !request.follow || sender.is_closed() || !resume.again(why).await {
+        if !request.follows() || sender.is_closed() || !resume.again(why).await {
             return ended;
         }
-        request.since = Some(next);
+        request.resume_at(next);
     }
 }
 
 /// Passes the answers on, and sets `next` to the time after the last one.
-async fn ask(
+async fn ask<Q: Question>(
     node: &str,
     client: &Client,
-    request: GetFlowsRequest,
-    sender: &mpsc::Sender<Said>,
+    request: Q,
+    sender: &mpsc::Sender<Said<Q>>,
     resume: &mut Resume,
     next: &mut Timestamp,
 ) -> Result<(), Status> {
-    let mut observer = ObserverClient::new(client.channel());
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, observer.get_flows(request)).await;
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, request.send(client.channel())).await;
     let answer = answer.map_err(|_| Status::unavailable("its agent does not answer"))?;
     let mut flows = answer?.into_inner();
     resume.answered();
@@ -407,7 +456,7 @@ async fn ask(
         let Some(message) = message else {
             return Ok(());
         };
-        if let Some(time) = message.time {
+        if let Some(time) = Q::time_of(&message) {
             *next = Timestamp {
                 nanos: time.nanos.saturating_add(1),
                 ..time
@@ -541,9 +590,9 @@ mod tests {
             ..GetFlowsResponse::default()
         };
         let mut flows = vec![at(3), at(1), at(4), at(2)];
-        keep_last(&mut flows, 2);
+        keep_last::<GetFlowsRequest>(&mut flows, 2);
         assert_eq!(flows, [at(3), at(4)]);
-        keep_last(&mut flows, 5);
+        keep_last::<GetFlowsRequest>(&mut flows, 5);
         assert_eq!(flows.len(), 2);
     }
 

@@ -7,6 +7,7 @@ mod dev_ca;
 mod egress;
 mod encryption;
 mod evacuate;
+mod events;
 mod explain;
 mod flows;
 mod get;
@@ -78,6 +79,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Alarm(args) => alarm::run(global, &args).await,
         Command::Encryption(args) => encryption::run(global, &args).await,
         Command::Flows(args) => flows::run(global, &args).await,
+        Command::Events(args) => events::run(global, &args).await,
         Command::Troubleshoot(args) => troubleshoot::run(global, &args).await,
         Command::Sysdump(args) => sysdump::run(global, &args).await,
         Command::Ui(args) => ui::run(global, &args).await,
