@@ -69,6 +69,7 @@ references: ## Build the programs of others that tests and benchmarks compare ou
 	$(STEP) "building etcd" integration/references/build.sh
 	$(STEP) "building wireguard-go and boringtun" integration/references/build.sh wireguard
 	$(STEP) "building cnitool" integration/references/build.sh cnitool
+	$(STEP) "building a client of Tetragon's API" integration/references/build.sh tetragon
 
 peers: references ## The earlier name of references
 
@@ -91,7 +92,7 @@ endef
 build: setup-demo ## Build all programs (PROFILE=release)
 	$(call build,all programs,--bins)
 
-PRODUCT := clustermesh-server clustermesh-proxy clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh
+PRODUCT := clustermesh-server clustermesh-proxy clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-runtime clustermesh-vm clustermesh
 # What users of Kubernetes, or its lab, run outside the image.
 KUBE_CLIENTS := clustermesh clustermesh-kubernetes clustermesh-server
 # What the lab's pods run.
@@ -107,7 +108,8 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
 	@cargo fmt --all --check
 	$(STEP) "clippy" cargo clippy $(WORKSPACE) --all-targets -- -D warnings
-	$(STEP) "clippy on the kernel programs" cargo clippy --locked -p clustermesh-ebpf-programs --profile ebpf -- -D warnings
+	$(STEP) "clippy on the kernel programs" cargo clippy --locked -p clustermesh-ebpf-programs -p clustermesh-ebpf-runtime \
+		--features clustermesh-ebpf-runtime/programs --profile ebpf -- -D warnings
 	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(WORKSPACE) --no-deps --quiet
 	@integration/wording.py --self-test && integration/wording.py
 	@integration/links.py --self-test && integration/links.py
@@ -137,7 +139,7 @@ $(AREAS:%=test-%): test-%:
 	@integration/areas.sh run $* $(MAKE) --no-print-directory area-$*
 
 # Each area builds only what it needs.
-area-encryption area-network area-store: references
+area-encryption area-network area-policy area-store: references
 area-egress area-store area-upgrade: older
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \

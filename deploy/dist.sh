@@ -5,7 +5,7 @@ set -euo pipefail
 built=$1
 out=$2
 here=$(cd "$(dirname "$0")" && pwd)
-programs=(clustermesh clustermesh-server clustermesh-proxy clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-vm)
+programs=(clustermesh clustermesh-server clustermesh-proxy clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-runtime clustermesh-vm)
 
 version=$("$built/clustermesh" --version | awk '{print $2}')
 name=clustermesh-$version-linux-$(uname -m)

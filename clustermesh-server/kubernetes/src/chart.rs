@@ -9,7 +9,7 @@ const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml"
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
 /// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
-const TEMPLATES: [&str; 10] = [
+const TEMPLATES: [&str; 12] = [
     include_str!("../../../deploy/kubernetes/chart/templates/rbac.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/users.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
@@ -18,7 +18,9 @@ const TEMPLATES: [&str; 10] = [
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/bgp.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/proxy.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/resolver.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/runtime.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/ui.yaml"),
 ];
 
@@ -270,6 +272,14 @@ mod tests {
             let mounts = agent["volumeMounts"].as_array().unwrap();
             let has_it = mounts.iter().any(|mount| mount["name"] == "cni-conf");
             assert_eq!(has_it, is_told);
+        }
+    }
+
+    #[test]
+    fn the_proxy_runs_only_if_it_is_enabled() {
+        for is_on in [false, true] {
+            let text = set(&[&format!("proxy.enabled={is_on}")]).unwrap();
+            assert_eq!(text.contains("command: [clustermesh-proxy"), is_on);
         }
     }
 

@@ -79,6 +79,11 @@ spiffe:
   # Pods and VMs get X.509 SVIDs from their node's SPIFFE Workload API: docs/guides/spiffe.md
   enabled: false
 
+runtime:
+  # A privileged pod on each node reports the processes of pods and enforces TracingPolicies. This also installs the CRDs of
+  # those: docs/guides/runtime-security.md.
+  enabled: false
+
 ui:
   # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "Web UI". It listens on its
   # pod's loopback address, which `kubectl port-forward` reaches.

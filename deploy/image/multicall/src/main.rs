@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 type Main = fn() -> ExitCode;
 
-const PROGRAMS: [(&str, Main); 7] = [
+const PROGRAMS: [(&str, Main); 8] = [
     ("clustermesh", clustermesh_cli::main),
     ("clustermesh-bgp", clustermesh_bgp::main),
     (
@@ -14,6 +14,7 @@ const PROGRAMS: [(&str, Main); 7] = [
     ),
     ("clustermesh-node", clustermesh_node::agent::program::main),
     ("clustermesh-proxy", clustermesh_proxy::program::main),
+    ("clustermesh-runtime", clustermesh_runtime::main),
     ("clustermesh-server", clustermesh_server::program::main),
     ("clustermesh-vm", clustermesh_vm_agent::main),
 ];

@@ -16,5 +16,8 @@ data:
     {{- if .Values.kubeProxyReplacement }}
     kube_proxy_replacement = true
     {{- end }}
+    {{- if .Values.runtime.enabled }}
+    runtime.enabled = true
+    {{- end }}
     # Settings of the chart's node.config
     {{- .Values.node.config | nindent 4 }}

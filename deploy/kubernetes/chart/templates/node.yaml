@@ -17,6 +17,9 @@ spec:
         kubectl.kubernetes.io/default-container: agent
         # Changed settings need new pods.
         clustermesh.io/settings: {{ .Values.node.config | quote }}
+        {{- if .Values.runtime.enabled }}
+        clustermesh.io/runtime: "true"
+        {{- end }}
         {{- if .Values.kubeProxyReplacement }}
         clustermesh.io/kube-proxy-replacement: "true"
         {{- end }}

@@ -67,6 +67,7 @@ fn systemd_understands_the_units() {
         "clustermesh-node.service",
         "clustermesh-proxy.service",
         "clustermesh-resolver.service",
+        "clustermesh-runtime.service",
         "clustermesh-server.service",
         "clustermesh-vm.service",
     ] {

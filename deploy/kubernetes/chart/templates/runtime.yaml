@@ -1,0 +1,93 @@
+{{- if .Values.runtime.enabled }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-runtime
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: clustermesh-runtime
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-runtime
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-runtime
+    spec:
+      automountServiceAccountToken: false
+      # It uses no network, but must start without CNI ADD, which may wait for it.
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      tolerations:
+        - operator: Exists
+      containers:
+        - name: runtime
+          image: {{ .Values.image | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          command: [clustermesh-runtime]
+          args: [--cgroup=/host/cgroup, --link=/var/run/tetragon/tetragon.sock]
+          securityContext:
+            privileged: true
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+          volumeMounts:
+            - {name: run, mountPath: /run/clustermesh}
+            - {name: tetragon, mountPath: /var/run/tetragon}
+            - {name: cgroup, mountPath: /host/cgroup, readOnly: true}
+            - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
+      volumes:
+        - name: run
+          hostPath: {path: /run/clustermesh, type: DirectoryOrCreate}
+        - name: tetragon
+          hostPath: {path: /var/run/tetragon, type: DirectoryOrCreate}
+        - name: cgroup
+          hostPath: {path: /sys/fs/cgroup, type: Directory}
+        - name: bpffs
+          hostPath: {path: /sys/fs/bpf, type: DirectoryOrCreate}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: tracingpolicies.cilium.io
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: cilium.io
+  scope: Cluster
+  names: {kind: TracingPolicy, plural: tracingpolicies, shortNames: [tgtp]}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          required: [spec]
+          properties:
+            # Open, so that no field is pruned unnoticed. The controller refuses what nodes cannot enforce, with an event.
+            spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: tracingpoliciesnamespaced.cilium.io
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: cilium.io
+  scope: Namespaced
+  names: {kind: TracingPolicyNamespaced, plural: tracingpoliciesnamespaced, shortNames: [tgtpn]}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          required: [spec]
+          properties:
+            # Open, so that no field is pruned unnoticed. The controller refuses what nodes cannot enforce, with an event.
+            spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+{{- end }}
