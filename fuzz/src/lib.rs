@@ -19,6 +19,7 @@ mod relays;
 mod replicas;
 mod requests;
 mod routers;
+mod runtime;
 mod spiffe;
 mod stored;
 mod txn;
@@ -36,7 +37,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 22] = [
+pub const TARGETS: [Target; 24] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -91,6 +92,11 @@ pub const TARGETS: [Target; 22] = [
         name: "spiffe",
         run: spiffe::read,
         seeds: spiffe::seeds,
+    },
+    Target {
+        name: "runtime_input",
+        run: runtime::input,
+        seeds: runtime::seeds,
     },
     Target {
         name: "hubble_request",

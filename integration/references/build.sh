@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the programs of others that ours are judged by, once per version, into the cache folder, and prints where.
-# Usage: build.sh [etcd | wireguard | cnitool]
+# Usage: build.sh [etcd | wireguard | cnitool | tetragon]
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -65,6 +65,11 @@ build_cnitool() {
     # A module of its own, for the same reason.
     cd cnitool
     build "cnitool-$(version_of github.com/containernetworking/cni)" cnitool=github.com/containernetworking/cni/cnitool
+}
+
+build_tetragon() {
+    cd tetragon
+    build "tetragon-client-$(version_of github.com/cilium/tetragon/api)" tetragon-client=.
 }
 
 "build_${1:-etcd}"

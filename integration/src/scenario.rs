@@ -5,6 +5,7 @@ pub mod encrypted;
 pub mod http;
 pub mod hubble;
 pub mod outside;
+pub mod runtime;
 pub mod spiffe;
 
 use std::future::Future;

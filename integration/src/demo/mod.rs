@@ -13,6 +13,7 @@ mod machines;
 mod policy;
 mod power;
 pub mod report;
+mod runtime;
 mod scene;
 mod services;
 mod setup;
@@ -78,6 +79,8 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "agent-sigterm", "agent stopped by SIGTERM and started under traffic" => continuity::agent_terminated;
     "agent-sigkill", "agent killed with -9 and started under traffic" => continuity::agent_killed;
     "server-killed", "server killed and restarted: nothing lost, watches resume" => continuity::server_killed;
+    "process-events", "exec and exit of a pod's process, with arguments and parent" => runtime::reported;
+    "tracing-policy", "a TracingPolicy stops a binary in its pod before it runs, and in no other" => runtime::stopped;
     "cluster-killed", "a whole cluster loses its power under load, and comes back" => power::cluster_killed;
     "spiffe", "a pod and a VM of another cluster get SPIFFE SVIDs and verify each other" => spiffe::mutual_tls;
     "load-balancer", "a LoadBalancer address by ARP and NDP: its node loses power, another one answers" => load_balancer::l2;

@@ -8,6 +8,8 @@ use anyhow::{Context, Result, bail};
 pub const ETCD_VERSION: &str = "3.7.3";
 /// The release of the CNI project's tool that calls our plugin.
 const CNITOOL_VERSION: &str = "1.3.1";
+/// The release of Tetragon's API module on which a client is built.
+const TETRAGON_VERSION: &str = "1.7.0";
 /// Beginning of the name of the folder with Debian's etcd; its version follows.
 const DEBIAN_ETCD: &str = "debian-etcd-";
 
@@ -113,7 +115,21 @@ pub fn etcd() -> Result<PathBuf> {
 /// # Errors
 /// When it is missing.
 pub fn cnitool() -> Result<PathBuf> {
-    let program = cache_folder()?.join(format!("cnitool-{CNITOOL_VERSION}/cnitool"));
+    built(&format!("cnitool-{CNITOOL_VERSION}/cnitool"))
+}
+
+/// A client on Tetragon's Go module.
+///
+/// # Errors
+/// When it has not been built.
+pub fn tetragon_client() -> Result<PathBuf> {
+    built(&format!(
+        "tetragon-client-{TETRAGON_VERSION}/tetragon-client"
+    ))
+}
+
+fn built(path: &str) -> Result<PathBuf> {
+    let program = cache_folder()?.join(path);
     if !program.is_file() {
         bail!("{} is missing: run `make references`", program.display());
     }

@@ -19,6 +19,7 @@ mod memory;
 mod outside;
 mod page;
 mod rows;
+mod runtime;
 mod spiffe;
 
 use std::path::PathBuf;
@@ -136,6 +137,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "spiffe",
         "a pod gets the SVID of its service account from the Workload API, and a hostNetwork pod gets none",
+    ),
+    (
+        "runtime",
+        "a TracingPolicy stops the first process of a new pod, and of no other",
     ),
     (
         "egress",
@@ -260,6 +265,7 @@ impl Scene {
             "policy" => rows::policy(self).await,
             "api-server" => api_server::api_server(self).await,
             "spiffe" => spiffe::spiffe(self).await,
+            "runtime" => runtime::runtime(self).await,
             "egress" => egress::egress(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,

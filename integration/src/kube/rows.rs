@@ -91,6 +91,7 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             format!("cluster.podCIDR={}", family::pods(id)),
             "machines.enabled=true".to_owned(),
             "spiffe.enabled=true".to_owned(),
+            format!("runtime.enabled={}", place == 0),
             format!("ui.enabled={}", place == 0),
             format!("bgp.enabled={}", place == 1),
             format!("node.standbyResolver={}", place == 0),

@@ -20,6 +20,7 @@ pub mod process;
 mod proxy;
 pub mod replica;
 pub mod requirements;
+mod runtime;
 pub mod store;
 pub mod tap;
 pub mod teardown;

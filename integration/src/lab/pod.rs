@@ -1,5 +1,6 @@
 //! One pod of the lab: a namespace attached to its node by the CNI plugin.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -64,6 +65,12 @@ fn resolv_conf(dns: &Value) -> String {
     text
 }
 
+/// The UID of the pod with this network namespace.
+fn uid_of(netns: &str) -> String {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(netns);
+    format!("{hash:032x}")
+}
+
 impl Pod {
     pub(super) async fn add(node: Place, namespace: &str, name: &str) -> Result<Self> {
         let mut pod = Self::prepare(node, namespace, name).await?;
@@ -75,7 +82,8 @@ impl Pod {
         let netns = format!("{}-{namespace}-{name}", node.netns);
         sh("ip", &["netns", "add", &netns]).await?;
         sh("ip", &["-n", &netns, "link", "set", "lo", "up"]).await?;
-        let cgroup = node.cgroup.join(format!("{namespace}-{name}"));
+        // Named as kubelet does, so that runtime security finds it.
+        let cgroup = node.cgroup.join(format!("pod{}", uid_of(&netns)));
         std::fs::create_dir_all(&cgroup)?;
         Ok(Self {
             namespace: namespace.to_owned(),
@@ -184,8 +192,10 @@ impl Pod {
             .env(
                 "CNI_ARGS",
                 format!(
-                    "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={}",
-                    self.namespace, self.name
+                    "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={};K8S_POD_UID={}",
+                    self.namespace,
+                    self.name,
+                    uid_of(&self.netns)
                 ),
             )
             .stdin(Stdio::piped())

@@ -75,6 +75,7 @@ pub async fn remove_lab(prefix: &str) -> Vec<String> {
     let folder = Path::new(LABS_DIR).join(prefix);
     for mount in mounts_below(&folder) {
         let path = mount.display().to_string();
+        note(&path, super::runtime::remove_pins(&mount));
         note(&path, sh("umount", &["-l", &path]).await.map(drop));
     }
     for root in cgroup_roots() {

@@ -5,4 +5,5 @@ mod audit;
 mod dns;
 mod enforcement;
 mod http;
+mod runtime;
 mod truth;

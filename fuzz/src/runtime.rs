@@ -1,0 +1,61 @@
+//! Runtime security: records with a process's own bytes, a client's filters, TracingPolicies, and the kernel's BTF.
+
+use std::sync::Arc;
+
+use clustermesh_api::manifest::Manifest;
+use clustermesh_api::tetragon::{Filter, GetEventsRequest};
+use clustermesh_runtime_core::btf::{BtfError, KernelLayout};
+use clustermesh_runtime_core::events::Names;
+use clustermesh_runtime_core::filter::Filters;
+use clustermesh_runtime_core::record::Record;
+use clustermesh_runtime_core::table::{Plan, Policy};
+use prost::Message as _;
+
+const POLICY: &str = r#"{"apiVersion":"cilium.io/v1alpha1","kind":"TracingPolicy","metadata":{"name":"a"},"spec":{"kprobes":[
+    {"call":"sys_execve","args":[{"index":0,"type":"string"}],"selectors":[{"matchActions":[{"action":"Sigkill"}],
+    "matchArgs":[{"operator":"Postfix","values":["/nc"]}],"matchBinaries":[{"operator":"NotIn","values":["/bin/sh"]}]}]}]}}"#;
+
+pub(crate) fn input(bytes: &[u8]) -> bool {
+    let Some((kind, bytes)) = bytes.split_first() else {
+        return false;
+    };
+    match kind % 4 {
+        0 => Record::decode(bytes).is_some_and(|record| {
+            let process = &record.process;
+            for text in [&process.binary, &process.arguments, &record.filename] {
+                assert!(!text.contains(char::is_control), "{text:?}");
+            }
+            !Names::default().events(&record).is_empty()
+        }),
+        1 => GetEventsRequest::decode(bytes).is_ok_and(|request| Filters::new(request).is_ok()),
+        2 => {
+            let Ok(Manifest::TracingPolicy(manifest)) = Manifest::from_json(bytes) else {
+                return false;
+            };
+            // Each policy that the server accepts fits a pod by itself.
+            let policies = Vec::from_iter(Policy::read(&manifest).map(Arc::new));
+            let plan = Plan::new(policies);
+            assert!(plan.id != 0 && plan.left_out.is_empty(), "{manifest:?}");
+            plan.entries().0 != Plan::default().entries().0
+        }
+        _ => KernelLayout::read(bytes) != Err(BtfError::Format),
+    }
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let request = GetEventsRequest {
+        allow_list: vec![Filter {
+            binary_regex: vec!["^/usr/(s?bin)/.*sh$".to_owned()],
+            ..Filter::default()
+        }],
+        ..GetEventsRequest::default()
+    };
+    // A header, then the struct `cgroup` with a member of the same name.
+    let btf = [0xeb9f, 24, 0, 24, 24, 8, 1, 4 << 24 | 1, 8, 1, 0, 0].map(u32::to_ne_bytes);
+    vec![
+        vec![0; 256],
+        [&[1][..], &*request.encode_to_vec()].concat(),
+        [&[2][..], POLICY.as_bytes()].concat(),
+        [&[3][..], btf.as_flattened(), &b"\0cgroup\0"[..]].concat(),
+    ]
+}

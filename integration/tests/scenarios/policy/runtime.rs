@@ -1,0 +1,283 @@
+//! Runtime security: process events, and TracingPolicies in the kernel.
+
+use std::path::Path;
+
+use anyhow::Result;
+use clustermesh_integration::judges::programs::tetragon_client;
+use clustermesh_integration::lab::Lab;
+use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::lab::host::{command_in, run, run_unchecked, sh};
+use clustermesh_integration::lab::pod::Pod;
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::scenario::runtime::{
+    copy_of, events, forbidding, policy, runs, status_of,
+};
+use clustermesh_integration::scenario::{NAMESPACE, one_cluster, until, workload};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+/// A node with runtime security, its process, and the pods `web` and `db`.
+async fn traced() -> Result<(Lab, Process, Pod, Pod)> {
+    let mut lab = one_cluster(1).await?;
+    lab.cluster_mut(0).node_mut(0).set_runtime(true).await?;
+    let cluster = lab.cluster(0);
+    let node = cluster.node(0);
+    let runtime = node.start_runtime().await?;
+    let workloads = [("web", "web"), ("db", "db"), ("late", "web")];
+    cluster
+        .apply(&workloads.map(|(name, app)| workload(name, app)).concat())
+        .await?;
+    let (web, db) = (
+        node.add_pod(NAMESPACE, "web").await?,
+        node.add_pod(NAMESPACE, "db").await?,
+    );
+    cluster.wait_converged().await?;
+    Ok((lab, runtime, web, db))
+}
+
+async fn enforce(cluster: &Cluster, spec: Value) -> Result<()> {
+    cluster.apply(&policy("guard", "web", spec)).await?;
+    cluster.wait_converged().await
+}
+
+/// Waits for an event that these flags choose and that has this member, and returns the member.
+async fn event(cluster: &Cluster, flags: &[&str], member: &str) -> Result<Value> {
+    until(&format!("{member} with {flags:?}"), || async {
+        let seen = events(cluster, flags).await?;
+        Ok(seen
+            .iter()
+            .rev()
+            .find_map(|event| event.get(member).cloned()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_hook_stops_its_binaries_and_events_stay_text() -> Result<()> {
+    let (lab, _runtime, web, db) = traced().await?;
+    let cluster = lab.cluster(0);
+    let node = cluster.node(0);
+    let (bad, good) = (
+        copy_of(node, "touch", "bad").await?,
+        copy_of(node, "touch", "good").await?,
+    );
+    let shell = copy_of(node, "sh", "shell").await?;
+    let directory = Path::new(&bad).parent().unwrap().display().to_string();
+    let script = format!("{directory}/script");
+    // The last path is longer than an event keeps.
+    let long = format!("{directory}/{}", vec!["d".repeat(200); 15].join("/"));
+    let prepare = format!(
+        "cd {directory} && ln -s bad link && printf '#!/bin/sh\\n{good} $1\\n' >script && chmod +x script \
+         && mkdir -p {long} && cp bad {long}/"
+    );
+    sh("sh", &["-c", &prepare]).await?;
+
+    enforce(cluster, forbidding(&[&bad, &script])).await?;
+    for line in [
+        bad.clone(),
+        format!("{directory}/link"),
+        format!("cd {directory}; ./script"),
+    ] {
+        assert!(!runs(&web, &line).await?, "{line}");
+        assert!(runs(&db, &line).await?, "{line}");
+    }
+    assert!(runs(&web, &good).await?);
+    let killed = event(cluster, &["--policy", "guard"], "process_kprobe").await?;
+    assert_eq!(killed["action"], "KPROBE_ACTION_SIGKILL");
+
+    let kill = json!([{"action": "Sigkill"}]);
+    let term = |index: u32, operator: &str, value: &str| json!({"index": index, "operator": operator, "values": [value]});
+    let all_but_good = json!([
+        term(1, "Prefix", &directory),
+        term(1, "NotPostfix", "/good")
+    ]);
+    let spec = json!({"kprobes": [{"call": "security_bprm_creds_from_file", "args": [{"index": 1, "type": "file"}],
+        "selectors": [{"matchArgs": all_but_good, "matchActions": kill}]}]});
+    enforce(cluster, spec).await?;
+    assert!(!runs(&web, &format!("{long}/bad")).await? && runs(&web, &good).await?);
+
+    let spec = json!({"kprobes": [{"call": "sys_execve", "args": [{"index": 0, "type": "string"}], "selectors": [{
+        "matchArgs": [term(0, "Equal", &good)], "matchBinaries": [{"operator": "In", "values": [shell]}],
+        "matchActions": kill}]}]});
+    enforce(cluster, spec).await?;
+    let from_shell = format!("{shell} -c '{good} $0; exit $?'");
+    assert!(!runs(&web, &from_shell).await? && runs(&web, &good).await?);
+
+    let spec = json!({"options": [{"name": "policy-mode", "value": "monitor"}], "lsmhooks": [{
+        "hook": "bprm_check_security", "args": [{"index": 0, "type": "linux_binprm"}],
+        "selectors": [{"matchArgs": [term(0, "Equal", &bad)], "matchActions": kill}]}]});
+    enforce(cluster, spec).await?;
+    assert!(runs(&web, &bad).await?);
+    let monitored = event(cluster, &["--policy", "guard"], "process_lsm").await?;
+    assert_eq!(monitored["action"], "KPROBE_ACTION_POST");
+    assert_eq!(monitored["args"][0]["linux_binprm_arg"]["path"], bad);
+
+    let odd = copy_of(node, "true", "odd").await?;
+    status_of(&db, &format!("{odd} \"$(printf '\\033[2J\\377')\"")).await?;
+    let exec = event(cluster, &["--binary", "/odd$"], "process_exec").await?;
+    assert_eq!(exec["process"]["arguments"], r"\x1b[2J\xff");
+    assert_eq!(exec["process"]["pod"]["name"], "db");
+    assert!(
+        exec["parent"]["arguments"]
+            .as_str()
+            .unwrap()
+            .contains("printf")
+    );
+
+    // Other clusters get an observer's certificate to read flows.
+    let (cli, pki) = (
+        node.binaries().join("clustermesh"),
+        lab.folder().join("pki"),
+    );
+    let pki = pki.to_str().unwrap();
+    let issue = [
+        "dev-ca",
+        "issue",
+        "observer",
+        "looker",
+        "--cluster",
+        "a",
+        "--dir",
+        pki,
+    ];
+    sh(cli.to_str().unwrap(), &issue).await?;
+    let refused = as_observer(cluster, pki).await?;
+    assert!(refused.contains("operator's certificate"), "{refused}");
+    Ok(())
+}
+
+/// Asks the node's port for events with the certificate `looker`, and returns the error.
+async fn as_observer(cluster: &Cluster, pki: &str) -> Result<String> {
+    let node = cluster.node(0);
+    let mut curl = command_in(node.netns(), None, Path::new("sh"));
+    let url = "https://127.0.0.1:4244/clustermesh.runtime.v1.ProcessEvents/Query";
+    let line = format!(
+        "printf '\\0\\0\\0\\0\\0' | curl -sSik --http2 --cert {pki}/looker.crt --key {pki}/looker.key \
+         -H content-type:application/grpc --data-binary @- {url}"
+    );
+    let output = run(curl.args(["-c", &line])).await?;
+    Ok(String::from_utf8_lossy(&output.stdout).replace("%20", " "))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn enforcement_outlives_the_process_and_a_full_ring_until_it_is_turned_off() -> Result<()> {
+    let (mut lab, runtime, web, _) = traced().await?;
+    let cluster = lab.cluster(0);
+    let node = cluster.node(0);
+    let bad = copy_of(node, "touch", "bad").await?;
+    enforce(cluster, forbidding(&[&bad])).await?;
+    runtime.stop(Signal::SIGKILL).await?;
+    // Exec and exit each carry the long arguments of process and parent: 11 KB in all, of 4 MiB.
+    let flood = format!(
+        "for i in $(seq 450); do /usr/bin/true {}; done",
+        "x".repeat(2_700)
+    );
+    assert_eq!(status_of(&web, &flood).await?, Some(0));
+    assert!(!runs(&web, &bad).await?);
+
+    let mut late = node.prepare_pod(NAMESPACE, "late").await?;
+    let refused = late.call_cni("ADD", json!({})).await?.unwrap_err();
+    assert!(
+        refused["msg"].as_str().unwrap().contains("guard"),
+        "{refused}"
+    );
+    assert!(
+        cluster
+            .run_cli(&["status"])
+            .await?
+            .contains("clustermesh-runtime is not running")
+    );
+
+    // One loop runs all through the restart, in which the programs are replaced.
+    let (witness, stop) = (format!("{bad}.ran"), format!("{bad}.stop"));
+    let mut attempts = web.command(Path::new("sh"));
+    attempts.args([
+        "-c",
+        &format!("until [ -e {stop} ]; do {bad} {witness}; done 2>/dev/null"),
+    ]);
+    let restart = async {
+        let runtime = node.start_runtime().await?;
+        late.attach().await?;
+        std::fs::write(&stop, "")?;
+        anyhow::Ok(runtime)
+    };
+    let (_, _runtime) = tokio::try_join!(run_unchecked(&mut attempts), restart)?;
+    assert!(!Path::new(&witness).exists());
+    assert!(!runs(&late, &bad).await?);
+    event(cluster, &["--binary", "^$"], "rate_limit_info").await?;
+    until("the loss in the metrics", || async {
+        let page = node.metrics().await?;
+        let lost = page.lines().find(|line| line.contains("outcome=\"lost\""));
+        Ok(lost.filter(|line| !line.ends_with(" 0")).map(drop))
+    })
+    .await?;
+
+    // The agent restarts without its server, and still gives a new pod its policy.
+    late.cni("DEL").await?;
+    lab.cluster_mut(0).stop_server(Signal::SIGKILL).await?;
+    lab.cluster_mut(0).node_mut(0).set_runtime(true).await?;
+    late.attach().await?;
+    assert!(!runs(&late, &bad).await? && !runs(&web, &bad).await?);
+
+    lab.cluster_mut(0).restart_server().await?;
+    lab.cluster_mut(0).node_mut(0).set_runtime(false).await?;
+    assert!(!lab.cluster(0).node(0).runtime_pins().exists());
+    until("the binary runs, and `status` says why", || async {
+        let said = lab.cluster(0).run_cli(&["status"]).await?;
+        Ok((said.contains("runtime.enabled is off") && runs(&web, &bad).await?).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tetragons_go_module_reads_the_same_events() -> Result<()> {
+    let (lab, _runtime, web, _) = traced().await?;
+    let cluster = lab.cluster(0);
+    let node = cluster.node(0);
+    let bad = copy_of(node, "touch", "bad").await?;
+    let mut spec = forbidding(&[&bad]);
+    spec["kprobes"][0]["message"] = json!("forbidden");
+    spec["kprobes"][0]["tags"] = json!(["test"]);
+    spec["lsmhooks"] = json!([{"hook": "bprm_creds_from_file", "message": "seen", "tags": ["test"],
+        "args": [{"index": 1, "type": "file", "label": "binary"}]}]);
+    enforce(cluster, spec).await?;
+    let mut command = node.command(&tetragon_client()?);
+    command.arg(node.tetragon_socket()).arg("/bad$");
+    let log = node.folder().join("tetragon-client.log");
+    let _client = Process::start("Tetragon's client", &mut command, &log)?;
+    let lines = async |count: usize| {
+        until("the client's answers", || async {
+            let text = std::fs::read_to_string(&log)?;
+            let lines = text.lines().map(serde_json::from_str::<Value>);
+            let lines = lines.collect::<Result<Vec<_>, _>>();
+            let lines = lines.map_err(|_| anyhow::anyhow!("{text}"))?;
+            Ok(Some(lines).filter(|lines| lines.len() >= count))
+        })
+        .await
+    };
+    let answers = lines(3).await?;
+    assert!(
+        answers[0]["version"]
+            .as_str()
+            .unwrap()
+            .starts_with("clustermesh")
+    );
+    assert_eq!(
+        answers[1]["health_status"][0]["status"],
+        "HEALTH_STATUS_RUNNING"
+    );
+    let listed = &answers[2]["policies"][0];
+    let listed =
+        ["namespace", "name", "state", "mode"].map(|field| listed[field].as_str().unwrap());
+    assert_eq!(
+        listed,
+        [NAMESPACE, "guard", "TP_STATE_ENABLED", "TP_MODE_ENFORCE"]
+    );
+    assert!(!runs(&web, &bad).await?);
+    // Exec, a match of each hook, and exit.
+    assert_eq!(
+        lines(7).await?[3..],
+        events(cluster, &["--binary", "/bad$"]).await?
+    );
+    Ok(())
+}
