@@ -102,7 +102,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := integration/imports.py integration/links.py integration/spiffe/client.py
-SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/promises.sh
+SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/kube/gateway-api.sh integration/promises.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
@@ -114,7 +114,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@integration/wording.py --self-test && integration/wording.py
 	@integration/links.py --self-test && integration/links.py
 	@integration/imports.py --self-test && integration/imports.py
-	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck $(SCRIPTS)'
+	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
 

@@ -2,6 +2,7 @@
 
 pub mod announce;
 pub mod encrypted;
+pub mod gateway;
 pub mod http;
 pub mod hubble;
 pub mod outside;

@@ -33,6 +33,9 @@ enum Tool {
     Http {
         #[arg(long)]
         port: u16,
+        /// Its name in the header `Server`
+        #[arg(long, default_value = "lab")]
+        name: String,
     },
     /// New connections, one after another
     Probe {
@@ -183,7 +186,7 @@ enum Tool {
 async fn main() -> Result<()> {
     match Arguments::parse().tool {
         Tool::Serve { name, tcp, udp } => serve::serve(name, tcp, udp).await,
-        Tool::Http { port } => http::serve(port).await,
+        Tool::Http { port, name } => http::serve(port, &name).await,
         Tool::Probe {
             to,
             attempts,

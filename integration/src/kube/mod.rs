@@ -10,6 +10,7 @@ mod enrolment;
 mod etcd;
 pub mod fake;
 mod family;
+mod gateway;
 mod images;
 mod laptop;
 mod load_balancer;
@@ -147,6 +148,10 @@ const ROWS: &[(&str, &str)] = &[
         "a namespace's owner writes an EgressGatewayPolicy: it counts while an operator grants its gateway",
     ),
     (
+        "gateway",
+        "an Ingress and two Gateways serve HTTPS; their Secret is renewed, A's backends go, B answers: no request fails",
+    ),
+    (
         "agents-replaced",
         "A's agents replaced by a rollout under load: no request fails",
     ),
@@ -267,6 +272,7 @@ impl Scene {
             "spiffe" => spiffe::spiffe(self).await,
             "runtime" => runtime::runtime(self).await,
             "egress" => egress::egress(self).await,
+            "gateway" => gateway::gateway(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,
             "laptop" => laptop::laptop(self).await,

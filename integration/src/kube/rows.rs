@@ -91,11 +91,17 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             format!("cluster.podCIDR={}", family::pods(id)),
             "machines.enabled=true".to_owned(),
             "spiffe.enabled=true".to_owned(),
+            "gateway.enabled=true".to_owned(),
             format!("runtime.enabled={}", place == 0),
             format!("ui.enabled={}", place == 0),
             format!("bgp.enabled={}", place == 1),
             format!("node.standbyResolver={}", place == 0),
         ];
+        if place == 0 {
+            super::gateway::install_crds(cluster, &scene.tools).await?;
+        } else {
+            values.push("gateway.exposure=HostNetwork".to_owned());
+        }
         if super::without_kube_proxy() {
             values.push("kubeProxyReplacement=true".to_owned());
             values.push(format!("kubernetes.host={address}"));

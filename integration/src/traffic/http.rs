@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use http::header::{CONNECTION, TRAILER, UPGRADE};
+use http::header::{CONNECTION, SERVER, TRAILER, UPGRADE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
@@ -24,7 +24,8 @@ type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 ///
 /// # Errors
 /// When the port is taken.
-pub async fn serve(port: u16) -> Result<()> {
+pub async fn serve(port: u16, name: &str) -> Result<()> {
+    let name = HeaderValue::from_str(name)?;
     let mut end = end_signal()?;
     let listener = TcpListener::bind(("::", port)).await;
     let listener = listener.with_context(|| format!("TCP port {port}"))?;
@@ -36,8 +37,12 @@ pub async fn serve(port: u16) -> Result<()> {
         };
         stream.set_nodelay(true)?;
         let client = client.ip().to_canonical();
-        let service =
-            service_fn(move |request| async move { Ok::<_, Infallible>(answer(request, client)) });
+        let name = name.clone();
+        let service = service_fn(move |request| {
+            let mut response = answer(request, client);
+            response.headers_mut().insert(SERVER, name.clone());
+            std::future::ready(Ok::<_, Infallible>(response))
+        });
         tokio::spawn(async move {
             let builder = Builder::new(TokioExecutor::new());
             // The client reports a failed connection.

@@ -7,6 +7,7 @@ mod continuity;
 mod convergence;
 mod failover;
 mod full_maps;
+mod gateway;
 mod interop;
 mod lab;
 mod load_balancer;
