@@ -107,6 +107,13 @@ groups:
         annotations:
           summary: "Pods on {{ $labels.instance }} may not reach outside networks"
           description: "The agent cannot install its netfilter rules. Its log says why."
+      - alert: ClustermeshTracingPoliciesNotInForce
+        expr: clustermesh_node_runtime_fault == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pods on {{ $labels.instance }} are not traced, or lack TracingPolicies"
+          description: "`clustermesh status` says why."
       - alert: ClustermeshNoNames
         expr: clustermesh_node_dns_fault == 1
         for: 1m
