@@ -5,6 +5,7 @@ mod bandwidth;
 pub mod cluster;
 pub mod conformance;
 pub mod control_plane;
+mod dns;
 mod egress;
 mod enrolment;
 mod etcd;
@@ -134,6 +135,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "api-server",
         "policies admit the API server by its own port, and a client of a Service with affinity and an unused port",
+    ),
+    (
+        "dns",
+        "a pod asks the cluster's DNS Service: toFQDNs opens the answer's address, and rules.dns hides other names",
     ),
     (
         "spiffe",
@@ -269,6 +274,7 @@ impl Scene {
             "service-export" => rows::service_export(self).await,
             "policy" => rows::policy(self).await,
             "api-server" => api_server::api_server(self).await,
+            "dns" => dns::dns(self).await,
             "spiffe" => spiffe::spiffe(self).await,
             "runtime" => runtime::runtime(self).await,
             "egress" => egress::egress(self).await,
