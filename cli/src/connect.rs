@@ -1,7 +1,7 @@
 //! From flags to a connection.
 
 use std::path::Path;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow, bail};
@@ -37,12 +37,10 @@ impl Way {
     /// The same, but waits up to `limit` for a server on Kubernetes that is not ready.
     pub async fn within(global: &GlobalArgs, limit: Option<Duration>) -> Result<Self> {
         let Some(access) = &global.access else {
-            static NOTED: Once = Once::new();
             if global.names_cluster() {
-                NOTED.call_once(|| output::note(
-                    "clustermesh: --context and --kubeconfig are ignored, because --endpoint, --ca, --cert, --key or their \
-                     CLUSTERMESH_ variables are set",
-                ));
+                bail!(
+                    "name the cluster either with --context or --kubeconfig, or with --endpoint, --ca, --cert and --key"
+                );
             }
             let config = config(global)?;
             return Ok(Self {
@@ -309,18 +307,28 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_kubeconfig_is_used_unless_a_server_or_a_certificate_is_named() {
-        for (words, has_endpoint, is_used) in [
-            (&[][..], false, true),
-            (&["--context", "east"], false, true),
-            (&["--context", "east"], true, false),
-            (&["--context", "east", "--cert", "a.crt"], false, false),
-        ] {
+    #[tokio::test]
+    async fn a_command_never_goes_to_another_cluster_than_its_flags_name() {
+        use clap::parser::ValueSource::{CommandLine, DefaultValue, EnvVariable};
+
+        let chosen = |words: &[&str], argument: &str, source| {
             let mut global = GlobalArgs::of(words);
-            global.choose_way(has_endpoint);
-            assert_eq!(global.access.is_some(), is_used, "{words:?}");
+            global.choose_way(|id| (id == argument).then_some(source));
+            global
+        };
+        let east = &["--context", "east"][..];
+        for (words, argument, source, uses_kubeconfig) in [
+            (&[][..], "endpoint", DefaultValue, true),
+            (&[], "endpoint", CommandLine, false),
+            (&[], "cert", EnvVariable, false),
+            (east, "endpoint", EnvVariable, true),
+            (east, "cert", EnvVariable, true),
+        ] {
+            let is_used = chosen(words, argument, source).access.is_some();
+            assert_eq!(is_used, uses_kubeconfig, "{words:?} {argument} {source:?}");
         }
+        let both = Way::of(&chosen(east, "endpoint", CommandLine)).await;
+        assert!(both.unwrap_err().to_string().contains("either"));
     }
 
     fn told(endpoint: &str, reason: &str) -> String {

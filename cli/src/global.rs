@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use clap::parser::ValueSource;
 use clap::{Args, ValueEnum};
 use clustermesh_kubernetes::access::{Access, Target};
 use tokio::sync::OnceCell;
@@ -61,10 +62,16 @@ pub struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    /// Chooses the kubeconfig, unless flags or variables name a server or a certificate.
-    pub fn choose_way(&mut self, has_endpoint: bool) {
-        let has_files = self.ca.is_some() || self.cert.is_some() || self.key.is_some();
-        self.access = (!has_endpoint && !has_files).then(Arc::default);
+    /// Chooses between the kubeconfig and a direct connection. Flags take precedence over variables, which may be left from
+    /// work on another cluster. `source_of` says where the value of an argument comes from.
+    pub fn choose_way(&mut self, source_of: impl Fn(&str) -> Option<ValueSource>) {
+        let direct = ["endpoint", "ca", "cert", "key"].into_iter();
+        let is_direct = match direct.filter_map(source_of).max() {
+            Some(ValueSource::CommandLine) => true,
+            Some(ValueSource::EnvVariable) => !self.names_cluster(),
+            _ => false,
+        };
+        self.access = (!is_direct).then(Arc::default);
     }
 
     /// Whether a flag names a Kubernetes cluster.

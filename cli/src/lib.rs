@@ -35,7 +35,6 @@ mod vm;
 
 use std::process::ExitCode;
 
-use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use args::{Cli, Command};
@@ -54,7 +53,7 @@ pub async fn main() -> ExitCode {
         mut global,
         command,
     } = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    global.choose_way(matches.value_source("endpoint") != Some(ValueSource::DefaultValue));
+    global.choose_way(|id| matches.value_source(id));
     match run(&global, command).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
