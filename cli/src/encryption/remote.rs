@@ -12,8 +12,9 @@ use crate::output;
 /// The cluster to run the command in. `None` if it is for this machine's agent.
 pub async fn cluster(global: &GlobalArgs, args: &EncryptionArgs) -> Result<Option<Installation>> {
     let is_named = global.names_cluster() || args.node.is_some();
-    let is_local =
-        args.socket != Path::new(DEFAULT_SOCKET) || args.socket.exists() || global.access.is_none();
+    // On a node the socket may be missing, or hidden from this user. Another node must not answer in its place.
+    let is_node = args.socket.parent().is_some_and(Path::exists);
+    let is_local = args.socket != Path::new(DEFAULT_SOCKET) || is_node || global.access.is_none();
     if is_local && !is_named {
         return Ok(None);
     }
