@@ -107,13 +107,11 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             values.push("kubeProxyReplacement=true".to_owned());
             values.push(format!("kubernetes.host={address}"));
         }
-        let mut settings = "hubble.enabled = true".to_owned();
         if scene.tools.tests.is_some() && place == 0 {
             // The API server has routes to the pods of this cluster.
             let server = family::alone(&address);
-            settings.push_str(&format!("\nmasquerade_except = [\"{server}\"]"));
+            values.push(format!("node.config=masquerade_except = [\"{server}\"]"));
         }
-        values.push(format!("node.config={settings}"));
         match scene.tools.helm() {
             Some(helm) if place == 0 => {
                 install_by_helm(cluster, &helm, &scene.tools, &values).await?

@@ -291,6 +291,9 @@ fn configuration(
     table
         .entry("cgroup")
         .or_insert_with(|| Value::String(cgroup(&args.cgroup)));
+    // `clustermesh flows` and the service map work with the chart's defaults.
+    let hubble = section(&mut table, "hubble")?;
+    hubble.entry("enabled").or_insert(Value::Boolean(true));
     let server = section(&mut table, "server")?;
     server.insert("endpoints".to_owned(), list(endpoints));
     super::set_tls(server, &tls(args), "node")?;
@@ -454,7 +457,9 @@ mod tests {
     fn the_configuration_keeps_the_operators_settings() {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
-        let extra = "mtu = 1400\n[encryption]\nmode = \"all\"".parse().unwrap();
+        let extra = "mtu = 1400\nhubble.enabled = false\n[encryption]\nmode = \"all\""
+            .parse()
+            .unwrap();
         let endpoints = vec!["https://192.0.2.1:12379".to_owned()];
         let node: Node = serde_json::from_value(json!({
             "metadata": {"labels": {"topology.kubernetes.io/zone": "z1", "kubernetes.io/os": "linux",
@@ -473,6 +478,7 @@ mod tests {
             table["server"]["endpoints"][0].as_str(),
             Some("https://192.0.2.1:12379")
         );
+        assert_eq!(table["hubble"]["enabled"].as_bool(), Some(false));
         assert_eq!(table["pod_cidrs"][0].as_str(), Some("10.1.2.0/24"));
         let labels = table["labels"].as_table().unwrap();
         assert_eq!(labels.len(), 3);
@@ -482,6 +488,7 @@ mod tests {
         std::fs::create_dir_all(args.cgroup.join("unified")).unwrap();
         std::fs::write(args.cgroup.join("unified/cgroup.controllers"), "").unwrap();
         let table = configuration(&args, Table::new(), endpoints, &node).unwrap();
+        assert_eq!(table["hubble"]["enabled"].as_bool(), Some(true));
         assert!(
             table["cgroup"]
                 .as_str()
