@@ -12,6 +12,7 @@ mod etcd;
 pub mod fake;
 mod family;
 mod gateway;
+mod http;
 mod images;
 mod laptop;
 mod load_balancer;
@@ -139,6 +140,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "dns",
         "a pod asks the cluster's DNS Service: toFQDNs opens the answer's address, and rules.dns hides other names",
+    ),
+    (
+        "http-policy",
+        "the chart's proxy enforces a policy's HTTP rules",
     ),
     (
         "spiffe",
@@ -275,6 +280,7 @@ impl Scene {
             "policy" => rows::policy(self).await,
             "api-server" => api_server::api_server(self).await,
             "dns" => dns::dns(self).await,
+            "http-policy" => http::http(self).await,
             "spiffe" => spiffe::spiffe(self).await,
             "runtime" => runtime::runtime(self).await,
             "egress" => egress::egress(self).await,
