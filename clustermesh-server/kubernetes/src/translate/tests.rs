@@ -220,6 +220,7 @@ fn an_ordinary_service_is_balanced_for_pods_only_if_it_asks_for_more() {
         Err(LeftOut::KubeProxy) => None,
         other => panic!("{other:?}"),
     };
+    let sticky = |seconds: u32| json!({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}}});
     let one_pod = json!({"statefulset.kubernetes.io/pod-name": "cart-0"});
     for (spec, expected) in [
         (json!({}), Some((false, false))),
@@ -228,6 +229,8 @@ fn an_ordinary_service_is_balanced_for_pods_only_if_it_asks_for_more() {
             json!({"internalTrafficPolicy": "Local"}),
             Some((true, false)),
         ),
+        (sticky(10_800), Some((true, false))),
+        (sticky(10), None),
         (json!({"selector": null}), Some((true, true))),
         (json!({"selector": one_pod}), Some((true, true))),
         (
