@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_api::records::Identity;
-use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
+use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL};
 use ipnetwork::IpNetwork;
 
 use super::Model;
@@ -22,6 +22,11 @@ const API_SERVER: (&str, &str) = ("default", "kubernetes");
 /// Whether policies may name the backends of a service.
 pub(super) fn is_api_server(service: &ServiceName) -> bool {
     (&*service.namespace, &*service.name) == API_SERVER
+}
+
+/// Whether a service is a DNS server of the cluster. Only operators write to its namespace.
+pub(super) fn is_cluster_dns(name: &ServiceName, service: &ServiceDeclaration) -> bool {
+    &*name.namespace == "kube-system" && service.ports.iter().any(|of| of.port == DNS_PORT)
 }
 
 #[derive(Default)]
@@ -83,9 +88,14 @@ impl Policies {
     }
 
     /// Whether a rule may name a service by its ClusterIP, which then stands for the backends.
-    pub(super) fn names_cluster_ip(&self, service: &ServiceDeclaration) -> bool {
+    pub(super) fn names_cluster_ip(
+        &self,
+        name: &ServiceName,
+        service: &ServiceDeclaration,
+    ) -> bool {
         let is_named = |ip: &IpAddr| self.ranges.iter().any(|range| range.contains(*ip));
-        service.is_for_pods_only && service.addresses.iter().any(is_named)
+        service.is_for_pods_only
+            && (is_cluster_dns(name, service) || service.addresses.iter().any(is_named))
     }
 
     fn note_services(&mut self) {
@@ -173,7 +183,7 @@ impl Model {
         self.policies.note_services();
         let ports = self
             .services
-            .known_ports(|of| self.policies.names_cluster_ip(of));
+            .known_ports(|name, of| self.policies.names_cluster_ip(name, of));
         let of_api_server = ports.iter().filter(|port| port.is_api_server);
         api_server.extend(of_api_server.flat_map(|port| &port.cluster_ips));
         self.policies.records.ports = ports.into();

@@ -432,7 +432,7 @@ impl Model {
             // Rules may have meant it by its earlier labels.
             let is_named = service.declaration.as_ref().is_some_and(|earlier| {
                 self.policies.names_service(&service.name, &earlier.labels)
-                    || self.policies.names_cluster_ip(earlier)
+                    || self.policies.names_cluster_ip(&service.name, earlier)
             });
             self.policies.has_changed |= is_named;
             service.declaration = declaration;

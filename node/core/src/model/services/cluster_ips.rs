@@ -3,22 +3,24 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use clustermesh_ebpf_abi::DNS_PORT;
+
 use super::Services;
-use crate::model::policies::is_api_server;
+use crate::model::policies::{is_api_server, is_cluster_dns};
 use crate::model::sources::OWN;
 use crate::policy::KnownPort;
-use crate::records::{ServiceDeclaration, ServicePort};
+use crate::records::{ServiceDeclaration, ServiceName, ServicePort};
 
 impl Services {
     /// The ports of the API server's service, and of the services that `is_named` chooses.
     pub(in crate::model) fn known_ports(
         &self,
-        is_named: impl Fn(&ServiceDeclaration) -> bool,
+        is_named: impl Fn(&ServiceName, &ServiceDeclaration) -> bool,
     ) -> Vec<KnownPort> {
         let mut known = Vec::new();
         for (service, declaration) in self.declarations() {
             let is_api_server = is_api_server(&service.name);
-            if !is_api_server && !is_named(declaration) {
+            if !is_api_server && !is_named(&service.name, declaration) {
                 continue;
             }
             let backends = |port: &ServicePort| {
@@ -35,6 +37,7 @@ impl Services {
             };
             known.extend(declaration.ports.iter().map(|port| KnownPort {
                 is_api_server,
+                is_cluster_dns: port.port == DNS_PORT && is_cluster_dns(&service.name, declaration),
                 is_for_pods_only: declaration.is_for_pods_only,
                 cluster_ips: declaration.addresses.clone(),
                 protocol: port.protocol,

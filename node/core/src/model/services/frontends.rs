@@ -92,7 +92,7 @@ impl Model {
                 || self.policies.names_service(&service.name, labels)
                 || declaration
                     .as_deref()
-                    .is_some_and(|of| self.policies.names_cluster_ip(of));
+                    .is_some_and(|of| self.policies.names_cluster_ip(&service.name, of));
             service.frontends = kept;
             service.on_dead_nodes = on_dead_nodes;
             service.declaration = declaration;

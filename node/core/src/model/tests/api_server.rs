@@ -274,6 +274,33 @@ fn the_cluster_ip_of_another_service_stands_for_its_backends_only_if_a_range_nam
 }
 
 #[test]
+fn every_rule_that_allows_the_cluster_ip_of_the_dns_service_allows_its_backends() {
+    let world = || cilium(json!({"egress": [{"toEntities": ["world"], "toPorts": port("53")}]}));
+    let by_port = |port: u16| kubernetes(json!({"ports": [{"port": port}]}));
+    for (namespace, policy, expected) in [
+        ("kube-system", world(), true),
+        ("kube-system", by_port(53), true),
+        ("kube-system", by_port(80), false),
+        ("shop", world(), false),
+    ] {
+        let mut model = with_policies(vec![policy]);
+        for mut change in for_pods(&name(namespace, "dns"), "10.96.0.10", &["10.1.1.5"]) {
+            if let Change::Service {
+                declaration: Some(of),
+                ..
+            } = &mut change
+            {
+                of.ports[0].port = 53;
+            }
+            model.apply(change);
+        }
+        assert!(follow(&mut model) || !expected);
+        assert_eq!(passes(&model, Egress, "10.1.1.5", 6443), expected);
+        assert!(!passes(&model, Egress, "10.1.1.5", 22));
+    }
+}
+
+#[test]
 fn the_api_server_sends_from_its_own_address_and_from_those_of_its_node() {
     let side = json!([{"fromEntities": ["kube-apiserver"], "toPorts": port("9443")}]);
     let denies = json!({"ingressDeny": side, "enableDefaultDeny": {"ingress": false}});

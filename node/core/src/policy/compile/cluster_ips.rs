@@ -3,7 +3,7 @@
 //! A pod's socket is connected to a backend, so the datapath never sees the ClusterIP. But people have written rules for it, which
 //! hold wherever kube-proxy serves the pod. Each such rule gets a second one for the backends, at their own port.
 //!
-//! * For the API server, every rule that allows the ClusterIP and its port counts.
+//! * For the API server and the cluster's DNS, every rule that allows the ClusterIP and its port counts.
 //! * For other Services, only a range counts that has the ClusterIP and not the backend. So `world` opens no pods.
 //! * A denial counts only if it names the ClusterIP alone. A denial of `world` must not cut off an API server on a node.
 
@@ -26,6 +26,8 @@ const BACKENDS_MAX: usize = 256;
 pub struct KnownPort {
     /// The service is that of Kubernetes' API server.
     pub is_api_server: bool,
+    /// It is the DNS port of a service in `kube-system`.
+    pub is_cluster_dns: bool,
     /// kube-proxy serves it, too.
     pub is_for_pods_only: bool,
     /// The service's addresses.
@@ -156,7 +158,7 @@ fn carried_over(rule: &Rule, is_deny: bool, known: &KnownPort, cluster_ip: IpAdd
     let follows = |backend: &&SocketAddr| {
         if is_deny {
             ranges.contains(&cluster_ip.into())
-        } else if known.is_api_server {
+        } else if known.is_api_server || known.is_cluster_dns {
             !(rule.others.contains(&IDENTITY_ANY) && rule.has_port(known.protocol, backend.port()))
         } else {
             ranges.iter().any(|range| !range.contains(backend.ip()))
