@@ -268,7 +268,9 @@ impl View<'_> {
         let devices = gateways.clone().filter_map(|of| of.interface.clone());
         let none = Some(Vec::new());
         let addresses = gateways.map(|gateway| gateway.addresses.clone());
-        let inside: Vec<IpNetwork> = self.own.iter().copied().map(IpNetwork::from).collect();
+        let own = self.own.iter().copied();
+        let inside = own.chain(self.model.api_servers_beside_kube_proxy());
+        let inside: Vec<IpNetwork> = inside.map(IpNetwork::from).collect();
         let node = self.model.own_node();
         let records = egress::Records {
             policies,

@@ -37,7 +37,7 @@ impl EgressFeature {
                 sights.push(sight);
             }
         }
-        let (node, inside) = (model.own_node(), self.inside());
+        let (node, inside) = (model.own_node(), self.inside(model));
         // A new store may lack policies that nobody has deleted.
         let keeps_all = model.is_distrusted();
         let is_due = has_changed || inner.is_due || inner.keeps_all != keeps_all;
@@ -94,10 +94,11 @@ impl EgressFeature {
         }
     }
 
-    /// Returns the networks that belong to the mesh according to the server, and this machine's addresses.
-    fn inside(&self) -> Vec<IpNetwork> {
+    /// Returns the networks that belong to the mesh according to the server, this machine's addresses and the API server's.
+    fn inside(&self, model: &Model) -> Vec<IpNetwork> {
         let signals = &self.node.signals;
-        let own = signals.underlay.borrow().addresses.clone();
+        let mut own = signals.underlay.borrow().addresses.clone();
+        own.extend(model.api_servers_beside_kube_proxy());
         let mut inside: Vec<IpNetwork> = own.into_iter().map(IpNetwork::from).collect();
         if let Some(facts) = &*signals.facts.borrow() {
             inside.extend(&facts.service_cidrs);

@@ -200,6 +200,22 @@ impl Model {
         };
     }
 
+    /// Addresses of the API server, beside kube-proxy. Pods reach them without an egress gateway, as by kube-proxy.
+    #[must_use]
+    pub fn api_servers_beside_kube_proxy(&self) -> Vec<IpAddr> {
+        let (namespace, name) = API_SERVER;
+        let name = ServiceName {
+            namespace: namespace.into(),
+            name: name.into(),
+        };
+        let declaration = self.services.declaration(&name);
+        if declaration.is_some_and(|of| of.is_for_pods_only) {
+            self.services.own_backends(&name)
+        } else {
+            Vec::new()
+        }
+    }
+
     /// Says whether policies are also for what the node itself sends to its pods.
     pub fn set_enforced_for_node(&mut self, is_enforced_for_node: bool) {
         self.policies.records.is_enforced_for_node = is_enforced_for_node;

@@ -349,6 +349,17 @@ fn a_machine_or_a_peer_gains_nothing_by_naming_the_api_servers_address() {
 }
 
 #[test]
+fn egress_gateways_leave_out_the_api_server_only_beside_kube_proxy() {
+    let mut model = with_policies(Vec::new());
+    assert_eq!(model.api_servers_beside_kube_proxy(), SERVERS.map(parse));
+    model.apply(Change::Service {
+        service: name("default", "kubernetes"),
+        declaration: Some(Box::default()),
+    });
+    assert_eq!(model.api_servers_beside_kube_proxy().len(), 0);
+}
+
+#[test]
 fn kube_proxy_serves_the_host_and_also_the_pods_while_no_backend_answers() {
     let mut model = with_policies(Vec::new());
     let key = FrontendKey {
