@@ -115,6 +115,16 @@ pub enum ApplyError {
         /// Names of their nodes.
         nodes: String,
     },
+    /// It is not known yet whether an agent would ignore a part of it.
+    #[error(
+        "{object}: the agent of {node} has not reported yet that it knows podsOnly; try again in a minute"
+    )]
+    Unreported {
+        /// Kind, namespace and name.
+        object: String,
+        /// Name of one such node.
+        node: String,
+    },
     /// A machine has joined under the Workload's name.
     #[error(
         "{KIND_WORKLOAD} {namespace}/{name}: the name belongs to machine {name}; choose another one, or free it with `clustermesh vm revoke {name}`. To change the machine's labels, set spec.node to {name}"

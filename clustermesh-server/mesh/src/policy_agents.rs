@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use clustermesh_api::Record;
+use clustermesh_api::keys::{RecordKey, SESSIONS_PREFIX};
 use clustermesh_api::manifest::{Capabilities, Manifest, ManifestKind};
 
+use crate::claims::is_connected;
 use crate::keys;
 use crate::manifests::{ApplyError, object_name};
 use crate::reader::{Kv, Reader};
@@ -59,6 +61,54 @@ pub fn check_agents(
     }
 }
 
+/// Refuses a Service that becomes `podsOnly` while a node is on record as connected, and its agent has not reported.
+///
+/// A server that has just started knows no agents, and the controller applies these Services unasked. On a node with an
+/// older agent, pods under policies would lose the API server. `missing` returns what a node's agent lacks, if it has reported.
+///
+/// # Errors
+/// One for each such Service.
+pub fn check_reports(
+    reader: &dyn Reader,
+    manifests: &[Bytes],
+    missing: impl Fn(&str) -> Option<Capabilities>,
+) -> Result<(), Vec<ApplyError>> {
+    const FIELD: &[u8] = b"podsOnly";
+    let has_field = |json: &&Bytes| json.windows(FIELD.len()).any(|part| part == FIELD);
+    let manifests = manifests.iter().filter(has_field);
+    let mut errors = Vec::new();
+    for manifest in manifests.filter_map(|json| Manifest::from_json(json).ok()) {
+        let in_force = reader.get(&keys::bytes(&manifest.key()));
+        let needed = &manifest.needs() - &in_force.as_ref().map(needs_of).unwrap_or_default();
+        if needed.is_empty() || !matches!(manifest, Manifest::Service(_)) {
+            continue;
+        }
+        let may_ignore = |node: &str| {
+            missing(node).is_none_or(|of| !of.is_disjoint(&needed)) && is_connected(reader, node)
+        };
+        let sessions = reader.list(SESSIONS_PREFIX.as_bytes());
+        let node = sessions
+            .iter()
+            .find_map(|kv| match RecordKey::parse(&kv.key) {
+                Ok(RecordKey::Session { node }) if may_ignore(&node) => Some(node),
+                _ => None,
+            });
+        errors.extend(node.map(|node| ApplyError::Unreported {
+            object: object_name(
+                manifest.kind(),
+                manifest.namespace(),
+                &manifest.metadata().name,
+            ),
+            node,
+        }));
+    }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(errors)
+    }
+}
+
 /// The capabilities that the stored manifests need.
 #[must_use]
 pub fn needed(reader: &dyn Reader) -> Capabilities {
@@ -90,10 +140,12 @@ fn named(nodes: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use clustermesh_api::manifest::Capability;
+    use clustermesh_api::records::SessionState;
     use serde_json::json;
 
     use super::*;
-    use crate::test_support::{Lab, workload};
+    use crate::claims::plan_session;
+    use crate::test_support::{Lab, commit, service, with, workload};
 
     fn policy(name: &str, mode: &str, priority: u32) -> Bytes {
         let annotations = json!({"clustermesh.io/policy-mode": mode});
@@ -104,6 +156,30 @@ mod tests {
         })
         .to_string()
         .into()
+    }
+
+    #[test]
+    fn a_service_for_pods_only_waits_for_the_reports_of_connected_nodes() {
+        let mut lab = Lab::new();
+        let plain = service("cart", &[("app", "cart")], &[]);
+        let for_pods = with(&plain, "/spec/podsOnly", true.into());
+        let set = |lab: &mut Lab, state| {
+            let plan = plan_session(&lab.reader, "w1", state, "run", 15, 0);
+            commit(&mut lab.reader, plan);
+        };
+        let passes = |lab: &Lab, json: &Bytes, missing: Option<Capabilities>| {
+            check_reports(&lab.reader, std::slice::from_ref(json), |_| missing.clone()).is_ok()
+        };
+        set(&mut lab, SessionState::Connected);
+        assert!(passes(&lab, &plain, None) && !passes(&lab, &for_pods, None));
+        assert!(!passes(&lab, &for_pods, Some(Capability::all())));
+        assert!(passes(&lab, &for_pods, Some(Capabilities::new())));
+        // A node that is down holds nothing up, and backends of a stored Service can always change.
+        set(&mut lab, SessionState::Stale);
+        assert!(passes(&lab, &for_pods, None));
+        lab.apply(std::slice::from_ref(&for_pods));
+        set(&mut lab, SessionState::Connected);
+        assert!(passes(&lab, &for_pods, None));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use clustermesh_api::v1::{
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::manifests::{ApplyError, plan_apply, plan_delete_step};
-use clustermesh_mesh::policy_agents::check_agents;
+use clustermesh_mesh::policy_agents::{check_agents, check_reports};
 use clustermesh_mesh::{ClusterSettings, Reader, Txn};
 use clustermesh_process::Drain;
 use tokio::sync::mpsc;
@@ -105,11 +105,16 @@ impl Mesh for MeshService {
         let manifests: Vec<Bytes> = manifests_json;
         let settings = Arc::clone(&self.shared.settings);
         let behind = self.shared.registry.behind();
+        let registry = self.shared.registry.clone();
         let done = self
             .shared
             .planner
             .commit(move |reader: &dyn Reader, now| {
                 check_agents(reader, &manifests, &behind)?;
+                check_reports(reader, &manifests, |node| {
+                    let report = registry.report(node)?;
+                    report.reported.map(|_| report.missing())
+                })?;
                 plan_apply(reader, &settings, &manifests, now)
                     .map(|plan| if dry_run { without_writes(plan) } else { plan })
             })

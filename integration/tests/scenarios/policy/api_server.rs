@@ -63,6 +63,8 @@ async fn pods_reach_the_api_server_by_its_port_and_it_reaches_their_webhooks() {
         cluster.apply(&service.to_string()).await.unwrap();
         cluster.wait_converged().await.unwrap();
     };
+    // The server takes such a Service only after all agents have reported.
+    cluster.wait_converged().await.unwrap();
     set_server(&control.underlay_addresses().0).await;
     cluster.apply(&workload("op", "op")).await.unwrap();
     let pod = worker.add_pod(NAMESPACE, "op").await.unwrap();
