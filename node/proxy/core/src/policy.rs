@@ -74,6 +74,8 @@ struct Matcher {
     path: Option<Arc<Pattern>>,
     host: Option<Arc<Pattern>>,
     headers: Vec<(HeaderName, String)>,
+    /// No rule sees what a tunnel carries, and many backends answer any method with 200. So a pattern such as `.*` is not enough.
+    may_tunnel: bool,
 }
 
 impl Rules {
@@ -125,6 +127,7 @@ impl Rules {
             path: pattern(&rule.path)?,
             host: pattern(&rule.host)?,
             headers: headers.collect::<Result<_, _>>()?,
+            may_tunnel: rule.method.contains("CONNECT") || *rule == CiliumHttpRule::default(),
         })
     }
 
@@ -166,9 +169,7 @@ impl Matcher {
             let mut values = request.headers().get_all(name).iter().peekable();
             values.peek().is_some() && (wanted.is_empty() || values.all(|value| value == wanted))
         };
-        // No rule sees what a tunnel carries, so a rule with conditions must name the method.
-        let has_conditions = self.path.is_some() || self.host.is_some() || !self.headers.is_empty();
-        if request.method() == Method::CONNECT && self.method.is_none() && has_conditions {
+        if request.method() == Method::CONNECT && !self.may_tunnel {
             return false;
         }
         let target = request.uri().path_and_query();
@@ -293,6 +294,24 @@ mod tests {
         assert!(!allow("GET", &[host, tenant]));
         assert!(!allow("GET", &[("host", "api2"), tenant, trace]));
         assert!(!allow("GET", &[host, tenant, trace, ("x-tenant", "8")]));
+    }
+
+    #[test]
+    fn only_a_rule_that_names_connect_or_nothing_opens_a_tunnel() {
+        for (method, path, passes) in [
+            (".*", "/public/.*", false),
+            ("[A-Z]+", "", false),
+            ("GET|CONNECT", "/public/.*", true),
+            ("", "", true),
+        ] {
+            let (rules, _) = compiled(vec![grant(WEB, rule(method, path))]);
+            let tunnel = request("CONNECT", "/public/a", &[]);
+            assert_eq!(
+                rules.allow(&from(WEB, [10, 2, 0, 4]), &tunnel),
+                passes,
+                "{method}"
+            );
+        }
     }
 
     #[test]
