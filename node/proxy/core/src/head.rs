@@ -13,7 +13,9 @@ pub enum Malformed {
     #[error("the request must name one valid host")]
     Host,
     /// The same holds for the length of the body.
-    #[error("the request has both Content-Length and Transfer-Encoding")]
+    #[error(
+        "the request may have one Content-Length or `Transfer-Encoding: chunked`, and no other framing"
+    )]
     Length,
     /// The path is ambiguous.
     #[error(transparent)]
@@ -27,7 +29,11 @@ pub enum Malformed {
 /// The request can be read in more than one way.
 pub fn canonicalise<B>(request: &mut Request<B>) -> Result<(), Malformed> {
     let headers = request.headers();
-    if headers.contains_key(TRANSFER_ENCODING) && headers.contains_key(CONTENT_LENGTH) {
+    // hyper passes on codings such as `identity, chunked`, which some backends take for a request without a body.
+    let codings = headers.get_all(TRANSFER_ENCODING);
+    let is_chunked = |coding: &HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"chunked");
+    let mut framings = codings.iter().chain(headers.get_all(CONTENT_LENGTH));
+    if framings.nth(1).is_some() || !codings.iter().all(is_chunked) {
         return Err(Malformed::Length);
     }
     if headers.get_all(HOST).iter().nth(1).is_some() {
@@ -168,8 +174,16 @@ mod tests {
         assert_eq!(refusal(&[("host", "a"), ("host", "b")]), Malformed::Host);
         assert_eq!(refusal(&[("host", "a@b")]), Malformed::Host);
         assert_eq!(refusal(&[("host", "a/b")]), Malformed::Host);
-        let lengths = [("content-length", "1"), ("transfer-encoding", "chunked")];
-        assert_eq!(refusal(&lengths), Malformed::Length);
+        let (length, chunked) = (("content-length", "1"), ("transfer-encoding", "chunked"));
+        for framing in [
+            &[length, chunked][..],
+            &[("content-length", "0"), length],
+            &[("transfer-encoding", "identity"), chunked],
+            &[("transfer-encoding", "identity, chunked")],
+        ] {
+            assert_eq!(canonical("/", framing).unwrap_err(), Malformed::Length);
+        }
+        canonical("/", &[chunked]).unwrap();
     }
 
     #[test]
