@@ -41,7 +41,7 @@ struct Arguments {
     /// Worker threads [default: one for each processor, at most 8]
     #[arg(long, value_name = "NUMBER")]
     threads: Option<NonZeroUsize>,
-    /// Limit of client connections. Further ones are closed at once.
+    /// Limit of client connections, for HTTP rules and for gateways each. Further ones are closed at once.
     #[arg(long, value_name = "NUMBER", default_value_t = 16_384)]
     connections_max: usize,
     /// The same limit for one client address.
@@ -75,7 +75,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let threads = arguments
         .threads
         .or(NonZeroUsize::new(processors.min(THREADS_BY_DEFAULT_MAX)));
-    let permits = Permits::new(arguments.connections_max, arguments.client_connections_max);
+    let permits = || Permits::new(arguments.connections_max, arguments.client_connections_max);
     let (trigger, ending) = drain();
     let startup = Startup::new();
     let unconfigured = startup.token("configuration from the agent");
@@ -104,7 +104,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         feed::follow(&socket, queued, apply).await;
     });
     let context = Context {
-        workers: Workers::start(threads.unwrap_or(NonZeroUsize::MIN), permits)?,
+        workers: Workers::start(threads.unwrap_or(NonZeroUsize::MIN), permits())?,
         events,
         drain: ending,
     };
@@ -112,7 +112,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         warn!(%error, "cannot notify the service manager (systemd) that the proxy is ready");
     }
     tokio::select! {
-        () = apply_changes(context, changed, unconfigured) => {}
+        () = apply_changes(context, permits(), changed, unconfigured) => {}
         failed = trigger.failed() => return Err(failed.into()),
         signal = shutdown_signal() => signal?,
     }
@@ -124,11 +124,16 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
 /// Gives each change to the users of the proxy. Dropping the future closes their listeners.
 async fn apply_changes(
     context: Context,
+    gateway_permits: Permits,
     mut changes: mpsc::Receiver<(Change<Item>, oneshot::Sender<()>)>,
     unconfigured: ReadyToken,
 ) {
     let mut unconfigured = Some(unconfigured);
-    let mut gateways = Gateways::new(context.clone());
+    // Anybody can fill the limit of a gateway. That must not stop the connections between pods.
+    let mut gateways = Gateways::new(Context {
+        workers: context.workers.clone().with_permits(gateway_permits),
+        ..context.clone()
+    });
     let mut enforcer = Enforcer::new(context);
     loop {
         match tokio::time::timeout(REPAIR_EVERY, changes.recv()).await {

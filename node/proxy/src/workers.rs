@@ -15,7 +15,7 @@ use tracing::debug;
 use crate::http::{self, Watched};
 use crate::telemetry::Fault;
 
-/// The threads, and the limit of client connections that all listeners share. Clones share both.
+/// The threads, and the limit of client connections that their listeners share. Clones share both.
 #[derive(Clone)]
 pub struct Workers {
     runtimes: Arc<[Handle]>,
@@ -41,6 +41,13 @@ impl Workers {
             turn: Arc::default(),
             permits,
         })
+    }
+
+    /// The same threads with a limit of their own.
+    #[must_use]
+    pub fn with_permits(mut self, permits: Permits) -> Self {
+        self.permits = permits;
+        self
     }
 
     /// Accepts for ever, and runs `connection` for each client on a worker. Dropping the future closes only the listener.
