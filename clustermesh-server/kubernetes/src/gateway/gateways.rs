@@ -276,6 +276,7 @@ impl State {
                 certificates,
             });
         }
+        close_unserved(listeners, &mut served);
         let gateway = ProxyGatewaySpec {
             nodes: self.nodes(),
             listeners: served,
@@ -306,6 +307,27 @@ impl State {
         let namespace = secret.namespace.as_deref().unwrap_or(own);
         self.check_grant(("Gateway", own), "Secret", namespace, &secret.name)?;
         self.use_secret(plan, PREFIX, namespace, &secret.name)
+    }
+}
+
+/// A listener that is not served keeps its hostname, without certificates and routes.
+///
+/// Otherwise a wildcard listener would serve that name: without client certificates, or with the routes of other namespaces.
+fn close_unserved(listeners: &[Checked<'_>], served: &mut Vec<GatewayListener>) {
+    for (index, of) in listeners.iter().enumerate().filter(|(_, of)| !of.is_served) {
+        let Listener { hostname, port, .. } = of.listener;
+        let mut beside = served.iter().filter(|other| other.port == *port);
+        let is_free = hostname.is_some() && beside.clone().all(|other| other.hostname != *hostname);
+        let closed = beside
+            .next()
+            .filter(|_| is_free)
+            .map(|other| GatewayListener {
+                name: format!("closed.{index}"),
+                hostname: hostname.clone(),
+                certificates: Vec::new(),
+                ..other.clone()
+            });
+        served.extend(closed);
     }
 }
 

@@ -288,6 +288,24 @@ fn each_listener_says_what_is_wrong_and_the_others_are_served() {
 }
 
 #[test]
+fn a_wildcard_listener_does_not_get_the_hostname_of_one_that_is_not_served() {
+    let mut cluster = Cluster::new(&format!(
+        "{EDGE}      - {{name: missing, port: 443, protocol: HTTPS, hostname: a.example, tls: {{certificateRefs: [{{name: none}}]}}}}
+      - {{name: mutual, port: 443, protocol: HTTPS, hostname: b.example, tls: {{certificateRefs: [{{name: tls}}], frontendValidation: {{a: b}}}}}}
+"
+    ));
+    let listeners = specs(&cluster.settle(), KIND_PROXY_GATEWAY)[0]["listeners"].take();
+    let closed = listeners.as_array().unwrap()[2..].iter();
+    assert_eq!(
+        Value::from_iter(closed.map(|of| json!([of["name"], of["hostname"], of["certificates"]]))),
+        json!([
+            ["closed.2", "a.example", null],
+            ["closed.3", "b.example", null]
+        ])
+    );
+}
+
+#[test]
 fn a_route_of_another_namespace_needs_the_listeners_consent_and_a_grant() {
     let mut cluster = Cluster::new(&format!(
         "{EDGE}
