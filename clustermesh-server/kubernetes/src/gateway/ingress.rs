@@ -285,12 +285,18 @@ impl State {
                 Err(problem) => problems.push(problem),
             }
         }
+        // The refusal must win against an older Ingress with the same path. Only those of its namespace can reach its Services.
+        let mut order = created(metadata);
+        if !asked.access.is_empty() {
+            let beside = self.ingresses.of(&namespace);
+            order = beside.fold(order, |least, (_, of)| least.min(created(&of.metadata))) - 1;
+        }
         let route = ProxyRouteSpec {
             parents: vec![RouteParent {
                 gateway: gateway.clone(),
                 listeners: Vec::new(),
             }],
-            order: created(metadata),
+            order,
             single_label_wildcards: true,
             tls,
             rules: self.ingress_rules(metadata, &spec, &asked, problems),
@@ -330,6 +336,12 @@ impl State {
                 let may_be_regex =
                     asked.has_regexes || written.path_type == "ImplementationSpecific";
                 let path = match text.split_once(REGEX).filter(|_| may_be_regex) {
+                    // This usual expression ends a segment, so the rest of the host can stay open.
+                    Some((literal, _))
+                        if is_refused && text[literal.len()..].starts_with("(/|$)") =>
+                    {
+                        RoutePath::Prefix(literal.to_owned())
+                    }
                     Some((literal, _)) if is_refused => RoutePath::Prefix(format!(
                         "{}/",
                         literal.rsplit_once('/').unwrap_or_default().0

@@ -480,7 +480,7 @@ fn an_ingress_with_access_control_keeps_its_paths_closed() {
             .map(|rule| json!([rule["matches"][0]["path"], rule["status"], rule["backends"]]));
         assert_eq!(
             Value::from_iter(found),
-            json!([[{"exact": "/a"}, 403, null], [{"prefix": "/b/"}, 403, null], [null, 403, null]])
+            json!([[{"exact": "/a"}, 403, null], [{"prefix": "/b/c"}, 403, null], [null, 403, null]])
         );
         assert!(
             notes(&plan).starts_with("site Refused") && notes(&plan).ends_with(key),
@@ -489,4 +489,26 @@ fn an_ingress_with_access_control_keeps_its_paths_closed() {
         );
         assert!(cluster.find("Ingress", "site")["status"].is_null());
     }
+}
+
+#[test]
+fn a_refused_ingress_wins_against_an_older_one_of_its_namespace() {
+    let site = |name: &str, year: u32, path: &str, annotations: &str| {
+        format!(
+            "
+- kind: Ingress
+  metadata: {{namespace: shop, name: {name}, creationTimestamp: '{year}-01-01T00:00:00Z', annotations: {{{annotations}}}}}
+  spec:
+    ingressClassName: clustermesh
+    rules: [{{http: {{paths: [{{path: '{path}', pathType: ImplementationSpecific, backend: {{service: {{name: web, port: {{number: 80}}}}}}}}]}}}}]
+"
+        )
+    };
+    let auth = "nginx.ingress.kubernetes.io/auth-url: x";
+    let both = site("admin", 2026, "/(admin|ops)", auth) + &site("public", 2025, "/", "");
+    let routes = specs(&Cluster::new(&both).settle(), KIND_PROXY_ROUTE);
+    let [admin, public] = [0, 1].map(|at| &routes[at]);
+    assert_eq!(admin["rules"][0]["matches"], public["rules"][0]["matches"]);
+    assert_eq!(admin["rules"][0]["status"], 403);
+    assert!(admin["order"].as_i64().unwrap() < public["order"].as_i64().unwrap());
 }
