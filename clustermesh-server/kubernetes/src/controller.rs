@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use clustermesh_api::manifest::ApiKind;
 use clustermesh_ca::{Profile, Subject};
 use clustermesh_client::TlsPaths;
 use clustermesh_process::{
@@ -56,6 +57,9 @@ pub struct ControllerArgs {
     /// Serve Ingress and Gateway API, with addresses from this source. Only then does the controller read TLS Secrets
     #[arg(long, value_name = "SOURCE", value_enum)]
     pub gateways: Option<Exposure>,
+    /// Read TracingPolicies. Without this they are left to Tetragon
+    #[arg(long)]
+    pub tracing_policies: bool,
     /// Namespace of the chart
     #[arg(long, value_name = "NAME", env = "NAMESPACE")]
     pub namespace: String,
@@ -181,13 +185,20 @@ async fn lead(
             objects.set_routing(Default::default(), true)
         }));
     }
+    let is_read = |kind: &ApiKind| args.tracing_policies || !custom::is_tracing_policy(kind);
+    for kind in custom::kinds().filter(|kind| !is_read(kind)) {
+        // An empty list deletes what an earlier setting has left. The watches have not filled the queue yet.
+        let _ = changes.try_send(Box::new(move |objects| {
+            objects.see_custom(kind, Seen::All(Vec::new()));
+        }));
+    }
     watch::<Node>(&mut tasks, client, &changes);
     watch::<Pod>(&mut tasks, client, &changes);
     watch::<Namespace>(&mut tasks, client, &changes);
     watch::<Service>(&mut tasks, client, &changes);
     watch::<EndpointSlice>(&mut tasks, client, &changes);
     watch::<NetworkPolicy>(&mut tasks, client, &changes);
-    for kind in custom::kinds() {
+    for kind in custom::kinds().filter(|kind| is_read(kind)) {
         let see = move |objects: &mut Objects, seen| objects.see_custom(kind, seen);
         watch_kind(
             &mut tasks,

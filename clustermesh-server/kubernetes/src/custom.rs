@@ -1,6 +1,6 @@
 //! The kinds of manifests that Kubernetes has as custom resources, where their CRDs are installed.
 
-use clustermesh_api::manifest::{ApiKind, InKubernetes, ManifestKind};
+use clustermesh_api::manifest::{ApiKind, InKubernetes, KIND_TRACING_POLICY, ManifestKind};
 use kube::api::ApiResource;
 
 /// All of them.
@@ -17,6 +17,12 @@ pub fn kinds() -> impl Iterator<Item = &'static ApiKind> {
 /// Those that the store has as the kind `stored`.
 pub fn sources(stored: &str) -> impl Iterator<Item = &'static ApiKind> {
     kinds().filter(move |kind| kind.stored_name() == stored)
+}
+
+/// Whether it is one of Tetragon's two kinds.
+#[must_use]
+pub fn is_tracing_policy(kind: &ApiKind) -> bool {
+    kind.name.starts_with(KIND_TRACING_POLICY)
 }
 
 /// Marks a manifest that was written as its own kind, although another kind is translated to that one.
@@ -47,8 +53,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn tracing_policies_are_read_only_with_runtime_security() {
+        let tracing = Vec::from_iter(kinds().filter(|kind| is_tracing_policy(kind)));
+        assert_eq!(tracing.len(), 2);
+        for is_on in [false, true] {
+            let set = [format!("runtime.enabled={is_on}")];
+            let text = crate::chart::render("mesh", "", &set).unwrap();
+            assert_eq!(text.contains("--tracing-policies"), is_on);
+            for kind in &tracing {
+                assert_eq!(text.contains(kind.plural), is_on);
+            }
+        }
+    }
+
+    #[test]
     fn the_chart_lets_the_controller_watch_every_kind() {
-        let text = crate::chart::render("mesh", "", &[]).unwrap();
+        let set = ["runtime.enabled=true".to_owned()];
+        let text = crate::chart::render("mesh", "", &set).unwrap();
         let mut objects = text
             .split("\n---\n")
             .map(|document| serde_saphyr::from_str::<Value>(document).unwrap());

@@ -45,6 +45,9 @@ spec:
             {{- if .Values.gateway.enabled }}
             - --gateways={{ .Values.gateway.exposure }}
             {{- end }}
+            {{- if .Values.runtime.enabled }}
+            - --tracing-policies
+            {{- end }}
             {{- if .Values.kubeProxyReplacement }}
             - --replace-kube-proxy=true
             {{- end }}

@@ -94,9 +94,11 @@ rules:
   - apiGroups: [cilium.io]
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumegressgatewaypolicies, ciliumcidrgroups]
     verbs: [list, watch]
+  {{- if .Values.runtime.enabled }}
   - apiGroups: [cilium.io]
     resources: [tracingpolicies, tracingpoliciesnamespaced]
     verbs: [list, watch]
+  {{- end }}
   - apiGroups: [clustermesh.io]
     resources: [egressgatewaypolicies, clusteregressgatewaypolicies, egressippools, evacuations, peerviews]
     verbs: [list, watch]
