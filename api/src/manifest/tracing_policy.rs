@@ -137,10 +137,16 @@ impl TracingPolicyManifest {
         (self.kind != KIND_TRACING_POLICY).then_some(self.metadata.namespace.as_str())
     }
 
+    /// Returns a key of `podSelector` without the prefix `k8s:`, which Tetragon allows.
+    #[must_use]
+    pub fn plain_key(key: &str) -> &str {
+        key.strip_prefix("k8s:").unwrap_or(key)
+    }
+
     /// Returns whether it applies to a pod.
     #[must_use]
     pub fn selects(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
-        let label = |key: &str| match key.strip_prefix("k8s:").unwrap_or(key) {
+        let label = |key: &str| match Self::plain_key(key) {
             NAMESPACE_LABEL => Some(namespace),
             key => labels.get(key).map(String::as_str),
         };

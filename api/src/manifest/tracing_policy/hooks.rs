@@ -113,7 +113,15 @@ impl TracingPolicyManifest {
         mode.map_err(at("metadata.annotations"))?;
         check_other("spec", &spec.other)?;
         if let Some(selector) = &spec.pod_selector {
-            check_selector("spec.podSelector", selector)?;
+            let mut plain = selector.clone();
+            let labels = selector.match_labels.iter();
+            plain.match_labels = labels
+                .map(|(key, value)| (Self::plain_key(key).to_owned(), value.clone()))
+                .collect();
+            for term in &mut plain.match_expressions {
+                term.key = Self::plain_key(&term.key).to_owned();
+            }
+            check_selector("spec.podSelector", &plain)?;
         }
         for (index, option) in spec.options.iter().enumerate() {
             match (option.name.as_str(), option.value.as_str()) {

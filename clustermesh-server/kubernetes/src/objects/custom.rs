@@ -176,7 +176,16 @@ mod tests {
     fn a_tracing_policy_is_not_weakened_without_a_note() {
         let hooks = json!([{"call": "sys_execve"}]);
         let by_hash = json!({"matchLabels": {"pod-template-hash": "1"}});
+        let prefixed = |key: &str| {
+            let term = json!({"key": format!("k8s:{key}"), "operator": "NotIn", "values": ["a"]});
+            json!({"kprobes": hooks, "podSelector": {"matchExpressions": [term]}})
+        };
+        let mut objects = settled();
+        let by_namespace = object("a", &prefixed("io.kubernetes.pod.namespace"));
+        objects.see_custom(named("TracingPolicy"), Seen::Changed(by_namespace));
+        assert_eq!(objects.take_difference().apply.len(), 1);
         for (spec, is_applied, said) in [
+            (prefixed("pod-template-hash"), false, "pod-template-hash"),
             (json!({"kprobes": hooks}), true, "pods only"),
             (
                 json!({"kprobes": hooks, "podSelector": by_hash}),

@@ -2,7 +2,7 @@
 
 use clustermesh_api::manifest::{
     ApiKind, DEFAULT_NAMESPACE, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY,
-    KIND_CLUSTER_NETWORK_POLICY, KIND_PEER_VIEW, Manifest, Scope,
+    KIND_CLUSTER_NETWORK_POLICY, KIND_PEER_VIEW, Manifest, Scope, TracingPolicyManifest,
 };
 use clustermesh_api::records::NAMESPACE_LABEL;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -65,8 +65,9 @@ fn read(kind: &ApiKind, from: &ObjectMeta, fields: &Value) -> Result<Manifest, L
         Manifest::ClusterNetworkPolicy(policy) => cluster_policy::unknown_label(&policy.spec),
         Manifest::TracingPolicy(tracing) => {
             let mut keys = tracing.spec.pod_selector.iter().flat_map(policy::keys_of);
-            let is_known = |key: &str| key.ends_with(NAMESPACE_LABEL) || labels::counts(key);
-            keys.find(|key| !is_known(key)).cloned()
+            let is_known = |key: &str| key == NAMESPACE_LABEL || labels::counts(key);
+            keys.find(|key| !is_known(TracingPolicyManifest::plain_key(key)))
+                .cloned()
         }
         _ => None,
     };
