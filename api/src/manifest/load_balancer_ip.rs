@@ -64,7 +64,7 @@ pub struct LoadBalancerIpSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadBalancerIpStatus {
-    /// Its addresses, each with the name of its pool.
+    /// Its addresses, each with the name of its pool. The name is empty if that pool was deleted.
     pub addresses: BTreeMap<IpAddr, String>,
     /// Why it lacks an address, or one is not announced.
     pub problem: Option<String>,

@@ -177,10 +177,12 @@ impl<'a> Allocator<'a> {
             else {
                 continue;
             };
-            let pool = self.pool_of(address).cloned().unwrap_or(pool);
+            let mut pool = self.pool_of(address).cloned().unwrap_or(pool);
             if !self.pools.contains_key(&pool) {
+                // Otherwise a new pool of that name would announce an address that it does not contain.
+                pool.clear();
                 problems.push(format!(
-                    "no node announces {address}, because {KIND_LOAD_BALANCER_POOL} {pool} is gone"
+                    "no node announces {address}, because its {KIND_LOAD_BALANCER_POOL} is gone; add the address to another one"
                 ));
             }
             addresses.insert(address, pool);

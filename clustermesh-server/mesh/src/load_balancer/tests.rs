@@ -90,6 +90,20 @@ fn published_addresses_are_adopted_first_and_foreign_ones_are_left_alone() {
 }
 
 #[test]
+fn a_new_pool_of_the_same_name_announces_only_its_own_addresses() {
+    let mut lab = Lab::new();
+    let pools = |lab: &Lab| Vec::from_iter(status(lab, "a").unwrap().addresses.into_values());
+    lab.apply(&[pool("lan", "192.0.2.0/29"), claim("a", json!({}))]);
+    remove(&mut lab, KIND_LOAD_BALANCER_POOL, "", "lan");
+    lab.apply(&[pool("lan", "198.51.100.0/29")]);
+    assert_claim(&lab, "a", "192.0.2.1", "is gone");
+    assert_eq!(pools(&lab), [""]);
+    lab.apply(&[pool("lan", "192.0.2.0/29")]);
+    assert_claim(&lab, "a", "192.0.2.1", "");
+    assert_eq!(pools(&lab), ["lan"]);
+}
+
+#[test]
 fn a_claim_gets_no_other_address_than_it_allows() {
     let mut lab = Lab::new();
     lab.apply(&[
