@@ -230,6 +230,21 @@ mod tests {
     }
 
     #[test]
+    fn a_service_that_kube_proxy_ignores_is_not_announced() {
+        for name in ["service-proxy-name", "headless"] {
+            let label = format!("service.kubernetes.io/{name}");
+            let Seen::Changed(mut ignored) = service("a", &json!({}), &json!([])) else {
+                panic!("it is a change");
+            };
+            ignored.metadata.labels = Some([(label.clone(), String::new())].into());
+            let mut objects = with_pool(settled());
+            objects.see(Seen::Changed(ignored));
+            let blocked = claims(&mut objects).remove(0).object.spec.blocked;
+            assert!(blocked.unwrap().contains(&label));
+        }
+    }
+
+    #[test]
     fn a_local_service_names_the_nodes_of_its_ready_backends() {
         let mut objects = with_pool(settled());
         objects.see(service(

@@ -10,12 +10,16 @@ use clustermesh_api::manifest::{
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 
 use super::endpoints::Hosts;
+use super::pods_only::OTHER_PROXY_LABEL;
 use super::{LeftOut, checked, metadata};
 
 /// The `loadBalancerClass` that asks for the mesh by name.
 pub const CLASS: &str = "clustermesh.io/load-balancer";
 /// Source ranges as cloud providers read them. kube-proxy does not.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// kube-proxy ignores a Service with one of these labels.
+const IGNORED_LABELS: [&str; 2] = [OTHER_PROXY_LABEL, "service.kubernetes.io/headless"];
 
 /// The facts about the cluster that decide a claim.
 #[derive(Clone, Copy, Debug)]
@@ -104,6 +108,15 @@ pub fn claim<'a>(
     } else if is_annotated && !has_ranges {
         claim.blocked = Some(format!(
             "nothing enforces the annotation {SOURCE_RANGES_ANNOTATION}; write spec.loadBalancerSourceRanges"
+        ));
+    }
+    // Without kube-proxy's DNAT, the Service's ports would be the node's own, such as SSH.
+    let mut labels = service.metadata.labels.iter().flat_map(|all| all.keys());
+    if cluster.has_kube_proxy
+        && let Some(label) = labels.find(|key| IGNORED_LABELS.contains(&key.as_str()))
+    {
+        claim.blocked = Some(format!(
+            "kube-proxy ignores a Service with the label {label}; remove the label, or set another loadBalancerClass"
         ));
     }
     Some(checked(Manifest::LoadBalancerIp(Object {

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use super::{Backends, beside_kube_proxy, checked, manifest, selects_workloads};
 
 /// Label of a Service that kube-proxy leaves to another program.
-const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+pub(super) const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 /// Kubernetes writes this timeout into each Service with session affinity that names none.
 const AFFINITY_SECONDS_DEFAULT: i32 = 10_800;
 
