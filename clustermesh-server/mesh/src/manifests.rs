@@ -107,7 +107,7 @@ pub enum ApplyError {
     },
     /// Agents of an earlier release would ignore the policy.
     #[error(
-        "{object}: the agents of {nodes} are of an earlier release and would ignore it, or a part of it: upgrade them first, or put a policy on trial by the annotation {POLICY_MODE_ANNOTATION}: audit"
+        "{object}: the agents of {nodes} are of an earlier release and would ignore it, or a part of it: upgrade them first. A network policy can meanwhile be in audit mode, by the annotation {POLICY_MODE_ANNOTATION}: audit"
     )]
     OldAgents {
         /// Kind, namespace and name.
