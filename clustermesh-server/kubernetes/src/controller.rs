@@ -57,6 +57,9 @@ pub struct ControllerArgs {
     /// Serve Ingress and Gateway API, with addresses from this source. Only then does the controller read TLS Secrets
     #[arg(long, value_name = "SOURCE", value_enum)]
     pub gateways: Option<Exposure>,
+    /// The nodes run the proxy. Without this, a policy with HTTP rules gets an event
+    #[arg(long)]
+    pub proxy: bool,
     /// Read TracingPolicies. Without this they are left to Tetragon
     #[arg(long)]
     pub tracing_policies: bool,
@@ -184,6 +187,9 @@ async fn lead(
         let _ = changes.try_send(Box::new(|objects| {
             objects.set_routing(Default::default(), true)
         }));
+    }
+    if !args.proxy {
+        let _ = changes.try_send(Box::new(|objects| objects.lacks_proxy = true));
     }
     let is_read = |kind: &ApiKind| args.tracing_policies || !custom::is_tracing_policy(kind);
     for kind in custom::kinds().filter(|kind| !is_read(kind)) {

@@ -51,6 +51,11 @@ impl Objects {
             return None;
         };
         let mut fields = policy.dropped();
+        for (rule, spec) in policy.rules().filter(|_| self.lacks_proxy) {
+            let places = spec.proxied().into_iter().map(|ports| ports.place);
+            let remedy = "needs the Helm value proxy.enabled";
+            fields.extend(places.map(|place| format!("{rule}.{place} ({remedy})")));
+        }
         if fields.is_empty() {
             return None;
         }

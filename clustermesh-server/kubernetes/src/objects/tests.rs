@@ -343,6 +343,14 @@ fn people_are_told_which_rules_of_a_policy_allow_nothing() {
     objects.see_custom(kind, Seen::Changed(policy(json!({}))));
     objects.take_difference();
     assert!(objects.notes().is_empty());
+    for (method, lacks_proxy) in [("GET", false), ("PUT", true)] {
+        objects.lacks_proxy = lacks_proxy;
+        let rules = json!({"http": [{"method": method}]});
+        objects.see_custom(kind, Seen::Changed(policy(rules)));
+        objects.take_difference();
+        let names_remedy = |note: &crate::events::Note| note.message.contains("proxy.enabled");
+        assert_eq!(objects.notes().iter().any(names_remedy), lacks_proxy);
+    }
 }
 
 #[test]

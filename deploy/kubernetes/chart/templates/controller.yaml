@@ -45,6 +45,9 @@ spec:
             {{- if .Values.gateway.enabled }}
             - --gateways={{ .Values.gateway.exposure }}
             {{- end }}
+            {{- if or .Values.proxy.enabled .Values.gateway.enabled }}
+            - --proxy
+            {{- end }}
             {{- if .Values.runtime.enabled }}
             - --tracing-policies
             {{- end }}
