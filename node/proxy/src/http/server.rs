@@ -9,7 +9,8 @@ use std::time::Duration;
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::head;
 use http::header::CONNECTION;
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -17,6 +18,7 @@ use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::debug;
 
+use super::linger::Lingering;
 use super::{Body, HEAD_BYTES_MAX, answer, streamed};
 use crate::telemetry::Fault;
 
@@ -37,7 +39,10 @@ where
     let (handle, has_asked) = (Mutex::new(handle), AtomicBool::new(false));
     let service = service_fn(|request: Request<Incoming>| {
         has_asked.store(true, Ordering::Relaxed);
-        let mut request = request.map(streamed);
+        let mut request = match request.version() {
+            Version::HTTP_2 => request.map(|body| Lingering(Some(body)).boxed_unsync()),
+            _ => request.map(streamed),
+        };
         let handled = head::canonicalise(&mut request)
             .map(|()| (handle.lock().unwrap_or_else(PoisonError::into_inner))(request));
         async move {
