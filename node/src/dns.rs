@@ -11,6 +11,7 @@ mod fallback;
 mod feature;
 mod forward;
 mod listen;
+mod pending;
 mod redirect;
 mod resolver;
 pub mod standby;
@@ -26,10 +27,10 @@ use config::Dns;
 
 pub use feature::DnsFeature;
 
-/// Limit of forwarded queries and TCP connections at once, all clients together.
-const PENDING_MAX: usize = 1_024;
+/// Limit of TCP connections, all clients together.
+const CONNECTIONS_MAX: usize = 1_024;
 /// The same limit for one client.
-const PENDING_OF_ONE_MAX: usize = 128;
+const CONNECTIONS_OF_ONE_MAX: usize = 128;
 /// Interval at which a taken port is tried again. New names are stored at most this often.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -40,6 +41,13 @@ const RESOLVED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 /// The names of services, for a start without the server.
 const NAMES_FILE: &str = "names.json";
+
+/// Each forwarded query has a socket for each upstream that it waits for.
+fn raise_file_limit() {
+    if let Err(error) = clustermesh_process::raise_file_limit() {
+        tracing::warn!(%error, "cannot raise the limit of open files; DNS queries may fail under load");
+    }
+}
 
 /// Returns the host's addresses towards pods.
 fn router_addresses(facts: &NodeFacts) -> Vec<IpAddr> {

@@ -4,6 +4,9 @@
 //! leads to the VIP in the own cluster, or without one to the backends themselves. Each of those then has a
 //! name of its own, with its cluster: `POD.CLUSTER.SERVICE.NAMESPACE.svc.clusterset.local`.
 
+pub mod pending;
+pub mod upstreams;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -240,13 +243,13 @@ fn question(query: &[u8]) -> Result<(Header, Query), Reply> {
         return Err(Reply::Ignore);
     }
     if asked.op_code != OpCode::Query {
-        return Err(refuse(&asked, ResponseCode::NotImp));
+        return Err(refuse(query, &asked, ResponseCode::NotImp));
     }
     // A server that echoes a query's answer records would let the client choose the addresses that policies allow.
     let is_plain = header.counts.queries == 1 && header.counts.answers == 0;
     match question {
         Some(question) if is_plain && query.len() <= QUERY_BYTES_MAX => Ok((header, question)),
-        _ => Err(refuse(&asked, ResponseCode::FormErr)),
+        _ => Err(refuse(query, &asked, ResponseCode::FormErr)),
     }
 }
 
@@ -267,13 +270,11 @@ pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
         return Reply::Forward;
     };
     let Ok(request) = Message::from_vec(query) else {
-        return refuse(&asked, ResponseCode::FormErr);
+        return refuse(query, &asked, ResponseCode::FormErr);
     };
     let mut response = blank(&asked);
     if let Some(edns) = &request.edns {
-        let mut own = Edns::new();
-        own.set_max_payload(UDP_ANSWER_BYTES_MAX);
-        response.set_edns(own);
+        response.set_edns(own_edns(edns));
         if edns.version() != 0 {
             response.metadata.response_code = ResponseCode::BADVERS;
             return encode(&response, u16::MAX);
@@ -315,6 +316,7 @@ pub fn answer_known(
     response.metadata.authoritative = false;
     response.answers = addresses(&question.name, &found, kind);
     response.add_query(question.clone());
+    response.edns = request.edns.as_ref().map(own_edns);
     response.to_vec().ok().filter(|_| !found.is_empty())
 }
 
@@ -322,6 +324,20 @@ pub fn answer_known(
 #[must_use]
 pub fn failure(query: &[u8]) -> Option<Vec<u8>> {
     refused_as(query, ResponseCode::ServFail)
+}
+
+/// The answer to a client that the resolver does not serve. It is no larger than the query, so it amplifies no flood.
+#[must_use]
+pub fn refused(query: &[u8]) -> Option<Vec<u8>> {
+    refused_as(query, ResponseCode::Refused).filter(|answer| answer.len() <= query.len())
+}
+
+/// The OPT record of a response. Without one, a client concludes that the server lacks EDNS (RFC 6891).
+fn own_edns(asked: &Edns) -> Edns {
+    let mut own = Edns::new();
+    own.set_max_payload(UDP_ANSWER_BYTES_MAX);
+    own.set_dnssec_ok(asked.flags().dnssec_ok);
+    own
 }
 
 /// Reads the header and the first question, without the records behind them.
@@ -333,7 +349,10 @@ fn head(message: &[u8]) -> Option<(Header, Option<Query>)> {
 
 fn refused_as(query: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     let (header, question) = head(query).filter(|(header, _)| header.counts.queries == 1)?;
-    let mut response = refusal(&header.metadata, code);
+    if header.metadata.message_type != MessageType::Query {
+        return None;
+    }
+    let mut response = refusal(query, &header.metadata, code);
     // Stub resolvers ignore responses without their question.
     response.add_query(question?);
     response.to_vec().ok()
@@ -503,15 +522,17 @@ fn blank(asked: &Metadata) -> Message {
     response
 }
 
-fn refusal(asked: &Metadata, code: ResponseCode) -> Message {
+fn refusal(query: &[u8], asked: &Metadata, code: ResponseCode) -> Message {
     let mut response = blank(asked);
     response.metadata.authoritative = false;
     response.metadata.response_code = code;
+    let edns = Message::from_vec(query).ok().and_then(|query| query.edns);
+    response.edns = edns.as_ref().map(own_edns);
     response
 }
 
-fn refuse(asked: &Metadata, code: ResponseCode) -> Reply {
-    encode(&refusal(asked, code), u16::MAX)
+fn refuse(query: &[u8], asked: &Metadata, code: ResponseCode) -> Reply {
+    encode(&refusal(query, asked, code), u16::MAX)
 }
 
 fn encode(response: &Message, bytes_max: u16) -> Reply {

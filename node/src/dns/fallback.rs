@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use super::forward::{RESOLV_CONF, forward, upstreams};
+use super::forward::{RESOLV_CONF, answers, upstreams};
 use super::router_addresses;
 use super::standby::{Orders, REDIRECT_PROBE, STANDBY_FILE};
 use crate::base::ticks;
@@ -45,8 +45,6 @@ const BEFORE_CONNTRACK: i32 = -310;
 const BEFORE_OTHERS: i32 = -110;
 /// Asks for the start of authority of `clusterset.local`, which a resolver of the mesh knows by itself.
 const QUERY: &[u8] = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x0aclusterset\x05local\0\0\x06\0\x01";
-/// Offset of the byte whose lower half says how the query went, and that half.
-const OUTCOME: (usize, u8) = (3, 0x0f);
 
 /// Keeps the table until the drain. It stays while no agent runs.
 pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
@@ -175,12 +173,9 @@ fn next_routers(node: &Node) -> Option<Vec<IpAddr>> {
 
 /// Returns those resolvers that answer.
 async fn answering(resolvers: Vec<SocketAddr>, query: &'static [u8]) -> BTreeSet<SocketAddr> {
-    let asked = resolvers.into_iter().map(|resolver| async move {
-        let answer = forward(&[resolver], query, true).await;
-        let (place, mask) = OUTCOME;
-        let outcome = answer.ok()?.get(place)? & mask;
-        (outcome == 0).then_some(resolver)
-    });
+    let asked = resolvers
+        .into_iter()
+        .map(|resolver| async move { answers(resolver, query).await.then_some(resolver) });
     join_all(asked).await.into_iter().flatten().collect()
 }
 
@@ -294,7 +289,7 @@ mod tests {
                 let mut message = [0; 512];
                 let (length, client) = socket.recv_from(&mut message).await.unwrap();
                 message[2] |= 0x80;
-                message[OUTCOME.0] |= outcome;
+                message[3] |= outcome;
                 socket.send_to(&message[..length], client).await
             });
         }

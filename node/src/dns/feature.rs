@@ -111,8 +111,8 @@ impl Feature for DnsFeature {
     }
 }
 
-/// Returns the entries for a pod's `resolv.conf`. A restarting agent gives no answer for about a second. With these
-/// options, resolvers in programs ask again each second, five times.
+/// Returns the entries for a pod's `resolv.conf`. The timeout must exceed the forwarder's deadline. It is the whole time of a
+/// lookup for musl, and Go ignores an answer that comes later.
 fn pod_dns(namespace: &str, resolvers: &[IpAddr]) -> Option<CniDns> {
     (!resolvers.is_empty()).then(|| CniDns {
         nameservers: resolvers.iter().map(IpAddr::to_string).collect(),
@@ -120,6 +120,6 @@ fn pod_dns(namespace: &str, resolvers: &[IpAddr]) -> Option<CniDns> {
             format!("{namespace}.svc.{MESH_DOMAIN}"),
             format!("svc.{MESH_DOMAIN}"),
         ],
-        options: vec!["timeout:1".to_owned(), "attempts:5".to_owned()],
+        options: vec!["timeout:5".to_owned(), "attempts:3".to_owned()],
     })
 }

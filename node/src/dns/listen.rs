@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_node_core::dns::QUERY_BYTES_MAX;
+use clustermesh_node_core::dns::{QUERY_BYTES_MAX, failure, refused};
 use clustermesh_process::Listener;
 use clustermesh_process::permits::Permit;
+use futures_util::StreamExt as _;
+use futures_util::stream;
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
@@ -17,12 +21,17 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::forward::{read_message, write_message};
+use super::pending::{Queries, Ticket};
 use super::redirect::Redirected;
 
 /// Time after which a TCP connection without a query is closed.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Length of the queue of connections to be accepted.
 const BACKLOG: i32 = 128;
+/// Queries of one TCP connection that are answered at once, in any order (RFC 7766).
+const PIPELINED_MAX: usize = 16;
+/// The kernel's default holds fewer than 300 queries, and it drops the rest of a burst.
+const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 
 /// The sender of a query.
 #[derive(Clone, Copy, Debug)]
@@ -64,8 +73,14 @@ pub(super) trait Resolver: Send + Sync + 'static {
     /// Returns whether a client is served. Open resolvers are abused to flood others.
     fn serves(&self, client: IpAddr) -> bool;
 
-    /// Returns `None` while this client, or all clients together, are at their limit of pending queries.
+    /// Returns `None` while this client, or all clients together, are at their limit of TCP connections.
     fn permit(&self, client: IpAddr) -> Option<Permit>;
+
+    /// The queries that it is forwarding.
+    fn pending(&self) -> &Queries;
+
+    /// Counts a query by its outcome.
+    fn count(&self, _outcome: &str) {}
 
     /// Returns the server and the pod of a query that was redirected to `local`.
     fn redirected(
@@ -139,7 +154,12 @@ impl Listeners {
 }
 
 fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sockets> {
-    let udp = UdpSocket::from_std(bind(address, Type::DGRAM, R::SHARES_PORT)?.into())?;
+    let udp = bind(address, Type::DGRAM, R::SHARES_PORT)?;
+    // Without CAP_NET_ADMIN, net.core.rmem_max limits the size.
+    if setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
+        udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+    }
+    let udp = UdpSocket::from_std(udp.into())?;
     let tcp = bind(address, Type::STREAM, R::SHARES_PORT)?;
     tcp.listen(BACKLOG)?;
     let listener = TcpListener::from_std(tcp.try_clone()?.into())?;
@@ -178,36 +198,61 @@ async fn serve_udp(socket: Arc<UdpSocket>, local: SocketAddr, resolver: Arc<impl
                 return;
             }
         };
-        if !resolver.serves(client.ip()) {
-            continue;
-        }
         let query = buffer.get(..length).unwrap_or_default();
-        let Some(sender) = Client::of(&*resolver, client, local, true) else {
-            continue;
-        };
-        match resolver.answer(&sender, query) {
-            // If the client is gone, a failed send does not matter.
-            Ok(Some(answer)) => {
-                resolver.observe(client.ip(), &answer);
-                drop(socket.send_to(&answer, client).await);
-            }
-            Ok(None) => {}
-            Err(()) => {
-                let Some(permit) = resolver.permit(client.ip()) else {
+        // A client that gets an error asks its next server at once.
+        let answer = if !resolver.serves(client.ip()) {
+            refused(query)
+        } else if let Some(sender) = Client::of(&*resolver, client, local, true) {
+            match begin(&*resolver, &sender, query) {
+                Ok(answer) => answer,
+                Err(ticket) => {
+                    let (socket, resolver) = (Arc::clone(&socket), Arc::clone(&resolver));
+                    let query = query.to_vec();
+                    tokio::spawn(async move {
+                        if let Some(answer) = forward(resolver, sender, query, ticket).await {
+                            drop(socket.send_to(&answer, client).await);
+                        }
+                    });
                     continue;
-                };
-                let (socket, resolver) = (Arc::clone(&socket), Arc::clone(&resolver));
-                let query = query.to_vec();
-                tokio::spawn(async move {
-                    if let Some(answer) = resolver.forward(&sender, &query).await {
-                        resolver.observe(client.ip(), &answer);
-                        drop(socket.send_to(&answer, client).await);
-                    }
-                    drop(permit);
-                });
+                }
             }
+        } else {
+            failure(query)
+        };
+        if let Some(answer) = answer {
+            // If the client is gone, a failed send does not matter.
+            drop(socket.send_to(&answer, client).await);
         }
     }
+}
+
+/// Returns the answer from memory, or else the query's place among the forwarded ones.
+fn begin(
+    resolver: &impl Resolver,
+    client: &Client,
+    query: &[u8],
+) -> Result<Option<Vec<u8>>, Ticket> {
+    match resolver.answer(client, query) {
+        Ok(answer) => Ok(answer.inspect(|answer| resolver.observe(client.address, answer))),
+        Err(()) => Err(resolver.pending().admit(client.address, query)),
+    }
+}
+
+async fn forward(
+    resolver: Arc<impl Resolver>,
+    client: Client,
+    query: Vec<u8>,
+    ticket: Ticket,
+) -> Option<Vec<u8>> {
+    let answer = tokio::select! {
+        biased;
+        () = ticket.displaced() => {
+            resolver.count("too_many");
+            failure(&query)
+        }
+        answer = resolver.forward(&client, &query) => answer,
+    };
+    answer.inspect(|answer| resolver.observe(client.address, answer))
 }
 
 async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {
@@ -219,44 +264,71 @@ async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {
     let serve = move |stream, client: SocketAddr| {
         let resolver = Arc::clone(&resolver);
         // The result is ignored: the client events when the connection ends.
-        async move { drop(serve_connection(stream, client, &*resolver).await) }
+        async move { drop(serve_connection(stream, client, resolver).await) }
     };
     listener.serve_until_dropped(serve).await;
 }
 
 async fn serve_connection(
-    mut stream: TcpStream,
+    stream: TcpStream,
     remote: SocketAddr,
-    resolver: &impl Resolver,
+    resolver: Arc<impl Resolver>,
 ) -> io::Result<()> {
-    let Some(client) = Client::of(resolver, remote, stream.local_addr()?, false) else {
+    let Some(client) = Client::of(&*resolver, remote, stream.local_addr()?, false) else {
         return Ok(());
     };
-    loop {
-        let query = timeout(IDLE_MAX, read_message(&mut stream, QUERY_BYTES_MAX)).await??;
-        let answer = match resolver.answer(&client, &query) {
-            Ok(answer) => answer,
-            Err(()) => resolver.forward(&client, &query).await,
-        };
-        let Some(answer) = answer else {
-            return Ok(());
-        };
-        resolver.observe(client.address, &answer);
-        timeout(IDLE_MAX, write_message(&mut stream, &answer)).await??;
+    stream.set_nodelay(true)?;
+    let (reader, mut writer) = stream.into_split();
+    let queries = stream::unfold(reader, |mut reader| async move {
+        let query = timeout(IDLE_MAX, read_message(&mut reader, QUERY_BYTES_MAX)).await;
+        Some((query.ok()?.ok()?, reader))
+    });
+    // Each query has a task, so that it holds no lock while a client that does not read stalls this loop.
+    let respond = move |query: Vec<u8>| {
+        let resolver = Arc::clone(&resolver);
+        tokio::spawn(async move {
+            let begun = begin(&*resolver, &client, &query);
+            match begun {
+                Ok(answer) => answer,
+                Err(ticket) => forward(resolver, client, query, ticket).await,
+            }
+        })
+    };
+    let mut answers = pin!(queries.map(respond).buffer_unordered(PIPELINED_MAX));
+    while let Some(Ok(Some(answer))) = answers.next().await {
+        timeout(IDLE_MAX, write_message(&mut writer, &answer)).await??;
     }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    struct Echo(clustermesh_process::permits::Permits);
+    /// A query for the root's addresses.
+    const STUCK: &[u8] = &[0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1];
+    const STRANGER: [u8; 4] = [127, 0, 0, 2];
+
+    /// Echoes all but [`STUCK`], which it forwards for ever. It has capacity for one such query.
+    struct Echo(clustermesh_process::permits::Permits, Queries);
+
+    async fn echo() -> Arc<Echo> {
+        let handle = crate::netlink::connect().unwrap();
+        let up = crate::netlink::set_link(&handle, 1, 65_536, true);
+        up.await.unwrap();
+        let permits = clustermesh_process::permits::Permits::new(8, 8);
+        Arc::new(Echo(permits, Queries::new(1)))
+    }
 
     impl Resolver for Echo {
         const SHARES_PORT: bool = true;
 
-        fn serves(&self, _: IpAddr) -> bool {
-            true
+        fn serves(&self, client: IpAddr) -> bool {
+            client != IpAddr::from(STRANGER)
+        }
+
+        fn pending(&self) -> &Queries {
+            &self.1
         }
 
         fn permit(&self, _: IpAddr) -> Option<Permit> {
@@ -273,22 +345,40 @@ mod tests {
         }
 
         fn answer(&self, _: &Client, query: &[u8]) -> Result<Option<Vec<u8>>, ()> {
-            Ok(Some(query.to_vec()))
+            (query != STUCK).then(|| Some(query.to_vec())).ok_or(())
         }
 
         async fn forward(&self, _: &Client, _: &[u8]) -> Option<Vec<u8>> {
-            None
+            std::future::pending().await
         }
+    }
+
+    #[test]
+    fn strangers_and_displaced_queries_get_errors_and_a_stuck_query_blocks_no_other() {
+        crate::netlink::test_support::in_own_namespace(async {
+            let at = SocketAddr::from(([127, 0, 0, 1], 53));
+            let mut listeners = Listeners::default();
+            assert_eq!(listeners.reconcile(&echo().await, &[at.ip()], 53), None);
+            for (from, expected) in [(STRANGER, refused(STUCK)), ([127, 0, 0, 3], failure(STUCK))] {
+                let socket = UdpSocket::bind((IpAddr::from(from), 0)).await.unwrap();
+                for _ in 0..2 {
+                    socket.send_to(STUCK, at).await.unwrap();
+                }
+                let mut answer = [0; 512];
+                let length = socket.recv(&mut answer).await.unwrap();
+                assert_eq!(answer[..length], expected.unwrap());
+            }
+            let mut stream = TcpStream::connect(at).await.unwrap();
+            write_message(&mut stream, STUCK).await.unwrap();
+            write_message(&mut stream, b"query").await.unwrap();
+            assert_eq!(read_message(&mut stream, 8).await.unwrap(), b"query");
+        });
     }
 
     #[test]
     fn a_tcp_socket_that_no_longer_listens_is_opened_again() {
         crate::netlink::test_support::in_own_namespace(async {
-            let handle = crate::netlink::connect().unwrap();
-            crate::netlink::set_link(&handle, 1, 65_536, true)
-                .await
-                .unwrap();
-            let resolver = Arc::new(Echo(clustermesh_process::permits::Permits::new(8, 8)));
+            let resolver = echo().await;
             let at = SocketAddr::from(([127, 0, 0, 1], 53));
             let mut listeners = Listeners::default();
             for _ in 0..2 {

@@ -16,10 +16,13 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::config::Dns;
+use super::forward::Forwarder;
 use super::listen::{Client, Listeners, Resolver};
+use super::pending::Queries;
 use super::redirect::{self, Redirected};
 use super::{
-    CHECK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward, router_addresses, standby,
+    CHECK_EVERY, CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, NAMES_FILE, forward, router_addresses,
+    standby,
 };
 use crate::base::metrics::{Counters, label, metrics};
 use crate::base::ticks;
@@ -39,6 +42,8 @@ metrics! {
         forward_seconds: Histogram = Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
         /// 1 while this node answers no names, because it cannot listen; see the log
         fault: Gauge,
+        /// Upstream resolvers that are passed over, because they are slow, silent or answer with errors; see the log
+        upstreams_unhealthy: Gauge,
     }
 }
 
@@ -53,6 +58,8 @@ pub struct AgentResolver {
     outside: Option<Outside>,
     names: RwLock<Option<Arc<Names>>>,
     permits: Permits,
+    pending: Queries,
+    forwarder: Forwarder,
     originals: Originals,
 }
 
@@ -61,6 +68,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
     let mut facts = resolver.node.signals.facts.subscribe();
     facts.mark_changed();
     let (mut listeners, mut fault) = (Listeners::default(), LastFault::default());
+    let mut unhealthy = LastFault::default();
     let mut checks = ticks::every(CHECK_EVERY);
     let mut is_stored = true;
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
@@ -76,6 +84,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
             Ok(()) = facts.changed() => resolver.listen(&mut listeners, &mut fault),
             () = checks.tick() => {
                 resolver.listen(&mut listeners, &mut fault);
+                resolver.report_upstreams(&mut unhealthy);
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {
                     is_stored &= resolver.refresh() != Some(true);
@@ -116,6 +125,7 @@ fn led_to_backends(
 
 impl AgentResolver {
     pub fn new(node: Node, metrics: DnsMetrics) -> anyhow::Result<Self> {
+        super::raise_file_limit();
         let names = match node.files.read::<Vec<_>>(NAMES_FILE) {
             Ok(names) => names.map(|services| Arc::new(Names::new(services))),
             Err(error) => {
@@ -130,7 +140,9 @@ impl AgentResolver {
             metrics,
             resolvers: watch::Sender::new(None),
             names: RwLock::new(names),
-            permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
+            permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
+            pending: Queries::default(),
+            forwarder: Forwarder::default(),
             originals: Originals::default(),
         })
     }
@@ -205,9 +217,22 @@ impl AgentResolver {
         stored.is_ok()
     }
 
-    fn count(&self, outcome: &str) {
-        let queries = &self.metrics.queries;
-        queries.get_or_create(&label("outcome", outcome)).inc();
+    /// Reports changes of the upstreams that are passed over.
+    fn report_upstreams(&self, last: &mut LastFault) {
+        let unhealthy = self.forwarder.unhealthy();
+        let count = i64::try_from(unhealthy.len()).unwrap_or(i64::MAX);
+        self.metrics.upstreams_unhealthy.set(count);
+        let upstreams = format!("{unhealthy:?}");
+        if unhealthy.is_empty() {
+            if last.clear() {
+                info!("all upstream DNS resolvers are asked in their order again");
+            }
+        } else if last.raise(&upstreams) {
+            warn!(
+                upstreams,
+                "upstream DNS resolvers are slow, silent or answer with errors; the others are asked first; probing each second"
+            );
+        }
     }
 }
 
@@ -244,6 +269,15 @@ impl Resolver for AgentResolver {
             self.count("too_many");
         }
         permit
+    }
+
+    fn pending(&self) -> &Queries {
+        &self.pending
+    }
+
+    fn count(&self, outcome: &str) {
+        let queries = &self.metrics.queries;
+        queries.get_or_create(&label("outcome", outcome)).inc();
     }
 
     fn redirected(
@@ -302,7 +336,7 @@ impl Resolver for AgentResolver {
             forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own)
         };
         let started = Instant::now();
-        match forward::forward_for(client, upstreams, query).await {
+        match self.forwarder.forward_for(client, upstreams, query).await {
             Ok(answer) => {
                 let took = started.elapsed().as_secs_f64();
                 self.metrics.forward_seconds.observe(took);

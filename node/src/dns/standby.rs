@@ -21,9 +21,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
 
+use super::forward::Forwarder;
 use super::listen::{Client, Listeners, Resolver};
+use super::pending::Queries;
 use super::redirect::{self, Redirected};
-use super::{CHECK_EVERY, NAMES_FILE, PENDING_MAX, PENDING_OF_ONE_MAX, forward};
+use super::{CHECK_EVERY, CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, NAMES_FILE};
 use crate::base::state::{self, StateFiles};
 use crate::base::ticks;
 use crate::netlink::Originals;
@@ -102,6 +104,8 @@ struct Standby {
     known: WatchedFile<FqdnCache>,
     heard_file: Mutex<PathBuf>,
     permits: Permits,
+    pending: Queries,
+    forwarder: Forwarder,
     /// `None` without the privileges for redirected queries.
     originals: Option<Originals>,
 }
@@ -111,12 +115,15 @@ struct Standby {
 /// # Errors
 /// The process cannot wait for signals.
 pub async fn run(state_dir: &Path) -> anyhow::Result<()> {
+    super::raise_file_limit();
     let standby = Arc::new(Standby {
         orders: WatchedFile::new(state_dir.join(STANDBY_FILE)),
         names: WatchedFile::new(state_dir.join(NAMES_FILE)),
         known: WatchedFile::new(state_dir.join(POLICY_NAMES_FILE)),
         heard_file: Mutex::new(state_dir.join(STANDBY_HEARD_FILE)),
-        permits: Permits::new(PENDING_MAX, PENDING_OF_ONE_MAX),
+        permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
+        pending: Queries::default(),
+        forwarder: Forwarder::default(),
         originals: open_originals(),
     });
     tokio::select! {
@@ -205,6 +212,10 @@ impl Resolver for Standby {
         self.permits.take(Some(client.to_string())).ok()
     }
 
+    fn pending(&self) -> &Queries {
+        &self.pending
+    }
+
     fn redirected(
         &self,
         client: SocketAddr,
@@ -260,7 +271,11 @@ impl Resolver for Standby {
 
     async fn forward(&self, client: &Client, query: &[u8]) -> Option<Vec<u8>> {
         let orders = self.orders();
-        let answer = match forward::forward_for(client, || orders.upstreams.clone(), query).await {
+        let answer = match self
+            .forwarder
+            .forward_for(client, || orders.upstreams.clone(), query)
+            .await
+        {
             Ok(answer) => answer,
             Err(error) => {
                 debug!(%error, "query not answered");

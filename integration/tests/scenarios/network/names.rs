@@ -163,7 +163,7 @@ async fn pods_and_nodes_reach_services_by_name() {
     scene.remove().await;
 }
 
-/// Timed by the pods' resolver, which gives up after five seconds.
+/// Timed by the pods' resolver, which asks again after five seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_resolve_while_agent_and_server_restart() {
     let mut scene = scene().await;
@@ -178,7 +178,7 @@ async fn names_resolve_while_agent_and_server_restart() {
         "--every-ms",
         "20",
         "--timeout-ms",
-        "6000",
+        "16000",
     ];
     let load = client.start("load", &arguments).await.unwrap();
     until_answered_by(client, NAME, &["web-a", "web-b"]).await;
@@ -205,7 +205,7 @@ async fn names_resolve_while_agent_and_server_restart() {
     scene.remove().await;
 }
 
-/// Looks a name up once, in 8 s at most. That is longer than programs wait for an address.
+/// Looks a name up once, in 8 s at most. That includes the resolver's second attempt.
 async fn resolves(pod: &Pod, name: &str) -> bool {
     let mut lookup = pod.command(Path::new("timeout"));
     lookup.args(["8", "getent", "ahosts", name]);
@@ -240,7 +240,7 @@ async fn names_work_while_no_agent_runs(scene: &mut Scene) {
         "--every-ms",
         "20",
         "--timeout-ms",
-        "6000",
+        "16000",
     ];
     let load = client.start("long", &arguments).await.unwrap();
     until_answered_by(client, NAME, &["web-a", "web-b"]).await;

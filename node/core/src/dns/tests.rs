@@ -274,6 +274,32 @@ proptest! {
 }
 
 #[test]
+fn errors_have_an_opt_record_if_the_query_has_one_and_responses_get_none() {
+    let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+    let name = Name::from_ascii("example.org.").unwrap();
+    query.add_query(Query::query(name, RecordType::A));
+    for edns in [None, Some(Edns::new())] {
+        query.edns = edns;
+        for error in [failure, hidden, refused] {
+            let bytes = error(&query.to_vec().unwrap()).unwrap();
+            let response = Message::from_vec(&bytes).unwrap();
+            assert_eq!(response.edns.is_some(), query.edns.is_some());
+            assert_eq!(error(&bytes), None);
+        }
+        let (mut notify, mut empty) = (query.clone(), query.clone());
+        notify.metadata.op_code = OpCode::Notify;
+        empty.queries.clear();
+        for unusual in [notify, empty] {
+            let Some(Reply::Answer { bytes, .. }) = screen(&unusual.to_vec().unwrap()) else {
+                panic!("no error for {unusual}");
+            };
+            let response = Message::from_vec(&bytes).unwrap();
+            assert_eq!(response.edns.is_some(), query.edns.is_some());
+        }
+    }
+}
+
+#[test]
 fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
     use crate::policy::{Answered, FqdnCache, answered};
 
