@@ -21,6 +21,7 @@ use clustermesh_node_core::policy::{
     PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room, TooLarge,
 };
 use clustermesh_proxy_core::policy::Grant;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::base::config::PolicyMode;
@@ -36,6 +37,10 @@ metrics! {
     pub struct PolicyMetrics in "clustermesh_node" {
         /// Identities whose policies do not fit into the kernel maps: their pods get and send nothing; see the log
         policies_too_large: Gauge,
+        /// Addresses of DNS names that policies allow but that do not fit into the eBPF maps, counted for each identity
+        fqdn_addresses_left_out: Gauge,
+        /// Addresses of DNS names that were evicted from the full cache before their TTL had ended
+        fqdn_addresses_evicted: Counter,
     }
 }
 

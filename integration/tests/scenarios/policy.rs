@@ -4,6 +4,7 @@ mod api_server;
 mod audit;
 mod dns;
 mod enforcement;
+mod fqdn;
 mod http;
 mod runtime;
 mod truth;

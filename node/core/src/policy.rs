@@ -48,7 +48,7 @@ pub use compile::{
 };
 pub use host::Host;
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
-pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, answered};
+pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, Usage, answered};
 pub(crate) use names::{KnownService, names_service};
 pub use nodes::PolicyNode;
 pub use preview::{ConnectionSide, ObservedConnection, Outcome, Preview};

@@ -60,6 +60,8 @@ pub struct AgentResolver {
     permits: Permits,
     pending: Queries,
     forwarder: Forwarder,
+    /// Answers with new addresses wait here, not in threads. One round serves all that have come meanwhile.
+    rounds: tokio::sync::Mutex<()>,
     originals: Originals,
 }
 
@@ -93,11 +95,9 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
                     is_stored = resolver.store();
                 }
                 let reconciler = &resolver.node.reconciler;
-                let has_new_addresses = resolver.policy.hear_of(|| standby::take_heard(&resolver.node.files));
-                // Until the switch to a new layout, the connections are in maps that nobody reads here.
-                let may_forget = !*resolver.node.signals.is_taking_over.borrow();
+                let has_new_addresses = resolver.policy.hear_of(standby::take_heard(&resolver.node.files)).is_some();
                 let has_new_cache = resolver.policy.find_dns_caches();
-                if resolver.policy.expire_names(may_forget) || has_new_addresses || has_new_cache {
+                if resolver.policy.expire_names() || has_new_addresses || has_new_cache {
                     reconciler.round();
                 }
             }
@@ -143,6 +143,7 @@ impl AgentResolver {
             permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
             pending: Queries::default(),
             forwarder: Forwarder::default(),
+            rounds: tokio::sync::Mutex::default(),
             originals: Originals::default(),
         })
     }
@@ -347,9 +348,9 @@ impl Resolver for AgentResolver {
                 if let Some(outside) = &self.outside {
                     outside.learn(&answer);
                 }
-                let reconciler = &self.node.reconciler;
-                if self.policy.hear(client.asker(), &answer) {
-                    tokio::task::block_in_place(|| reconciler.round());
+                if let Some(version) = self.policy.hear(client.asker(), &answer) {
+                    let _turn = self.rounds.lock().await;
+                    tokio::task::block_in_place(|| self.policy.put_in_force(version));
                 }
                 Some(answer)
             }

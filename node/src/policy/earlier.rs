@@ -47,7 +47,8 @@ impl PolicyFeature {
         let stored = &inner.stored;
         self.note_dns_rules(stored);
         let own = stored.subjects.keys().copied();
-        self.names.update(stored, &PolicyRecords::default(), own);
+        self.allow_names(stored, &PolicyRecords::default());
+        self.names.update(stored, own);
         if !maps.endpoints.is_empty()? {
             return Ok(());
         }

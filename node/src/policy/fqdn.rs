@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::CiliumName;
-use clustermesh_ebpf::abi::ConnectionKey;
-use clustermesh_ebpf::{Error, Maps};
+use clustermesh_ebpf::abi::{
+    CONNECTION_ASKED, CONNECTION_ENDED, ConnectionKey, ConnectionValue, connection_idle_seconds,
+};
 use clustermesh_node_core::dns::asked_name;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
-    API_SERVER_NAME, Answered, DnsRules, FqdnAddress, FqdnCache, PolicyRecords, answered,
+    API_SERVER_NAME, Answered, DnsRules, FqdnAddress, FqdnCache, PolicyRecords, Usage, answered,
 };
 use clustermesh_process::clock;
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,16 @@ use crate::kernel::host::HOST_DEVICE;
 
 /// Interval at which expired addresses are removed.
 const EXPIRE_EVERY: Duration = Duration::from_secs(60);
-/// Time without a packet after which a connection counts as ended. Linux sends keepalives every two hours.
-const QUIET_SECONDS_MAX: u32 = 7_500;
+/// A connection that has ended keeps its address allowed for so long after its last packet.
+const RECENT_SECONDS: u32 = 7_500;
+/// Addresses that are kept of the names that policies allow.
+const KNOWN_MAX: usize = 16_384;
+/// Addresses that are kept of all other names.
+const OTHERS_MAX: usize = 4_096;
+/// New addresses after which the connections are listed again, so that no address in use gives way to newer ones.
+const REVIEW_AFTER: usize = 256;
+/// After so many, answers wait for that listing.
+const REVIEW_FIRST_AFTER: usize = 1_024;
 
 /// Names and addresses that are known.
 #[derive(Default)]
@@ -34,6 +43,12 @@ pub(super) struct Names(Mutex<State>);
 #[derive(Default)]
 struct State {
     known: FqdnCache,
+    /// Answers about names that no policy allows. Pods still use them when a policy begins to.
+    others: FqdnCache,
+    /// Addresses that were added to `known` since the connections were listed.
+    unreviewed: usize,
+    /// Evictions of valid addresses have been logged in this interval.
+    has_warned: bool,
     /// Names that some policy allows.
     allowed: Vec<CiliumName>,
     /// Names that pods may ask for, by their identity. Identities without an entry may ask for everything.
@@ -109,6 +124,9 @@ impl Names {
             until_unix_seconds: u64::MAX,
             is_latest: false,
             asker: 0,
+            heard_unix_seconds: 0,
+            valid_until_unix_seconds: 0,
+            is_open: false,
         }));
         Ok(Self(Mutex::new(State {
             known: FqdnCache::new(known),
@@ -145,53 +163,117 @@ impl Names {
         self.lock().in_force = version;
     }
 
-    /// Takes over what policies say of names, for pods of the identities `own`. Those in audit mode (`audited`) need addresses, too.
-    pub(super) fn update(
-        &self,
-        policies: &PolicyRecords,
-        audited: &PolicyRecords,
-        own: impl Iterator<Item = u32>,
-    ) {
+    /// Takes over the names that pods of the identities `own` may ask for.
+    pub(super) fn update(&self, policies: &PolicyRecords, own: impl Iterator<Item = u32>) {
         let asked = own.filter_map(|identity| {
             let subject = policies.subjects.get(&identity)?;
             Some((identity, policies.asked_names(subject)?))
         });
         let asked = asked.collect();
-        let mut allowed = policies.allowed_names();
-        allowed.extend(audited.allowed_names());
-        let mut state = self.lock();
-        state.allowed = allowed;
-        state.asked = asked;
+        self.lock().asked = asked;
     }
 }
 
 impl PolicyFeature {
-    /// Learns addresses from an answer before the resolver passes it on. If it returns true, a round must first bring
-    /// them into the kernel, because the pod connects at once.
-    pub fn hear(&self, asker: u32, answer: &[u8]) -> bool {
-        self.hear_of(|| answered(answer).map(|answer| Heard { answer, asker }))
+    /// Takes over the names that policies allow, with the addresses that pods already have for them. Policies in audit mode need
+    /// addresses, too.
+    pub(super) fn allow_names(&self, policies: &PolicyRecords, audited: &PolicyRecords) {
+        let allowed = policies.allowed_names().into_iter();
+        let allowed: HashSet<CiliumName> = allowed.chain(audited.allowed_names()).collect();
+        let mut state = self.names.lock();
+        if allowed.len() == state.allowed.len()
+            && state.allowed.iter().all(|of| allowed.contains(of))
+        {
+            return;
+        }
+        let allowed = Vec::from_iter(allowed);
+        let mut taken = state.others.take_names(&allowed);
+        state.allowed = allowed;
+        drop(state);
+        if taken.has_old(now_unix_seconds()) {
+            let usage = self.usage().unwrap_or_default();
+            taken.review(now_unix_seconds(), |ip| {
+                usage.get(&ip).copied().unwrap_or_default()
+            });
+        }
+        let mut state = self.names.lock();
+        if state.known.merge(taken) {
+            state.unreviewed += REVIEW_AFTER;
+            self.note_new_addresses(&mut state);
+        }
     }
 
-    /// As [`Self::hear`], for answers that are read only if some policy allows a name.
-    pub fn hear_of<A: IntoIterator<Item = Heard>>(&self, answers: impl FnOnce() -> A) -> bool {
-        let mut state = self.names.lock();
-        if state.allowed.is_empty() {
-            return false;
-        }
+    /// Learns addresses from an answer before the resolver passes it on. If it returns a version, the resolver must first call
+    /// [`Self::put_in_force`], because the pod connects at once.
+    pub fn hear(&self, asker: u32, answer: &[u8]) -> Option<u64> {
+        self.hear_of(answered(answer).map(|answer| Heard { answer, asker }))
+    }
+
+    /// As [`Self::hear`], for several answers.
+    pub fn hear_of(&self, answers: impl IntoIterator<Item = Heard>) -> Option<u64> {
+        let (mut state, now) = (self.names.lock(), now_unix_seconds());
         let mut is_any_allowed = false;
-        for Heard { answer, asker } in answers() {
+        for Heard { answer, asker } in answers {
             // No DNS server decides who the entity `kube-apiserver` is.
-            if !is_among(&state.allowed, &answer.name) || *answer.name == *API_SERVER_NAME {
+            if *answer.name == *API_SERVER_NAME {
+                continue;
+            }
+            if !is_among(&state.allowed, &answer.name) {
+                if state.others.learn_for(asker, &answer, now) != 0 {
+                    state.others.trim(OTHERS_MAX, now);
+                }
                 continue;
             }
             is_any_allowed = true;
-            if state.known.learn_for(asker, &answer, now_unix_seconds()) {
-                state.version += 1;
-                state.is_unstored = true;
-            }
             state.has_new_times = true;
+            let added = state.known.learn_for(asker, &answer, now);
+            if added != 0 {
+                state.unreviewed += added;
+                self.note_new_addresses(&mut state);
+            }
         }
-        is_any_allowed && state.version != state.in_force
+        (is_any_allowed && state.version != state.in_force).then_some(state.version)
+    }
+
+    fn note_new_addresses(&self, state: &mut State) {
+        state.version += 1;
+        state.is_unstored = true;
+        let evicted = state.known.trim(KNOWN_MAX, now_unix_seconds());
+        self.metrics.fqdn_addresses_evicted.inc_by(evicted as u64);
+        if evicted != 0 && !std::mem::replace(&mut state.has_warned, true) {
+            warn!(
+                evicted,
+                "the cache of toFQDNs addresses is full; the oldest are blocked until pods look their names up again; \
+                 allow such destinations by toCIDR"
+            );
+        }
+    }
+
+    /// Runs a round, unless the kernel has that version of the addresses by now. This blocks.
+    pub fn put_in_force(&self, version: u64) {
+        let state = self.names.lock();
+        let (is_due, is_unreviewed) = (
+            state.in_force < version,
+            state.unreviewed >= REVIEW_FIRST_AFTER,
+        );
+        drop(state);
+        if is_due {
+            if is_unreviewed {
+                self.review_names();
+            }
+            self.node.reconciler.round();
+        }
+    }
+
+    pub(super) fn report_left_out(&self, count: usize) {
+        let gauge = &self.metrics.fqdn_addresses_left_out;
+        if gauge.set(i64::try_from(count).unwrap_or(i64::MAX)) == 0 && count != 0 {
+            warn!(
+                count,
+                "toFQDNs has more addresses than fit into the eBPF maps; the oldest without a connection are blocked \
+                 until pods look their names up again; allow such destinations by toCIDR"
+            );
+        }
     }
 
     /// Returns whether policies let a client of the resolver ask for a name.
@@ -239,15 +321,18 @@ impl PolicyFeature {
 
     /// Stores new addresses, and removes those that no longer count. If it returns true, a round must remove them from
     /// the kernel.
-    pub fn expire_names(&self, may_forget: bool) -> bool {
+    pub fn expire_names(&self) -> bool {
         let mut state = self.names.lock();
         let is_due = state.expired.is_none_or(|at| at.elapsed() >= EXPIRE_EVERY);
         if is_due {
             state.expired = Some(Instant::now());
+            state.has_warned = false;
         }
+        let needs_review =
+            state.unreviewed >= REVIEW_AFTER || is_due && state.known.has_old(now_unix_seconds());
         drop(state);
         self.store_names(is_due);
-        is_due && may_forget && self.forget_names()
+        needs_review && self.review_names()
     }
 
     /// Stores new addresses at once, and new times only if `is_due`. Disks may be slow: no query waits for this one.
@@ -273,39 +358,52 @@ impl PolicyFeature {
         }
     }
 
-    /// True if an address no longer counts.
-    fn forget_names(&self) -> bool {
-        if !self.names.lock().known.has_old(now_unix_seconds()) {
+    /// See [`FqdnCache::review`].
+    fn review_names(&self) -> bool {
+        self.names.lock().unreviewed = 0;
+        // There may be many connections, so this holds no lock.
+        let Some(usage) = self.usage() else {
             return false;
-        }
-        // There may be many connections: no query waits for them.
-        let used = match used(&self.node.maps) {
-            Ok(used) => used,
-            Err(error) => {
-                warn!(%error, "cannot list open connections; outdated addresses of DNS names stay allowed");
-                return false;
-            }
         };
         let mut state = self.names.lock();
-        let has_forgotten = state
-            .known
-            .forget(now_unix_seconds(), |address| used.contains(&address));
+        let of = |address| usage.get(&address).copied().unwrap_or_default();
+        let has_changed = state.known.review(now_unix_seconds(), of);
         state.has_new_times = true;
-        if has_forgotten {
+        if has_changed {
             state.version += 1;
             state.is_unstored = true;
         }
-        has_forgotten
+        has_changed
+    }
+
+    /// Returns the addresses to which pods have connections; `None` if that is not known.
+    fn usage(&self) -> Option<HashMap<IpAddr, Usage>> {
+        // Until the switch to a new layout, the connections are in maps that nobody reads here.
+        if *self.node.signals.is_taking_over.borrow() {
+            return None;
+        }
+        match self.node.maps.connections_where(ConnectionKey::is_pods) {
+            Ok(connections) => Some(usage_of(&connections)),
+            Err(error) => {
+                warn!(%error, "cannot list open connections; outdated addresses of DNS names stay allowed");
+                None
+            }
+        }
     }
 }
 
-/// Returns the addresses to which pods have connections.
-fn used(maps: &Maps) -> Result<HashSet<IpAddr>, Error> {
-    let connections = maps.connections_where(ConnectionKey::is_pods)?;
+fn usage_of(connections: &HashMap<ConnectionKey, ConnectionValue>) -> HashMap<IpAddr, Usage> {
     let seen = connections.values().map(|value| value.seen_seconds);
     let latest = seen.max().unwrap_or(0);
-    let live = connections
-        .iter()
-        .filter(|(_, value)| latest.saturating_sub(value.seen_seconds) <= QUIET_SECONDS_MAX);
-    Ok(live.map(|(key, _)| ip(&key.destination)).collect())
+    let mut all: HashMap<IpAddr, Usage> = HashMap::new();
+    for (key, value) in connections {
+        let idle = latest.saturating_sub(value.seen_seconds);
+        let is_open = value.flags & (CONNECTION_ASKED | CONNECTION_ENDED) == 0
+            && idle <= connection_idle_seconds(key.protocol, key.kind, value.flags);
+        if is_open || idle <= RECENT_SECONDS {
+            let usage = all.entry(ip(&key.destination)).or_default();
+            *usage = (*usage).max(if is_open { Usage::Open } else { Usage::Recent });
+        }
+    }
+    all
 }

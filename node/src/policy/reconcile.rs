@@ -79,6 +79,7 @@ impl PolicyFeature {
             return true;
         }
         self.note_dns_rules(model.policies());
+        self.allow_names(model.policies(), model.audited_policies());
         let (names, version) = self.names.known();
         model.set_known_names(&names);
         model.set_enforced_for_node(self.node.config.policies_for_node);
@@ -103,8 +104,8 @@ impl PolicyFeature {
         compiled.unknown.extend(&waiting);
         // While nothing is enforced, pods may ask for every name.
         let asking = own.iter().copied().filter(|_| !self.is_audit());
-        self.names
-            .update(policies, model.audited_policies(), asking);
+        self.names.update(policies, asking);
+        self.report_left_out(compiled.fqdn_addresses_left_out);
         let stays = |identity: &u32| keeps_all || compiled.unknown.contains(identity);
         self.dns.update(std::mem::take(&mut compiled.dns), stays);
         self.compile_audited(model, &own);

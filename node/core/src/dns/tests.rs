@@ -301,7 +301,7 @@ fn errors_have_an_opt_record_if_the_query_has_one_and_responses_get_none() {
 
 #[test]
 fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
-    use crate::policy::{Answered, FqdnCache, answered};
+    use crate::policy::{Answered, FqdnCache, Usage, answered};
 
     let mut known = FqdnCache::default();
     for (address, now) in [
@@ -317,7 +317,10 @@ fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
         known.learn(&answer, now);
     }
     // A connection keeps the earlier address for longer than the later one.
-    known.forget(1_300, |address| address.is_ipv4());
+    known.review(1_300, |address| match address.is_ipv4() {
+        true => Usage::Open,
+        false => Usage::Unused,
+    });
     known.learn(
         &Answered {
             name: "api.example.org".into(),

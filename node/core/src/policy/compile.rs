@@ -3,6 +3,7 @@
 mod alike;
 mod cluster_ips;
 mod dns;
+mod fqdn;
 mod http;
 mod ports;
 mod prefixes;
@@ -25,9 +26,11 @@ use ipnetwork::IpNetwork;
 use super::meant::Meant;
 use super::tables::PolicyTables;
 use super::{
-    DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, Subject, direction_number, policed_bit,
+    DIRECTIONS, FqdnCache, PolicyName, PolicyRecords, PolicyRef, Subject, direction_number,
+    policed_bit,
 };
 use alike::Alike;
+use fqdn::Budgets;
 use tiers::{Looks, TierRules};
 
 pub use cluster_ips::KnownPort;
@@ -74,6 +77,8 @@ pub struct Compiled {
     pub dns: BTreeMap<u32, DnsRules>,
     /// Identities whose policies found no room.
     pub too_large: Vec<TooLarge>,
+    /// Addresses of names that found no room, counted for each identity.
+    pub fqdn_addresses_left_out: usize,
     /// Own identities whose labels are not known: nothing is said of them.
     pub unknown: BTreeSet<u32>,
     /// The HTTP rules of own identities, for the proxy.
@@ -165,15 +170,13 @@ struct Share {
 }
 
 impl PolicyRecords {
-    /// Compiles the policies for pods of the identities `own`. The identities that need most are left without any entry
-    /// when there is no `room`. Ranges that are `held` keep their numbers, so that the kernel can change from one state
-    /// to the next.
-    #[must_use]
-    pub fn compile(
+    /// One attempt of [`Self::compile`].
+    fn compile_within(
         &self,
         own: &BTreeSet<u32>,
         room: Room,
         held: &HashMap<BlockKey, BlockValue>,
+        budgets: &mut Budgets,
     ) -> Compiled {
         let mut compiled = Compiled::default();
         let mut rules: HashMap<&PolicyName, Vec<Rule>> = HashMap::new();
@@ -271,7 +274,7 @@ impl PolicyRecords {
             let proxied = http.iter().map(|rule| &rule.connections);
             if in_tiers.is_empty() {
                 let named: Vec<&Rule> = rules.iter().copied().chain(proxied).collect();
-                share.add_blocks(&named, held, &used);
+                share.add_blocks(&named, held, &used, &self.names, budgets);
                 share.add_entries(subject, &rules);
             } else {
                 let mut named: Vec<&Rule> = ranked.iter().map(|ranked| ranked.rule).collect();
@@ -279,7 +282,7 @@ impl PolicyRecords {
                 if named.iter().any(|rule| rule.has_ranges()) {
                     named.push(&all_ranges);
                 }
-                share.add_blocks(&named, held, &used);
+                share.add_blocks(&named, held, &used, &self.names, budgets);
                 let has_names = ranked.iter().any(|ranked| !ranked.rule.names.is_empty());
                 let alike = Alike {
                     flags: judged,
@@ -383,6 +386,8 @@ impl Share {
         rules: &[&Rule],
         held: &HashMap<BlockKey, BlockValue>,
         used: &HashSet<u32>,
+        names: &FqdnCache,
+        budgets: &mut Budgets,
     ) {
         let mut ranges = BTreeSet::new();
         for (whole, holes) in rules.iter().flat_map(|rule| &rule.blocks) {
@@ -396,13 +401,7 @@ impl Share {
                 return;
             }
         }
-        // DNS answers must not close a pod, so addresses without room are left out: they stay forbidden.
-        for address in rules.iter().flat_map(|rule| &rule.addresses) {
-            if ranges.len() >= RANGES_PER_IDENTITY_MAX {
-                break;
-            }
-            ranges.insert(IpNetwork::from(*address));
-        }
+        budgets.add_addresses(self.identity, rules, names, &mut ranges);
         let mut free = (1..OTHER_IS_BLOCK)
             .map(|number| number | OTHER_IS_BLOCK)
             .filter(|number| !used.contains(number));

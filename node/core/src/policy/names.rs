@@ -1,9 +1,10 @@
 //! Addresses of the names that policies allow, as DNS answers have given them.
 //!
 //! An address stays for some time after its answer is no longer valid, and as long as a connection to it lives:
-//! programs resolve a name once, and keep what they have opened.
+//! programs resolve a name once, and keep what they have opened. Beyond a limit, addresses give way by their [`Rank`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{CiliumName, CiliumService, cilium_label_key};
@@ -14,12 +15,10 @@ use crate::records::ServiceName;
 
 /// The name of Kubernetes' API server. Agents know its address without DNS.
 pub const API_SERVER_NAME: &str = "kubernetes.default.svc";
-/// Names whose addresses are kept. Of more, those whose addresses are the oldest make room.
-pub const NAMES_MAX: usize = 4_096;
-/// Addresses that are kept of one name; the oldest make room.
-pub const ADDRESSES_PER_NAME_MAX: usize = 256;
-/// Addresses that one rule allows by names; the oldest do not count. So names leave room for a pod's other ranges.
-const ADDRESSES_PER_RULE_MAX: usize = 1_024;
+/// Addresses that are kept of one name: as many as a pod can be allowed.
+const ADDRESSES_PER_NAME_MAX: usize = super::RANGES_PER_IDENTITY_MAX;
+/// A client needs this long to connect, even if the TTL is 0.
+const VALID_SECONDS_MIN: u64 = 5;
 /// An address counts for so long at least, whatever its answer says: many programs do not ask again in time.
 const KEPT_SECONDS_MIN: u64 = 300;
 
@@ -38,14 +37,62 @@ pub struct FqdnAddress {
     /// Identity of the pod that got this answer from a server of its own choice; 0 if it came from the node's upstreams.
     #[serde(default)]
     pub asker: u32,
+    /// Time of the last answer that had it.
+    #[serde(default)]
+    pub heard_unix_seconds: u64,
+    /// End of the longest TTL of those answers.
+    #[serde(default)]
+    pub valid_until_unix_seconds: u64,
+    /// It had an open connection when that was last checked.
+    #[serde(default)]
+    pub is_open: bool,
 }
 
 /// See [`FqdnAddress`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Held {
     until: u64,
     is_latest: bool,
     asker: u32,
+    heard: u64,
+    valid_until: u64,
+    is_open: bool,
+}
+
+/// The importance of an address. Open connections come first, then TTLs that still run, then the latest answers.
+type Rank = (bool, bool, u64);
+
+impl Held {
+    fn rank(&self, now: u64) -> Rank {
+        let is_permanent = self.until == u64::MAX;
+        (
+            self.is_open || is_permanent,
+            self.valid_until > now || is_permanent,
+            self.heard,
+        )
+    }
+
+    /// Adds what a later answer says. A shorter TTL does not end an earlier one: another pod may rely on it.
+    fn renew(&mut self, later: Self) {
+        *self = Self {
+            until: self.until.max(later.until),
+            valid_until: self.valid_until.max(later.valid_until),
+            is_open: self.is_open || later.is_open,
+            ..later
+        };
+    }
+}
+
+/// The connections of a node's pods to an address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Usage {
+    /// There are none.
+    #[default]
+    Unused,
+    /// One has ended not long ago. Its program may connect again without a lookup.
+    Recent,
+    /// One is open.
+    Open,
 }
 
 /// A service of this cluster, as rules see it.
@@ -76,6 +123,9 @@ impl FqdnCache {
                 until: known.until_unix_seconds,
                 is_latest: known.is_latest,
                 asker: known.asker,
+                heard: known.heard_unix_seconds,
+                valid_until: known.valid_until_unix_seconds,
+                is_open: known.is_open,
             };
             of_name.insert(known.address, held);
         }
@@ -91,6 +141,9 @@ impl FqdnCache {
                 until_unix_seconds: held.until,
                 is_latest: held.is_latest,
                 asker: held.asker,
+                heard_unix_seconds: held.heard,
+                valid_until_unix_seconds: held.valid_until,
+                is_open: held.is_open,
             })
         })
     }
@@ -102,8 +155,7 @@ impl FqdnCache {
         let known = names.by_name.entry(API_SERVER_NAME.into()).or_default();
         let held = Held {
             until: u64::MAX,
-            is_latest: false,
-            asker: 0,
+            ..Held::default()
         };
         known.extend(addresses.into_iter().map(|address| (address, held)));
         names
@@ -133,47 +185,91 @@ impl FqdnCache {
 
     /// Takes an answer of the node's upstreams; true if it has an address that was not known for the name.
     pub fn learn(&mut self, answer: &Answered, now_unix_seconds: u64) -> bool {
-        self.learn_for(0, answer, now_unix_seconds)
+        self.learn_for(0, answer, now_unix_seconds) != 0
     }
 
-    /// As [`Self::learn`], for any [`FqdnAddress::asker`].
-    pub fn learn_for(&mut self, asker: u32, answer: &Answered, now_unix_seconds: u64) -> bool {
-        let kept_seconds = u64::from(answer.ttl_seconds).max(KEPT_SECONDS_MIN);
-        let until = now_unix_seconds.saturating_add(kept_seconds);
+    /// As [`Self::learn`], for any [`FqdnAddress::asker`]. Returns the number of new addresses. The caller must [`Self::trim`].
+    pub fn learn_for(&mut self, asker: u32, answer: &Answered, now_unix_seconds: u64) -> usize {
         if answer.addresses.is_empty() {
-            return false;
+            return 0;
         }
-        if self.by_name.len() >= NAMES_MAX && !self.by_name.contains_key(&*answer.name) {
-            let oldest = self
-                .by_name
-                .iter()
-                .min_by_key(|(_, addresses)| addresses.values().map(|held| held.until).max());
-            if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                self.by_name.remove(&name);
+        let end =
+            |least: u64| now_unix_seconds.saturating_add(least.max(answer.ttl_seconds.into()));
+        let heard = Held {
+            until: end(KEPT_SECONDS_MIN),
+            is_latest: true,
+            asker,
+            heard: now_unix_seconds,
+            valid_until: end(VALID_SECONDS_MIN),
+            is_open: false,
+        };
+        let of_name = self.by_name.entry(answer.name.clone()).or_default();
+        let has = |is_v4| answer.addresses.iter().any(|of| of.is_ipv4() == is_v4);
+        let (has_v4, has_v6) = (has(true), has(false));
+        for (address, held) in of_name.iter_mut() {
+            held.is_latest &= !if address.is_ipv4() { has_v4 } else { has_v6 };
+        }
+        let before = of_name.len();
+        for address in &answer.addresses {
+            of_name.entry(*address).or_default().renew(heard);
+        }
+        of_name.len() - before
+    }
+
+    /// Keeps the limits of each name and of the whole cache. Returns how many addresses it has evicted while their TTL still ran, or
+    /// a connection was open.
+    pub fn trim(&mut self, addresses_max: usize, now_unix_seconds: u64) -> usize {
+        let (mut lost, mut total) = (0, 0);
+        for addresses in self.by_name.values_mut() {
+            if addresses.len() > ADDRESSES_PER_NAME_MAX {
+                lost += evict(
+                    vec![&mut *addresses],
+                    ADDRESSES_PER_NAME_MAX,
+                    now_unix_seconds,
+                );
+            }
+            total += addresses.len();
+        }
+        if total > addresses_max {
+            let all = self.by_name.values_mut().collect();
+            lost += evict(all, addresses_max, now_unix_seconds);
+            self.by_name.retain(|_, addresses| !addresses.is_empty());
+        }
+        lost
+    }
+
+    /// Removes the names that one of the patterns fits, and returns them.
+    #[must_use]
+    pub fn take_names(&mut self, patterns: &[CiliumName]) -> Self {
+        let all = std::mem::take(&mut self.by_name).into_iter();
+        let mut taken = Self::default();
+        (taken.by_name, self.by_name) =
+            all.partition(|(name, _)| patterns.iter().any(|wanted| wanted.matches(name)));
+        taken
+    }
+
+    /// Adds the addresses of another cache; true if it has any.
+    pub fn merge(&mut self, other: Self) -> bool {
+        let has_any = !other.by_name.is_empty();
+        for (name, addresses) in other.by_name {
+            let of_name = self.by_name.entry(name).or_default();
+            for (address, held) in addresses {
+                of_name.entry(address).or_default().renew(held);
             }
         }
-        let of_name = self.by_name.entry(answer.name.clone()).or_default();
-        for (address, held) in of_name.iter_mut() {
-            let of_family = |other: &IpAddr| other.is_ipv4() == address.is_ipv4();
-            held.is_latest &= !answer.addresses.iter().any(of_family);
+        has_any
+    }
+
+    /// Sorts addresses by their [`Rank`], the most important one first. The latest answer tells the time.
+    pub(super) fn sort_by_importance(&self, addresses: &mut [IpAddr]) {
+        let all = || self.by_name.values().flatten();
+        let now = all().map(|(_, held)| held.heard).max().unwrap_or(0);
+        let mut ranks: HashMap<IpAddr, Rank> = HashMap::new();
+        for (address, held) in all() {
+            let rank = ranks.entry(*address).or_default();
+            *rank = held.rank(now).max(*rank);
         }
-        let mut has_news = false;
-        for address in &answer.addresses {
-            let held = Held {
-                until,
-                is_latest: true,
-                asker,
-            };
-            has_news |= of_name.insert(*address, held).is_none();
-        }
-        while of_name.len() > ADDRESSES_PER_NAME_MAX {
-            let oldest = of_name.iter().min_by_key(|(_, held)| held.until);
-            let Some(address) = oldest.map(|(address, _)| *address) else {
-                break;
-            };
-            of_name.remove(&address);
-        }
-        has_news
+        addresses.sort_by_cached_key(|address| Reverse(ranks.get(address).copied()));
     }
 
     /// Whether an address no longer counts by time alone.
@@ -183,21 +279,24 @@ impl FqdnCache {
         all.any(|held| held.until <= now_unix_seconds)
     }
 
-    /// Forgets what no longer counts and is not in use; true if that is anything.
-    pub fn forget(&mut self, now_unix_seconds: u64, is_used: impl Fn(IpAddr) -> bool) -> bool {
-        let mut has_forgotten = false;
+    /// Notes which addresses have connections, and forgets those that no longer count. Returns true if the kernel may need a change.
+    pub fn review(&mut self, now_unix_seconds: u64, usage: impl Fn(IpAddr) -> Usage) -> bool {
+        let mut has_changed = false;
         for addresses in self.by_name.values_mut() {
-            addresses.retain(|address, Held { until, .. }| {
-                if *until <= now_unix_seconds && is_used(*address) {
-                    *until = now_unix_seconds.saturating_add(KEPT_SECONDS_MIN);
+            addresses.retain(|address, held| {
+                let usage = usage(*address);
+                has_changed |= usage == Usage::Open && !held.is_open;
+                held.is_open = usage == Usage::Open;
+                if held.until <= now_unix_seconds && usage != Usage::Unused {
+                    held.until = now_unix_seconds.saturating_add(KEPT_SECONDS_MIN);
                 }
-                let stays = *until > now_unix_seconds;
-                has_forgotten |= !stays;
+                let stays = held.until > now_unix_seconds;
+                has_changed |= !stays;
                 stays
             });
         }
         self.by_name.retain(|_, addresses| !addresses.is_empty());
-        has_forgotten
+        has_changed
     }
 
     /// The addresses of one name.
@@ -226,19 +325,39 @@ impl FqdnCache {
         latest.map(|(address, _)| *address).collect()
     }
 
-    /// The latest addresses of all names that a rule means.
+    /// The addresses of all names that a rule means.
     pub(super) fn meant_by(&self, names: &[CiliumName]) -> Vec<IpAddr> {
         if names.is_empty() {
             return Vec::new();
         }
         let is_meant = |name: &str| names.iter().any(|wanted| wanted.matches(name));
         let meant = self.by_name.iter().filter(|(name, _)| is_meant(name));
-        let all = meant.flat_map(|(_, addresses)| addresses);
-        let mut addresses: Vec<_> = all.map(|(ip, held)| (held.until, *ip)).collect();
-        addresses.sort_unstable_by(|a, b| b.cmp(a));
-        addresses.truncate(ADDRESSES_PER_RULE_MAX);
-        addresses.into_iter().map(|(_, address)| address).collect()
+        let all = meant.flat_map(|(_, addresses)| addresses.keys());
+        all.copied().collect()
     }
+}
+
+/// Removes the addresses of least [`Rank`] until 7/8 of the limit are left, so that not every answer has to sort them.
+/// Returns how many of them were open or valid.
+fn evict(mut names: Vec<&mut BTreeMap<IpAddr, Held>>, limit: usize, now: u64) -> usize {
+    let mut ranked: Vec<(Rank, usize, IpAddr)> = Vec::new();
+    for (place, addresses) in names.iter().enumerate() {
+        ranked.extend(
+            addresses
+                .iter()
+                .map(|(ip, held)| (held.rank(now), place, *ip)),
+        );
+    }
+    ranked.sort_unstable();
+    let excess = ranked.len().saturating_sub(limit - limit / 8);
+    let mut lost = 0;
+    for ((is_open, is_valid, _), place, address) in ranked.into_iter().take(excess) {
+        if let Some(addresses) = names.get_mut(place) {
+            addresses.remove(&address);
+        }
+        lost += usize::from(is_open || is_valid);
+    }
+    lost
 }
 
 /// Whether a rule means a service with these labels.
@@ -312,6 +431,13 @@ mod tests {
         }
     }
 
+    fn only(used: [u8; 4], usage: Usage) -> impl Fn(IpAddr) -> Usage {
+        move |address| match address == IpAddr::from(used) {
+            true => usage,
+            false => Usage::Unused,
+        }
+    }
+
     #[test]
     fn an_answer_counts_for_the_name_that_was_asked_for() {
         let name = |text: &str| Name::from_str(text).unwrap();
@@ -339,37 +465,62 @@ mod tests {
     fn addresses_stay_while_they_count_or_are_in_use() {
         let mut known = FqdnCache::default();
         assert!(known.learn(&answer("a.example.org", 1, 3_600), 1_000));
-        assert!(!known.learn(&answer("a.example.org", 1, 3_600), 1_000));
+        // A cache upstream counts the TTL down; the first answer still counts for its own.
+        assert!(!known.learn(&answer("a.example.org", 1, 2), 1_000));
         assert!(known.learn(&answer("a.example.org", 2, 5), 1_000));
         assert!(known.learn(&answer("b.example.net", 3, 5), 1_000));
         let meant = |known: &FqdnCache| known.meant_by(&names("*.example.org")).len();
         assert_eq!(meant(&known), 2);
         assert!(!known.has_old(1_200) && known.has_old(1_300));
         // The second one has a connection.
-        assert!(known.forget(1_300, |address| address == IpAddr::from([192, 0, 2, 2])));
+        assert!(known.review(1_300, only([192, 0, 2, 2], Usage::Open)));
         assert_eq!(meant(&known), 2);
-        assert!(known.forget(1_600, |_| false));
+        assert!(known.review(1_600, |_| Usage::Unused));
         assert_eq!(meant(&known), 1);
         assert_eq!(FqdnCache::new(known.addresses()), known);
     }
 
     #[test]
-    fn names_with_many_addresses_and_many_names_have_limits() {
-        let mut known = FqdnCache::default();
-        for number in 0..2_000_u32 {
-            let answer = Answered {
-                name: "many.example.org".into(),
-                addresses: vec![std::net::Ipv4Addr::from(number).into()],
-                ttl_seconds: 600,
-            };
-            known.learn(&answer, u64::from(number));
+    fn busy_names_evict_neither_open_connections_nor_running_ttls() {
+        for (names_count, limit) in [(1, 10_000), (50, 500)] {
+            let mut known = FqdnCache::default().with_api_server([[192, 0, 2, 3].into()]);
+            known.learn(&answer("n0.example.org", 1, 5), 0);
+            known.learn(&answer("n0.example.org", 2, 3_600), 0);
+            known.review(0, only([192, 0, 2, 1], Usage::Open));
+            for now in 0..200_u32 {
+                let numbers = now * 40..(now + 1) * 40;
+                let answer = Answered {
+                    name: format!("n{}.example.org", now % names_count).into(),
+                    addresses: numbers.map(|of| IpAddr::from(of.to_be_bytes())).collect(),
+                    ttl_seconds: 5,
+                };
+                known.learn(&answer, now.into());
+                assert_eq!(known.trim(limit, now.into()), 0);
+                assert!(known.of(&answer.name).any(|of| of == answer.addresses[0]));
+            }
+            let left = known.meant_by(&names("*"));
+            assert!(left.len() <= limit.min(ADDRESSES_PER_NAME_MAX + 1));
+            for last in 1..=3 {
+                assert!(left.contains(&[192, 0, 2, last].into()), "{last}");
+            }
+            assert_ne!(known.trim(8, 200), 0);
         }
-        assert_eq!(known.addresses().count(), ADDRESSES_PER_NAME_MAX);
-        for number in 0..NAMES_MAX + 10 {
-            known.learn(&answer(&format!("n{number}.example.org"), 1, 5), 10_000);
-        }
-        assert_eq!(known.by_name.len(), NAMES_MAX);
-        assert!(!known.by_name.contains_key("many.example.org"));
-        assert!(known.meant_by(&names("*.example.org")).len() <= ADDRESSES_PER_RULE_MAX);
+    }
+
+    #[test]
+    fn names_move_to_another_cache_with_their_times() {
+        let (mut others, mut known) = (FqdnCache::default(), FqdnCache::default());
+        others.learn(&answer("a.example.org", 1, 3_600), 0);
+        others.learn(&answer("b.example.org", 2, 5), 0);
+        others.learn(&answer("c.example.org", 3, 5), 0);
+        others.learn(&answer("a.example.net", 4, 3_600), 0);
+        let mut taken = others.take_names(&names("*.example.org"));
+        taken.review(1_000, only([192, 0, 2, 2], Usage::Recent));
+        assert!(known.merge(taken));
+        let addresses = |last: &[u8]| -> Vec<IpAddr> {
+            last.iter().map(|last| [192, 0, 2, *last].into()).collect()
+        };
+        assert_eq!(known.meant_by(&names("*")), addresses(&[1, 2]));
+        assert_eq!(others.meant_by(&names("*")), addresses(&[4]));
     }
 }

@@ -115,9 +115,18 @@ fn thousands_of_addresses_leave_room_for_the_rest_of_a_policy() {
         };
         names.learn(&answer, number.into());
     }
+    let nth = |number: u32| (0x0b00_0000 + number).to_be_bytes();
+    names.review(0, |address| match address == IpAddr::from(nth(1)) {
+        true => Usage::Open,
+        false => Usage::Unused,
+    });
     records.names = Arc::new(names);
     let compiled = records.compile(&[300].into(), ROOM, &HashMap::new());
     assert!(compiled.too_large.is_empty());
+    assert_eq!(
+        compiled.fqdn_addresses_left_out,
+        5_001 - RANGES_PER_IDENTITY_MAX
+    );
     let attempt = Attempt {
         direction: PolicyType::Egress,
         own: 300,
@@ -127,10 +136,19 @@ fn thousands_of_addresses_leave_room_for_the_rest_of_a_policy() {
     };
     let passes = |address: [u8; 4]| compiled.tables.passes(&attempt, address.into());
     assert!(passes([198, 51, 100, 1]) && !passes([203, 0, 113, 1]));
-    // The latest answer counts.
-    assert!(passes(
-        std::net::Ipv4Addr::from(0x0b00_0000 + 4_999).octets()
-    ));
+    // The latest answer counts, and so does the old one that a connection uses.
+    assert!(passes(nth(4_999)) && passes(nth(1)) && !passes(nth(0)));
+
+    // Both identities share maps that are too small for one of them.
+    let small = Room {
+        blocks_max: 1_000,
+        ..ROOM
+    };
+    let compiled = records.compile(&[300, 301].into(), small, &HashMap::new());
+    assert!(compiled.too_large.is_empty());
+    for address in [nth(4_999), nth(1), [198, 51, 100, 1]] {
+        assert!(compiled.tables.passes(&attempt, address.into()));
+    }
 }
 
 #[test]

@@ -1,0 +1,93 @@
+//! Chooses the addresses of `toFQDNs` that get into the kernel's maps. DNS answers must not isolate a pod, so addresses beyond the
+//! capacity are left out and stay forbidden. Those that matter least go first.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::{BlockKey, BlockValue};
+use ipnetwork::IpNetwork;
+
+use super::{Compiled, RANGES_PER_IDENTITY_MAX, Room, Rule};
+use crate::policy::{FqdnCache, PolicyRecords};
+
+/// An identity that does not fit keeps this fraction of its addresses in the next attempt.
+const SHRINK_BY: usize = 4;
+/// Further compilations at most.
+const RETRIES_MAX: usize = 12;
+/// After so many of them, an identity that does not fit keeps no address.
+const SHRINKING_RETRIES: usize = 6;
+
+/// Limits on the addresses of names by identity, and how many each one got.
+#[derive(Default)]
+pub(super) struct Budgets {
+    limits: HashMap<u32, usize>,
+    taken: HashMap<u32, usize>,
+    left_out: usize,
+}
+
+impl Budgets {
+    /// Adds the single addresses of an identity's rules to its ranges, as far as they fit.
+    pub(super) fn add_addresses(
+        &mut self,
+        identity: u32,
+        rules: &[&Rule],
+        names: &FqdnCache,
+        ranges: &mut BTreeSet<IpNetwork>,
+    ) {
+        let addresses = |of_names: bool| {
+            let rules = rules
+                .iter()
+                .filter(move |rule| rule.is_for_outside == of_names);
+            rules.flat_map(|rule| &rule.addresses).copied()
+        };
+        for address in addresses(false) {
+            if ranges.len() < RANGES_PER_IDENTITY_MAX {
+                ranges.insert(address.into());
+            }
+        }
+        let is_new = |address: &IpAddr| !ranges.contains(&IpNetwork::from(*address));
+        let named: BTreeSet<IpAddr> = addresses(true).filter(is_new).collect();
+        let mut named = Vec::from_iter(named);
+        let free = RANGES_PER_IDENTITY_MAX.saturating_sub(ranges.len());
+        let limit = self.limits.get(&identity).map_or(free, |of| free.min(*of));
+        if named.len() > limit {
+            self.left_out += named.len() - limit;
+            names.sort_by_importance(&mut named);
+            named.truncate(limit);
+        }
+        self.taken.insert(identity, named.len());
+        ranges.extend(named.into_iter().map(IpNetwork::from));
+    }
+}
+
+impl PolicyRecords {
+    /// Compiles the policies for pods of the identities `own`. The identities that need most are left without any entry
+    /// when there is no `room`. Ranges that are `held` keep their numbers, so that the kernel can change from one state
+    /// to the next.
+    #[must_use]
+    pub fn compile(
+        &self,
+        own: &BTreeSet<u32>,
+        room: Room,
+        held: &HashMap<BlockKey, BlockValue>,
+    ) -> Compiled {
+        let (mut budgets, mut retries) = (Budgets::default(), 0);
+        loop {
+            let mut compiled = self.compile_within(own, room, held, &mut budgets);
+            compiled.fqdn_addresses_left_out = std::mem::take(&mut budgets.left_out);
+            let taken = std::mem::take(&mut budgets.taken);
+            let mut has_shrunk = false;
+            for failed in &compiled.too_large {
+                if let Some(count) = taken.get(&failed.identity).filter(|count| **count != 0) {
+                    let kept = count / SHRINK_BY * usize::from(retries < SHRINKING_RETRIES);
+                    budgets.limits.insert(failed.identity, kept);
+                    has_shrunk = true;
+                }
+            }
+            if !has_shrunk || retries == RETRIES_MAX {
+                return compiled;
+            }
+            retries += 1;
+        }
+    }
+}
