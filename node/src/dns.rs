@@ -7,17 +7,19 @@
 //! is down.
 
 pub mod config;
+mod containers;
 mod fallback;
 mod feature;
 mod forward;
 mod listen;
 mod pending;
+mod port;
 mod redirect;
 mod resolver;
 pub mod standby;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use crate::base::state::NodeFacts;
 use crate::kernel::host::ipam_of;
 use config::Dns;
 
+pub use clustermesh_node_core::dns::PROBE_NAME;
 pub use feature::DnsFeature;
 
 /// Limit of TCP connections, all clients together.
@@ -52,6 +55,14 @@ fn raise_file_limit() {
 /// Returns the host's addresses towards pods.
 fn router_addresses(facts: &NodeFacts) -> Vec<IpAddr> {
     ipam_of(facts).routers()
+}
+
+/// Returns whether a resolver of the mesh answers at an address, and not some other DNS server.
+pub async fn is_mesh_resolver(at: SocketAddr) -> bool {
+    /// Asks for the IPv4 address of [`PROBE_NAME`].
+    const QUERY: &[u8] =
+        b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x08resolver\x0aclusterset\x05local\0\0\x01\0\x01";
+    forward::answers(at, QUERY).await
 }
 
 /// Returns whether this machine's programs ask this node for names, and another resolver if nobody listens here.

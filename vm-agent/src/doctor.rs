@@ -17,7 +17,7 @@ use clustermesh_node::netlink;
 use nix::sys::statvfs::statvfs;
 use tokio::time::{Instant, sleep};
 
-use crate::resolver::{self, resolved};
+use crate::resolver::{self, effect::Names};
 use crate::{clock, service, settings};
 use clustermesh_node::dns::config::Dns;
 use judge::{Check, Facts, Membership};
@@ -74,8 +74,7 @@ async fn look(config_path: &Path) -> Facts {
         membership,
         certificate: None,
         agent: None,
-        resolv_conf: None,
-        resolved: None,
+        names: None,
     };
     let Ok(config) = loaded else {
         return facts;
@@ -83,13 +82,13 @@ async fn look(config_path: &Path) -> Facts {
     let certificate = validity(&settings::tls_files().cert);
     facts.certificate = Some(certificate.map_err(|error| error.to_string()));
     let agent = settled_status(&config).await;
+    let address = agent.as_ref().ok().and_then(resolver::agent_address);
     facts.agent = Some(agent.map_err(|error| format!("{error:#}")));
-    if config.section::<Dns>().enabled && config.section::<Dns>().port == resolver::PORT {
-        if resolved::is_in_charge() {
-            facts.resolved = Some(resolved::knows_agent());
-        } else {
-            facts.resolv_conf = std::fs::read_to_string(resolver::FILE).ok();
-        }
+    if config.section::<Dns>().enabled
+        && config.section::<Dns>().port == resolver::PORT
+        && let Some(address) = address
+    {
+        facts.names = Some(Names::observe(address).await);
     }
     facts
 }

@@ -1,5 +1,6 @@
 //! VMs and hosts outside Kubernetes.
 
+mod dns;
 mod joining;
 mod membership;
 mod nat;

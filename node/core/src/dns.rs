@@ -24,6 +24,8 @@ use crate::records::{PROTOCOL_UDP, ServiceDeclaration, ServiceName};
 
 /// Domain of the names that hold in the whole mesh.
 pub const MESH_DOMAIN: &str = "clusterset.local";
+/// A name that always has the loopback addresses. A lookup shows whether a program's queries reach a resolver of the mesh.
+pub const PROBE_NAME: &str = "resolver.clusterset.local";
 /// An answer may be kept for so long. A service's address changes only when the service is made anew.
 pub const TTL_SECONDS: u32 = 5;
 /// Largest answer by UDP, bytes: it passes every path without fragments (DNS flag day 2020).
@@ -152,6 +154,10 @@ impl Names {
         };
         let found = match labels[..] {
             [] => Some(Found::Domain),
+            ["resolver"] => Some(Found::Backends(vec![
+                std::net::Ipv4Addr::LOCALHOST.into(),
+                std::net::Ipv6Addr::LOCALHOST.into(),
+            ])),
             ["svc"] => Some(Found::Between),
             [namespace, "svc"] => self
                 .namespaces

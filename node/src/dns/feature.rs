@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::CniDns;
+use clustermesh_api::v1::{AgentStatusResponse, CniDns};
 use clustermesh_ebpf::abi::{CONFIG_DNS, CONFIG_DNS_STANDBY};
 use clustermesh_node_core::dns::MESH_DOMAIN;
 use clustermesh_node_core::endpoints::cni::CniError;
@@ -13,9 +13,10 @@ use clustermesh_process::Drain;
 use tracing::debug;
 
 use super::config::Dns;
+use super::port::PORT_FILE;
 use super::resolver::{self, AgentResolver, DnsMetrics};
 use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
-use super::{NAMES_FILE, fallback, redirect};
+use super::{NAMES_FILE, containers, fallback, redirect};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature, Ports};
@@ -59,7 +60,7 @@ impl Lifecycle for DnsFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        [NAMES_FILE, STANDBY_FILE, STANDBY_HEARD_FILE]
+        [NAMES_FILE, PORT_FILE, STANDBY_FILE, STANDBY_HEARD_FILE]
             .map(|name| config.state_dir.join(name))
             .into()
     }
@@ -86,6 +87,11 @@ impl Feature for DnsFeature {
         let policies = node.inputs.track("dns-redirect", &[Topic::Policies]);
         let redirect = redirect::run(Arc::clone(&resolver), policies, drain.clone());
         drain.spawn("dns-redirect", redirect);
+        if node.config.machine.is_some() {
+            let (handle, changes) = (netlink::connect()?, netlink::changes()?);
+            let containers = containers::run(Arc::clone(&resolver), handle, changes, drain.clone());
+            drain.spawn("dns-containers", containers);
+        }
         drain.spawn("dns-fallback", fallback::run(node, policy, drain.clone()));
         drain.spawn("dns", resolver::run(resolver, input, drain.clone()));
         Ok(())
@@ -104,6 +110,12 @@ impl Feature for DnsFeature {
             }
         }
         Ok(())
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        if let Some(resolver) = &self.resolver {
+            status.warnings.extend(resolver.warning.borrow().clone());
+        }
     }
 
     fn ports(&self, ports: &mut Ports) {

@@ -169,7 +169,7 @@ fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sock
     Ok(Sockets { tasks, tcp })
 }
 
-fn bind(address: SocketAddr, kind: Type, is_shared: bool) -> io::Result<Socket> {
+pub(super) fn bind(address: SocketAddr, kind: Type, is_shared: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     // The main loop may add the address later.
     if address.is_ipv4() {

@@ -1,5 +1,6 @@
 //! The agent's own resolver.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -9,16 +10,19 @@ use anyhow::Context as _;
 use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
 use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
 use clustermesh_process::permits::{Permit, Permits};
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::{Drain, LastFault, Stopwatch};
+use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::config::Dns;
+use super::containers::machine_address;
 use super::forward::Forwarder;
 use super::listen::{Client, Listeners, Resolver};
 use super::pending::Queries;
+use super::port::{FREE_FOR_MS, Holder, PORT_FILE, PortGuard};
 use super::redirect::{self, Redirected};
 use super::{
     CHECK_EVERY, CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, NAMES_FILE, forward, router_addresses,
@@ -30,6 +34,7 @@ use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::flows::FlowsFeature;
 use crate::flows::hubble::Outside;
+use crate::kernel::host::HOST_DEVICE;
 use crate::netlink::Originals;
 use crate::policy::PolicyFeature;
 
@@ -54,6 +59,10 @@ pub struct AgentResolver {
     metrics: DnsMetrics,
     /// Addresses on which this node answers; `None` until it has tried to listen.
     pub resolvers: watch::Sender<Option<Vec<IpAddr>>>,
+    /// Why it does not listen on all addresses, with the remedy.
+    pub warning: watch::Sender<Option<String>>,
+    /// Networks of this VM's containers.
+    pub containers: watch::Sender<Vec<IpNetwork>>,
     /// Learns the names of addresses outside the mesh from the answers.
     outside: Option<Outside>,
     names: RwLock<Option<Arc<Names>>>,
@@ -65,11 +74,31 @@ pub struct AgentResolver {
     originals: Originals,
 }
 
+/// The sockets, and what decides whether they may be opened.
+struct Listening {
+    listeners: Listeners,
+    guard: PortGuard,
+    clock: Stopwatch,
+    /// The contents of [`PORT_FILE`].
+    stored: BTreeSet<SocketAddr>,
+}
+
 /// Answers until the drain.
 pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
     let mut facts = resolver.node.signals.facts.subscribe();
     facts.mark_changed();
-    let (mut listeners, mut fault) = (Listeners::default(), LastFault::default());
+    // A file that cannot be read only loses a precaution.
+    let stored: BTreeSet<SocketAddr> = resolver
+        .node
+        .files
+        .read_or_default(PORT_FILE)
+        .unwrap_or_default();
+    let mut listening = Listening {
+        listeners: Listeners::default(),
+        guard: PortGuard::new(&stored),
+        clock: Stopwatch::start(),
+        stored,
+    };
     let mut unhealthy = LastFault::default();
     let mut checks = ticks::every(CHECK_EVERY);
     let mut is_stored = true;
@@ -83,9 +112,9 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
                     input.finish(pass);
                 }
             }
-            Ok(()) = facts.changed() => resolver.listen(&mut listeners, &mut fault),
+            Ok(()) = facts.changed() => resolver.listen(&mut listening),
             () = checks.tick() => {
-                resolver.listen(&mut listeners, &mut fault);
+                resolver.listen(&mut listening);
                 resolver.report_upstreams(&mut unhealthy);
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {
@@ -105,7 +134,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
         }
     }
     // Pods get answers until the process ends.
-    listeners.detach();
+    listening.listeners.detach();
     if !is_stored {
         resolver.store();
     }
@@ -139,6 +168,8 @@ impl AgentResolver {
             node,
             metrics,
             resolvers: watch::Sender::new(None),
+            warning: watch::Sender::new(None),
+            containers: watch::Sender::new(Vec::new()),
             names: RwLock::new(names),
             permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
             pending: Queries::default(),
@@ -149,7 +180,13 @@ impl AgentResolver {
     }
 
     /// Keeps a socket on each router address.
-    fn listen(self: &Arc<Self>, listeners: &mut Listeners, fault: &mut LastFault) {
+    fn listen(self: &Arc<Self>, listening: &mut Listening) {
+        let Listening {
+            listeners,
+            guard,
+            clock,
+            stored,
+        } = listening;
         let addresses = self
             .node
             .signals
@@ -159,23 +196,64 @@ impl AgentResolver {
             .map(router_addresses);
         let addresses = addresses.unwrap_or_default();
         let port = self.node.config.section::<Dns>().port;
-        let found = listeners.reconcile(self, &addresses, port);
+        let (mut free, mut found) = (Vec::new(), None);
+        for &address in &addresses {
+            let at = SocketAddr::new(address, port);
+            let holder = (!listeners.served().contains(&address)).then(|| Holder::of(at));
+            if holder.is_none_or(|holder| guard.may_take(at, holder, clock.now_ms())) {
+                free.push(address);
+            } else if found.is_none() {
+                found = Some(match holder {
+                    Some(Holder::Nobody) => {
+                        format!("another program has listened on {at}, and may come back")
+                    }
+                    _ => format!("another program listens on {at}"),
+                });
+            }
+        }
+        let found = found.or(listeners.reconcile(self, &free, port));
         if addresses.is_empty() {
             return;
         }
+        let foreign = guard.foreign();
+        if foreign != *stored && self.node.files.write(PORT_FILE, &foreign).is_ok() {
+            *stored = foreign;
+        }
         self.metrics.fault.set(found.is_some().into());
-        match found {
-            Some(found) if fault.raise(&found) => warn!(
-                fault = found,
-                "cannot listen for DNS; pods resolve no names of the mesh by this node; free the port or set dns.port; retrying"
-            ),
-            None if fault.clear() => info!("DNS queries are answered again"),
-            _ => {}
+        let warning = found.map(|found| {
+            format!(
+                "cannot listen for DNS, so names of the mesh do not resolve here: {found}. Restrict other DNS servers to their \
+                 own addresses (dnsmasq: bind-dynamic, except-interface={HOST_DEVICE}), or set dns.port. The agent takes another \
+                 program's port once it has been free for {} s",
+                FREE_FOR_MS / 1_000
+            )
+        });
+        if self.warning.send_replace(warning.clone()) != warning {
+            match warning {
+                Some(warning) => warn!("{warning}"),
+                None => info!("DNS queries are answered again"),
+            }
         }
         let served = Some(listeners.served());
         if *self.resolvers.borrow() != served {
             self.resolvers.send_replace(served);
         }
+    }
+
+    /// Returns whether a client runs on this host, in its network or in a container of this VM.
+    fn is_local(&self, client: IpAddr) -> bool {
+        client.is_loopback()
+            || self
+                .containers
+                .borrow()
+                .iter()
+                .any(|network| network.contains(client))
+    }
+
+    /// Returns the address of the workload whose policies apply to a client.
+    fn workload_of(&self, client: IpAddr) -> IpAddr {
+        let machine = self.is_local(client).then(|| machine_address(&self.node));
+        machine.flatten().unwrap_or(client)
     }
 
     fn names(&self) -> Option<Arc<Names>> {
@@ -240,10 +318,10 @@ impl AgentResolver {
 impl Resolver for AgentResolver {
     const SHARES_PORT: bool = false;
 
-    /// Only pods and nodes of this cluster are.
+    /// Only pods and nodes of this cluster are, and the containers of this VM.
     fn serves(&self, client: IpAddr) -> bool {
         // This machine's own queries come from loopback, because the masquerade rules apply SNAT to them.
-        if client.is_loopback() {
+        if self.is_local(client) {
             return true;
         }
         let facts = self.node.signals.facts.borrow();
@@ -260,7 +338,7 @@ impl Resolver for AgentResolver {
 
     fn observe(&self, client: IpAddr, answer: &[u8]) {
         if let Some(outside) = &self.outside {
-            outside.count(&self.node.reconciler, client, answer);
+            outside.count(&self.node.reconciler, self.workload_of(client), answer);
         }
     }
 
@@ -311,7 +389,7 @@ impl Resolver for AgentResolver {
     fn answer(&self, client: &Client, query: &[u8]) -> Result<Option<Vec<u8>>, ()> {
         let reply = if let Some(Redirected { server, asker }) = &client.redirected {
             redirect::check(self.policy.dns_rules().get(asker), server, query)
-        } else if self.policy.may_ask(client.address, query) {
+        } else if self.policy.may_ask(self.workload_of(client.address), query) {
             answer(self.names().as_deref(), query, client.by_udp)
         } else {
             self.count("policy_denied");

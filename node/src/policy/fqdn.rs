@@ -9,7 +9,7 @@ use clustermesh_api::manifest::CiliumName;
 use clustermesh_ebpf::abi::{
     CONNECTION_ASKED, CONNECTION_ENDED, ConnectionKey, ConnectionValue, connection_idle_seconds,
 };
-use clustermesh_node_core::dns::asked_name;
+use clustermesh_node_core::dns::{PROBE_NAME, asked_name};
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{
     API_SERVER_NAME, Answered, DnsRules, FqdnAddress, FqdnCache, PolicyRecords, Usage, answered,
@@ -98,7 +98,7 @@ pub(crate) fn is_among(patterns: &[CiliumName], name: &str) -> bool {
 
 /// Whether a pod with these limits may send a query. The resolver answers unreadable ones with an error.
 pub(crate) fn may_ask(limits: &[CiliumName], query: &[u8]) -> bool {
-    asked_name(query).is_none_or(|name| is_among(limits, &name))
+    asked_name(query).is_none_or(|name| name == PROBE_NAME || is_among(limits, &name))
 }
 
 /// Seconds since 1970.

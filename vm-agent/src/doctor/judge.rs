@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clustermesh_api::v1::AgentStatusResponse;
 use serde::Serialize;
 
+use crate::resolver::effect::Names;
 use crate::{clock, resolver};
 
 /// Oldest kernel that has what the agent needs.
@@ -54,10 +55,8 @@ pub struct Facts {
     pub certificate: Option<Result<(i64, i64), String>>,
     /// The agent's status, or why there is none.
     pub agent: Option<Result<AgentStatusResponse, String>>,
-    /// Text of the file, if it should name the agent.
-    pub resolv_conf: Option<String>,
-    /// Whether systemd-resolved knows the agent, where it answers names.
-    pub resolved: Option<bool>,
+    /// `None` if the agent is not meant to answer names.
+    pub names: Option<Names>,
 }
 
 /// One line. The JSON field names are an interface.
@@ -276,22 +275,10 @@ fn mesh(status: &AgentStatusResponse) -> Vec<Check> {
 /// Whether the machine's programs find services by name.
 fn names(facts: &Facts, status: &AgentStatusResponse) -> Option<Check> {
     let agent = resolver::agent_address(status)?;
-    let reached = good("names", "services are reached by name");
-    match (facts.resolved, &facts.resolv_conf) {
-        (Some(true), _) => Some(reached),
-        (Some(false), _) => Some(wrong(
-            "names",
-            "systemd-resolved does not ask the agent for the names of services",
-            "the agent tries to register there every 10 s; its log says why that fails",
-        )),
-        (None, Some(text)) if resolver::names_first(text, agent) => Some(reached),
-        (None, Some(_)) => Some(wrong(
-            "names",
-            format!("{} does not name the agent first", resolver::FILE),
-            format!("let the program that writes it add this line first: nameserver {agent}"),
-        )),
-        (None, None) => None,
-    }
+    Some(match facts.names.as_ref()?.problem(agent) {
+        None => good("names", "services are reached by name"),
+        Some((found, remedy)) => wrong("names", found, remedy),
+    })
 }
 
 fn server(status: &AgentStatusResponse) -> Check {
@@ -383,8 +370,11 @@ mod tests {
                 paths: vec![path],
                 ..AgentStatusResponse::default()
             })),
-            resolv_conf: Some("nameserver 10.1.3.1\n".to_owned()),
-            resolved: None,
+            names: Some(Names {
+                agent_answers: true,
+                resolves: true,
+                setup: resolver::effect::Setup::File("nameserver 192.0.2.53\n".to_owned()),
+            }),
         }
     }
 
@@ -402,7 +392,7 @@ mod tests {
             membership: Membership::None,
             certificate: None,
             agent: None,
-            resolv_conf: None,
+            names: None,
             ..healthy()
         };
         assert_eq!(faults(&fresh), []);
@@ -484,20 +474,12 @@ mod tests {
         status.server_problem =
             "the server refuses this node (Conflict): node db-1: a session is open".to_owned();
         status.paths[0].answers = false;
-        facts.resolv_conf = Some("nameserver 192.0.2.53\n".to_owned());
+        facts.names.as_mut().unwrap().resolves = false;
         let found = faults(&facts);
         let names: Vec<_> = found.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, ["server", "nodes", "names"]);
         assert!(found[0].1.contains("copy of another one"), "{found:?}");
         assert!(found[2].1.ends_with("nameserver 10.1.3.1"), "{found:?}");
-        facts.resolved = Some(true);
-        assert_eq!(faults(&facts).len(), 2);
-        facts.resolved = Some(false);
-        assert!(
-            faults(&facts)[2].1.contains("register there"),
-            "{:?}",
-            faults(&facts)
-        );
         facts.agent = Some(Err("nobody answers".to_owned()));
         assert_eq!(faults(&facts)[0].0, "agent");
     }

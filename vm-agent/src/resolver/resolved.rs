@@ -21,19 +21,27 @@ use clustermesh_node::dns::config::Dns;
 
 /// Folder of systemd-resolved. `resolv.conf` is a link into it.
 const FOLDER: &str = "/run/systemd/resolve";
+/// Address of its stub listener.
+const STUB: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 53));
 /// `~` means that names below it go to the agent, and that short names are not completed with it.
 const DOMAIN: &str = "~clusterset.local";
 /// Pause between two checks whether systemd-resolved still knows the agent. It forgets the agent at a boot.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whether systemd-resolved answers the machine's programs.
+/// Whether systemd-resolved manages the machine's DNS. Programs may still bypass it: see [`names_stub`].
 pub fn is_in_charge() -> bool {
     is_of_resolved(Path::new(resolver::FILE), Path::new(FOLDER))
 }
 
 fn is_of_resolved(resolv_conf: &Path, folder: &Path) -> bool {
     let is_its_file = fs::canonicalize(resolv_conf).is_ok_and(|file| file.starts_with(folder));
-    is_its_file && folder.is_dir()
+    let leads_to_it = fs::read_to_string(resolv_conf).is_ok_and(|text| names_stub(&text));
+    (is_its_file || leads_to_it) && folder.is_dir()
+}
+
+/// Whether programs that read this `resolv.conf` ask systemd-resolved.
+pub fn names_stub(resolv_conf: &str) -> bool {
+    resolver::first_server(resolv_conf) == Some(STUB)
 }
 
 /// Whether systemd-resolved knows the agent. It keeps a file for each device with settings. The contents are private,
@@ -116,6 +124,8 @@ mod tests {
         symlink(own.join("stub-resolv.conf"), &conf).unwrap();
         assert!(is_of_resolved(&conf, &own));
         fs::remove_file(&conf).unwrap();
+        fs::write(&conf, "nameserver 127.0.0.53\n").unwrap();
+        assert!(is_of_resolved(&conf, &own));
         fs::write(&conf, "nameserver 192.0.2.53\n").unwrap();
         assert!(!is_of_resolved(&conf, &own));
     }

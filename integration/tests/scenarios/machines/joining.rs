@@ -514,6 +514,16 @@ async fn a_packaged_agent_works_in_its_sandbox_is_upgraded_in_place_and_removed_
     .await
     .unwrap();
 
+    // With this link, programs ask the upstream servers past systemd-resolved.
+    let bypass =
+        "mv /etc/resolv.conf /tmp/stub && ln -s /run/systemd/resolve/resolv.conf /etc/resolv.conf";
+    machine.paste(bypass).await.unwrap();
+    let found = faults(&machine, "/usr/bin/clustermesh-vm").await;
+    let is_named = |(_, remedy): &(String, String)| remedy.contains("stub-resolv.conf");
+    assert!(found.iter().any(is_named), "{found:?}");
+    let restore = "mv /tmp/stub /etc/resolv.conf";
+    machine.paste(restore).await.unwrap();
+
     // Installing the same package again is an upgrade. The agent is replaced, and no connection fails.
     let agent = "systemctl show -P MainPID clustermesh-vm";
     let first = machine.paste(agent).await.unwrap();

@@ -1,0 +1,70 @@
+//! The containers of a VM. They get a copy of its `resolv.conf`, and ask from the network of a bridge such as `docker0`.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use clustermesh_process::{Drain, LastFault};
+use ipnetwork::IpNetwork;
+use rtnetlink::Handle;
+use tokio::sync::watch;
+use tracing::warn;
+
+use super::CHECK_EVERY;
+use super::resolver::AgentResolver;
+use crate::base::ticks;
+use crate::contract::node::Node;
+use crate::kernel::host::HOST_DEVICE;
+use crate::netlink::{self, NetlinkError};
+
+/// Returns an address that this host has as a workload; `None` on a node that is no VM.
+pub(super) fn machine_address(node: &Node) -> Option<IpAddr> {
+    let pods = node.pods.borrow();
+    let own = pods.iter().find(|pod| pod.host_interface == HOST_DEVICE)?;
+    own.addresses.first().copied()
+}
+
+/// Keeps the resolver's list of container networks up to date, until the drain. It follows the kernel's `changes`, because
+/// Compose starts containers right after it has made their bridge.
+pub(super) async fn run(
+    resolver: Arc<AgentResolver>,
+    handle: Handle,
+    mut changes: watch::Receiver<()>,
+    drain: Drain,
+) {
+    let (mut checks, mut fault) = (ticks::every(CHECK_EVERY), LastFault::default());
+    loop {
+        tokio::select! {
+            () = checks.tick() => {}
+            Ok(()) = changes.changed() => {}
+            () = drain.draining() => return,
+        }
+        // Until the VM is a workload, no policy would apply to its containers.
+        if machine_address(&resolver.node).is_none() {
+            continue;
+        }
+        let underlay = resolver.node.signals.underlay.borrow().device_names();
+        match networks(&handle, &underlay).await {
+            Ok(found) => {
+                fault.clear();
+                resolver.containers.send_replace(found);
+            }
+            Err(error) if fault.raise(&error) => {
+                warn!(%error, "containers on new bridges resolve no names of the mesh; retrying");
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// The hosts on a bridge that is the underlay are neighbours, not containers.
+async fn networks(handle: &Handle, underlay: &[String]) -> Result<Vec<IpNetwork>, NetlinkError> {
+    let mut found = Vec::new();
+    for link in netlink::links(handle).await? {
+        if link.is_bridge && !underlay.contains(&link.name) {
+            let addresses = netlink::link_addresses(handle, link.index).await?;
+            let network = |of: &netlink::LinkAddress| IpNetwork::new(of.ip, of.prefix_bits).ok();
+            found.extend(addresses.iter().filter_map(network));
+        }
+    }
+    Ok(found)
+}
