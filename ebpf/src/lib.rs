@@ -8,6 +8,7 @@
 mod datapath;
 mod error;
 mod features;
+mod ipsec;
 mod layout;
 mod links;
 mod maps;
@@ -22,6 +23,7 @@ pub use clustermesh_ebpf_abi as abi;
 pub use datapath::{Datapath, Devices, Options, Overtaken, Takeover};
 pub use error::Error;
 pub use features::Features;
+pub use ipsec::programs_notice_ipsec;
 pub use links::AttachMode;
 pub use maps::Maps;
 pub use ring::{FlowReader, RingReader};

@@ -10,7 +10,7 @@ use crate::layout::SPECS;
 use crate::pins::Pins;
 use crate::sys::bpf::AttachType;
 use crate::sys::probe;
-use crate::{Error, Features, features};
+use crate::{Error, Features, features, ipsec};
 
 /// Compiled by `build.rs`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("CLUSTERMESH_BPF_OBJECT"));
@@ -117,7 +117,11 @@ impl Programs {
     fn load_here(pins: &Pins, with_sockets: bool, balances_packets: bool) -> Result<Self, Error> {
         let constants = Features::probe().constants();
         let host_network = probe::network();
+        let offsets = ipsec::constants();
         let mut loader = EbpfLoader::new();
+        for (name, value) in &offsets {
+            loader.override_global(name, value, true);
+        }
         loader.override_global("HOST_NETWORK", &host_network, true);
         for (name, value) in &constants {
             loader.override_global(name, value, true);

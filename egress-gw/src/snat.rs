@@ -147,6 +147,13 @@ impl Sources {
         let offered: BTreeSet<IpAddr> = sources.values().map(address).collect();
         if self.written.as_ref() != Some(&sources) {
             if self.written.take().is_none() {
+                if !clustermesh_ebpf::programs_notice_ipsec() {
+                    warn!(
+                        "this kernel has no BTF or is locked down, so eBPF SNAT cannot notice IPsec policies by itself. It \
+                         bypasses a new one for up to a second, and while the agent is down. If this host uses IPsec, set \
+                         fast = false in [egress]"
+                    );
+                }
                 let held = maps.sources.entries()?;
                 self.used.extend(held.iter().map(|(_, held)| address(held)));
             }
@@ -169,7 +176,8 @@ impl Sources {
         Ok(())
     }
 
-    /// Withdraws if the host has IPsec policies, because the programs send past them, in clear. Returns whether it has some.
+    /// Withdraws if the host has IPsec policies, and returns whether it has some. On most kernels the programs have stopped
+    /// by themselves already.
     fn yield_to_ipsec(&mut self, gateway: &Gateway) -> anyhow::Result<bool> {
         let has_policies = netlink::has_ipsec_policies().inspect_err(|_| {
             // New connections go to netfilter until the next poll; open ones go on. The caller reports a fault and retries.

@@ -16,6 +16,7 @@ const CONNECT4: u32 = 10;
 
 /// Helpers, by number.
 const SKB_ADJUST_ROOM: i32 = 50;
+const PROBE_READ_KERNEL: i32 = 113;
 const SET_RETVAL: i32 = 187;
 
 /// `BPF_ADJ_ROOM_MAC`.
@@ -121,6 +122,21 @@ pub(crate) fn socket_errors() -> bool {
         EXIT,
     ];
     load(SOCKET_ADDRESS, CONNECT4, &program).is_ok()
+}
+
+/// Whether a classifier may read the kernel's memory.
+pub(crate) fn reads_kernel() -> bool {
+    let program = [
+        // The first register points to eight bytes of the stack: `r1 = r10; r1 += -8`.
+        instruction(0xbf, 0xa1, 0),
+        instruction(0x07, 1, -8),
+        set(2, 8),
+        set(3, 0),
+        call_helper(PROBE_READ_KERNEL),
+        set(0, 0),
+        EXIT,
+    ];
+    load(CLASSIFIER, 0, &program).is_ok()
 }
 
 /// Whether room for a tunnel can be made with an Ethernet header inside.

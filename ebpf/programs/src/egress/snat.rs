@@ -11,6 +11,7 @@
 //!
 //! * other protocols, IP options, and source ports below 1,024, because these must stay privileged;
 //! * connections for whose device the agent has named no address, or whose device is narrower than pods' packets;
+//! * all packets while the host has IPsec policies;
 //! * connections that find no port, a full table, or a full ring of conntrack events.
 //!
 //! A connection stays with the one of both that it began with. An entry with `CONNECTION_STACKS` says that it is netfilter's.
@@ -19,6 +20,7 @@ mod begin;
 mod events;
 pub mod fragments;
 pub mod icmp;
+mod ipsec;
 pub mod reply;
 
 use aya_ebpf::bindings::{
@@ -52,7 +54,7 @@ const SYN_REPEATED_SECONDS: u32 = 8;
 #[inline(always)]
 pub fn leave(frame: Frame) -> Action {
     let skb = frame.skb;
-    if frame.mark() & EGRESS_MARK_BIT == 0 || !is_on() {
+    if frame.mark() & EGRESS_MARK_BIT == 0 || !is_on() || ipsec::snat_has_ipsec(skb) != 0 {
         return Action::PASS;
     }
     let kind = read(skb, CONNECTION_OUTWARDS);

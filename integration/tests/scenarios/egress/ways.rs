@@ -149,11 +149,15 @@ async fn ipsec_policies_of_a_gateway_apply_to_the_packets_of_pods() {
     let delete = format!("xfrm policy delete {selector}\n");
     ip_batch(Some(gateway.netns()), &delete).await.unwrap();
     until_programs_translate(&world.billing, gateway, &[false]).await;
-    // The same holds for an agent that has no records yet.
+    // Without an agent the policy applies from its first packet on.
     let home = world.lab.cluster_mut(0);
     home.stop_server(Signal::SIGTERM).await.unwrap();
     let gateway = home.node_mut(1);
     gateway.stop_agent(Signal::SIGKILL).await.unwrap();
+    ip_batch(Some(gateway.netns()), &add).await.unwrap();
+    assert_eq!(arrives_as(&world.billing, false).await, BTreeSet::new());
+    ip_batch(Some(gateway.netns()), &delete).await.unwrap();
+    // The same holds for an agent that has no records yet.
     gateway.start_agent().await.unwrap();
     assert!(!arrives_as(&world.billing, false).await.is_empty());
     ip_batch(Some(gateway.netns()), &add).await.unwrap();

@@ -54,6 +54,24 @@ impl KernelLayout {
     }
 }
 
+/// Returns the offsets of members, each given with the name of its struct.
+///
+/// # Errors
+/// The contents of `/sys/kernel/btf/vmlinux` are malformed, or lack a member.
+pub fn offsets<const N: usize>(
+    bytes: &[u8],
+    members: [(&'static str, &'static str); N],
+) -> Result<[u32; N], BtfError> {
+    let btf = Btf::parse(bytes).ok_or(BtfError::Format)?;
+    let mut found = [0; N];
+    for (offset, (of, member)) in found.iter_mut().zip(members) {
+        *offset = btf
+            .offset(of, member)
+            .ok_or(BtfError::Missing(of, member))?;
+    }
+    Ok(found)
+}
+
 struct Type<'a> {
     name: u32,
     kind: u32,
