@@ -41,7 +41,7 @@ use tracing::warn;
 pub use agent::{Agent, Holder, LogFile, Owner, State};
 pub use duty::{Duty, Faults, Needs, Numbers};
 pub use metrics::Metrics;
-pub use rules::TABLE;
+pub use rules::{STANDBY, TABLE};
 pub use selected::open_connections;
 
 /// Settings that are fixed for the life of the process.

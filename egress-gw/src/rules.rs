@@ -18,6 +18,8 @@ use crate::shares::Greedy;
 
 /// The table.
 pub const TABLE: TableId = TableId::inet("clustermesh_egress");
+/// See [`clustermesh_netlink::Standby`], also for the space.
+pub const STANDBY: TableId = TableId::inet("clustermesh_egress_standby ").owned();
 /// Runs before the rules of others (100) and those of the agent for all pods (110), because a connection is translated
 /// only once.
 const PRIORITY: i32 = 90;
@@ -99,6 +101,19 @@ pub fn table(table: &Table) -> nftables::Table {
         sets: greedy_sets(&BTreeSet::new()).into(),
         chains: vec![leaving, answers, strays],
     }
+}
+
+/// Returns the rules of [`table`] that must also hold during a firewall reload. Packets would leave under other addresses.
+pub fn standby(rules: &nftables::Table) -> nftables::Table {
+    let mut standby = rules.behind(STANDBY, &["leaving", "answers"]);
+    let marked = Rule::new()
+        .iif(FROM_PODS)
+        .mark(EGRESS_MARK_BIT, &[EGRESS_MARK_BIT]);
+    let stray = marked.ct_state(ct::INVALID | ct::UNTRACKED).drop();
+    standby
+        .chains
+        .push(Chain::filter("strays", Hook::Forward, priority::FILTER).with([stray]));
+    standby
 }
 
 /// Replaces the pods that get no new connections to a receiver.

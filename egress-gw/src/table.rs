@@ -1,24 +1,24 @@
 //! Reconciles the nftables table and the floating addresses with the duty, and reports faults.
 //!
-//! Until the table exists, the eBPF programs treat this node as no gateway. If a firewall removes the table, they do so again
-//! within a second, until it is restored.
+//! Until the table exists, the eBPF programs treat this node as no gateway. If a firewall removes the table, its standby does
+//! the SNAT until it is restored.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use clustermesh_netlink::{Keeper, Wanted, has_table};
+use clustermesh_netlink::{Keeper, Standby, Wanted, has_table};
 use clustermesh_process::Drain;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::floating::{Addresses, Missing};
 use crate::past::Past;
-use crate::rules::{self, TABLE, Table};
+use crate::rules::{self, STANDBY, TABLE, Table};
 use crate::{Agent, Duty, Faults, Gateway, Needs, Numbers, every};
 
 /// Pause between two checks of the table. A firewall that reloads its rules may remove those of others.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// The last holder of an address needs a moment to give it up. If that counted as a fault, the address would go back to it.
 const HANDOVER: Duration = Duration::from_secs(2);
 /// Pause before a gateway tries again what has failed.
@@ -112,6 +112,7 @@ struct Reconciler<'a> {
     agent: &'a dyn Agent,
     refusal: Option<&'static str>,
     keeper: Keeper,
+    standby: Standby,
     /// The addresses in the table that the keeper wrote last.
     written: Numbers,
 }
@@ -122,6 +123,7 @@ impl<'a> Reconciler<'a> {
             agent,
             refusal,
             keeper: Keeper::new(TABLE),
+            standby: Standby::new(STANDBY),
             written: Numbers::new(),
         }
     }
@@ -155,6 +157,7 @@ impl<'a> Reconciler<'a> {
                 self.agent.set_ready(&duty.addresses, false);
             }
             self.keeper.keep(Wanted::Absent).await?;
+            self.standby.keep(None).await;
             addresses.take(Vec::new()).await?;
             addresses.forget();
             return refusal.map_or(Ok(Missing::new()), |cause| Err(anyhow::Error::msg(cause)));
@@ -181,6 +184,7 @@ impl<'a> Reconciler<'a> {
             ports: self.agent.source_ports(),
         };
         let rules = &rules::table(&table);
+        self.standby.keep(Some(&rules::standby(rules))).await;
         self.keeper
             .keep(Wanted::Split {
                 rules,
@@ -194,14 +198,14 @@ impl<'a> Reconciler<'a> {
         Ok(missing)
     }
 
-    /// Restores a table that somebody has removed, before anything that may wait. Without it, packets would leave under other
-    /// addresses.
+    /// Restores a table that somebody has changed or removed, before anything that may wait. Without it and its standby, packets
+    /// would leave under other addresses.
     async fn restore(&mut self, duty: &Duty) -> anyhow::Result<()> {
-        if !has_table(TABLE)? {
+        if !self.standby.is_active() && !has_table(TABLE)? {
             self.agent.set_ready(&duty.addresses, false);
-            if self.keeper.keep(Wanted::Unknown).await? {
-                self.agent.set_ready(&self.written, true);
-            }
+        }
+        if self.keeper.keep(Wanted::Unknown).await? {
+            self.agent.set_ready(&self.written, true);
         }
         Ok(())
     }
@@ -253,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_taken_only_while_the_table_is_there() {
+    fn packets_are_taken_only_while_the_table_or_its_standby_is_there() {
         in_own_namespace(async {
             let (agent, fake) = (FakeAgent::default(), &mut Fake::default());
             let mut node = Reconciler::new(&agent, None);
@@ -263,6 +267,12 @@ mod tests {
             assert_eq!(agent.readiness(), [false, true]);
             // Somebody may have turned it off meanwhile.
             assert_eq!(fake.forwarded, 2);
+            nft("flush ruleset");
+            assert!(ruleset().contains("masquerade"));
+            node.keep(&gateway(), fake).await.unwrap();
+            assert_eq!(agent.readiness(), [false, true]);
+            // As on a kernel without owned tables.
+            node.standby.keep(None).await;
             nft("flush ruleset");
             node.keep(&gateway(), fake).await.unwrap();
             assert_eq!(agent.readiness(), [false, true, false, true]);
@@ -283,7 +293,7 @@ mod tests {
             fake.cannot_take = 1;
             node.keep(&gateway(), fake).await.unwrap_err();
             assert_eq!(ruleset(), before);
-            assert_eq!(agent.readiness(), [false, true, false, true]);
+            assert_eq!(agent.readiness(), [false, true]);
         });
     }
 

@@ -69,6 +69,8 @@ pub struct Translation {
 pub struct Tracked {
     /// IP protocol number.
     pub protocol: u8,
+    /// The sender.
+    pub from: IpAddr,
     /// The receiver.
     pub to: SocketAddr,
     /// The address that the receiver sees, if that is not the sender's own.
@@ -185,6 +187,7 @@ fn tracked(message: &[u8]) -> Option<Tracked> {
     let word = |kind| number(find(all, kind), u32::from_be_bytes).unwrap_or_default();
     Some(Tracked {
         protocol,
+        from: from.ip(),
         to,
         seen_as: Some(seen_as.ip()).filter(|ip| *ip != from.ip()),
         mark: word(MARK),

@@ -1,21 +1,54 @@
-//! Reconciles one nftables table: writes it when it differs from the last write, or when a firewall reload has removed it.
+//! Reconciles one nftables table: writes it when the wanted one changes, or when another program has changed or removed it.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::time::Duration;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use clustermesh_nftables::{Batch, Set, Table, TableId};
 use clustermesh_process::LastFault;
-use tracing::{info, warn};
+use netlink_sys::Socket;
+use tracing::{debug, info, warn};
 
-use super::{NetlinkError, commit, has_table};
+use super::nftables::{commit_by, content};
+use super::{NetlinkError, delete_table, has_table};
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Errors that say nothing about the table. A new one would lose the set elements of an earlier run.
+const TRANSIENT: [io::ErrorKind; 3] = [
+    io::ErrorKind::Interrupted,
+    io::ErrorKind::OutOfMemory,
+    io::ErrorKind::TimedOut,
+];
+
+/// The errors of all keepers of this process that cannot restore their table, by table.
+static LOST: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+static REPAIRS: AtomicU64 = AtomicU64::new(0);
+
+fn lost() -> MutexGuard<'static, BTreeMap<String, String>> {
+    LOST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns why tables cannot be restored that other programs have changed, removed or taken. A table that this kernel has never
+/// accepted does not count.
+#[must_use]
+pub fn lost_tables() -> Vec<String> {
+    lost().values().cloned().collect()
+}
+
+/// Returns how often the keepers of this process have restored a table since the last call.
+#[must_use]
+pub fn take_table_repairs() -> u64 {
+    REPAIRS.swap(0, Ordering::Relaxed)
+}
 
 /// The desired state of a table.
 #[derive(Clone, Copy, Debug)]
 pub enum Wanted<'a> {
-    /// Not known. An existing table stays, also that of an earlier run. A lost one comes back as this keeper wrote it last.
+    /// Not known. An existing table stays, also that of an earlier run. A lost or changed one comes back as this keeper wrote it last.
     Unknown,
     /// No table.
     Absent,
@@ -45,6 +78,15 @@ pub struct Keeper {
     elements: Vec<Set>,
     /// False after a failed write, because the kernel may still commit a batch that has timed out.
     is_certain: bool,
+    /// True if the table's own sets have the elements.
+    is_whole: bool,
+    /// True if only a new table helps.
+    is_damaged: bool,
+    has_restored: bool,
+    /// The hash of the content after the last write, and the last generation at which the content was right.
+    hash: Option<u64>,
+    generation: Option<u32>,
+    owner: Option<Arc<Socket>>,
     fault: LastFault,
 }
 
@@ -57,6 +99,12 @@ impl Keeper {
             table: None,
             elements: Vec::new(),
             is_certain: false,
+            is_whole: false,
+            is_damaged: false,
+            has_restored: false,
+            hash: None,
+            generation: None,
+            owner: None,
             fault: LastFault::default(),
         }
     }
@@ -66,13 +114,28 @@ impl Keeper {
     /// # Errors
     /// The kernel refused it. The next call tries again.
     pub async fn keep(&mut self, wanted: Wanted<'_>) -> Result<bool, NetlinkError> {
+        let outcome = self.write(wanted).await;
+        match &outcome {
+            Err(error) if !self.id.is_owned() => {
+                let is_taken = error.source.kind() == io::ErrorKind::PermissionDenied;
+                if is_taken || (self.table.is_some() && self.is_damaged) {
+                    lost().insert(self.id.to_string(), error.to_string());
+                }
+            }
+            _ => drop(lost().remove(&self.id.to_string())),
+        }
+        outcome
+    }
+
+    async fn write(&mut self, wanted: Wanted<'_>) -> Result<bool, NetlinkError> {
         let exists = has_table(self.id)?;
-        let is_intact = exists && self.is_certain;
+        self.is_damaged = self.is_damaged || !exists || self.has_changed().await;
+        let is_intact = self.is_certain && !self.is_damaged;
         let is_written = |table| is_intact && self.table.as_ref() == Some(table);
         let unchanged = Batch::new(self.id);
         let batch = match wanted {
             Wanted::Unknown => match &self.table {
-                Some(last) if !exists => Batch::replace(last).refill(&self.elements),
+                Some(last) if self.is_damaged => Batch::replace(last).refill(&self.elements),
                 _ => unchanged,
             },
             Wanted::Absent if exists => Batch::delete(self.id),
@@ -81,6 +144,7 @@ impl Keeper {
             Wanted::Split { rules, elements } => {
                 let batch = match is_written(rules) {
                     true => unchanged,
+                    false if self.is_damaged => Batch::replace(rules),
                     false => Batch::replace_rules(rules),
                 };
                 match is_intact && elements.is_none_or(|sets| sets == self.elements) {
@@ -90,25 +154,74 @@ impl Keeper {
             }
         };
         let writes = !batch.is_empty();
+        self.has_restored = false;
         if writes {
             self.is_certain = false;
-            commit(batch).await?;
+            let committed = commit_by(&mut self.owner, batch).await;
+            // The kernel redefines no chain or set. An earlier run's table may have got others of the same names.
+            let is_refused = |error: &NetlinkError| !TRANSIENT.contains(&error.source.kind());
+            self.is_damaged |= self.table.is_none() && committed.as_ref().is_err_and(is_refused);
+            committed?;
             self.is_certain = true;
+            self.has_restored = std::mem::take(&mut self.is_damaged);
+        }
+        if self.has_restored && self.table.is_some() && !matches!(wanted, Wanted::Absent) {
+            REPAIRS.fetch_add(1, Ordering::Relaxed);
+            info!(table = %self.id, "restored an nftables table that another program had changed or removed");
         }
         match wanted {
             Wanted::Absent => (self.table, self.elements) = (None, Vec::new()),
             Wanted::Table(table) if writes => {
-                (self.table, self.elements) = (Some(table.clone()), Vec::new());
+                (self.table, self.elements, self.is_whole) =
+                    (Some(table.clone()), Vec::new(), true);
             }
             Wanted::Split { rules, elements } if writes => {
-                self.table = Some(rules.clone());
+                (self.table, self.is_whole) = (Some(rules.clone()), false);
                 if let Some(sets) = elements {
                     self.elements = sets.to_vec();
                 }
             }
             _ => {}
         }
+        if writes {
+            // This notes the hash. The next call sees any difference again.
+            (self.hash, self.generation) = (None, None);
+            self.has_changed().await;
+        }
         Ok(writes)
+    }
+
+    /// Returns whether the kernel's table is known to differ from the last write.
+    async fn has_changed(&mut self) -> bool {
+        let Some(table) = self.table.as_ref().filter(|_| self.is_certain) else {
+            return false;
+        };
+        if self.generation.is_some() && self.generation == content::generation().ok() {
+            return false;
+        }
+        let found = match content::read(self.id).await {
+            Ok(found) => found,
+            Err(error) => {
+                debug!(%error, table = %self.id, "cannot read an nftables table back; retrying");
+                return false;
+            }
+        };
+        let sets = if self.is_whole {
+            &table.sets
+        } else {
+            &self.elements
+        };
+        let is_same = *self.hash.get_or_insert(found.hash) == found.hash
+            && found.rule_count == table.rule_count()
+            && sets.iter().all(|set| found.has_elements_of(set));
+        self.generation = is_same.then_some(found.generation);
+        !is_same
+    }
+
+    /// True if the last [`Self::keep`] has written a table that was missing or damaged.
+    #[must_use]
+    pub const fn has_restored(&self) -> bool {
+        self.has_restored
     }
 
     /// Records the outcome of a pass, which may include more than [`Self::keep`]. Logs `failed` once for each new fault, and
@@ -139,9 +252,63 @@ impl Keeper {
     }
 }
 
+/// Keeps an [owned](TableId::owned) copy of NAT rules, which does their work while a firewall reload has removed them.
+///
+/// The kernel stops all NAT and conntrack when their last rule goes. The host then resets the open connections of pods. An owned
+/// table prevents that, but it ends with the process. So the original stays an ordinary table.
+///
+/// The name must end in a space. A saved `nft list ruleset` then loads as another table, which ends with that `nft`.
+/// Otherwise the kernel would refuse the whole file, and the host's firewall with it.
+#[derive(Debug)]
+pub struct Standby {
+    keeper: Keeper,
+    retry_at: Instant,
+    is_first: bool,
+}
+
+impl Standby {
+    /// Writes nothing yet.
+    #[must_use]
+    pub fn new(id: TableId) -> Self {
+        Self {
+            keeper: Keeper::new(id),
+            retry_at: Instant::now(),
+            is_first: true,
+        }
+    }
+
+    /// Writes or deletes the table. Logs once if the kernel refuses it.
+    pub async fn keep(&mut self, table: Option<&Table>) {
+        let keeper = &mut self.keeper;
+        if std::mem::take(&mut self.is_first) {
+            // Its rules may be stale. An error means that a running `nft` owns it, or that the original table fails too.
+            drop(delete_table(keeper.id.as_saved()).await);
+        }
+        let is_written = keeper.table.as_ref() == table && !keeper.has_fault();
+        if is_written || Instant::now() < self.retry_at {
+            return;
+        }
+        let outcome = keeper.keep(table.into()).await;
+        keeper.report(
+            &outcome,
+            "cannot protect NAT from firewall reloads, which needs Linux 5.12; `flush ruleset` may break open connections of pods",
+            "NAT is protected from firewall reloads again",
+        );
+        if outcome.is_err() {
+            self.retry_at = Instant::now() + RETRY_AFTER;
+        }
+    }
+
+    /// True if the table is in the kernel.
+    #[must_use]
+    pub const fn is_active(&self) -> bool {
+        self.keeper.owner.is_some() && self.keeper.table.is_some()
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use clustermesh_nftables::{Chain, End, Ip, Rule};
+    use clustermesh_nftables::{Chain, End, Hook, Ip, Rule};
 
     use super::*;
     use crate::test_support::{in_own_namespace, nft, ruleset};
@@ -205,6 +372,116 @@ mod tests {
                 nft("flush ruleset");
                 assert_writes(&mut keeper, wanted, &["eth1", "192.0.2.2"]).await;
             }
+        });
+    }
+
+    #[test]
+    fn any_change_by_another_program_is_undone_and_counters_are_none() {
+        in_own_namespace(async {
+            let networks = |texts: &[&str]| {
+                let all = texts.iter().map(|text| text.parse().unwrap());
+                Set::networks("peers", Ip::V4, all)
+            };
+            let rules = [
+                Rule::new().counter(),
+                Rule::new().in_set(End::Source, Ip::V4, "peers").drop(),
+            ];
+            let split = Table {
+                id: ID,
+                sets: vec![networks(&[])],
+                chains: vec![Chain::filter("only", Hook::Output, 0).with(rules)],
+            };
+            let whole = Table {
+                sets: vec![networks(&["10.1.0.0/16", "10.3.0.0/16"])],
+                ..split.clone()
+            };
+            let elements = Some(whole.sets.as_slice());
+            crate::set_link(&crate::connect().unwrap(), 1, 65_536, true)
+                .await
+                .unwrap();
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            for wanted in [
+                Wanted::Table(&whole),
+                Wanted::Split {
+                    rules: &split,
+                    elements,
+                },
+            ] {
+                nft("flush ruleset; table inet other {}");
+                let mut keeper = Keeper::new(ID);
+                assert!(keeper.keep(wanted).await.unwrap());
+                let right = ruleset();
+                for change in [
+                    "flush table inet kept",
+                    "insert rule inet kept only accept",
+                    "flush chain inet kept only; add rule inet kept only counter; add rule inet kept only accept",
+                    "add chain inet kept only { type filter hook output priority 0; policy drop; }",
+                    "add chain inet kept more { type filter hook input priority 0; policy drop; }",
+                    "add table inet kept { flags dormant; }",
+                    "add element inet kept peers_ip { 10.7.0.0/16 }",
+                    "flush set inet kept peers_ip; add element inet kept peers_ip { 10.1.0.0/16, 10.4.0.0/16 }",
+                ] {
+                    nft(change);
+                    assert!(keeper.keep(wanted).await.unwrap(), "{change}");
+                    assert!(keeper.has_restored(), "{change}");
+                    assert_eq!(ruleset(), right, "{change}");
+                }
+                socket.send_to(b"x", socket.local_addr().unwrap()).unwrap();
+                nft("add chain inet other more");
+                assert!(!keeper.keep(wanted).await.unwrap());
+            }
+        });
+    }
+
+    #[test]
+    fn a_standby_outlives_a_reload_and_lets_a_saved_ruleset_load() {
+        in_own_namespace(async {
+            let id = TableId::inet("standby ").owned();
+            let chain =
+                Chain::nat("nat", Hook::Postrouting, 100).with([Rule::new().masquerade(None)]);
+            let table = Table {
+                id,
+                sets: Vec::new(),
+                chains: vec![chain],
+            };
+            // An old `nft` has saved and loaded it without its flag.
+            nft("table inet standby { chain stale {}; }");
+            let mut standby = Standby::new(id);
+            standby.keep(Some(&table)).await;
+            let saved = ruleset();
+            assert!(
+                standby.is_active() && saved.contains("masquerade"),
+                "{saved}"
+            );
+            nft(&format!("flush ruleset\n{saved}"));
+            assert_eq!(ruleset(), saved);
+            standby.keep(None).await;
+            assert_eq!(ruleset(), "");
+        });
+    }
+
+    #[test]
+    fn a_table_that_another_program_has_taken_is_reported_until_it_is_back() {
+        in_own_namespace(async {
+            let id = TableId::inet("contested");
+            let empty = |id| Table {
+                id,
+                sets: Vec::new(),
+                chains: Vec::new(),
+            };
+            let is_lost = || {
+                lost_tables()
+                    .iter()
+                    .any(|error| error.contains("contested"))
+            };
+            let (mut keeper, mut other) = (Keeper::new(id), Keeper::new(id.owned()));
+            other.keep(Wanted::Table(&empty(id.owned()))).await.unwrap();
+            keeper.keep(Wanted::Table(&empty(id))).await.unwrap_err();
+            assert!(is_lost());
+            drop(other);
+            // A child of another test may hold the socket until it has started its program.
+            while keeper.keep(Wanted::Table(&empty(id))).await.is_err() {}
+            assert!(!is_lost());
         });
     }
 

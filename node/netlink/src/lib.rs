@@ -34,7 +34,7 @@ pub use floating::{
     other_holder, take_floating,
 };
 pub use ipsec::has_ipsec_policies;
-pub use keeper::{Keeper, Wanted};
+pub use keeper::{Keeper, Standby, Wanted, lost_tables, take_table_repairs};
 pub use link::{
     Link, LinkAddress, VethPair, add_address, add_dummy_address, addressed, addresses,
     create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,

@@ -1,8 +1,11 @@
 //! Reads and changes nftables tables over nfnetlink. [`clustermesh_nftables`] builds the messages.
 //!
-//! Nothing here reads the tables of other programs, so their size and their content do not matter.
+//! Nothing here reads the rules or sets of other programs, so their size and their content do not matter.
+
+pub mod content;
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_nftables::{Batch, TableId, table_query};
@@ -29,18 +32,29 @@ static COMMITTING: Mutex<()> = Mutex::const_new(());
 /// # Errors
 /// The kernel refused it, and nothing has changed. After a timeout the kernel may still commit it.
 pub async fn commit(batch: Batch) -> Result<(), NetlinkError> {
+    commit_by(&mut None, batch).await
+}
+
+/// Like [`commit`]. The socket of an [owned](TableId::owned) table stays in `owner`. An error closes it, which deletes the table.
+pub async fn commit_by(owner: &mut Option<Arc<Socket>>, batch: Batch) -> Result<(), NetlinkError> {
     if batch.is_empty() {
         return Ok(());
     }
     let action = format!("write nftables table {}", batch.table());
     let commit = async {
-        let socket = open().map_err(|error| explain(error, None))?;
+        let socket = match owner.take() {
+            Some(socket) => socket,
+            None => Arc::new(open().map_err(|error| explain(error, None))?),
+        };
+        let kept = batch.table().is_owned().then(|| Arc::clone(&socket));
         let turn = COMMITTING.lock().await;
         let send = move || {
             let _turn = turn;
             send(&socket, &batch)
         };
-        tokio::task::spawn_blocking(send).await?
+        tokio::task::spawn_blocking(send).await??;
+        *owner = kept;
+        io::Result::Ok(())
     };
     let outcome = tokio::time::timeout(COMMIT_TIMEOUT, commit).await;
     let outcome = outcome.unwrap_or_else(|_| {

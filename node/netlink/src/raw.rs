@@ -82,17 +82,22 @@ pub fn number<const BYTES: usize, T>(bytes: Option<&[u8]>, of: fn([u8; BYTES]) -
     bytes?.try_into().ok().map(of)
 }
 
-/// Returns the value of the first attribute of that type.
-pub fn find(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    loop {
+/// Returns type and value of each attribute, up to the first malformed one.
+pub fn each(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
         let [l0, l1, k0, k1] = *attributes.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
         let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes([k0, k1]) & TYPE_MASK == kind {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+        attributes = attributes
+            .get(length.next_multiple_of(4)..)
+            .unwrap_or_default();
+        Some((u16::from_ne_bytes([k0, k1]) & TYPE_MASK, value))
+    })
+}
+
+/// Returns the value of the first attribute of that type.
+pub fn find(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    each(attributes).find_map(|(found, value)| (found == kind).then_some(value))
 }
 
 /// Builds an attribute, padded to whole words.

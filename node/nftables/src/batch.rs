@@ -26,6 +26,8 @@ const HEADERS_BYTES: usize = 20;
 
 /// Every kind of message names its table by this attribute.
 const NFTA_TABLE: u16 = 1;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFT_TABLE_F_OWNER: u32 = 2;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
 const NFTA_CHAIN_TYPE: u16 = 7;
@@ -169,7 +171,11 @@ impl Batch {
     }
 
     fn on_table(&mut self, kind: u16, flags: u16) {
-        self.push(kind, flags, &Attributes::new(), "the table".to_owned());
+        let mut all = Attributes::new();
+        if self.table.is_owned && kind == NEW_TABLE {
+            all = all.number(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
+        }
+        self.push(kind, flags, &all, "the table".to_owned());
     }
 
     /// Rules come last, because they refer to sets and chains.

@@ -148,6 +148,17 @@ impl Set {
         }
     }
 
+    /// Returns its name in the kernel.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns its elements as parts of a netlink list, the form in which the kernel also dumps them.
+    pub fn encoded_elements(&self) -> impl Iterator<Item = &[u8]> {
+        self.entries.iter().map(Attributes::as_bytes)
+    }
+
     pub(crate) fn anonymous(kind: Type, keys: &BTreeSet<Vec<u8>>) -> Self {
         let entries = keys.iter().map(|bytes| item(&key(bytes))).collect();
         Self {

@@ -22,6 +22,7 @@ const NFPROTO_NETDEV: u8 = 5;
 pub struct TableId {
     pub(crate) family: u8,
     pub(crate) name: &'static str,
+    pub(crate) is_owned: bool,
 }
 
 impl TableId {
@@ -29,14 +30,62 @@ impl TableId {
     #[must_use]
     pub const fn inet(name: &'static str) -> Self {
         let family = NFPROTO_INET;
-        Self { family, name }
+        Self {
+            family,
+            name,
+            is_owned: false,
+        }
     }
 
     /// A table for packets at devices.
     #[must_use]
     pub const fn netdev(name: &'static str) -> Self {
         let family = NFPROTO_NETDEV;
-        Self { family, name }
+        Self {
+            family,
+            name,
+            is_owned: false,
+        }
+    }
+}
+
+impl TableId {
+    /// The table belongs to the socket that writes it, and ends with it (`flags owner`, Linux 5.12). No other program can
+    /// change it, and `flush ruleset` spares it.
+    #[must_use]
+    pub const fn owned(self) -> Self {
+        Self {
+            is_owned: true,
+            ..self
+        }
+    }
+
+    /// Returns the table that a saved `nft list ruleset` makes of this one. Versions before 0.9.9 omit the flag `owner`.
+    #[must_use]
+    pub const fn as_saved(self) -> Self {
+        Self {
+            family: self.family,
+            name: self.name.trim_ascii_end(),
+            is_owned: false,
+        }
+    }
+
+    /// See [`Self::owned`].
+    #[must_use]
+    pub const fn is_owned(self) -> bool {
+        self.is_owned
+    }
+
+    /// Its `NFPROTO_*` number.
+    #[must_use]
+    pub const fn family(self) -> u8 {
+        self.family
+    }
+
+    /// Its name within the family.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        self.name
     }
 }
 
@@ -59,6 +108,32 @@ pub struct Table {
     pub sets: Vec<Set>,
     /// Its chains, in any order.
     pub chains: Vec<Chain>,
+}
+
+impl Table {
+    /// Returns the number of rules in all chains.
+    #[must_use]
+    pub fn rule_count(&self) -> usize {
+        self.chains.iter().map(|chain| chain.rules.len()).sum()
+    }
+
+    /// Returns a table with copies of some chains, which run directly after their originals. Their rules must not use named sets.
+    #[must_use]
+    pub fn behind(&self, id: TableId, chains: &[&str]) -> Self {
+        let named = self
+            .chains
+            .iter()
+            .filter(|chain| chains.contains(&chain.name.as_str()));
+        let mut chains: Vec<Chain> = named.cloned().collect();
+        for base in chains.iter_mut().filter_map(|chain| chain.base.as_mut()) {
+            base.priority += 1;
+        }
+        Self {
+            id,
+            sets: Vec::new(),
+            chains,
+        }
+    }
 }
 
 /// The place at which a base chain sees packets.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::{EgressReport, Hello};
-use clustermesh_egress_gw::{Gateway, TABLE};
+use clustermesh_egress_gw::{Gateway, STANDBY, TABLE};
 use clustermesh_node_core::Model;
 use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
@@ -33,6 +33,7 @@ impl Lifecycle for EgressFeature {
 
     async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
         netlink::delete_table(TABLE).await?;
+        netlink::delete_table(STANDBY.as_saved()).await?;
         netlink::delete_table(clustermesh_node_core::egress::own::TABLE).await?;
         own::remove_rule(host.netlink).await;
         // Another gateway may take these addresses next.

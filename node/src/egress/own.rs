@@ -50,6 +50,7 @@ pub async fn run(egress: Arc<EgressFeature>, mut input: Input, netlink: Handle, 
         has_marks: false,
         paths: Paths::default(),
     };
+    let mut repairs = ticks::every(written.keeper.next_check());
     loop {
         tokio::select! {
             biased;
@@ -57,6 +58,11 @@ pub async fn run(egress: Arc<EgressFeature>, mut input: Input, netlink: Handle, 
             () = input.changed() => {}
             Ok(()) = endpoints.changed() => {}
             () = checks.tick() => {}
+            () = repairs.tick(), if !written.keeper.has_fault() => {
+                // The next pass reports an error.
+                drop(written.keeper.keep(Wanted::Unknown).await);
+                continue;
+            }
         }
         let pass = input.begin();
         let own = endpoints.borrow().iter().find(|of| is_machine(of)).cloned();

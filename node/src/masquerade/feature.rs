@@ -10,8 +10,9 @@ use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::{Instant, sleep_until};
+use tracing::warn;
 
-use super::rules::{TABLE, members_of, rules};
+use super::rules::{STANDBY, TABLE, members_of, rules, standby};
 use crate::base::metrics::metrics;
 use crate::base::ticks;
 use crate::contract::feature::Feature;
@@ -20,7 +21,7 @@ use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
 use crate::dns::config::Dns;
 use crate::egress::EgressFeature;
-use crate::netlink::{self, Keeper, Wanted};
+use crate::netlink::{self, Keeper, Standby, Tracked, Wanted};
 
 /// Pause after an update of the sets, for each of their members. An update rewrites them all, and many nodes may appear
 /// one after the other.
@@ -53,6 +54,7 @@ impl Lifecycle for MasqueradeFeature {
     }
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
+        netlink::delete_table(STANDBY.as_saved()).await?;
         Ok(netlink::delete_table(TABLE).await?)
     }
 }
@@ -79,6 +81,7 @@ impl MasqueradeFeature {
         gateway.mark_changed();
         let (mut ports, mut least_port) = (None, UNPRIVILEGED_FIRST);
         let mut keeper = Keeper::new(TABLE);
+        let mut reserve = Standby::new(STANDBY);
         let mut checks = ticks::every(keeper.next_check());
         // The members that are not written yet. Those of an earlier run stay until the nodes have been listed.
         let (mut members, mut pass) = (None, None);
@@ -129,6 +132,12 @@ impl MasqueradeFeature {
                 elements: members.as_ref().map(<[_; 2]>::as_slice),
             };
             let outcome = keeper.keep(wanted).await;
+            if keeper.has_restored() && !reserve.is_active() && !facts.is_chained {
+                forget_untranslated([facts.pod_cidr_v4, facts.pod_cidr_v6]).await;
+            }
+            reserve
+                .keep(Some(&standby(&facts, routed, ports.as_ref())))
+                .await;
             keeper.report(
                 &outcome,
                 "cannot install masquerade rules; pods may not reach outside networks or kube-proxy services; retrying",
@@ -163,8 +172,21 @@ impl MasqueradeFeature {
     }
 }
 
+/// Conntrack remembers that a flow began without SNAT, for as long as its socket sends. It would never be answered.
+async fn forget_untranslated(pods: [Option<IpNetwork>; 2]) {
+    let is_stuck = move |flow: &Tracked| {
+        let is_of_pod = pods.iter().flatten().any(|cidr| cidr.contains(flow.from));
+        is_of_pod && flow.seen_as.is_none() && !flow.is_answered
+    };
+    let forgotten = tokio::task::spawn_blocking(move || netlink::forget_connections(is_stuck));
+    if let Ok(Err(error)) = forgotten.await {
+        warn!(%error, "UDP flows that pods began without the masquerade rules stay unanswered until they pause");
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use clustermesh_nftables::Table;
     use clustermesh_process::drain;
 
     use super::*;
@@ -197,8 +219,18 @@ mod tests {
                 add_node(number).await;
                 assert!(ruleset().contains(&format!("10.1.{number}.0/24")));
             }
-            // The kernel refuses addresses for such a set.
-            nft("flush ruleset; table inet clustermesh { set mesh_ip { type inet_service; }; }");
+            // Another program takes the table's name.
+            nft("flush ruleset");
+            let id = TABLE.owned();
+            let taken = Table {
+                id,
+                sets: Vec::new(),
+                chains: Vec::new(),
+            };
+            let mut other = Keeper::new(id);
+            while other.keep(Wanted::Table(&taken)).await.is_err() {
+                nft("flush ruleset");
+            }
             add_node(6).await;
             assert_eq!(feature.metrics.masquerade_fault.get(), 1);
         });

@@ -15,6 +15,8 @@ use crate::dns;
 use crate::kernel::host::{HOST_DEVICE, ipam_of};
 
 pub const TABLE: TableId = TableId::inet("clustermesh");
+/// See [`crate::netlink::Standby`], also for the space.
+pub const STANDBY: TableId = TableId::inet("clustermesh_standby ").owned();
 /// After the rules of other programs, such as kube-proxy's (100). Packets get no second SNAT after theirs.
 const PRIORITY: i32 = 110;
 /// Before conntrack puts fragments together (-400).
@@ -90,6 +92,15 @@ pub fn rules(
         sets: members_of(&[]).into(),
         chains,
     }
+}
+
+/// Returns the SNAT rules for this node's pods again. They see only connections to which [`rules`] has given no address.
+pub fn standby(
+    facts: &NodeFacts,
+    routed: Option<&[IpNetwork]>,
+    ports: Option<&RangeInclusive<u16>>,
+) -> Table {
+    rules(facts, routed, &[], None, ports).behind(STANDBY, &["chosen", "postrouting"])
 }
 
 /// The chains that set [`TRANSLATED_MARK_BIT`] where the underlay is a bridge. A packet that was addressed to a pod on

@@ -48,6 +48,7 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
     let mut policies = node.inputs.subscribe(&[Topic::Policies]);
     let mut checks = ticks::every(CHECK_EVERY);
     let mut keeper = Keeper::new(TABLE);
+    let mut repairs = ticks::every(keeper.next_check());
     let mut latest: Option<Compiled> = None;
     let mut has_left_out = false;
     let mut ignored = None;
@@ -55,6 +56,11 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
     loop {
         tokio::select! {
             () = checks.tick() => {}
+            () = repairs.tick(), if !keeper.has_fault() => {
+                // The next pass reports an error.
+                drop(keeper.keep(Wanted::Unknown).await);
+                continue;
+            }
             Some(()) = OptionFuture::from(input.as_mut().map(Input::changed)), if !keeper.has_fault() => {}
             () = drain.draining() => return,
         }
