@@ -1,5 +1,6 @@
 //! A node's kernel programs and maps, from opening to taking over to removal.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
@@ -11,6 +12,9 @@ use crate::pins::{self, Pins};
 use crate::programs::{Hook, Programs};
 use crate::sys::bpf;
 use crate::{Error, FlowReader};
+
+/// Limit of pods' attachments that one poll checks.
+const PODS_POLLED_MAX: usize = 16;
 
 /// Settings for a node's kernel state.
 #[derive(Clone, Debug)]
@@ -80,6 +84,10 @@ pub struct Datapath {
     /// `None` where the kernel takes none. Then nothing is attached or pinned.
     programs: Option<Programs>,
     maps: Maps,
+    /// The attachments of this process. The pins do not show them all, because deleting a pin detaches its link.
+    attached: BTreeSet<(Hook, u32)>,
+    /// The group of pods that was polled last.
+    turn: usize,
 }
 
 impl Datapath {
@@ -126,6 +134,8 @@ impl Datapath {
             pins,
             programs: Some(programs),
             maps,
+            attached: BTreeSet::new(),
+            turn: 0,
         };
         Ok((datapath, takeover))
     }
@@ -139,6 +149,8 @@ impl Datapath {
             pins: Pins::nowhere(),
             programs: None,
             maps: Maps::in_process(),
+            attached: BTreeSet::new(),
+            turn: 0,
         }
     }
 
@@ -174,13 +186,14 @@ impl Datapath {
         if !self.has_programs() {
             return Ok(());
         }
-        let before = links::attached(&self.pins)?;
+        let mut before = self.attached.clone();
+        before.extend(links::attached(&self.pins)?);
         for (hook, ifindex) in &before {
             if !matches!(hook, Hook::Host | Hook::Network) {
                 match self.attach(*hook, *ifindex) {
                     // Deleted while nobody looked.
                     Err(Error::InterfaceGone { .. }) => {
-                        links::detach(&self.pins, *hook, *ifindex)?;
+                        self.detach(*hook, *ifindex)?;
                     }
                     // `set_devices` reports it.
                     Err(Error::Interface { .. }) if hook.may_be_refused() => {}
@@ -192,7 +205,7 @@ impl Datapath {
         for ifindex in underlay_ifindexes {
             // Without tcx a device has room for one filter of ours.
             if before.contains(&(Hook::World, *ifindex)) {
-                links::detach(&self.pins, Hook::World, *ifindex)?;
+                self.detach(Hook::World, *ifindex)?;
             }
             self.attach(Hook::Network, *ifindex)?;
         }
@@ -208,7 +221,7 @@ impl Datapath {
                 | Hook::World => true,
             };
             if !wanted {
-                links::detach(&self.pins, hook, ifindex)?;
+                self.detach(hook, ifindex)?;
             }
         }
         links::detach_unknown(&self.pins)?;
@@ -251,7 +264,7 @@ impl Datapath {
             }
             for (attached, ifindex) in links::attached(&self.pins)? {
                 if attached == hook && !wanted.contains(&ifindex) {
-                    links::detach(&self.pins, hook, ifindex)?;
+                    self.detach(hook, ifindex)?;
                 }
             }
         }
@@ -294,6 +307,36 @@ impl Datapath {
         Ok(found)
     }
 
+    /// Returns whether another program has detached one of ours from a device or from the cgroup. [`activate`](Self::activate)
+    /// repairs that.
+    #[must_use]
+    pub fn has_lost_programs(&self) -> bool {
+        self.has_lost(self.attached.iter())
+    }
+
+    /// As [`has_lost_programs`](Self::has_lost_programs), for frequent calls. The pods' programs take turns, because without tcx
+    /// each check is a netlink dump.
+    pub fn poll_programs(&mut self) -> bool {
+        let (of_pods, others): (Vec<&(Hook, u32)>, Vec<_>) = self
+            .attached
+            .iter()
+            .partition(|(hook, _)| matches!(hook, Hook::Pod | Hook::Chained | Hook::ChainedOut));
+        let mut turns = of_pods.chunks(PODS_POLLED_MAX);
+        self.turn = (self.turn + 1) % turns.len().max(1);
+        let turn = turns.nth(self.turn).unwrap_or_default();
+        self.has_lost(others.iter().chain(turn).copied())
+    }
+
+    fn has_lost<'a>(&self, mut attachments: impl Iterator<Item = &'a (Hook, u32)>) -> bool {
+        let is_lost = |&(hook, ifindex): &(Hook, u32)| {
+            links::standing(&self.pins, hook, ifindex).is_ok_and(|found| !found.is_attached)
+                && links::interface_name(ifindex).is_ok()
+        };
+        let is_active = self.attached.iter().any(|(hook, _)| *hook == Hook::Host);
+        attachments.any(is_lost)
+            || (is_active && self.options.cgroup.is_some() && links::has_lost_cgroup(&self.pins))
+    }
+
     /// Attaches the program for packets from a pod to the host end of its veth pair; repeating it is fine.
     ///
     /// # Errors
@@ -312,7 +355,7 @@ impl Datapath {
         if !self.has_programs() {
             return Ok(());
         }
-        links::detach(&self.pins, Hook::Pod, ifindex)
+        self.detach(Hook::Pod, ifindex)
     }
 
     /// Redirects connections under HTTP rules to the proxy behind this veth, or drops them.
@@ -380,10 +423,21 @@ impl Datapath {
 
     fn attach(&mut self, hook: Hook, ifindex: u32) -> Result<(), Error> {
         let mode = self.options.attach_mode;
-        match &mut self.programs {
-            Some(programs) => links::attach(&self.pins, programs, mode, hook, ifindex),
-            None => Ok(()),
+        let Some(programs) = &mut self.programs else {
+            return Ok(());
+        };
+        let outcome = links::attach(&self.pins, programs, mode, hook, ifindex);
+        if outcome.is_ok() {
+            self.attached.insert((hook, ifindex));
+        } else if hook.may_be_refused() {
+            self.attached.remove(&(hook, ifindex));
         }
+        outcome
+    }
+
+    fn detach(&mut self, hook: Hook, ifindex: u32) -> Result<(), Error> {
+        self.attached.remove(&(hook, ifindex));
+        links::detach(&self.pins, hook, ifindex)
     }
 }
 

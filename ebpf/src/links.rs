@@ -514,6 +514,16 @@ pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> 
     Ok(())
 }
 
+/// Returns whether the link of a socket program is detached or deleted.
+pub(crate) fn has_lost_cgroup(pins: &Pins) -> bool {
+    SOCKET_PROGRAMS.iter().any(
+        |(name, _)| match bpf::get_pinned(&pins.links().join(name)) {
+            Ok(link) => bpf::link_info(link.as_fd()).is_ok_and(|link| link.cgroup_id() == 0),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        },
+    )
+}
+
 /// The folder and the cgroup's id, which is its inode number.
 fn open_cgroup(path: &Path) -> io::Result<(File, u64)> {
     let dir = File::open(path)?;

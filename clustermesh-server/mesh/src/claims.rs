@@ -89,7 +89,8 @@ pub enum ClaimError {
     /// Another node has the underlay address.
     #[error(
         "node {node}: underlay address {address} belongs to node {holder}; if {holder} is gone, remove it with \
-         `clustermesh delete node {holder}`"
+         `clustermesh delete node {holder}`. If both have that address, as on a NAT card, name the device of their shared \
+         network in underlay_devices on both"
     )]
     UnderlayTaken {
         /// The node that asks.

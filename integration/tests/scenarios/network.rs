@@ -19,5 +19,6 @@ mod overlap;
 mod page;
 mod peers;
 mod remote_pods;
+mod repair;
 mod underlay;
 mod world;

@@ -7,6 +7,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::watch;
 
 use super::NetlinkError;
+use super::route::{PROTOCOL, Table};
 
 /// Subjects of the events: links, addresses, routes and routing rules.
 const GROUPS: [MulticastGroup; 7] = [
@@ -20,7 +21,7 @@ const GROUPS: [MulticastGroup; 7] = [
 ];
 
 /// Returns a receiver that is notified when the calling thread's network namespace has changed. Of routes, only default
-/// ones count. The kernel may drop events when many changes happen at once, so callers must also check periodically.
+/// ones and ours count. The kernel may drop events when many changes happen at once, so callers must also check periodically.
 ///
 /// # Errors
 /// No netlink socket.
@@ -42,13 +43,15 @@ pub fn changes() -> Result<watch::Receiver<()>, NetlinkError> {
     Ok(receiver)
 }
 
-/// Returns whether a message is about a route other than a default one. Routing daemons change thousands of them.
+/// Returns whether a message is about a route that is neither a default one nor ours. Routing daemons change thousands of them.
 fn is_detail(payload: &NetlinkPayload<RouteNetlinkMessage>) -> bool {
     matches!(
         payload,
         NetlinkPayload::InnerMessage(
             RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route)
         ) if route.header.destination_prefix_length != 0
+            && route.header.protocol != PROTOCOL
+            && route.header.table != Table::First.number()
     )
 }
 

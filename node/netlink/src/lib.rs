@@ -37,16 +37,18 @@ pub use ipsec::has_ipsec_policies;
 pub use keeper::{Keeper, Standby, Wanted, lost_tables, take_table_repairs};
 pub use link::{
     Link, LinkAddress, VethPair, add_address, add_dummy_address, addressed, addresses,
-    create_external_vxlan, create_quiet_vxlan, create_veth, delete_link, has_dummy_address,
-    interface_name, interfaces, link_addresses, link_by_name, links, set_down, set_link,
+    create_external_vxlan, create_quiet_vxlan, create_veth, create_veth_at, delete_link,
+    has_dummy_address, interface_name, interfaces, keep_quiet, link_addresses, link_by_name, links,
+    set_down, set_link,
 };
 pub use namespace::{id as namespace_id, inside, open as open_namespace};
 pub use nftables::{commit, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
 pub use rate::{Rate, limit_rate, limited_devices};
 pub use route::{
-    DefaultRoute, Route, Table, Tunnel, add_neighbour, default_devices, default_route,
-    delete_route, keep_advertised_routes, put_route, refuse_without_route, routes_of,
+    ChosenRoute, DefaultRoute, Route, Table, Tunnel, add_neighbour, default_devices, default_route,
+    delete_route, held_routes, keep_advertised_routes, put_route, refuse_without_route, route_to,
+    routes_of,
 };
 pub use rule::{
     choose_by_source, set_egress_table, set_first_table, set_sealed_table, set_silent,

@@ -155,7 +155,20 @@ fn any_mac() -> Vec<u8> {
 /// # Errors
 /// A name is taken (`EEXIST`), or the kernel refused it.
 pub async fn create_veth(handle: &Handle, pair: VethPair<'_>) -> Result<(), NetlinkError> {
+    create_veth_at(handle, pair, [0; 2]).await
+}
+
+/// Like [`create_veth`], with the indexes of this end and the other one. With 0 the kernel chooses them.
+///
+/// # Errors
+/// Also if an index is taken.
+pub async fn create_veth_at(
+    handle: &Handle,
+    pair: VethPair<'_>,
+    [index, peer_index]: [u32; 2],
+) -> Result<(), NetlinkError> {
     let mut peer = LinkMessageBuilder::<LinkUnspec>::new()
+        .index(peer_index)
         .name(pair.peer)
         .address(any_mac())
         .mtu(pair.mtu);
@@ -166,6 +179,7 @@ pub async fn create_veth(handle: &Handle, pair: VethPair<'_>) -> Result<(), Netl
         peer = peer.append_extra_attribute(LinkAttribute::GsoMaxSegs(segments));
     }
     let message = LinkMessageBuilder::<LinkVeth>::new(pair.name, pair.peer)
+        .index(index)
         .address(any_mac())
         .mtu(pair.mtu)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
@@ -199,15 +213,27 @@ pub async fn create_quiet_vxlan(
         builder = builder.local6(Ipv6Addr::LOCALHOST);
     }
     create(handle, builder.build(), &format!("the VXLAN device {name}")).await?;
+    match link_by_name(handle, name).await? {
+        Some(link) => keep_quiet(handle, &link).await,
+        None => Ok(()),
+    }
+}
+
+/// Gives a device of [`create_quiet_vxlan`] its settings, where they differ.
+///
+/// # Errors
+/// The kernel refused one.
+pub async fn keep_quiet(handle: &Handle, link: &Link) -> Result<(), NetlinkError> {
+    let name = &link.name;
     // On a device without an address, every packet fails the check of the reverse path.
     super::write_sysctl(&format!("net/ipv4/conf/{name}/rp_filter"), "1")?;
     if super::has_ipv6() {
         super::write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1")?;
     }
-    let Some(link) = link_by_name(handle, name).await? else {
-        return Ok(());
-    };
-    set_link(handle, link.index, link.mtu, false).await
+    if !link.up {
+        set_link(handle, link.index, link.mtu, false).await?;
+    }
+    Ok(())
 }
 
 /// Returns the indexes of all interfaces.

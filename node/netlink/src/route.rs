@@ -1,6 +1,6 @@
 //! Routes and neighbours.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,7 +9,9 @@ use clustermesh_ebpf_abi::{
     ROUTE_PROTOCOL, ROUTE_TABLE_EGRESS, ROUTE_TABLE_FIRST, ROUTE_TABLE_INTERFACES,
     ROUTE_TABLE_INTERFACES_COUNT, ROUTE_TABLE_SEALED, ROUTE_TABLE_SIZES,
 };
+use futures_util::TryStreamExt as _;
 use ipnetwork::IpNetwork;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteIp6Tunnel, RouteIpTunnel, RouteMessage,
@@ -244,17 +246,97 @@ pub async fn routes_of(
     handle: &Handle,
     index: u32,
 ) -> Result<BTreeSet<(Table, IpNetwork)>, NetlinkError> {
-    let mut found = BTreeSet::new();
+    Ok(held_routes(handle, index).await?.into_keys().collect())
+}
+
+/// Like [`routes_of`], with the content of each route except its tunnel.
+///
+/// # Errors
+/// The kernel refused the question.
+pub async fn held_routes(
+    handle: &Handle,
+    index: u32,
+) -> Result<BTreeMap<(Table, IpNetwork), Route>, NetlinkError> {
+    let mut found = BTreeMap::new();
     for message in dump(handle).await? {
         let through = message.attributes.contains(&RouteAttribute::Oif(index));
         let table = [Table::Main, Table::First, Table::Sealed]
             .into_iter()
             .find(|table| table.number() == message.header.table);
-        if message.header.protocol == PROTOCOL && through {
-            found.extend(table.zip(destination(&message)));
+        let is_ours = message.header.protocol == PROTOCOL && through;
+        let Some((table, to)) = table.zip(destination(&message)).filter(|_| is_ours) else {
+            continue;
+        };
+        let mut route = Route::on_link(table, to);
+        for attribute in &message.attributes {
+            match attribute {
+                RouteAttribute::Gateway(address) => route.gateway = ip_of(address),
+                RouteAttribute::PrefSource(address) => route.source = ip_of(address),
+                RouteAttribute::Metrics(metrics) => {
+                    for metric in metrics {
+                        if let RouteMetric::Mtu(mtu) = metric {
+                            route.mtu = *mtu;
+                        }
+                    }
+                }
+                _ => {}
+            }
         }
+        found.insert((table, to), route);
     }
     Ok(found)
+}
+
+fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        _ => None,
+    }
+}
+
+/// The route that the kernel chooses for a packet of this host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChosenRoute {
+    /// The outgoing device.
+    pub device: u32,
+    /// The source address, unless the question had one.
+    pub source: Option<IpAddr>,
+}
+
+/// Asks the kernel as `ip route get` does, so all routing rules apply. `None`: there is no route.
+pub async fn route_to(handle: &Handle, from: Option<IpAddr>, to: IpAddr) -> Option<ChosenRoute> {
+    let address = |ip| match ip {
+        IpAddr::V4(ip) => RouteAddress::Inet(ip),
+        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
+    };
+    let mut question = RouteMessage::default();
+    let bits = IpNetwork::from(to).prefix();
+    question.header.address_family = if to.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
+    question.header.destination_prefix_length = bits;
+    question
+        .attributes
+        .push(RouteAttribute::Destination(address(to)));
+    if let Some(from) = from {
+        question.header.source_prefix_length = bits;
+        question
+            .attributes
+            .push(RouteAttribute::Source(address(from)));
+    }
+    let mut answers = std::pin::pin!(handle.route().get(question).execute());
+    let mut chosen = ChosenRoute::default();
+    for attribute in &answers.try_next().await.ok()??.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => chosen.device = *index,
+            RouteAttribute::PrefSource(address) => chosen.source = ip_of(address),
+            _ => {}
+        }
+    }
+    Some(chosen)
 }
 
 /// The machine's default route.
@@ -288,7 +370,7 @@ pub async fn default_route(handle: &Handle) -> Result<DefaultRoute, NetlinkError
                 _ => {}
             }
         }
-        let v6 = message.header.address_family != rtnetlink::packet_route::AddressFamily::Inet;
+        let v6 = message.header.address_family != AddressFamily::Inet;
         let devices = next_devices(&message);
         if !devices.is_empty() {
             found.push((v6, metric, devices));
@@ -305,7 +387,7 @@ pub async fn default_route(handle: &Handle) -> Result<DefaultRoute, NetlinkError
 pub async fn default_devices(handle: &Handle, v4: bool) -> Result<Vec<(u32, u8)>, NetlinkError> {
     let mut found = Vec::new();
     for message in dump(handle).await? {
-        let is_v4 = message.header.address_family == rtnetlink::packet_route::AddressFamily::Inet;
+        let is_v4 = message.header.address_family == AddressFamily::Inet;
         if is_default(&message) && is_v4 == v4 {
             let devices = next_devices(&message).into_iter();
             found.extend(devices.map(|device| (device, message.header.table)));

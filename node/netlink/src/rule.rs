@@ -92,11 +92,10 @@ pub(super) async fn set_table(
         return delete_where(handle, versions(), is_for_table).await;
     };
     for version in versions() {
-        if !ours(handle, version.clone())
-            .await?
-            .iter()
-            .any(is_for_table)
-        {
+        let is_in_place = |rule: &RuleMessage| {
+            is_for_table(rule) && rule.attributes.contains(&RuleAttribute::Priority(priority))
+        };
+        if !ours(handle, version.clone()).await?.iter().any(is_in_place) {
             let mut request =
                 new_rule(handle, version == IpVersion::V4, Some(table)).priority(priority);
             request.message_mut().attributes.extend_from_slice(selector);

@@ -4,6 +4,7 @@
 mod checks;
 mod devices;
 mod reduced;
+mod repair;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,9 @@ const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
 const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
 /// Shortest time between two checks when the kernel reports changes.
 const NETWORK_CHECKED_APART: Duration = Duration::from_millis(500);
+/// Interval for the parts of the host's state whose changes the kernel does not report.
+const HOST_POLLED_EVERY: Duration = Duration::from_millis(500);
+const REPAIR_RETRIED_AFTER: Duration = Duration::from_secs(1);
 /// Interval at which the main loop shows that it is not stuck.
 const BEAT_EVERY: Duration = Duration::from_secs(1);
 
@@ -62,6 +66,8 @@ pub(super) struct MainLoop {
     has_gateway_programs: bool,
     /// Faults of the host's network that could not be repaired and are already logged.
     faults: Vec<String>,
+    /// Those faults of the last check that keep the agent from being ready.
+    unrepaired: Vec<String>,
     /// Pods whose interfaces are gone.
     vanished: Vanished,
     warnings: Warnings,
@@ -75,8 +81,8 @@ pub(super) struct MainLoop {
     takeover_token: Option<ReadyToken>,
     /// Held while the underlay that the datapath uses is gone or down.
     underlay_token: Option<ReadyToken>,
-    /// Held while detached programs cannot be attached again.
-    programs_token: Option<ReadyToken>,
+    /// Held while devices, routes, sysctls, tables or attachments cannot be restored.
+    repair_token: Option<ReadyToken>,
     startup: Startup,
     /// Changes of the WireGuard devices, also those before the loop starts.
     wireguard: watch::Receiver<()>,
@@ -113,6 +119,7 @@ impl MainLoop {
             addressed: BTreeSet::new(),
             has_gateway_programs: false,
             faults: Vec::new(),
+            unrepaired: Vec::new(),
             vanished: Vanished::default(),
             warnings: Warnings::default(),
             heartbeats,
@@ -123,7 +130,7 @@ impl MainLoop {
             sync_token: Some(startup.token("first complete listing in the kernel")),
             takeover_token: None,
             underlay_token: None,
-            programs_token: None,
+            repair_token: None,
             startup: startup.clone(),
             routes_written: BTreeMap::new(),
             tunnel_tables: TunnelTables::default(),
@@ -148,6 +155,7 @@ impl MainLoop {
         let is_reduced = self.is_reduced();
         let heartbeat = self.heartbeats.watch("the main loop");
         let mut beats = ticks::every(BEAT_EVERY);
+        let mut polls = ticks::every(HOST_POLLED_EVERY);
         if self.facts.is_none() {
             facts.mark_changed();
         }
@@ -161,11 +169,17 @@ impl MainLoop {
                 signal = &mut stop => return signal.context("signals"),
                 failed = drain.failed() => return Err(failed.into()),
                 () = beats.tick() => heartbeat.beat(),
+                () = polls.tick() => {
+                    if self.poll_host().await {
+                        check_at = check_at.min(checked + NETWORK_CHECKED_APART);
+                    }
+                }
                 () = tokio::time::sleep_until(check_at.into()) => {
                     self.check_network().await;
                     checked = Instant::now();
                     check_at = match self.underlay_next {
                         Some((_, due)) => due,
+                        None if !self.unrepaired.is_empty() => checked + REPAIR_RETRIED_AFTER,
                         None => checked + NETWORK_CHECKED_EVERY,
                     };
                 }

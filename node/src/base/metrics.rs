@@ -59,6 +59,8 @@ metrics! {
         underlay_unusable: Gauge,
         /// Changes of the underlay's devices, addresses or MTU that were followed
         underlay_changes: Counter,
+        /// Repairs of devices, nftables tables and eBPF attachments that other programs had changed
+        host_repairs: Counter,
         /// Things about this machine to look at in `clustermesh-node status`
         warnings: Gauge,
         /// 1 while programs and maps of an earlier layout are in use

@@ -16,7 +16,8 @@ pub use last_session::{last_session, remember_session};
 pub use own_addresses::{device_with, is_behind_nat, own_addresses};
 pub use pair::HOST_DEVICE;
 pub(crate) use pair::{
-    HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, keep_receive_offload, remove,
+    HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, keep_receive_offload, recreate_pair,
+    remove,
 };
 pub(crate) use routes::{RemoteCidrs, ensure_addresses_and_routes, ipam_of, put_back};
 pub(crate) use tunnel_address::ensure_tunnel_address;
@@ -24,6 +25,7 @@ pub use tunnel_address::remove_tunnel_address;
 pub(crate) use tunnel_guard::{TunnelGuard, TunnelTables, remove_tunnel_guard};
 pub(crate) use tunnels::{Tunnels, ensure_tunnel_device, seal};
 pub use underlay::Underlay;
+pub(crate) use underlay::device_to_server;
 pub(crate) use uplinks::ways_out;
 pub(crate) use warnings::{
     Topic, Warnings, nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes,

@@ -85,8 +85,11 @@ impl MeshEcho {
     ///
     /// A failed send counts as a missing answer: connections would fail in the same way.
     pub fn ask(&self, to: IpAddr, sequence: u16, own: [Option<IpNetwork>; 2]) {
-        if self.socket(to).is_some() && self.has_route(to, own) {
-            self.send(to, SMALL_BYTES, sequence);
+        let may_ask = self.socket(to).is_some() && self.has_route(to, own);
+        if may_ask && !self.send(to, SMALL_BYTES, sequence) {
+            // The device may have been made anew, with another index.
+            let mut routed = self.routed.lock().unwrap_or_else(PoisonError::into_inner);
+            routed.since = None;
         }
     }
 

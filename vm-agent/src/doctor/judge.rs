@@ -129,6 +129,14 @@ pub fn judge(facts: &Facts) -> Vec<Check> {
             ),
         )),
         Some(Ok(status)) => {
+            // These only predict whether the agent can run. Its own mounts may differ, and old kernels have backports.
+            let predictions = ["kernel", "cgroups", "bpffs"];
+            for check in checks
+                .iter_mut()
+                .filter(|of| !of.ok && predictions.contains(&of.check))
+            {
+                *check = good(check.check, format!("{}, but the agent runs", check.found));
+            }
             checks.extend(mesh(status));
             checks.extend(names(facts, status));
         }
@@ -396,6 +404,18 @@ mod tests {
             ..healthy()
         };
         assert_eq!(faults(&fresh), []);
+    }
+
+    #[test]
+    fn a_running_agent_counts_more_than_versions_and_mounts() {
+        let mut facts = Facts {
+            kernel: "4.18.0-553.el8".to_owned(),
+            mounts: String::new(),
+            ..healthy()
+        };
+        assert_eq!(faults(&facts), []);
+        facts.agent = Some(Err("no answer".to_owned()));
+        assert_eq!(faults(&facts).len(), 4);
     }
 
     #[test]

@@ -24,7 +24,7 @@ async fn output(mut command: Command, arguments: &[&str]) -> anyhow::Result<Stri
     )?)
 }
 
-async fn on(node: &Node, program: &str, arguments: &[&str]) -> String {
+pub(super) async fn on(node: &Node, program: &str, arguments: &[&str]) -> String {
     let command = node.command(Path::new(program));
     output(command, arguments).await.unwrap()
 }
@@ -56,7 +56,7 @@ async fn create_device(lab: &Lab) {
     configure(node, "eth0").await;
 }
 
-async fn until_readyz_says(node: &Node, text: &str) {
+pub(super) async fn until_readyz_says(node: &Node, text: &str) {
     until(&format!("/readyz says {text}"), || async {
         let page = on(node, "curl", &["-sS", "http://127.0.0.1:9964/readyz"]).await;
         Ok(page.trim().ends_with(text).then_some(()))
@@ -65,7 +65,7 @@ async fn until_readyz_says(node: &Node, text: &str) {
     .unwrap();
 }
 
-async fn until_warned(node: &Node, text: &str) {
+pub(super) async fn until_warned(node: &Node, text: &str) {
     until(&format!("the status warns: {text}"), || async {
         let warnings = node.agent_status().await?["warnings"].to_string();
         Ok(warnings.contains(text).then_some(()))
@@ -85,7 +85,7 @@ async fn until_answered(client: impl Fn() -> Command, address: &str, port: u16) 
     .unwrap();
 }
 
-async fn until_pods_connect(lab: &Lab, pods: &[Pod]) {
+pub(super) async fn until_pods_connect(lab: &Lab, pods: &[Pod]) {
     let program = lab.config().binaries.join("clustermesh-lab-traffic");
     for v6 in [false, true] {
         let address = pods[1].address(v6).unwrap();

@@ -15,6 +15,7 @@ use crate::netlink;
 impl MainLoop {
     /// Checks the network. New devices by which packets can leave the machine are guarded from now on.
     pub(super) async fn check_network(&mut self) {
+        let devices = self.repair_devices().await;
         if let Err(error) = self.guard_ways_out().await {
             warn!(
                 error = %format!("{error:#}"),
@@ -24,17 +25,21 @@ impl MainLoop {
         }
         // The other checks build on the underlay's devices.
         self.check_underlay().await;
-        self.put_back().await;
-        let checked = self.check_programs().await;
-        self.programs_token = checked
-            .is_err()
-            .then(|| self.startup.token("eBPF programs on the underlay devices"));
-        if let Err(error) = checked {
-            warn!(
-                error = %format!("{error:#}"),
-                "cannot check or reattach the eBPF programs; another program may have detached them; retrying"
+        let mut unrepaired = self.put_back().await;
+        let programs = self.check_programs().await;
+        for (outcome, what) in [
+            (devices, "restore the agent's devices"),
+            (programs, "reattach the eBPF programs"),
+        ] {
+            unrepaired.extend(
+                outcome
+                    .err()
+                    .map(|error| format!("cannot {what}: {error:#}")),
             );
         }
+        self.unrepaired = unrepaired;
+        self.report_repairs();
+        self.check_routes().await;
         self.check_tunnel_port().await;
         self.check_bridges().await;
         self.check_queues().await;
@@ -125,8 +130,10 @@ impl MainLoop {
             return Ok(());
         }
         let overtaken = self.lock_datapath().overtaken()?;
-        if overtaken.iter().any(|device| device.is_gone) {
+        let has_lost = self.lock_datapath().has_lost_programs();
+        if has_lost || overtaken.iter().any(|device| device.is_gone) {
             self.activate().await?;
+            self.node.metrics.host_repairs.inc();
             info!("reattached the eBPF programs, which another program had detached");
         }
         self.warn(Topic::Programs, host::programs_before_ours(&overtaken));
@@ -144,16 +151,22 @@ impl MainLoop {
         send_if_new(&self.node.signals.warnings, texts);
     }
 
-    /// Restores what a network manager may have removed.
-    pub(super) async fn put_back(&mut self) {
+    /// Restores what a network manager may have removed. Returns the faults that keep the agent from being ready.
+    pub(super) async fn put_back(&mut self) -> Vec<String> {
         let Some(facts) = &self.facts else {
-            return;
+            return Vec::new();
         };
         let has_pods = self.node.config.machine.is_none();
         let (netlink, has_programs) = (&self.handles.netlink, !self.is_reduced());
-        let mut faults = host::put_back(netlink, facts, has_pods, has_programs).await;
+        let (mut unrepaired, mut faults) = (Vec::new(), Vec::new());
+        for (fault, is_supported) in host::put_back(netlink, facts, has_pods, has_programs).await {
+            match is_supported {
+                true => unrepaired.push(fault),
+                false => faults.push(fault),
+            }
+        }
         if let Err(error) = self.ensure_routes().await {
-            faults.push(format!("pods may not reach the host: {error:#}"));
+            unrepaired.push(format!("pods may not reach the host: {error:#}"));
         }
         if let Err(error) = self
             .handles
@@ -172,5 +185,6 @@ impl MainLoop {
             );
         }
         self.faults = faults;
+        unrepaired
     }
 }

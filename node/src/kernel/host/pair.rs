@@ -33,6 +33,22 @@ pub struct HostPair {
     pub net_ifindex: u32,
 }
 
+impl HostPair {
+    /// Returns whether these devices of the host include the pair as it was set up.
+    #[must_use]
+    pub fn is_intact(&self, links: &[Link]) -> bool {
+        let find = |name: &str, index: u32, arp: bool| {
+            links
+                .iter()
+                .find(|link| link.name == name && link.index == index && is_set_up(link, arp))
+        };
+        // In reduced mode one device stands for both ends.
+        find(HOST_DEVICE, self.host_ifindex, false).is_some_and(|host| host.mac == self.host_mac)
+            && (self.net_ifindex == self.host_ifindex
+                || find(NET_DEVICE, self.net_ifindex, true).is_some())
+    }
+}
+
 /// Lets the host communicate with pods. If it `has_pods`, the host also forwards packets between them and outside
 /// networks. A program that applies the machine's settings again may turn that off.
 pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), NetlinkError> {
@@ -53,22 +69,7 @@ pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), Ne
 
 /// Makes the pair if it is missing, and leaves an existing one as it is. `has_pods`: see [`ensure_forwarding`].
 pub async fn ensure_pair(handle: &Handle, has_pods: bool) -> anyhow::Result<HostPair> {
-    let ends = (
-        netlink::link_by_name(handle, HOST_DEVICE).await?,
-        netlink::link_by_name(handle, NET_DEVICE).await?,
-    );
-    if !matches!(ends, (Some(_), Some(_))) {
-        netlink::delete_link(handle, HOST_DEVICE).await?;
-        netlink::delete_link(handle, NET_DEVICE).await?;
-        let pair = VethPair {
-            name: HOST_DEVICE,
-            peer: NET_DEVICE,
-            peer_namespace: None,
-            mtu: PAIR_MTU_BYTES,
-            peer_segments_max: None,
-        };
-        netlink::create_veth(handle, pair).await?;
-    }
+    create_if_missing(handle, [0; 2]).await?;
     let net = set_up(handle, NET_DEVICE, true).await?;
     // Packets of the host to pods all go to one place, whatever their MAC address, so this end needs no ARP.
     let host = set_up(handle, HOST_DEVICE, false).await?;
@@ -83,11 +84,42 @@ pub async fn ensure_pair(handle: &Handle, has_pods: bool) -> anyhow::Result<Host
     })
 }
 
+/// Makes a deleted or renamed pair again under its indexes, which conntrack entries name. [`ensure_pair`] must follow.
+pub async fn recreate_pair(handle: &Handle, pair: HostPair) {
+    if let Err(error) = create_if_missing(handle, [pair.host_ifindex, pair.net_ifindex]).await {
+        warn!(%error, "{HOST_DEVICE} gets a new index; open connections through this node's NAT may break");
+    }
+}
+
+async fn create_if_missing(handle: &Handle, indexes: [u32; 2]) -> Result<(), NetlinkError> {
+    let ends = (
+        netlink::link_by_name(handle, HOST_DEVICE).await?,
+        netlink::link_by_name(handle, NET_DEVICE).await?,
+    );
+    if matches!(ends, (Some(_), Some(_))) {
+        return Ok(());
+    }
+    netlink::delete_link(handle, HOST_DEVICE).await?;
+    netlink::delete_link(handle, NET_DEVICE).await?;
+    let pair = VethPair {
+        name: HOST_DEVICE,
+        peer: NET_DEVICE,
+        peer_namespace: None,
+        mtu: PAIR_MTU_BYTES,
+        peer_segments_max: None,
+    };
+    netlink::create_veth_at(handle, pair, indexes).await
+}
+
+const fn is_set_up(link: &Link, arp: bool) -> bool {
+    link.up && link.noarp != arp && link.mtu == PAIR_MTU_BYTES
+}
+
 /// Sets one end of the pair up, with or without ARP.
 pub(super) async fn set_up(handle: &Handle, name: &str, arp: bool) -> anyhow::Result<Link> {
     let link = netlink::link_by_name(handle, name).await?;
     let link = link.with_context(|| format!("interface {name} vanished"))?;
-    if !link.up || link.noarp == arp || link.mtu != PAIR_MTU_BYTES {
+    if !is_set_up(&link, arp) {
         netlink::set_link(handle, link.index, PAIR_MTU_BYTES, arp).await?;
     }
     Ok(link)
@@ -124,7 +156,8 @@ pub async fn keep_receive_offload(
     for (name, v6) in OFFLOAD_DEVICES {
         let held = ours.iter().find(|device| device.name == name);
         // An earlier release made a device that kept flannel from using the port.
-        if held.is_some_and(|held| held.vxlan_port == port && !held.is_external) {
+        if let Some(held) = held.filter(|held| held.vxlan_port == port && !held.is_external) {
+            netlink::keep_quiet(handle, held).await?;
             continue;
         }
         if held.is_some() {

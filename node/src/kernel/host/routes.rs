@@ -56,6 +56,13 @@ pub async fn ensure_addresses_and_routes(
     }
     for ip in routers.iter().chain(&health) {
         if !present.contains(ip) {
+            if ip.is_ipv6() {
+                // Writing `all.disable_ipv6` also sets this one. If it stays, the next call fails.
+                drop(netlink::write_sysctl(
+                    &format!("net/ipv6/conf/{HOST_DEVICE}/disable_ipv6"),
+                    "0",
+                ));
+            }
             netlink::add_address(handle, pair.host_ifindex, *ip).await?;
         }
     }
@@ -85,7 +92,7 @@ pub async fn ensure_addresses_and_routes(
         let held = wanted.entry((table, cidr)).or_insert(mtu);
         *held = mtu.min(*held);
     }
-    let held = netlink::routes_of(handle, pair.host_ifindex).await?;
+    let held = netlink::held_routes(handle, pair.host_ifindex).await?;
     for (place, mtu) in &wanted {
         let (table, destination) = *place;
         let Some(source) = routers
@@ -101,7 +108,12 @@ pub async fn ensure_addresses_and_routes(
             tunnel: tunnels.and_then(|tunnels| tunnels.to(&destination)),
             ..Route::on_link(table, destination)
         };
-        if held.contains(place) && written.get(place) == Some(&route) {
+        let is_held = held.get(place)
+            == Some(&Route {
+                tunnel: None,
+                ..route
+            });
+        if is_held && written.get(place) == Some(&route) {
             continue;
         }
         netlink::put_route(handle, pair.host_ifindex, &route).await?;
@@ -110,7 +122,7 @@ pub async fn ensure_addresses_and_routes(
     // A restarted agent does not know the other clusters' ranges before the first listing. Losing the server removes no
     // route.
     let gone = held
-        .iter()
+        .keys()
         .filter(|held| remote.complete && !wanted.contains_key(held));
     for gone in gone {
         let (table, destination) = *gone;
@@ -132,13 +144,13 @@ async fn silence(handle: &Handle, addresses: &[IpAddr]) {
 }
 
 /// Restores forwarding and routing rules that another program may have removed. Returns what cannot be restored and
-/// what that costs. `has_programs`: eBPF programs do DNAT for the VIPs that the machine itself uses.
+/// what that costs, each with true unless this host never supports it. `has_programs`: eBPF programs do DNAT for the VIPs that the machine itself uses.
 pub async fn put_back(
     handle: &Handle,
     facts: &NodeFacts,
     has_pods: bool,
     has_programs: bool,
-) -> Vec<String> {
+) -> Vec<(String, bool)> {
     let forwards = ensure_forwarding(handle, has_pods).await;
     // Clouds and machines with several uplinks have rules that choose routes by a packet's source. Without this table
     // the host would answer pods by a network card.
@@ -166,6 +178,11 @@ pub async fn put_back(
         ),
     ]
     .into_iter()
-    .filter_map(|(done, cost)| Some(format!("{cost}: {}", done.err()?)))
+    .filter_map(|(done, cost)| {
+        let error = done.err()?;
+        // Kernels may lack routing rules. Machines in reduced mode are often containers, which cannot write sysctls.
+        let is_supported = has_programs && !matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT));
+        Some((format!("{cost}: {error}"), is_supported))
+    })
     .collect()
 }

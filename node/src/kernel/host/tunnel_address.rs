@@ -16,7 +16,12 @@ pub async fn ensure_tunnel_address(handle: &Handle, config: &Config) -> anyhow::
     if let Some(ip) = wanted(config) {
         let device = netlink::link_by_name(handle, DEVICE).await?;
         let device = device.with_context(|| format!("there is no interface {DEVICE}"))?;
-        netlink::add_address(handle, device.index, ip).await?;
+        if !netlink::addresses(handle, device.index)
+            .await?
+            .contains(&ip)
+        {
+            netlink::add_address(handle, device.index, ip).await?;
+        }
     }
     Ok(())
 }

@@ -115,6 +115,12 @@ impl TunnelTables {
         Ok(())
     }
 
+    /// Undoes what other programs have changed in the tables.
+    pub async fn restore(&mut self) -> Result<bool, NetlinkError> {
+        self.guard.keep(Wanted::Unknown).await?;
+        self.sender.keep(Wanted::Unknown).await
+    }
+
     /// Needs the tunnel's device, and Linux 5.16.
     pub(super) async fn keep_sender(&mut self) -> Result<bool, NetlinkError> {
         let table = tunnel_sender::table();

@@ -1,13 +1,14 @@
 //! The underlay: devices, addresses and paths that lead to other nodes, and the packet size that they leave for pods.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{bail, ensure};
 use clustermesh_node_core::UnderlayPath;
 use rtnetlink::Handle;
 
+use super::own_addresses::device_with;
 use crate::base::config::{Config, Routing};
-use crate::netlink::{self, LinkAddress};
+use crate::netlink::{self, Link, LinkAddress};
 
 /// Bytes that the tunnel adds to a packet, IPv4 outside.
 const TUNNEL_V4_BYTES: u32 = 50;
@@ -19,6 +20,9 @@ const WIREGUARD_V4_BYTES: u32 = 60;
 const WIREGUARD_V6_BYTES: u32 = 80;
 /// WireGuard pads packets to a multiple of this before it encrypts them.
 const WIREGUARD_PADDING_BYTES: u32 = 16;
+
+/// VirtualBox and QEMU give this address to the NAT card of every guest, so no other node reaches it.
+const GUEST_NAT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 2, 15));
 
 /// The underlay as this node has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +80,20 @@ async fn configured_devices(handle: &Handle, config: &Config) -> anyhow::Result<
         devices.push(link.index);
     }
     Ok(devices)
+}
+
+/// Returns the device from whose address this host reaches its server, if that can be an underlay. Servers that the
+/// configuration names by DNS do not count.
+pub async fn device_to_server(handle: &Handle, config: &Config) -> Option<Link> {
+    let server = config.server.endpoints.iter().find_map(|endpoint| {
+        let (_, authority) = endpoint.split_once("://")?;
+        authority.trim_end_matches('/').parse::<SocketAddr>().ok()
+    })?;
+    let source = netlink::route_to(handle, None, server.ip()).await?.source?;
+    let link = netlink::link_by_name(handle, &device_with(source)?)
+        .await
+        .ok()??;
+    (link.has_ethernet_header && !link.is_loopback && !link.name.starts_with("cm_")).then_some(link)
 }
 
 /// Chooses the first address of each family, IPv4 first, and the devices that have them. `found` are devices with
@@ -148,6 +166,15 @@ impl Underlay {
                 "there is no default route: name the devices that lead to other nodes in underlay_devices"
             );
             devices.clone_from(&default.devices);
+            if let [only] = devices[..]
+                && config.underlay_addresses.is_empty()
+                && netlink::addresses(handle, only)
+                    .await?
+                    .contains(&GUEST_NAT_ADDRESS)
+                && let Some(shared) = device_to_server(handle, config).await
+            {
+                devices = vec![shared.index];
+            }
         }
         Self::on(devices, handle, config, held, &default.sources).await
     }

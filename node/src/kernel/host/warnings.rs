@@ -19,6 +19,10 @@ pub enum Topic {
     Underlay,
     /// Settings of a bridge that is the underlay.
     Bridges,
+    /// Parts of the agent's state on the host that it cannot restore.
+    Repairs,
+    /// Routes of other software that misdirect the mesh's packets.
+    Routes,
 }
 
 /// The present warnings.

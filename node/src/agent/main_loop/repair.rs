@@ -1,0 +1,158 @@
+//! Restores the agent's devices, polls what changes without an event, and reports what cannot be restored.
+
+use tracing::info;
+
+use super::MainLoop;
+use crate::base::config::Routing;
+use crate::health::HealthFeature;
+use crate::kernel::host::{self, HOST_DEVICE, Topic};
+use crate::netlink::{self, Table};
+
+/// Limit of pod CIDRs whose route is looked up in one check.
+const ROUTES_CHECKED_MAX: usize = 16;
+
+impl MainLoop {
+    /// Restores sysctls and the tables of reduced mode. Returns true if a whole check is due, which also reports their errors.
+    pub(super) async fn poll_host(&mut self) -> bool {
+        let config = &self.node.config;
+        drop(host::ensure_forwarding(&self.handles.netlink, config.machine.is_none()).await);
+        if config.routing == Routing::Direct {
+            drop(self.underlay.ask_by_own_addresses());
+        }
+        if self.is_reduced() {
+            drop(self.tunnel_tables.restore().await);
+        }
+        self.report_repairs();
+        // A repair that has failed has its own timer.
+        let is_attached = self.facts.is_some() && !self.layout_changed;
+        is_attached && self.unrepaired.is_empty() && self.lock_datapath().poll_programs()
+    }
+
+    /// The agent is not ready while anything of its own cannot be restored.
+    pub(super) fn report_repairs(&mut self) {
+        self.node
+            .metrics
+            .host_repairs
+            .inc_by(netlink::take_table_repairs());
+        let faults = self
+            .unrepaired
+            .iter()
+            .cloned()
+            .chain(netlink::lost_tables());
+        let texts: Vec<String> = faults
+            .map(|fault| format!("the agent is not ready, and keeps retrying: {fault}"))
+            .collect();
+        self.repair_token =
+            (!texts.is_empty()).then(|| self.startup.token("repair of the host's network"));
+        self.warn(Topic::Repairs, texts);
+    }
+
+    /// Restores `cm_host` and `cm_net`, and sets the host's ends of pods' interfaces up again.
+    pub(super) async fn repair_devices(&mut self) -> anyhow::Result<()> {
+        host::ensure_tunnel_address(&self.handles.netlink, &self.node.config).await?;
+        let pods = self.handles.endpoints.watch().borrow().clone();
+        let mut links = netlink::links(&self.handles.netlink).await?;
+        if !self.pair.is_intact(&links) {
+            if !self.is_reduced() {
+                host::recreate_pair(&self.handles.netlink, self.pair).await;
+            }
+            let pair = self.handles.ensure_devices().await?;
+            let before = std::mem::replace(&mut self.pair, pair);
+            if let Err(error) = self.follow_pair(pair != before).await {
+                // The next check must find the difference again.
+                self.pair = before;
+                return Err(error);
+            }
+            self.node.metrics.host_repairs.inc();
+            info!("restored {HOST_DEVICE}, which another program had changed or deleted");
+        }
+        links.retain(|link| !link.up && link.name != HOST_DEVICE);
+        let is_down = links
+            .iter()
+            .any(|link| pods.iter().any(|pod| pod.ifindex == link.index));
+        if is_down && self.facts.is_some() && !self.layout_changed {
+            self.handles.endpoints.attach_all().await?;
+            self.node.metrics.host_repairs.inc();
+            info!("set the interfaces of pods up again, which another program had set down");
+        }
+        Ok(())
+    }
+
+    /// Maps and settings have the pair's index and MAC address.
+    async fn follow_pair(&mut self, is_another: bool) -> anyhow::Result<()> {
+        if is_another && let Some(facts) = &self.facts {
+            self.handles.endpoints.restore(facts, self.pair).await?;
+        }
+        self.update_programs().await
+    }
+
+    /// Judges the host's routing by its effect. Rules and routes of other programs stay, so the agent only warns.
+    pub(super) async fn check_routes(&mut self) {
+        let texts = [self.misrouted_pods().await, self.other_underlay().await];
+        self.warn(Topic::Routes, texts.into_iter().flatten().collect());
+    }
+
+    async fn misrouted_pods(&self) -> Option<String> {
+        if !self.unrepaired.is_empty() {
+            return None;
+        }
+        let places = self.routes_written.keys();
+        let cidrs: Vec<_> = places
+            .filter(|(table, _)| *table == Table::First)
+            .map(|(_, cidr)| *cidr)
+            .collect();
+        let step = cidrs.len().div_ceil(ROUTES_CHECKED_MAX).max(1);
+        for cidr in cidrs.into_iter().step_by(step) {
+            let to = cidr.network();
+            let device = netlink::route_to(&self.handles.netlink, None, to)
+                .await
+                .map(|route| route.device);
+            if device != Some(self.pair.host_ifindex) {
+                let name = device.and_then(netlink::interface_name);
+                let effect = name.map_or("have no route".to_owned(), |name| {
+                    format!("leave by {name}")
+                });
+                return Some(format!(
+                    "this host's packets to the pods in {cidr} {effect} instead of going to {HOST_DEVICE}. A routing rule of \
+                     another program, such as a VPN, may precede ours: see `ip rule`, and give it a priority above 3000"
+                ));
+            }
+        }
+        None
+    }
+
+    /// If the node is cut off, names another device than the default route's that leads to the server.
+    async fn other_underlay(&self) -> Option<String> {
+        let config = &self.node.config;
+        if !config.underlay_devices.is_empty() {
+            return None;
+        }
+        let is_refused = self
+            .node
+            .signals
+            .server_problem
+            .borrow()
+            .contains("underlay address");
+        let health = self.node.features.get::<HealthFeature>().ok()?;
+        let dead = health.liveness.dead_nodes.borrow().iter().count();
+        if !is_refused && dead == 0 {
+            return None;
+        }
+        let device = host::device_to_server(&self.handles.netlink, config).await?;
+        if self.underlay.devices.contains(&device.index) {
+            return None;
+        }
+        let others = self
+            .node
+            .reconciler
+            .read(|model| model.reachability_targets().len());
+        (is_refused || others.is_some_and(|others| dead >= others)).then(|| {
+            format!(
+                "this node reaches no other one by {}, the device of its default route, but its server by {1}. If the nodes \
+                 share that network, set underlay_devices = [\"{1}\"] and restart the agent",
+                self.underlay.names.join(", "),
+                device.name
+            )
+        })
+    }
+}
