@@ -12,6 +12,7 @@ use clustermesh_netlink::{self as netlink, Translation};
 use clustermesh_node_core::kernel::tables;
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use nix::time::{ClockId, clock_gettime};
+use tracing::warn;
 
 /// Seconds since the machine started, as the programs count them.
 pub fn seconds() -> u32 {
@@ -100,7 +101,7 @@ pub fn forget(maps: &Maps, is_lost: impl Fn(IpAddr) -> bool) -> Result<(), Error
 /// be the first. Such connections are older than the gateway, or come from another one.
 pub fn leave_to_netfilter(maps: &Maps, connections: &[Translation]) -> Result<(), Error> {
     let now = seconds();
-    let (mut kept, mut others) = (Vec::new(), Vec::new());
+    let (mut kept, mut others, mut collision) = (Vec::new(), Vec::new(), None);
     for found in connections {
         let [request, reply] = keys(found);
         let has_port = (BALANCED_PORT_FIRST..OUTWARDS_PORT_END).contains(&found.seen_as.port());
@@ -118,6 +119,7 @@ pub fn leave_to_netfilter(maps: &Maps, connections: &[Translation]) -> Result<()
                 .connection(&key)?
                 .is_some_and(|held| lives(&key, &held, now))
             {
+                collision = collision.or((key == reply && !found.is_closing).then_some(found));
                 continue;
             }
             let value = ConnectionValue {
@@ -128,6 +130,14 @@ pub fn leave_to_netfilter(maps: &Maps, connections: &[Translation]) -> Result<()
             };
             table.push((key, value));
         }
+    }
+    if let Some(Translation { seen_as, to, .. }) = collision {
+        warn!(
+            %seen_as,
+            %to,
+            "a netfilter rule has chosen a source port that eBPF SNAT uses for the same receiver, which breaks a connection. \
+             Give the egress policy an address of its own, or set fast = false in [egress]"
+        );
     }
     maps.connections.upsert(&others)?;
     // While that table is full, the programs begin no connections for now.

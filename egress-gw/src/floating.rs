@@ -2,16 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use anyhow::bail;
-use clustermesh_netlink::{self as netlink, HeldAddress};
+use clustermesh_netlink::{self as netlink, HeldAddress, SourceRules};
 use clustermesh_process::LastFault;
 use rtnetlink::Handle;
 use tracing::{info, warn};
 
 use crate::hook::Hook;
+use crate::rules::FROM_PODS;
 use crate::selected::is_selected;
-use crate::{Gateway, conntrack};
+use crate::{Gateway, Numbers, conntrack, every};
+
+/// Interval at which the holder of a shared address announces it again.
+const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);
 
 /// Addresses that the node cannot have, with the reasons.
 pub type Missing = BTreeMap<IpAddr, String>;
@@ -23,6 +28,9 @@ pub trait Addresses {
 
     /// Makes the host forward packets between its devices.
     async fn forward(&mut self) -> anyhow::Result<()>;
+
+    /// Makes the host route packets that get these addresses as it routes its own from them.
+    async fn route(&mut self, numbers: &Numbers) -> anyhow::Result<()>;
 
     /// Deletes the conntrack entries under addresses that [`Self::take`] has given up. The table must not use them any more.
     fn forget(&mut self);
@@ -38,6 +46,27 @@ pub struct Floating<'a> {
     /// Those that it has given up, and that still have conntrack entries.
     left_over: BTreeSet<IpAddr>,
     cannot_forget: LastFault,
+    /// False once it is certain that no routing rule is left.
+    may_have_rules: bool,
+}
+
+/// Announces the shared addresses that no other machine answers for. Does not end.
+///
+/// An earlier holder that was frozen or had no agent answers until it learns of the move. Neighbours would remember it for long.
+pub async fn announce(gateway: &Gateway, netlink: &Handle) {
+    let mut ticks = every(ANNOUNCE_EVERY);
+    loop {
+        gateway.wait_for(|duty| !duty.shared.is_empty()).await;
+        ticks.tick().await;
+        let held = netlink::held_addresses(netlink).await.unwrap_or_default();
+        for ip in gateway.shared() {
+            let is_held = held.iter().any(|held| held.ip == ip && held.is_floating);
+            if is_held && matches!(netlink::other_holder(netlink, ip, &held).await, Ok(None)) {
+                // The next tick tries again.
+                drop(netlink::announce_floating(netlink, |held| held == ip).await);
+            }
+        }
+    }
 }
 
 impl<'a> Floating<'a> {
@@ -49,6 +78,7 @@ impl<'a> Floating<'a> {
             assigned: BTreeSet::new(),
             left_over: BTreeSet::new(),
             cannot_forget: LastFault::default(),
+            may_have_rules: true,
         }
     }
 
@@ -63,9 +93,7 @@ impl<'a> Floating<'a> {
     /// Takes an address that no other machine has.
     async fn take_one(&mut self, ip: IpAddr, held: &[HeldAddress]) -> anyhow::Result<()> {
         self.hook.call("take", ip).await?;
-        if let IpAddr::V4(v4) = ip
-            && let Some(mac) = netlink::other_holder(self.netlink, v4, held).await?
-        {
+        if let Some(mac) = netlink::other_holder(self.netlink, ip, held).await? {
             let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
             bail!("another machine answers for it, with the hardware address {mac}");
         }
@@ -170,6 +198,20 @@ impl Addresses for Floating<'_> {
 
     async fn forward(&mut self) -> anyhow::Result<()> {
         self.gateway.agent.forward(self.netlink).await
+    }
+
+    async fn route(&mut self, numbers: &Numbers) -> anyhow::Result<()> {
+        let sets = numbers.iter();
+        let all: Vec<_> = sets
+            .flat_map(|(set, number)| set.iter().map(|ip| (*ip, *number)))
+            .collect();
+        self.may_have_rules |= !all.is_empty();
+        if self.may_have_rules {
+            let rules = SourceRules::read(self.netlink).await?;
+            rules.copy(self.netlink, FROM_PODS, &all).await?;
+            self.may_have_rules = !all.is_empty();
+        }
+        Ok(())
     }
 
     fn forget(&mut self) {

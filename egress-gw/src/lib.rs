@@ -131,7 +131,8 @@ impl Gateway {
         tokio::select! {
             () = devices::run(&self, &netlink) => {}
             () = snat::run(&self, &netlink) => {}
-            () = reach::run(self.duty.clone(), publish) => {}
+            () = reach::run(self.duty.clone(), publish, &netlink) => {}
+            () = floating::announce(&self, &netlink) => {}
             () = table::run(&self, addresses, unreachable, &drain) => {}
         }
     }

@@ -5,7 +5,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use clustermesh_netlink as netlink;
 use clustermesh_process::dial;
+use rtnetlink::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -31,6 +33,7 @@ type Check = (Option<IpAddr>, SocketAddr);
 pub(crate) async fn run(
     duties: watch::Receiver<Option<Duty>>,
     publish: watch::Sender<BTreeMap<String, String>>,
+    handle: &Handle,
 ) {
     let mut checks = every(CHECK_EVERY);
     let mut ledger = Ledger::default();
@@ -40,12 +43,41 @@ pub(crate) async fn run(
         let answering = answering(&duty).await;
         // An address that is still to come is no fault of the route.
         let policies = duty.policies.iter();
-        let served = policies.filter(|(_, needs)| needs.addresses.iter().all(|ip| is_here(*ip)));
-        let outcomes =
-            served.map(|(name, needs)| (name.as_str(), evaluate(needs, has_route, &answering)));
-        ledger.note(outcomes);
+        let served: Vec<_> = policies
+            .filter(|(_, needs)| needs.addresses.iter().all(|ip| is_here(*ip)))
+            .collect();
+        let mut outcomes = Vec::new();
+        for (name, needs) in served {
+            let filtered = filters_replies(handle, needs).await;
+            outcomes.push((
+                name.as_str(),
+                filtered.or_else(|| evaluate(needs, has_route, &answering)),
+            ));
+        }
+        ledger.note(outcomes.into_iter());
         publish.send_if_modified(|held| std::mem::replace(held, ledger.lost()) != *held);
     }
+}
+
+/// Says why replies are dropped if a source-based rule chooses another device than the main table, and that one is strict. The
+/// reverse path filter sees the pod's address, so it does not follow that rule.
+async fn filters_replies(handle: &Handle, needs: &Needs) -> Option<String> {
+    let from = needs.addresses.iter().copied().find(IpAddr::is_ipv4)?;
+    let to = needs.outside.iter().copied().find(IpAddr::is_ipv4)?;
+    let device = netlink::route_to(handle, Some(from), to).await?.device;
+    // Routes with several next hops also choose by the source.
+    if netlink::route_to(handle, None, to).await?.device == device
+        || !netlink::SourceRules::read(handle).await.ok()?.cover(from)
+    {
+        return None;
+    }
+    let name = netlink::interface_name(device)?;
+    (!netlink::accepts_other_paths(&name).ok()?).then(|| {
+        format!(
+            "packets from {from} leave by {name}, whose strict reverse path filter drops the replies; run \
+             `sysctl net/ipv4/conf/{name}/rp_filter=2`"
+        )
+    })
 }
 
 fn check(needs: &Needs, to: SocketAddr) -> Check {

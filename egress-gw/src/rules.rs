@@ -24,9 +24,13 @@ pub const STANDBY: TableId = TableId::inet("clustermesh_egress_standby ").owned(
 /// only once.
 const PRIORITY: i32 = 90;
 /// Device by which the programs give packets to the host. Others, such as VPNs, use the same bits for their own marks.
-const FROM_PODS: &str = "cm_host";
+pub const FROM_PODS: &str = "cm_host";
 /// Connections with other source ports keep a privileged one, which some servers ask for.
 const UNPRIVILEGED: RangeInclusive<u16> = 1_024..=u16::MAX;
+
+/// The mark with which kube-proxy asks for masquerading. All of the lower bits count, because the marks of VPNs have this one too.
+const KUBE_MARK_MASQ: u32 = 0x4000;
+const KUBE_MARK_MASK: u32 = 0xffff;
 
 /// Sets of pods that get no new connections to a receiver.
 const GREEDY: &str = "greedy";
@@ -75,6 +79,16 @@ pub fn table(table: &Table) -> nftables::Table {
             leaving = leaving.with(table.snat(packets, Some(address)));
         }
     }
+    // kube-proxy would choose any port, also one that the eBPF programs use for the same receiver. It clears its mark as well.
+    let leaving = leaving.with(table.ports.as_ref().map(|ports| {
+        let marked = Rule::new()
+            .mark(KUBE_MARK_MASK, &[KUBE_MARK_MASQ])
+            .not_oif("cm_*");
+        let unprivileged = marked.port_range(&[Tcp, Udp], End::Source, UNPRIVILEGED);
+        unprivileged
+            .set_mark(KUBE_MARK_MASQ, 0)
+            .masquerade(Some(ports))
+    }));
     let any = || from_pods().mark(EGRESS_MARK_BIT, &[EGRESS_MARK_BIT]);
     // Drop the rest: no packet may leave under an address that was not chosen.
     let leaving = leaving.with([any().drop()]);
@@ -198,7 +212,9 @@ mod tests {
                 {v4} {unprivileged} snat ip to 198.51.100.7:40000-50000 fully-random
                 {v4} snat ip to 198.51.100.7 fully-random
                 {v6} {unprivileged} snat ip6 to [2001:db8::7]:40000-50000 fully-random
-                {v6} snat ip6 to 2001:db8::7 fully-random"
+                {v6} snat ip6 to 2001:db8::7 fully-random
+                meta mark & 0xffff == 0x4000 oifname != \"cm_*\" {unprivileged} \
+                meta mark set meta mark & 0xffffbfff masquerade to :40000-50000 fully-random"
             )));
         });
     }

@@ -222,9 +222,12 @@ async fn offer(gateway: &Gateway, netlink: &Handle) -> anyhow::Result<Offer> {
     let ports = std::fs::read_to_string(SOCKET_PORTS).context(SOCKET_PORTS)?;
     let first_port = ports.split_whitespace().next();
     let first_port = first_port.and_then(|port| port.parse::<u16>().ok());
+    // Only netfilter's packets are routed by their mark, which stands for the egress IP in routing rules.
+    let (rules, mut numbers) = (netlink::SourceRules::read(netlink).await?, state.numbers);
+    numbers.retain(|addresses, _| !addresses.iter().any(|ip| rules.cover(*ip)));
     Ok(Offer {
         devices,
-        numbers: state.numbers,
+        numbers,
         taken: state.taken,
         has_free_ports: first_port.is_some_and(|port| port >= OUTWARDS_PORT_END),
         packet_bytes: state.packet_bytes,

@@ -159,6 +159,7 @@ impl<'a> Reconciler<'a> {
             self.keeper.keep(Wanted::Absent).await?;
             self.standby.keep(None).await;
             addresses.take(Vec::new()).await?;
+            addresses.route(&Numbers::new()).await?;
             addresses.forget();
             return refusal.map_or(Ok(Missing::new()), |cause| Err(anyhow::Error::msg(cause)));
         }
@@ -179,6 +180,7 @@ impl<'a> Reconciler<'a> {
         usable.retain(|set, _| !set.iter().any(|ip| missing.contains_key(ip)));
         // Whoever applies the host's sysctl files again may have turned that off.
         addresses.forward().await?;
+        addresses.route(&usable).await?;
         let table = Table {
             addresses: usable,
             ports: self.agent.source_ports(),
@@ -241,6 +243,10 @@ mod tests {
 
         async fn forward(&mut self) -> anyhow::Result<()> {
             self.forwarded += 1;
+            Ok(())
+        }
+
+        async fn route(&mut self, _: &Numbers) -> anyhow::Result<()> {
             Ok(())
         }
 

@@ -1,5 +1,5 @@
-//! Asks which neighbour has an address (ARP, RFC 5227), and announces an address that has moved here (also RFC 4861,
-//! 7.2.6).
+//! Asks which neighbour has an address (RFC 5227 for ARP, RFC 4861 for NDP), and announces an address that has
+//! moved here.
 #![expect(unsafe_code, reason = "link-layer addresses have no safe constructor")]
 
 use std::io::{self, Read as _};
@@ -17,6 +17,10 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 const BROADCAST: [u8; 8] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0];
 const ARP_BYTES: usize = 28;
 const ARP_REQUEST: u8 = 1;
+const NEIGHBOUR_SOLICITATION: u8 = 135;
+const SOURCE_LINK_ADDRESS: u8 = 1;
+/// Size of an advertisement with the target's hardware address.
+const ADVERTISEMENT_BYTES: usize = 32;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 /// Flag that makes neighbours replace their entry for the address.
 const OVERRIDE: u8 = 0x20;
@@ -58,23 +62,70 @@ fn arp_request(mac: [u8; 6], sender: Ipv4Addr, ip: Ipv4Addr) -> Vec<u8> {
 
 /// Returns the hardware address of the machine that answers for an address on a device's network. Answers with our own
 /// hardware address are ignored.
-pub async fn holder(link: &Link, ip: Ipv4Addr) -> io::Result<Option<[u8; 6]>> {
-    let mut socket = arp_socket(link.index)?;
-    let question = arp_request(link.mac, Ipv4Addr::UNSPECIFIED, ip);
+pub async fn holder(link: &Link, ip: IpAddr) -> io::Result<Option<[u8; 6]>> {
+    let (mut socket, question, to) = match ip {
+        IpAddr::V4(ip) => {
+            let question = arp_request(link.mac, Ipv4Addr::UNSPECIFIED, ip);
+            (arp_socket(link.index)?, question, everybody(link.index))
+        }
+        IpAddr::V6(ip) => {
+            let solicited_node = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits()
+                | (ip.to_bits() & 0xff_ffff);
+            let to = SocketAddrV6::new(solicited_node.into(), 0, 0, link.index);
+            (ndp_socket()?, solicitation(link.mac, ip), to.into())
+        }
+    };
     for _ in 0..QUESTIONS {
-        socket.send_to(&question, &everybody(link.index))?;
+        socket.send_to(&question, &to)?;
         for _ in 0..POLLS_PER_QUESTION {
             tokio::time::sleep(POLL_EVERY).await;
-            let mut buffer = [0; ARP_BYTES];
-            while socket.read(&mut buffer).is_ok() {
-                let found = sender(&buffer).filter(|(mac, from)| *from == ip && *mac != link.mac);
-                if let Some((mac, _)) = found {
+            let mut buffer = [0; ADVERTISEMENT_BYTES];
+            while let Ok(length) = socket.read(&mut buffer) {
+                let message = buffer.get(..length).unwrap_or_default();
+                let found = match ip {
+                    IpAddr::V4(_) => message
+                        .first_chunk()
+                        .and_then(sender)
+                        .map(|(mac, from)| (mac, IpAddr::V4(from))),
+                    IpAddr::V6(_) => advertiser(message),
+                };
+                if let Some((mac, _)) = found.filter(|(mac, from)| *from == ip && *mac != link.mac)
+                {
                     return Ok(Some(mac));
                 }
             }
         }
     }
     Ok(None)
+}
+
+fn ndp_socket() -> io::Result<Socket> {
+    let socket = Socket::new(
+        Domain::IPV6,
+        Type::RAW.nonblocking(),
+        Some(Protocol::ICMPV6),
+    )?;
+    socket.set_multicast_hops_v6(HOPS)?;
+    socket.set_multicast_loop_v6(false)?;
+    Ok(socket)
+}
+
+/// Builds a neighbour solicitation. The kernel adds the checksum.
+fn solicitation(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
+    let mut message = vec![NEIGHBOUR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
+    message.extend(ip.octets());
+    message.extend([SOURCE_LINK_ADDRESS, 1]);
+    message.extend(mac);
+    message
+}
+
+/// Returns the hardware address and the target of a neighbour advertisement.
+fn advertiser(message: &[u8]) -> Option<([u8; 6], IpAddr)> {
+    let ip: [u8; 16] = message.get(8..24)?.try_into().ok()?;
+    let mac = message.get(26..32)?.try_into().ok()?;
+    let is_advertisement = message.first() == Some(&NEIGHBOUR_ADVERTISEMENT)
+        && message.get(24) == Some(&TARGET_LINK_ADDRESS);
+    is_advertisement.then_some((mac, ip.into()))
 }
 
 /// Returns the sender of an ARP message.
@@ -108,8 +159,7 @@ pub fn announce(link: &Link, ips: &[IpAddr]) -> io::Result<()> {
 }
 
 fn advertise(link: &Link, ip: Ipv6Addr) -> io::Result<usize> {
-    let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
-    socket.set_multicast_hops_v6(HOPS)?;
+    let socket = ndp_socket()?;
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let to = SocketAddrV6::new(all_nodes, 0, 0, link.index);
     socket.send_to(&advertisement(link.mac, ip), &to.into())
@@ -149,8 +199,8 @@ mod tests {
             let near = link_by_name(&handle, "near").await.unwrap().unwrap();
             let far = link_by_name(&handle, "far").await.unwrap().unwrap();
             let [taken, free] = [9, 7].map(|number| Ipv4Addr::new(198, 51, 100, number));
-            assert_eq!(holder(&near, taken).await.unwrap(), Some(far.mac));
-            assert_eq!(holder(&near, free).await.unwrap(), None);
+            assert_eq!(holder(&near, taken.into()).await.unwrap(), Some(far.mac));
+            assert_eq!(holder(&near, free.into()).await.unwrap(), None);
             let mut neighbour = arp_socket(far.index).unwrap();
             announce(&near, &[free.into()]).unwrap();
             let mut heard = [0; ARP_BYTES];

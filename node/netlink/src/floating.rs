@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
@@ -92,11 +92,11 @@ async fn device(handle: &Handle, ip: IpAddr, held: &[HeldAddress]) -> Result<u32
 /// There is no such device, or the kernel refused the question.
 pub async fn other_holder(
     handle: &Handle,
-    ip: Ipv4Addr,
+    ip: IpAddr,
     held: &[HeldAddress],
 ) -> Result<Option<[u8; 6]>, NetlinkError> {
     let failed = |error| NetlinkError::other(format!("ask who has {ip}"), error);
-    let index = device(handle, ip.into(), held).await?;
+    let index = device(handle, ip, held).await?;
     let link = link_by_index(handle, index).await?;
     if link.noarp {
         return Ok(None);
@@ -104,11 +104,11 @@ pub async fn other_holder(
     let Some(mac) = holder(&link, ip).await.map_err(failed)? else {
         return Ok(None);
     };
-    let mut own = held.iter().filter(|held| held.index == index);
-    let own = own.find_map(|held| match held.ip {
-        IpAddr::V4(own) => Some(own),
-        IpAddr::V6(_) => None,
-    });
+    let mut own = held
+        .iter()
+        .filter(|held| held.index == index && !held.is_floating)
+        .map(|held| held.ip);
+    let own = own.find(|own| own.is_ipv4() == ip.is_ipv4());
     let is_for_all = match own {
         Some(own) => holder(&link, own).await.map_err(failed)? == Some(mac),
         None => false,

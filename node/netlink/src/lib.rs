@@ -51,7 +51,7 @@ pub use route::{
     routes_of,
 };
 pub use rule::{
-    choose_by_source, set_egress_table, set_first_table, set_sealed_table, set_silent,
+    SourceRules, choose_by_source, set_egress_table, set_first_table, set_sealed_table, set_silent,
     set_sizes_table, set_unreachable,
 };
 pub use sizes::{follow_routes, limit_sizes};

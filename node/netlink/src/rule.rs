@@ -1,5 +1,7 @@
 //! Routing rules, which choose the table for a packet.
 
+mod by_source;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -12,6 +14,8 @@ use rtnetlink::{Handle, IpVersion, RuleAddRequest};
 use super::NetlinkError;
 use super::list::list;
 use super::route::{PROTOCOL, Table};
+
+pub use by_source::SourceRules;
 
 /// Adds or removes the rule for [`Table::First`].
 ///
@@ -193,7 +197,8 @@ pub async fn set_unreachable(
     let mut missing: BTreeSet<IpNetwork> = prefixes.iter().copied().collect();
     let device = RuleAttribute::Iifname(interface.to_owned());
     let is_stale = |rule: &RuleMessage| {
-        rule.attributes.contains(&device)
+        rule.header.action == RuleAction::Unreachable
+            && rule.attributes.contains(&device)
             && !destination(rule).is_some_and(|prefix| missing.remove(&prefix))
     };
     delete_where(handle, versions(), is_stale).await?;

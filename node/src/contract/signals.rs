@@ -22,6 +22,8 @@ pub struct Signals {
     /// Time at which the session sent the last heartbeat that a server has answered; `None` before the first one. Only
     /// features that need a lease ask for answers.
     pub answered: watch::Sender<Option<Instant>>,
+    /// True while the record stream is open and has finished its listing.
+    pub has_records: watch::Sender<bool>,
     /// Reason why there is no session; empty while there is one.
     pub server_problem: watch::Sender<String>,
     /// Attachments whose endpoints the server has stored. The session writes them.
@@ -45,6 +47,7 @@ impl Signals {
             facts: watch::Sender::new(None),
             connected: watch::Sender::new(false),
             answered: watch::Sender::new(None),
+            has_records: watch::Sender::new(false),
             server_problem: watch::Sender::new(String::new()),
             registered: watch::Sender::new(HashSet::new()),
             reduced: watch::Sender::new(None),

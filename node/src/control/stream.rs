@@ -106,6 +106,7 @@ impl Follower {
                 ended = self.follow() => ended,
                 () = drain.draining() => return,
             };
+            self.node.signals.has_records.send_replace(false);
             if self.revision > before {
                 backoff.reset();
                 last.clear();
@@ -201,6 +202,7 @@ impl Follower {
                         None => break,
                     }
                 }
+                self.node.signals.has_records.send_replace(!self.listing);
             }
             if !self.listing {
                 retry = !tokio::task::block_in_place(|| self.round());

@@ -68,7 +68,8 @@ pub async fn run(egress: Arc<EgressFeature>, gateway: Arc<Gateway>, drain: Drain
             let names = companions.iter().flatten().map(|(name, _)| *name);
             !notices_silence(interval_ms) || silence.is_alone(answered_ms, names)
         };
-        let has_lease = lease.judge(now_ms, answered_ms, is_alone);
+        let has_records = *node.signals.has_records.borrow();
+        let has_lease = lease.judge(now_ms, answered_ms, has_records, is_alone);
         if egress.set_fenced(!has_lease) {
             if has_lease {
                 info!("this node may have addresses that egress gateways share again");

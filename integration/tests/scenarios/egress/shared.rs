@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clustermesh_integration::lab::LabConfig;
-use clustermesh_integration::lab::host::run;
+use clustermesh_integration::lab::host::{ip_batch, run};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::scenario::outside::{ADDRESSES, server};
@@ -104,5 +104,39 @@ async fn an_address_and_its_connections_survive_the_death_of_the_gateway_that_ha
     assert_eq!(state(home, 0).await["node"], "n2");
     let report = stream.finish().await.unwrap();
     assert!(report["broken"] == false, "{report}");
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_takes_no_address_of_either_family_that_another_host_holds() {
+    let world = World::open(LabConfig::one_cluster(2).unwrap()).await;
+    let home = world.lab.cluster(0);
+    for (address, bits) in [("172.30.1.240", 24), ("fd30:1::f0", 64)] {
+        let nodad = if bits == 64 { "nodad" } else { "" };
+        let held = format!("address add {address}/{bits} dev br0 {nodad}\n");
+        ip_batch(Some(home.router_netns()), &held).await.unwrap();
+    }
+    let addresses = "spec:\n  addresses: [172.30.1.240, \"fd30:1::f0\"]\n";
+    world
+        .apply(&policy(&["a/n2"]).replace("spec:\n", addresses))
+        .await;
+    for (address, bits) in [("172.30.1.240", 24), ("fd30:1::f0", 64)] {
+        until(&format!("the gateway refuses {address}"), || async {
+            let status = home.run_cli(&["egress", "status"]).await?;
+            anyhow::ensure!(
+                status.contains(&format!("{address}: another machine answers")),
+                "{status}"
+            );
+            Ok(Some(()))
+        })
+        .await
+        .unwrap();
+        until_without(home.node(1), address).await;
+        let released = format!("address delete {address}/{bits} dev br0\n");
+        ip_batch(Some(home.router_netns()), &released)
+            .await
+            .unwrap();
+    }
+    until_arrives_under(&world.billing, "fd30:1::f0").await;
     world.remove().await;
 }

@@ -7,7 +7,7 @@ use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecked};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
-use clustermesh_integration::scenario::outside::{ADDRESSES, NETWORKS};
+use clustermesh_integration::scenario::outside::{ADDRESSES, NETWORKS, server};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -212,5 +212,78 @@ async fn policies_overlap_and_are_for_pods_of_some_nodes() {
         let pod = node.add_pod(NAMESPACE, name).await.unwrap();
         until_arrives_as(&pod, node).await;
     }
+    world.remove().await;
+}
+
+/// Clouds set a second card up like this, and drop packets that leave by the wrong one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_follows_rules_by_source_and_keeps_kube_proxy_off_its_ports() {
+    let world = World::open(LabConfig::one_cluster(2).unwrap()).await;
+    let home = world.lab.cluster(0);
+    let (gateway, router) = (home.node(1), home.router_netns());
+    let card = format!(
+        "link add up2 type veth peer name second netns {router}\nlink set up2 up\naddress add {OF_SECOND_LINE}/24 dev up2\n\
+         route add default via 198.51.100.1 table 101\nrule add from 198.51.100.0/24 table 101 priority 10001\n"
+    );
+    ip_batch(Some(gateway.netns()), &card).await.unwrap();
+    let line = "link set second up\naddress add 198.51.100.1/24 dev second\n";
+    ip_batch(Some(router), line).await.unwrap();
+    let nft = async |netns: &str, rules: &str| {
+        let output = run(command_in(netns, None, Path::new("nft")).arg(rules)).await;
+        output.unwrap();
+    };
+    let wrong_card = "table ip cloud { chain cards { type filter hook prerouting priority 0; \
+        iifname != second ip saddr 198.51.100.0/24 drop; }; }";
+    nft(router, wrong_card).await;
+    let filter = async |value: u8| {
+        let mut sysctl = gateway.command(Path::new("sysctl"));
+        let settings =
+            ["all", "up2"].map(|device| format!("net.ipv4.conf.{device}.rp_filter={value}"));
+        run(sysctl.args(settings)).await.unwrap();
+    };
+    filter(1).await;
+    let addresses = format!("node: n2, addresses: [{OF_SECOND_LINE}]");
+    let manifest = policy(&["a/n2"]).replace("node: n2", &addresses);
+    world
+        .apply(&manifest.replace(&format!(", \"{}\"", NETWORKS[1]), ""))
+        .await;
+    until("the status names the reverse path filter", || async {
+        let status = home.run_cli(&["egress", "status"]).await?;
+        Ok(status.contains("up2/rp_filter=2").then_some(()))
+    })
+    .await
+    .unwrap();
+    filter(2).await;
+    until_arrives_under(&world.billing, OF_SECOND_LINE).await;
+
+    // kube-proxy's rule would choose a port of the eBPF programs, and the outside drops those.
+    world.apply(&policy(&["a/n2"])).await;
+    until_programs_translate(&world.billing, gateway, &[false]).await;
+    let kube_proxy = format!(
+        "table ip kube {{ chain marks {{ type filter hook output priority 0; ip daddr {} meta mark set 0x4000; }}; \
+         chain snat_marked {{ type nat hook postrouting priority 100; meta mark 0x4000 meta l4proto tcp masquerade to :20000-20999; }}; }}",
+        ADDRESSES[0]
+    );
+    nft(gateway.netns(), &kube_proxy).await;
+    nft(
+        router,
+        &format!(
+            "add rule ip cloud cards ip daddr {} tcp sport 20000-20999 drop",
+            ADDRESSES[0]
+        ),
+    )
+    .await;
+    let mut probe = gateway.traffic_command();
+    let report = run(probe.args([
+        "probe",
+        "--patient",
+        "--attempts",
+        "3",
+        "--to",
+        &server(false),
+    ]))
+    .await;
+    let report: Value = serde_json::from_slice(&report.unwrap().stdout).unwrap();
+    assert_eq!(report["ok"], 3, "{report}");
     world.remove().await;
 }

@@ -28,16 +28,20 @@ pub struct Lease {
 
 impl Lease {
     /// Returns whether the gateway may have the addresses now. `answered_ms` is the time of the last heartbeat that a server
-    /// has answered. `is_alone` says whether too few other nodes answer.
+    /// has answered. `is_alone` says whether too few other nodes answer. `has_records` is true while the record stream
+    /// works: it may reconnect later than the session, and old records may still name this gateway.
     pub fn judge(
         &mut self,
         now_ms: u64,
         answered_ms: u64,
+        has_records: bool,
         is_alone: impl FnOnce() -> bool,
     ) -> bool {
         if now_ms.saturating_sub(answered_ms) >= LEASE_MS {
             self.back_since_ms = None;
             self.is_lost = self.is_lost || is_alone();
+        } else if !has_records {
+            self.back_since_ms = None;
         } else if self.is_lost {
             let since_ms = *self.back_since_ms.get_or_insert(now_ms);
             self.is_lost = now_ms.saturating_sub(since_ms) < BACK_MS;
@@ -80,18 +84,24 @@ mod tests {
     fn a_gateway_that_is_cut_off_gives_shared_addresses_up_until_servers_answer_again() {
         let mut lease = Lease::default();
         // Only the servers are away.
-        assert!(lease.judge(60_000, 0, || false));
+        assert!(lease.judge(60_000, 0, true, || false));
         // Only the other nodes are.
-        assert!(lease.judge(60_000, 60_000, || true));
-        assert!(lease.judge(60_000 + LEASE_MS - 1, 60_000, || true));
-        assert!(!lease.judge(60_000 + LEASE_MS, 60_000, || true));
+        assert!(lease.judge(60_000, 60_000, true, || true));
+        assert!(lease.judge(60_000 + LEASE_MS - 1, 60_000, true, || true));
+        assert!(!lease.judge(60_000 + LEASE_MS, 60_000, true, || true));
         // The next gateway may have them already.
-        assert!(!lease.judge(70_000, 60_000, || false));
-        assert!(!lease.judge(80_000, 80_000, || false));
+        assert!(!lease.judge(70_000, 60_000, true, || false));
+        assert!(!lease.judge(80_000, 80_000, true, || false));
         // The servers are away again.
-        assert!(!lease.judge(84_000, 80_000, || false));
-        assert!(!lease.judge(90_000, 90_000, || false));
-        assert!(lease.judge(90_000 + BACK_MS, 92_000, || false));
+        assert!(!lease.judge(84_000, 80_000, true, || false));
+        assert!(!lease.judge(90_000, 90_000, true, || false));
+        assert!(lease.judge(90_000 + BACK_MS, 92_000, true, || false));
+        // The session is back long before the record stream.
+        assert!(!lease.judge(100_000, 92_000, true, || true));
+        assert!(!lease.judge(101_000, 101_000, false, || false));
+        assert!(!lease.judge(110_000, 110_000, false, || false));
+        assert!(!lease.judge(111_000, 111_000, true, || false));
+        assert!(lease.judge(111_000 + BACK_MS, 113_000, true, || false));
     }
 
     #[test]

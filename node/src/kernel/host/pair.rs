@@ -195,6 +195,13 @@ pub async fn remove(handle: &Handle) -> anyhow::Result<()> {
     netlink::delete_link(handle, NET_DEVICE).await?;
     // This comes last, because a kernel without such rules returns an error.
     let removed = netlink::set_unreachable(handle, HOST_DEVICE, &[]).await;
+    let copies = async {
+        netlink::SourceRules::read(handle)
+            .await?
+            .copy(handle, HOST_DEVICE, &[])
+            .await
+    };
+    let removed = removed.and(copies.await);
     let removed = removed.and(netlink::set_silent(handle, &[]).await);
     let removed = removed.and(netlink::set_sizes_table(handle, None).await);
     let removed = removed.and(netlink::set_unreachable(handle, LOOPBACK_DEVICE, &[]).await);
