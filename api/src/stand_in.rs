@@ -89,6 +89,16 @@ impl StandIns {
         }
         IpNetwork::new(self.address(cidr.ip()), cidr.prefix()).unwrap_or(cidr)
     }
+
+    /// The reverse of [`Self::network`].
+    #[must_use]
+    pub fn real(self, cidr: IpNetwork) -> IpNetwork {
+        let reversed = Self {
+            shared: self.instead,
+            instead: self.shared,
+        };
+        reversed.network(cidr)
+    }
 }
 
 fn first_half(address: Ipv4Addr) -> u32 {

@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::stand_in::StandIns;
+use clustermesh_mesh::AgreedRanges;
 use clustermesh_process::TlsPaths;
+use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
 pub use cluster::ClusterConfig;
@@ -154,6 +156,23 @@ pub struct PeerConfig {
     /// addresses. The peer must say the same of this cluster.
     #[serde(default)]
     pub allow_overlap: bool,
+    /// The peer's pod CIDRs must lie in these ranges; empty: in any that no other cluster has.
+    #[serde(default)]
+    pub pod_cidrs: Vec<IpNetwork>,
+    /// The same for the addresses of its nodes.
+    #[serde(default)]
+    pub node_cidrs: Vec<IpNetwork>,
+}
+
+impl PeerConfig {
+    /// The addresses that the peer may announce.
+    #[must_use]
+    pub fn agreed_ranges(&self) -> AgreedRanges {
+        AgreedRanges {
+            pod_cidrs: self.pod_cidrs.clone(),
+            node_cidrs: self.node_cidrs.clone(),
+        }
+    }
 }
 
 /// `[log]`.

@@ -84,6 +84,11 @@ impl Server {
                 .filter(|peer| peer.allow_overlap)
                 .map(|peer| peer.name.clone())
                 .collect(),
+            peer_ranges: config
+                .peers
+                .iter()
+                .map(|peer| (peer.name.clone(), peer.agreed_ranges()))
+                .collect(),
             ..settings
         });
         let (metrics, mut registry) = Metrics::registered();

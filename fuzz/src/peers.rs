@@ -26,6 +26,7 @@ pub(crate) fn settings() -> ClusterSettings {
         service_cidrs: vec![cidr("10.96.1.0/24"), cidr("fd00:96:1::/112")],
         machine_networks: Vec::new(),
         overlapping_peers: BTreeSet::new(),
+        peer_ranges: Default::default(),
     };
     match settings.checked() {
         Ok(settings) => settings,
@@ -44,6 +45,7 @@ fn peer() -> Peer {
         endpoint_slices: true,
         overlap: Overlap::Refused,
         refused_bundle: None,
+        ranges: Default::default(),
     }
 }
 

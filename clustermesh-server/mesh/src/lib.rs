@@ -34,6 +34,6 @@ mod txn;
 pub use draft::Draft;
 pub use index::ClusterIndex;
 pub use reader::{Kv, MapReader, Reader};
-pub use settings::{ClusterSettings, SettingsError};
+pub use settings::{AgreedRanges, ClusterSettings, SettingsError};
 pub use step::{MAX_STEP_WRITES, Step};
 pub use txn::{Guard, Txn, prefix_end};

@@ -1,6 +1,6 @@
 //! Settings that the operator chose for this cluster: name, id and address ranges.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::IdentitySplit;
@@ -36,6 +36,17 @@ pub struct ClusterSettings {
     pub machine_networks: Vec<IpNetwork>,
     /// Peers whose pods may have the addresses of ours, as the operator says.
     pub overlapping_peers: BTreeSet<String>,
+    /// The ranges to which the operator confines a peer, by the peer's name.
+    pub peer_ranges: BTreeMap<String, AgreedRanges>,
+}
+
+/// The addresses that a peer may announce. An empty list confines nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgreedRanges {
+    /// Ranges of its nodes' pod CIDRs.
+    pub pod_cidrs: Vec<IpNetwork>,
+    /// Ranges of its nodes' own addresses.
+    pub node_cidrs: Vec<IpNetwork>,
 }
 
 /// Settings that contradict each other.
@@ -168,6 +179,7 @@ pub(crate) fn example() -> ClusterSettings {
         ],
         machine_networks: Vec::new(),
         overlapping_peers: BTreeSet::new(),
+        peer_ranges: Default::default(),
     }
     .checked()
     .unwrap()

@@ -85,6 +85,7 @@ impl ClusterConfig {
             // These stand in other sections.
             machine_networks: Vec::new(),
             overlapping_peers: BTreeSet::new(),
+            peer_ranges: Default::default(),
         }
         .checked()
     }

@@ -138,6 +138,8 @@ pub struct Cluster {
     pub agent_port: u16,
     /// Further top-level keys of the configuration.
     pub extra: &'static str,
+    /// Further keys of each `[[peers]]`.
+    pub extra_of_peers: &'static str,
     server: Option<Server>,
 }
 
@@ -163,6 +165,7 @@ impl Cluster {
             settle_seconds: 0,
             agent_port: 0,
             extra,
+            extra_of_peers: "",
             server: None,
         };
         cluster.restart(pki).await;
@@ -202,7 +205,8 @@ impl Cluster {
                 .map(|port| format!("127.0.0.1:{port}"))
                 .collect();
             text += &format!(
-                "[[peers]]\nname = \"{peer}\"\nendpoints = {endpoints:?}\nallow_overlap = {allow_overlap}\n{}",
+                "[[peers]]\nname = \"{peer}\"\nendpoints = {endpoints:?}\nallow_overlap = {allow_overlap}\n{}\n{}",
+                self.extra_of_peers,
                 paths(&tls)
             );
         }

@@ -225,9 +225,11 @@ fn configuration(
     for (name, peer) in peers {
         let file = |suffix: &str| path_value(&args.out.join(format!("peer-{name}.{suffix}")));
         let endpoints = peer.endpoints.iter().cloned().map(Value::String).collect();
+        let pod_cidrs = peer.pod_cidrs.iter().map(|cidr| cidr.to_string().into());
         let entry = [
             ("name", Value::String(name.clone())),
             ("endpoints", Value::Array(endpoints)),
+            ("pod_cidrs", Value::Array(pod_cidrs.collect())),
             ("ca", file("ca")),
             ("cert", file("crt")),
             ("key", file("key")),

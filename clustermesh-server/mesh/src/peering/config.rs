@@ -10,7 +10,7 @@ use clustermesh_api::stand_in::{StandInError, StandIns};
 use clustermesh_api::validate::{ClusterError, check_cluster};
 
 use super::stand_in;
-use crate::settings::ClusterSettings;
+use crate::settings::{AgreedRanges, ClusterSettings};
 use crate::spiffe::{BundleError, check_bundle};
 
 /// A peer whose configuration was accepted.
@@ -34,6 +34,8 @@ pub struct Peer {
     pub overlap: Overlap,
     /// Why its SPIFFE bundle is not copied.
     pub refused_bundle: Option<BundleError>,
+    /// The addresses that our operator lets it announce.
+    pub ranges: AgreedRanges,
 }
 
 /// The will of two operators about pods that could have the same addresses. Each can set `allow_overlap` for the other cluster.
@@ -223,6 +225,7 @@ pub fn accept_config(
         endpoint_slices,
         overlap,
         refused_bundle: refused_bundle(name, &config),
+        ranges: settings.peer_ranges.get(name).cloned().unwrap_or_default(),
     })
 }
 

@@ -16,7 +16,7 @@ use ipnetwork::IpNetwork;
 
 use super::config::Peer;
 use super::owners::{CidrOwners, Conflict};
-use crate::address::{Family, bounds, overlaps};
+use crate::address::{Family, bounds, covers, overlaps};
 
 /// Reserved identity of the API server, which runs on a node.
 const IDENTITY_KUBE_APISERVER: u32 = 7;
@@ -59,6 +59,20 @@ pub enum Refusal {
         object: String,
         /// The range.
         range: IpNetwork,
+    },
+    /// Our operator has confined the peer to other ranges.
+    #[error(
+        "{object}: {range} lies outside the `{setting}` of peer {cluster}; if it is the peer's, add it there, or connect the clusters again"
+    )]
+    NotAgreed {
+        /// The record's key.
+        object: String,
+        /// The range or address.
+        range: IpNetwork,
+        /// The key of `[[peers]]` that lacks it.
+        setting: &'static str,
+        /// The peer.
+        cluster: String,
     },
     /// The address belongs to no accepted node or pod CIDR of the peer.
     #[error(
@@ -118,6 +132,7 @@ impl Refusal {
             Self::Conflict { .. } => "overlap",
             Self::KeyTaken { .. } => "duplicate-key",
             Self::UnusableRange { .. } => "unusable-range",
+            Self::NotAgreed { .. } => "not-agreed",
             Self::NotOwned { .. } => "not-owned",
             Self::UnknownHost { .. } => "unknown-host",
             Self::Quota { .. } => "quota",
@@ -318,6 +333,7 @@ impl Rules {
         {
             return Err(Refusal::UnusableRange { object, range });
         }
+        self.check_agreed(&object, &node, &addresses)?;
         let taken = single
             .clone()
             .find_map(|range| owners.conflict(&self.peer.cluster, range));
@@ -358,6 +374,47 @@ impl Rules {
             instead: (is_shortened || left_out.is_some()).then(|| node.encode()),
             left_out,
         })
+    }
+
+    /// Checks a node's pod CIDRs and addresses against the ranges to which our operator confines the peer.
+    fn check_agreed(
+        &self,
+        object: &str,
+        node: &Node,
+        addresses: &[(IpAddr, Role)],
+    ) -> Result<(), Refusal> {
+        let agreed = &self.peer.ranges;
+        let stand_ins = self.peer.stand_ins();
+        // The record has mapped addresses already, and the operator names the real ones.
+        let is_for_pods = |range: IpNetwork| {
+            agreed.pod_cidrs.iter().any(|cidr| {
+                let real = stand_ins.map_or(range, |all| all.real(range));
+                covers(*cidr, real)
+            })
+        };
+        let refusal = |range, setting| Refusal::NotAgreed {
+            object: object.to_owned(),
+            range,
+            setting,
+            cluster: self.peer.cluster.clone(),
+        };
+        let mut pod_cidrs = node.pod_cidrs().map(|cidr| cidr.0);
+        if !agreed.pod_cidrs.is_empty()
+            && let Some(range) = pod_cidrs.find(|range| !is_for_pods(*range))
+        {
+            return Err(refusal(range, "pod_cidrs"));
+        }
+        // Router, health and ingress addresses lie in the node's pod CIDRs.
+        let is_agreed = |ip: IpAddr| {
+            agreed.node_cidrs.iter().any(|cidr| cidr.contains(ip))
+                || node.pod_cidrs().any(|cidr| cidr.0.contains(ip))
+        };
+        match addresses.iter().find(|(ip, _)| !is_agreed(*ip)) {
+            Some((ip, _)) if !agreed.node_cidrs.is_empty() => {
+                Err(refusal((*ip).into(), "node_cidrs"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_ip(

@@ -164,3 +164,34 @@ async fn a_restarted_server_does_not_say_that_it_refused_nothing() {
     let status = until_state(&b.operator(&pki), State::Synced).await;
     assert!(status.refused_incomplete, "{status:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_announces_only_its_agreed_ranges() {
+    let pki = Pki::new();
+    let (a, at_a) = with_a_node(&pki).await;
+    let (key, value) = node(1, "office", 2);
+    write(&at_a, (key, value.replace("10.1.2.0", "192.168.2.0"))).await;
+    write(&at_a, node(1, "elsewhere", 200)).await;
+    let mut b = Cluster::start(&pki, 2, &[&a]).await;
+    assert_eq!(until_state(&b.operator(&pki), State::Synced).await.nodes, 3);
+
+    // Records that were copied before the operator named the ranges go, too.
+    b.stop().await;
+    b.extra_of_peers = "pod_cidrs = [\"10.1.0.0/16\"]\nnode_cidrs = [\"192.0.2.0/25\"]";
+    b.restart(&pki).await;
+    let at_b = b.operator(&pki);
+    until_gone(&at_b, "cilium/cache/nodes/v1/c1/office").await;
+    until_gone(&at_b, "cilium/cache/nodes/v1/c1/elsewhere").await;
+    write(&at_a, node(1, "w3", 3)).await;
+    until_there(&at_b, "cilium/cache/nodes/v1/c1/w3").await;
+    soon("both refusals", async {
+        loop {
+            let status = until_state(&at_b, State::Synced).await;
+            if status.refused_records.get("not-agreed") == Some(&2) && status.nodes == 2 {
+                return;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}

@@ -36,6 +36,8 @@ async fn equal_addresses_are_copied_only_while_both_clusters_allow_it_and_both_s
     b.stop().await;
     b.add_peer(&a);
     (b.pods, b.allow_overlap) = (1, true);
+    // The operator names the peer's real range, not the mapped one.
+    b.extra_of_peers = "pod_cidrs = [\"10.1.0.0/16\"]";
     b.restart(&pki).await;
     a.stop().await;
     a.add_peer(&b);

@@ -22,6 +22,7 @@ fn peer(cluster: &str, cluster_id: u32) -> Peer {
         endpoint_slices: true,
         overlap: Overlap::Refused,
         refused_bundle: None,
+        ranges: Default::default(),
     }
 }
 
