@@ -2,6 +2,7 @@
 
 mod credentials;
 pub mod password;
+mod readers;
 mod ready_made;
 mod tokens;
 
@@ -18,6 +19,7 @@ use clustermesh_process::{CertificateSubject, Organisation};
 use tonic::Status;
 
 pub use credentials::Credentials;
+pub use readers::ReadingPeers;
 pub use ready_made::seed;
 pub use tokens::{TokenUses, new_token, token_digest};
 

@@ -92,6 +92,9 @@ pub struct Config {
     /// Other clusters also learn of flows between them and services that are not shared.
     #[serde(default)]
     pub peers_see_all_flows: bool,
+    /// Only the clusters in `peers` may read this one. Otherwise each one with a trusted certificate may.
+    #[serde(default)]
+    pub only_listed_peers: bool,
     /// Bounds of requests.
     #[serde(default)]
     pub limits: LimitsConfig,

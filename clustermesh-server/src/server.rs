@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
+use crate::auth::ReadingPeers;
 use crate::certificates;
 use crate::client_port::gateway::Gateway;
 use crate::client_port::grpc::Services;
@@ -149,12 +150,14 @@ impl Server {
                 None
             }
         };
+        let reading_peers = ReadingPeers::default();
+        reading_peers.follow(config);
         let port = ClientPort::bind(
             config.listen_client,
             config.listen_client_clear,
             ClientPortParts {
                 tls,
-                services: Services::new(routes.routes(), store.clone()),
+                services: Services::new(routes.routes(), store.clone(), reading_peers),
                 gateway: Gateway::new(budget, config.limits.request_timeout())?,
                 pages: Pages::new(store.clone(), pages),
                 cluster: config.cluster.as_ref().map(|cluster| cluster.name.clone()),

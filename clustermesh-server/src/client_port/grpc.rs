@@ -3,7 +3,7 @@
 //! A client that sends etcd's `hasleader: true` prefers an error to a replica that is cut off. Its calls are refused
 //! while there is no leader, and its streams end when the leader is lost. A machine that an operator has revoked is cut
 //! off in the same way, although its certificate is still valid. So is one that the store does not know: it has joined
-//! after the snapshot that was restored.
+//! after the snapshot that was restored. And so is a cluster that is no peer any more.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use crate::auth::Caller;
+use crate::auth::{Caller, ReadingPeers};
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
 
@@ -33,15 +33,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Services {
     routes: Routes,
     store: Store,
+    peers: ReadingPeers,
 }
 
 impl Services {
     /// Answers calls of `routes` from `store`.
     #[must_use]
-    pub fn new(routes: Routes, store: Store) -> Self {
+    pub fn new(routes: Routes, store: Store, peers: ReadingPeers) -> Self {
         Self {
             routes: routes.prepare(),
             store,
+            peers,
+        }
+    }
+
+    /// The caller as of now: a cluster that is no peer has no role.
+    #[must_use]
+    pub fn admitted(&self, caller: Arc<Caller>) -> Arc<Caller> {
+        match self.peers.check(&caller) {
+            Ok(()) => caller,
+            Err(reason) => Arc::new(Caller::nobody(reason)),
         }
     }
 
@@ -55,6 +66,9 @@ impl Services {
         let conditions = Conditions {
             needs_leader: needs_leader(request.headers()),
             node: caller.cloned().filter(|caller| caller.node().is_some()),
+            peer: caller
+                .filter(|caller| caller.peer().is_some())
+                .map(|caller| (Arc::clone(caller), self.peers.clone())),
         };
         // This replica may be behind, and the machine new or just revoked.
         if let Err(ClaimError::UnknownMachine(_) | ClaimError::NameOfMachine(_)) =
@@ -89,16 +103,21 @@ struct Conditions {
     needs_leader: bool,
     /// The node that calls.
     node: Option<Arc<Caller>>,
+    /// The cluster that calls, and those that may.
+    peer: Option<(Arc<Caller>, ReadingPeers)>,
 }
 
 impl Conditions {
     fn can_end(&self) -> bool {
-        self.needs_leader || self.node.is_some()
+        self.needs_leader || self.node.is_some() || self.peer.is_some()
     }
 
     fn check(&self, store: &Store) -> Result<(), Status> {
         if self.needs_leader {
             store.check_leader()?;
+        }
+        if let Some((caller, listed)) = &self.peer {
+            listed.check(caller).map_err(Status::permission_denied)?;
         }
         let checked = self.check_node(store);
         checked.map_err(|error| Status::permission_denied(error.to_string()))

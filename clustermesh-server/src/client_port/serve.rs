@@ -367,6 +367,7 @@ async fn answer(
     caller: Arc<Caller>,
     mut request: Request<Incoming>,
 ) -> Response<Body> {
+    let caller = shared.services.admitted(caller);
     if let Some(response) = shared.pages.respond(&caller, &request).await {
         return response.map(Body::new);
     }

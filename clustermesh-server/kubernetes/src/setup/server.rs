@@ -217,6 +217,8 @@ fn configuration(
         // Nobody has to come back first.
         cluster.insert("settle_seconds".to_owned(), Value::Integer(0));
     }
+    // A peer's certificate lives as long as the CA, so forgetting the peer must end its access.
+    table.entry("only_listed_peers").or_insert(true.into());
     let list = table
         .entry("peers")
         .or_insert_with(|| Value::Array(Vec::new()))
@@ -304,6 +306,8 @@ mod tests {
         assert_eq!(first, Some("n1=https://[fd00::1]:12380"));
         assert_eq!(table["peers"].as_array().unwrap().len(), 1);
         assert_eq!(table["peers"][0]["name"].as_str(), Some("west"));
+        assert_eq!(table["only_listed_peers"].as_bool(), Some(true));
+        assert!(table["peers"][0]["pod_cidrs"].is_array());
         let follows = &table["peers"][0]["follow_evacuations"];
         assert_eq!(follows.as_bool(), Some(true));
         let overlaps = &table["peers"][0]["allow_overlap"];

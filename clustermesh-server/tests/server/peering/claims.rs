@@ -195,3 +195,24 @@ async fn a_peer_announces_only_its_agreed_ranges() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_is_no_peer_any_more_reads_nothing() {
+    let pki = Pki::new();
+    let b = Cluster::start(&pki, 2, &[]).await;
+    let mut a = Cluster::start_with(&pki, 1, &[&b], "only_listed_peers = true").await;
+    let read = async |a: &Cluster, cluster: &str| {
+        let client = a.client(pki.issue("peer", cluster, "remote"));
+        let records = client.list_prefix("cilium/state/").collect(1_000).await;
+        records.map(drop).map_err(|error| error.to_string())
+    };
+    assert_eq!(read(&a, "c2").await, Ok(()));
+    let stranger = read(&a, "c3").await.unwrap_err();
+    assert!(stranger.contains("c3 is no peer"), "{stranger}");
+
+    a.stop().await;
+    a.forget_peers();
+    a.restart(&pki).await;
+    let former = read(&a, "c2").await.unwrap_err();
+    assert!(former.contains("c2 is no peer"), "{former}");
+}
