@@ -69,6 +69,10 @@ pub fn parse(text: &str) -> Result<Vec<Manifest>> {
     let mut manifests = Vec::with_capacity(objects.len());
     let mut faults = Vec::new();
     for (index, mut object) in objects.into_iter().enumerate() {
+        if faults.len() >= tidy::FAULTS_MAX {
+            faults.push("there may be more faults; correct these first".to_owned());
+            break;
+        }
         if tidy::is_needless(&object) {
             continue;
         }
@@ -113,6 +117,12 @@ fn documents(text: &str) -> Result<Vec<Value>> {
     // The parser adds a picture of the place; line and column are enough for one line.
     serde_saphyr::from_multiple(text).map_err(|error| {
         let said = error.to_string();
+        let too_many = ["Documents", "Nodes", "Events"].map(|of| format!("budget breached: {of}"));
+        if too_many.iter().any(|breach| said.contains(breach)) {
+            return anyhow!(
+                "too much at once: at most {MAX_MANIFESTS_PER_APPLY} manifests go at once, and fewer large ones; split the file"
+            );
+        }
         let first = said.lines().next().unwrap_or_default();
         // The rest is advice for programmers who call the parser.
         let first = first.split(", set ").next().unwrap_or_default();
@@ -188,6 +198,19 @@ spec: {}
         let kinds: Vec<&str> = manifests.iter().map(Manifest::kind).collect();
         assert_eq!(kinds, ["Service", "Workload"]);
         assert_eq!(manifests[0].metadata().name, "cart");
+    }
+
+    #[test]
+    fn too_many_manifests_and_faults_meet_our_limits_first() {
+        let error = parse(&TWO.repeat(5_000)).unwrap_err().to_string();
+        assert!(error.contains("at most 1000"), "{error}");
+        let labels: Vec<_> = (0..8_000).map(|n| format!("l{n}: 1.10")).collect();
+        let text = TWO.replace(
+            "labels: {app: cart}",
+            &format!("labels: {{{}}}", labels.join(", ")),
+        );
+        let error = parse(&text).unwrap_err().to_string();
+        assert_eq!(error.matches("as \"1.10\"").count(), tidy::FAULTS_MAX);
     }
 
     #[test]

@@ -8,6 +8,8 @@ use clustermesh_api::manifest::{
 };
 use serde_json::{Map, Value};
 
+/// Faults that are described. Each description searches the whole file.
+pub(super) const FAULTS_MAX: usize = 100;
 /// Metadata that an API server adds to each object.
 const ADDED_METADATA: [&str; 9] = [
     "uid",
@@ -109,11 +111,18 @@ fn no_texts(place: &str, texts: &mut Map<String, Value>, source: &str) -> Vec<St
         .iter_mut()
         .filter(|(_, value)| value.is_number() || value.is_boolean());
     unquoted
-        .map(|(key, value)| {
+        .enumerate()
+        .filter_map(|(index, (key, value))| {
+            if index >= FAULTS_MAX {
+                *value = Value::String(value.to_string());
+                return None;
+            }
             let written = as_written(source, key, value);
             let written = written.map_or_else(|| value.to_string(), str::to_owned);
             *value = Value::String(written.clone());
-            format!("{place}.{key}: {written} is no text: write it in quotes, as \"{written}\"")
+            Some(format!(
+                "{place}.{key}: {written} is no text: write it in quotes, as \"{written}\""
+            ))
         })
         .collect()
 }
