@@ -107,8 +107,10 @@ impl NetlinkError {
 /// # Errors
 /// No netlink socket.
 pub fn connect() -> Result<Handle, NetlinkError> {
-    let (connection, handle, _) = rtnetlink::new_connection()
+    let (mut connection, handle, _) = rtnetlink::new_connection()
         .map_err(|error| NetlinkError::other("open a netlink socket", error))?;
+    // The last message of a list says whether the list is whole. So every list must be read through `list::list`.
+    connection.set_forward_done(true);
     tokio::spawn(connection);
     Ok(handle)
 }

@@ -7,6 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use clustermesh_ebpf_abi::TUNNEL_MAC_DESTINATION;
 use futures_util::TryStreamExt as _;
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
 };
@@ -17,7 +18,7 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
 use super::NetlinkError;
-use super::list::list;
+use super::list::{list, marked};
 
 /// A link, with the properties that we use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -249,8 +250,13 @@ pub async fn interfaces(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> 
 /// # Errors
 /// The kernel refused the question.
 pub async fn links(handle: &Handle) -> Result<Vec<Link>, NetlinkError> {
-    let messages = list("interfaces", || handle.link().get().execute()).await?;
-    Ok(messages.iter().map(read).collect())
+    let request = || marked(handle, RouteNetlinkMessage::GetLink(LinkMessage::default()));
+    let messages = list("interfaces", request).await?;
+    let links = messages.iter().filter_map(|message| match message {
+        RouteNetlinkMessage::NewLink(link) => Some(read(link)),
+        _ => None,
+    });
+    Ok(links.collect())
 }
 
 /// Makes a VXLAN device for all networks, down. It has the hardware address to which other nodes send tunnel packets.
@@ -365,7 +371,13 @@ pub async fn link_addresses(handle: &Handle, index: u32) -> Result<Vec<LinkAddre
 }
 
 pub(crate) async fn all_addresses(handle: &Handle) -> Result<Vec<AddressMessage>, NetlinkError> {
-    list("addresses", || handle.address().get().execute()).await
+    let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    let messages = list("addresses", || marked(handle, request.clone())).await?;
+    let addresses = messages.into_iter().filter_map(|message| match message {
+        RouteNetlinkMessage::NewAddress(address) => Some(address),
+        _ => None,
+    });
+    Ok(addresses.collect())
 }
 
 async fn addresses_of(handle: &Handle, index: u32) -> Result<Vec<AddressMessage>, NetlinkError> {

@@ -1,12 +1,18 @@
 //! Reads the kernel's lists: addresses, links, routes, rules and queues.
 
+use std::io;
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
+use rtnetlink::packet_core::{
+    NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::{Error, Handle};
 
 use super::NetlinkError;
 
-/// Pause while the kernel writes another list to the connection.
+/// Pause while the kernel writes another list to the connection, or changes this one.
 const BUSY_PAUSE: Duration = Duration::from_millis(2);
 /// Limit of such pauses for one list. They add up to ten seconds at least.
 const BUSY_PAUSES_MAX: u32 = 5_000;
@@ -14,22 +20,72 @@ const BUSY_PAUSES_MAX: u32 = 5_000;
 /// Returns the whole answer to `request`. `what` names the list in errors.
 ///
 /// The kernel writes one list at a time to a connection, and refuses a second one. So this waits for the lists of other tasks,
-/// and for those that their reader has abandoned.
+/// and for those that their reader has abandoned. A list that has changed while it was read may lack entries, and is read again.
 pub async fn list<T, S>(what: &str, request: impl Fn() -> S) -> Result<Vec<T>, NetlinkError>
 where
-    S: Stream<Item = Result<T, rtnetlink::Error>>,
+    S: Stream<Item = Result<T, Error>>,
 {
     let mut pauses = 0;
     loop {
-        let error = match request().try_collect().await {
+        let error = match whole(what, request().collect().await) {
             Ok(messages) => return Ok(messages),
-            Err(error) => NetlinkError::new(format!("list {what}"), error),
+            Err(error) => error,
         };
-        if error.errno() != Some(libc::EBUSY) || pauses == BUSY_PAUSES_MAX {
+        if !matches!(error.errno(), Some(libc::EBUSY | libc::EINTR)) || pauses == BUSY_PAUSES_MAX {
             return Err(error);
         }
         pauses += 1;
         tokio::time::sleep(BUSY_PAUSE).await;
+    }
+}
+
+/// `rtnetlink` reports the message that ends a list as unexpected, and [`marked`] does the same with a flagged one.
+fn whole<T>(what: &str, answers: Vec<Result<T, Error>>) -> Result<Vec<T>, NetlinkError> {
+    let action = || format!("list {what}");
+    let failed = |errno| NetlinkError::other(action(), io::Error::from_raw_os_error(errno));
+    let mut messages = Vec::with_capacity(answers.len());
+    for answer in answers {
+        match answer {
+            Ok(message) => messages.push(message),
+            Err(Error::UnexpectedMessage(message)) if is_interrupted(&message) => {
+                return Err(failed(libc::EINTR));
+            }
+            Err(Error::UnexpectedMessage(NetlinkMessage {
+                payload: NetlinkPayload::Done(done),
+                ..
+            })) if done.code < 0 => return Err(failed(done.code.saturating_neg())),
+            Err(Error::UnexpectedMessage(NetlinkMessage {
+                payload: NetlinkPayload::Done(_),
+                ..
+            })) => {}
+            Err(error) => return Err(NetlinkError::new(action(), error)),
+        }
+    }
+    Ok(messages)
+}
+
+fn is_interrupted(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    message.header.flags & NLM_F_DUMP_INTR != 0
+}
+
+/// A request for [`list`] that keeps `NLM_F_DUMP_INTR`, which `rtnetlink` drops. The kernel sets it for links and addresses.
+pub fn marked(
+    handle: &Handle,
+    request: RouteNetlinkMessage,
+) -> impl Stream<Item = Result<RouteNetlinkMessage, Error>> + use<> {
+    let mut request = NetlinkMessage::from(request);
+    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    let answer = |message: NetlinkMessage<RouteNetlinkMessage>| {
+        let is_whole = !is_interrupted(&message);
+        match message.into_parts() {
+            (_, NetlinkPayload::InnerMessage(entry)) if is_whole => Ok(entry),
+            (_, NetlinkPayload::Error(error)) => Err(Error::NetlinkError(error)),
+            (header, other) => Err(Error::UnexpectedMessage(NetlinkMessage::new(header, other))),
+        }
+    };
+    match handle.clone().request(request) {
+        Ok(answers) => answers.map(answer).left_stream(),
+        Err(error) => stream::iter([Err(error)]).right_stream(),
     }
 }
 
@@ -39,6 +95,34 @@ mod tests {
 
     use crate::test_support::{ENDS, in_own_namespace};
     use crate::{add_address, connect, create_veth, held_addresses, link_by_name};
+
+    #[test]
+    fn a_list_that_changes_while_it_is_read_loses_no_entry() {
+        const KEPT: u16 = 500;
+        const DELETED: u16 = 500;
+        in_own_namespace(async {
+            let (reader, writer) = (connect().unwrap(), connect().unwrap());
+            create_veth(&writer, ENDS).await.unwrap();
+            let index = link_by_name(&writer, "end0").await.unwrap().unwrap().index;
+            for [high, low] in (0..DELETED + KEPT).map(u16::to_be_bytes) {
+                let ip = IpAddr::from([10, 9, high, low]);
+                add_address(&writer, index, ip).await.unwrap();
+            }
+            // The kernel goes on at a position, so deleting an earlier entry makes it skip a later one.
+            let mut all = crate::link::all_addresses(&writer).await.unwrap();
+            let kept = all.split_off(usize::from(DELETED));
+            let deleting = tokio::spawn(async move {
+                for address in all {
+                    writer.address().del(address).execute().await.unwrap();
+                }
+            });
+            while !deleting.is_finished() {
+                let listed = crate::link::all_addresses(&reader).await.unwrap();
+                assert!(listed.ends_with(&kept));
+            }
+            deleting.await.unwrap();
+        });
+    }
 
     #[test]
     fn tasks_that_share_a_connection_all_get_their_list() {
