@@ -16,6 +16,8 @@ use super::jwt::KeySet;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Shortest time between two attempts, whatever tokens machines send.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(30);
+/// The same while there are no keys. `join` asks again for five seconds, so it outlasts one failed attempt.
+const ATTEMPT_INTERVAL_WITHOUT_KEYS: Duration = Duration::from_secs(1);
 /// Keys count for so long if the issuer cannot be reached.
 const KEYS_LIFE_MAX: Duration = Duration::from_secs(24 * 3_600);
 
@@ -84,16 +86,27 @@ impl Published {
     /// Callers wait for an attempt that runs, instead of making one of their own.
     async fn keys(&self, wants_newer: bool) -> Result<Arc<KeySet>, String> {
         let mut known = self.known.lock().await;
-        let is_fresh = known
-            .keys
-            .as_ref()
-            .is_some_and(|(_, since)| since.elapsed() < REFRESH_INTERVAL);
-        let may_try = known
-            .tried
-            .is_none_or(|tried| tried.elapsed() >= self.attempt_interval);
+        let is_younger = |limit| {
+            known
+                .keys
+                .as_ref()
+                .is_some_and(|(_, since)| since.elapsed() < limit)
+        };
+        let (is_fresh, has_keys) = (is_younger(REFRESH_INTERVAL), is_younger(KEYS_LIFE_MAX));
+        let interval = if has_keys {
+            self.attempt_interval
+        } else {
+            ATTEMPT_INTERVAL_WITHOUT_KEYS
+        };
+        let may_try = known.tried.is_none_or(|tried| tried.elapsed() >= interval);
         if may_try && (wants_newer || !is_fresh) {
+            // These stay if the caller goes away during the attempt.
             known.tried = Some(Instant::now());
-            match self.fetch().await {
+            known.fault = format!("{}: the last attempt was cancelled", self.url);
+            let fetched = self.fetch().await;
+            // Callers that have waited for a slow attempt must not each make another.
+            known.tried = Some(Instant::now());
+            match fetched {
                 Ok(keys) => {
                     info!(url = %self.url, "keys of an issuer fetched");
                     known.keys = Some((Arc::new(keys), Instant::now()));
@@ -196,6 +209,21 @@ mod tests {
         assert_eq!(published.keys(true).await.unwrap(), first);
         assert_ne!(published.keys(true).await.unwrap(), first);
         assert_eq!(asked.load(Ordering::SeqCst), 3);
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn a_failed_first_attempt_is_repeated_while_a_machine_still_asks() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = certificate(folder.path());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}/keys?v=1", listener.local_addr().unwrap());
+        let tls = ServerTls::load_for_strangers(paths.clone()).unwrap();
+        let server = tokio::spawn(publish(listener, tls, Arc::new(AtomicU32::new(1))));
+        let published = Published::new(url.parse().unwrap(), paths.ca);
+        published.keys(false).await.unwrap_err();
+        published.known.lock().await.tried = Some(Instant::now() - Duration::from_secs(2));
+        published.keys(false).await.unwrap();
         server.abort();
     }
 
