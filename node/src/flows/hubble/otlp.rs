@@ -82,7 +82,7 @@ impl Otlp {
                     }
                     Err(status) => status,
                 };
-                let again = is_transient(status.code());
+                let again = is_transient(&status);
                 if last.raise(status.code()) {
                     let (code, error) = (status.code(), status.message());
                     warn!(
@@ -122,8 +122,15 @@ impl Otlp {
     }
 }
 
-/// Returns whether OTLP asks clients to retry after this code.
-const fn is_transient(code: Code) -> bool {
+/// Returns whether OTLP asks clients to retry after this answer.
+fn is_transient(status: &Status) -> bool {
+    let code = status.code();
+    if code == Code::ResourceExhausted {
+        // Without this detail the batch itself is too large. The name of a detail's type is part of the encoded message.
+        const RETRY_INFO: &[u8] = b"/google.rpc.RetryInfo";
+        let mut parts = status.details().windows(RETRY_INFO.len());
+        return parts.any(|part| part == RETRY_INFO);
+    }
     matches!(
         code,
         Code::Cancelled
@@ -132,7 +139,6 @@ const fn is_transient(code: Code) -> bool {
             | Code::OutOfRange
             | Code::Unavailable
             | Code::DataLoss
-            | Code::ResourceExhausted
             // tonic reports a broken connection with this code.
             | Code::Unknown
     )
@@ -194,6 +200,14 @@ mod tests {
             }
             Ok(Response::new(ExportLogsServiceResponse::default()))
         }
+    }
+
+    #[test]
+    fn an_exhausted_collector_is_asked_again_only_if_it_says_so() {
+        assert!(!is_transient(&Status::resource_exhausted("too large")));
+        let details = b"\x1a\x2a\x0a\x28type.googleapis.com/google.rpc.RetryInfo".as_slice();
+        let busy = Status::with_details(Code::ResourceExhausted, "busy", details.into());
+        assert!(is_transient(&busy));
     }
 
     #[tokio::test]
