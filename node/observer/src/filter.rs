@@ -275,7 +275,9 @@ impl Side {
 
 fn is_event(wanted: &EventTypeFilter, flow: &Flow) -> bool {
     let event = flow.event_type.unwrap_or_default();
-    wanted.r#type == event.r#type && (!wanted.match_sub_type || wanted.sub_type == event.sub_type)
+    // In Hubble, type 0 means any event.
+    (wanted.r#type == 0 || wanted.r#type == event.r#type)
+        && (!wanted.match_sub_type || wanted.sub_type == event.sub_type)
 }
 
 /// True if the flow has at least these flags.

@@ -136,6 +136,7 @@ fn flows_are_found_by_flags_direction_and_kind_of_event() {
     assert!(admits(event(EVENT_TRACE, true, 0)));
     assert!(!admits(event(EVENT_TRACE, true, 9)));
     assert!(!admits(event(EVENT_DROP, false, 0)));
+    assert!(admits(event(0, false, 0)));
 }
 
 #[test]
