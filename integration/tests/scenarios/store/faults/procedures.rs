@@ -272,6 +272,8 @@ async fn nospace_is_raised_at_the_quota_and_disarmed_when_there_is_room() -> Res
             ensure!(small.is_err(), "a write while the alarm stands");
             ensure!(store.get("filler/0").await?.is_some(), "reads go on");
         }
+        // A server that starts within the second of the last heartbeat would have nothing to write.
+        store.delete(clustermesh_api::keys::HEARTBEAT_KEY).await?;
         // A larger quota needs a restart. After it, operators must still reach the server to disarm the alarm.
         let first = leader(cluster, &ALL).await?;
         cluster.replica_mut(first).stop(Signal::SIGTERM).await?;
