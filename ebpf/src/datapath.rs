@@ -214,6 +214,8 @@ impl Datapath {
                 Hook::Host => ifindex == cm_net_ifindex,
                 Hook::Network => underlay_ifindexes.contains(&ifindex),
                 Hook::Pod
+                | Hook::Chained
+                | Hook::ChainedOut
                 | Hook::Wireguard
                 | Hook::NetworkOut
                 | Hook::HostOut
@@ -346,7 +348,17 @@ impl Datapath {
         self.attach(Hook::Pod, ifindex)
     }
 
-    /// Detaches what [`attach_pod`](Self::attach_pod) attached; the interface may be gone.
+    /// As [`attach_pod`](Self::attach_pod), for a veth pair that another CNI plugin has made. It gets a program in each direction.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InterfaceGone`], [`Error::Interface`], [`Error::Pin`], [`Error::Program`].
+    pub fn attach_chained_pod(&mut self, ifindex: u32) -> Result<(), Error> {
+        self.attach(Hook::Chained, ifindex)?;
+        self.attach(Hook::ChainedOut, ifindex)
+    }
+
+    /// Detaches what [`attach_pod`](Self::attach_pod) or [`attach_chained_pod`](Self::attach_chained_pod) attached; the interface may be gone.
     ///
     /// # Errors
     ///
@@ -355,7 +367,9 @@ impl Datapath {
         if !self.has_programs() {
             return Ok(());
         }
-        self.detach(Hook::Pod, ifindex)
+        [Hook::Pod, Hook::ChainedOut, Hook::Chained]
+            .into_iter()
+            .try_for_each(|hook| self.detach(hook, ifindex))
     }
 
     /// Redirects connections under HTTP rules to the proxy behind this veth, or drops them.
@@ -388,7 +402,9 @@ impl Datapath {
         let proxy = maps::array::<u32>(&self.pins, &PROXY)?.get(0)?;
         Ok(attached
             .into_iter()
-            .filter(|(hook, ifindex)| *hook == Hook::Pod && Some(*ifindex) != proxy)
+            .filter(|(hook, ifindex)| {
+                matches!(hook, Hook::Pod | Hook::Chained) && Some(*ifindex) != proxy
+            })
             .map(|(_, ifindex)| ifindex)
             .collect())
     }

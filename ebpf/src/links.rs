@@ -118,6 +118,7 @@ pub(crate) fn attach(
     hook: Hook,
     ifindex: u32,
 ) -> Result<(), Error> {
+    programs.load_hook(hook)?;
     match mode {
         AttachMode::Tcx => {
             attach_tcx(pins, programs, hook, ifindex)?;

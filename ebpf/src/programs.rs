@@ -40,10 +40,14 @@ pub(crate) enum Hook {
     HostIn,
     /// A device of an egress gateway that leads off the machine and is none of the underlay, where packets arrive.
     World,
+    /// Host end of a veth pair that another CNI plugin has made, where its pod's packets arrive.
+    Chained,
+    /// The same end, where packets leave for the pod.
+    ChainedOut,
 }
 
 impl Hook {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Pod,
         Self::Host,
         Self::Network,
@@ -52,6 +56,8 @@ impl Hook {
         Self::HostOut,
         Self::HostIn,
         Self::World,
+        Self::Chained,
+        Self::ChainedOut,
     ];
 
     /// Name of the program, and in pins.
@@ -65,6 +71,8 @@ impl Hook {
             Self::HostOut => "to_pods",
             Self::HostIn => "from_pods",
             Self::World => "from_world",
+            Self::Chained => "from_chained",
+            Self::ChainedOut => "to_chained",
         }
     }
 
@@ -75,7 +83,7 @@ impl Hook {
 
     /// True where packets leave the interface.
     pub(crate) const fn is_egress(self) -> bool {
-        matches!(self, Self::NetworkOut | Self::HostOut)
+        matches!(self, Self::NetworkOut | Self::HostOut | Self::ChainedOut)
     }
 }
 
@@ -134,9 +142,10 @@ impl Programs {
         }
         let mut programs = Self(loader.load(OBJECT).map_err(Box::new)?);
         for hook in Hook::ALL {
-            let name = hook.name();
-            let program = programs.classifier(name)?;
-            patiently(|| program.load(), interrupted).map_err(|e| refused(name, &e))?;
+            // Few nodes need these, so they are loaded when they are first attached.
+            if !matches!(hook, Hook::Chained | Hook::ChainedOut) {
+                programs.load_hook(hook)?;
+            }
         }
         if with_sockets {
             for (name, _) in SOCKET_PROGRAMS {
@@ -152,6 +161,16 @@ impl Programs {
             }
         }
         Ok(programs)
+    }
+
+    /// Loads the program of a hook, unless it is loaded.
+    pub(crate) fn load_hook(&mut self, hook: Hook) -> Result<(), Error> {
+        let name = hook.name();
+        let program = self.classifier(name)?;
+        if program.fd().is_err() {
+            patiently(|| program.load(), interrupted).map_err(|e| refused(name, &e))?;
+        }
+        Ok(())
     }
 
     /// A program for an interface.

@@ -37,6 +37,8 @@ pub const CONFIG_FLOWS_BRIEF: u32 = 1 << 9;
 pub const CONFIG_DNS: u32 = 1 << 16;
 /// [`NodeConfig::flags`]: the stand-by resolver takes these queries while the agent is down.
 pub const CONFIG_DNS_STANDBY: u32 = 1 << 17;
+/// [`NodeConfig::flags`]: another CNI plugin attaches this node's pods, and routes between them.
+pub const CONFIG_CHAINED: u32 = 1 << 24;
 
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;

@@ -130,6 +130,11 @@ const _: () = {
     /// The kernel's own begin with `RT_TABLE_COMPAT` (252).
     const LAST_FREE_TABLE: u32 = 251;
     const MAIN_RULE_PRIORITY: u32 = 32_766;
+    // aws-vpc-cni routes by this bit. Only machines, which have no CNI plugin, use marks that contain it.
+    assert_disjoint_bits(&[
+        0x80,
+        DNS_MARK | DNS_STANDBY_MARK | DNS_UPSTREAM_MARK | WIREGUARD_MARK | PROBE_MARK,
+    ]);
     assert_disjoint_bits(&[
         MARK_MASK,
         EGRESS_MARK_BIT,

@@ -31,6 +31,8 @@ pub const NODE_GATEWAY: u16 = 1 << 6;
 /// [`NodeValue::flags`]: the node's cluster has the same pod range. Pods of both have [stand-ins](crate::stand_in_half)
 /// on the way.
 pub const NODE_STAND_IN: u16 = 1 << 7;
+/// [`NodeValue::flags`], with [`crate::CONFIG_CHAINED`]: the first plugin's network carries packets between the node's pods and ours.
+pub const NODE_NATIVE: u16 = 1 << 12;
 
 /// A node, by its index (array map).
 #[repr(C)]

@@ -1,5 +1,6 @@
 //! Entry points, one file per hook. Their names stand in the pins of links.
 
+mod from_chained;
 mod from_host;
 mod from_network;
 mod from_pod;
@@ -11,5 +12,6 @@ mod socket_getpeername;
 mod socket_recvmsg;
 mod socket_release;
 mod socket_sendmsg;
+mod to_chained;
 mod to_network;
 mod to_pods;

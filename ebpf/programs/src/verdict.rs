@@ -25,6 +25,8 @@ const FORWARDED: u32 = 1 << 8;
 const ANSWERED: u32 = 1 << 9;
 /// The same above the number of a `DropReason`, if nothing is sent.
 const REFUSED: u32 = 1 << 10;
+/// Beside [`FORWARDED`]: the kernel does the forwarding.
+const PASSED_ON: u32 = 1 << 11;
 const NUMBER_MASK: u32 = 0xff;
 
 impl Action {
@@ -41,6 +43,12 @@ impl Action {
     #[inline(always)]
     pub const fn forward(path: TrafficPath) -> Self {
         Self(FORWARDED | path as u32)
+    }
+
+    /// Counted as forwarded, but left to the kernel. Only [`conclude_chained`] knows it.
+    #[inline(always)]
+    pub const fn pass_on(path: TrafficPath) -> Self {
+        Self(PASSED_ON | FORWARDED | path as u32)
     }
 
     /// Refused, and the packet turned into the answer to its sender, which was redirected.
@@ -115,6 +123,17 @@ pub fn conclude(hook: u8, action: Action) -> i32 {
         TC_ACT_REDIRECT
     } else {
         TC_ACT_SHOT
+    }
+}
+
+/// As [`conclude`], for programs at the interfaces of another CNI plugin.
+#[inline(always)]
+pub fn conclude_chained(hook: u8, action: Action) -> i32 {
+    let verdict = conclude(hook, action);
+    if action.0 & PASSED_ON == 0 {
+        verdict
+    } else {
+        TC_ACT_UNSPEC
     }
 }
 

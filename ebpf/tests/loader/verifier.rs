@@ -16,7 +16,9 @@ fn every_program_is_verified_in_few_steps() {
     in_node(|node| {
         let before = loaded_programs().flatten().map(|program| program.id());
         let last = before.max().unwrap_or(0);
-        let _datapath: Datapath = node.active();
+        let mut datapath: Datapath = node.active();
+        // The loopback device stands in for a pod.
+        datapath.attach_chained_pod(1).unwrap();
         let walked: BTreeMap<String, u32> = loaded_programs()
             .flatten()
             .filter(|program| program.id() > last)
@@ -35,8 +37,8 @@ fn every_program_is_verified_in_few_steps() {
             );
             return;
         }
-        // Of the seventeen, both getpeername programs have the same 15 letters.
-        assert_eq!(walked.len(), 16, "{walked:?}");
+        // Of the nineteen, both getpeername programs have the same 15 letters.
+        assert_eq!(walked.len(), 18, "{walked:?}");
         println!("{walked:?}");
         for (name, count) in &walked {
             assert!(*count <= WALKED_MAX, "{name}: {count}");

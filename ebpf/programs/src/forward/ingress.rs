@@ -2,10 +2,10 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    CONFIG_DIRECT, CONFIG_WORLD, DropReason, ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_HOST,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit, NODE_CLEAR_REFUSED, NODE_DIRECT,
-    NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX, TRANSLATED_MARK_BIT,
-    TrafficPath, WireTraffic,
+    CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_WORLD, DropReason, ENDPOINT_HOST, IDENTITY_HEALTH,
+    IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit, NODE_CLEAR_REFUSED,
+    NODE_DIRECT, NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
+    TRANSLATED_MARK_BIT, TrafficPath, WireTraffic,
 };
 
 use crate::egress;
@@ -394,6 +394,13 @@ fn direct(
     seen: &mut Seen,
 ) -> Result<Action, DropReason> {
     seen.read_ports(config, frame);
+    if config.flags & CONFIG_CHAINED != 0 && wire == Wire::Clear {
+        // The first plugin's routes deliver it, and `to_chained` checks all sources but this node's own.
+        if in_pod_cidr(config, seen.packet.family, &seen.packet.source) {
+            return Err(DropReason::DirectForgedSource);
+        }
+        return Ok(Action::PASS);
+    }
     let Some(source) = ipcache(&seen.packet.source) else {
         return match wire {
             Wire::Clear => from_world(config, seen),

@@ -88,7 +88,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
 
 /// True if the source is the pod's own address of that family.
 #[inline(always)]
-fn may_send(interface: &InterfaceValue, packet: &Packet) -> bool {
+pub(super) fn may_send(interface: &InterfaceValue, packet: &Packet) -> bool {
     let own = match packet.family {
         Family::V4 => Words::from_value(&interface.address_v4),
         Family::V6 => Words::from_value(&interface.address_v6),

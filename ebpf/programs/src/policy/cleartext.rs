@@ -302,8 +302,9 @@ pub fn is_node(address: &Words) -> bool {
     NODE_ADDRESSES.get_ptr(address.as_key()).is_some()
 }
 
+/// True if nothing may go to the node in clear.
 #[inline(always)]
-const fn must_encrypt(node: &NodeValue) -> bool {
+pub const fn must_encrypt(node: &NodeValue) -> bool {
     node.flags & (NODE_ENCRYPTED | NODE_WITHHELD) != 0
 }
 

@@ -1,0 +1,111 @@
+//! Hook: egress of the host end of a veth pair that another CNI plugin has made, that is, what its routes or bridge deliver.
+//!
+//! The source address decides the sender's identity. Packets from the tunnel do not come here: they are redirected into the pod.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use clustermesh_ebpf_abi::{
+    DropReason, EndpointValue, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD, IDENTITY_HOST,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig, RESERVED_IDENTITY_MAX, TrafficPath,
+};
+
+use crate::egress;
+use crate::forward::chained::{is_native, is_of_link};
+use crate::forward::route::{endpoint, ipcache};
+use crate::lb::moved;
+use crate::maps::INTERFACES;
+use crate::packet::frame::Frame;
+use crate::packet::own_device::{self, Inside};
+use crate::packet::parse::Packet;
+use crate::policy::{cleartext, dns, is_own_host, may_enter, mesh};
+use crate::scratch::Seen;
+use crate::verdict::{Action, conclude_chained, config};
+
+/// Entry point. Flow records name the hook that would have delivered the packet with direct routing.
+#[classifier]
+pub fn to_chained(context: TcContext) -> i32 {
+    let mut hook = HOOK_FROM_HOST;
+    let outcome = handle(Frame::of(&context), &mut hook);
+    conclude_chained(hook, Action::of(outcome))
+}
+
+#[inline(always)]
+fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
+    let seen = Seen::begin()?;
+    let config = config()?;
+    if own_device::read(frame, &mut seen.packet)? == Inside::Arp
+        || is_of_link(frame, config, &seen.packet, false)?
+    {
+        return Ok(Action::PASS);
+    }
+    seen.read_ports(config, frame);
+    // By the interface, because a bridge also delivers broadcasts.
+    let own = INTERFACES
+        .get_ptr(frame.ifindex())
+        // SAFETY: one number, read at once.
+        .map(|value| unsafe { (*value).identity })
+        .ok_or(DropReason::UnknownPod)?;
+    let asker = dns::take_asker(frame, config)?;
+    let is_hosts = asker == 0 && frame.came_in_on() == 0;
+    seen.identity = if asker != 0 {
+        asker
+    } else if is_hosts {
+        IDENTITY_HOST
+    } else {
+        sender(frame, config, &seen.packet, hook)?
+    };
+    let pod = EndpointValue {
+        ifindex: 0,
+        identity: own,
+        pod_mac: [0; 6],
+        host_mac: [0; 6],
+        flags: 0,
+    };
+    may_enter(frame, config, &pod, seen, is_hosts)?;
+    // No proxy is attached on such a node, and this hook could not redirect into its namespace.
+    if seen.proxy_ifindex != 0 {
+        return Err(DropReason::PolicyDenied);
+    }
+    if seen.identity == IDENTITY_WORLD {
+        egress::arrived(frame, config, &seen.packet, own);
+    }
+    moved::reply(frame);
+    Ok(Action::pass_on(if *hook == HOOK_FROM_NETWORK {
+        TrafficPath::DirectIn
+    } else {
+        TrafficPath::Local
+    }))
+}
+
+/// Identity of the sender of a packet that the host hands on.
+#[inline(always)]
+fn sender(
+    frame: Frame,
+    config: &NodeConfig,
+    packet: &Packet,
+    hook: &mut u8,
+) -> Result<u32, DropReason> {
+    let source = &packet.source;
+    // The host has masqueraded somebody else, as kube-proxy does.
+    if is_own_host(config, source) {
+        return Ok(IDENTITY_REMOTE_NODE);
+    }
+    if let Some(pod) = endpoint(source) {
+        *hook = HOOK_FROM_POD;
+        return Ok(pod.identity);
+    }
+    let Some(known) = ipcache(source) else {
+        mesh::refuse_source(config, source)?;
+        return Ok(IDENTITY_WORLD);
+    };
+    *hook = HOOK_FROM_NETWORK;
+    if is_native(known.node_index) || !cleartext::is_external(frame, config) {
+        return Ok(known.identity);
+    }
+    // Pods of all other nodes come through the tunnel. The nodes themselves also reach node ports.
+    if known.identity > RESERVED_IDENTITY_MAX || !cleartext::is_node(source) {
+        return Err(DropReason::DirectForgedSource);
+    }
+    cleartext::routed_to_pod(config, packet)?;
+    Ok(known.identity)
+}
