@@ -133,6 +133,9 @@ pub struct NodeExtension {
     /// Its kernel takes no programs, so network policies have no effect there.
     #[serde(skip_serializing_if = "is_default")]
     pub reduced: bool,
+    /// Another CNI plugin gives its pods their addresses, and routes between the cluster's nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub chained: bool,
     /// The address from which its connections come, as the server sees it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nat_address: Option<IpAddr>,

@@ -86,6 +86,18 @@ pub enum ClaimError {
         /// Pod or service CIDR of the cluster.
         range: IpNetwork,
     },
+    /// The block from which another CNI plugin takes a node's addresses cannot be the node's.
+    #[error(
+        "node {node} is chained, and cannot have its pod CIDR {cidr}. It must lie in the cluster's pod CIDR, have the size of the \
+         server's `cluster.node_mask_size_v4` or `_v6`, and be free. If `clustermesh get nodes` shows it at another node, or this node with \
+         another one, delete that node"
+    )]
+    PodCidrNotGranted {
+        /// The node.
+        node: String,
+        /// The block.
+        cidr: IpNetwork,
+    },
     /// Another node has the underlay address.
     #[error(
         "node {node}: underlay address {address} belongs to node {holder}; if {holder} is gone, remove it with \
@@ -266,6 +278,7 @@ impl ClaimError {
             | Self::Damaged { .. } => Reason::Invalid,
             Self::Count { .. } | Self::TooLong { .. } | Self::Allocate(_) => Reason::Limit,
             Self::UnderlayInRange { .. }
+            | Self::PodCidrNotGranted { .. }
             | Self::UnderlayTaken { .. }
             | Self::KeyTaken { .. }
             | Self::NameTaken { .. }

@@ -12,7 +12,7 @@ use clustermesh_api::records::{
 };
 use clustermesh_api::v1::{DeleteEndpoint, ReportReadiness, UpsertEndpoint};
 
-use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, node, parse_all};
+use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, ROUTER_INDEX, node, parse_all};
 use crate::address::{bounds, number};
 use crate::allocate::Plan;
 use crate::draft::Draft;
@@ -221,7 +221,14 @@ fn check_owned(node: &Node, address: IpAddr) -> Result<(), ClaimError> {
     };
     let (first, last) = bounds(cidr);
     let at = number(address);
-    if at - first < FIRST_POD_INDEX || (address.is_ipv4() && at == last) {
+    // Another plugin keeps only the router's address free.
+    let is_chained = node.extension.as_ref().is_some_and(|own| own.chained);
+    let first_pod = if is_chained {
+        ROUTER_INDEX + 1
+    } else {
+        FIRST_POD_INDEX
+    };
+    if at - first < first_pod || (address.is_ipv4() && at == last) {
         return Err(ClaimError::ReservedAddress {
             node: node.name.clone(),
             address,

@@ -14,6 +14,7 @@ use clustermesh_api::records::{
     NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
 };
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
+use ipnetwork::IpNetwork;
 
 use super::underlay::{accepted, is_for_tunnels_only, is_unusable};
 use super::wireguard::check_keys;
@@ -89,6 +90,16 @@ pub fn plan_hello_from(
 
     let mut draft = Draft::new(reader);
     let cidrs = assign_pod_cidrs(&mut draft, settings, node, &held)?;
+    // A chained node cannot use any other block.
+    let is_granted = |cidr: &IpNetwork| cidrs.iter().any(|granted| granted == *cidr);
+    if hello.chained
+        && let Some(cidr) = held.iter().find(|cidr| !is_granted(cidr))
+    {
+        return Err(ClaimError::PodCidrNotGranted {
+            node: node.clone(),
+            cidr: *cidr,
+        });
+    }
     // Another node with the same address or WireGuard key may introduce itself at the same time.
     draft.guard_prefix(Kind::Nodes.state_prefix(&settings.name));
     let key = keys::node(&settings.name, node);
@@ -273,7 +284,9 @@ fn record(
             address_type: AddressType::CiliumInternalIP,
             ip,
         });
-    let health = |family| cidrs.of(family).and_then(|cidr| nth(cidr, HEALTH_INDEX));
+    // The first plugin gives that address to a pod. Probes then go to the router's.
+    let own = |family| cidrs.of(family).filter(|_| !hello.chained);
+    let health = |family| own(family).and_then(|cidr| nth(cidr, HEALTH_INDEX));
     Node {
         name: hello.node.clone(),
         cluster: settings.name.clone(),
@@ -291,6 +304,7 @@ fn record(
             // An invalid port counts as unknown.
             tunnel_port: u16::try_from(hello.tunnel_port).unwrap_or(0),
             reduced: hello.reduced,
+            chained: hello.chained,
             ..Default::default()
         }),
         ..Default::default()

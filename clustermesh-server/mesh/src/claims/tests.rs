@@ -180,6 +180,26 @@ fn a_machine_is_behind_a_nat_if_it_does_not_have_the_address_that_the_server_see
 }
 
 #[test]
+fn a_chained_node_gets_its_own_pod_cidr_or_none_and_has_no_health_address() {
+    let mut lab = lab();
+    let mut asks = hello("n3", "192.0.2.3");
+    asks.chained = true;
+    // Another node's, one of another size, and one outside the cluster.
+    for cidr in ["10.1.0.0/24", "10.1.9.0/25", "10.9.0.0/24"] {
+        asks.pod_cidrs_held = vec![cidr.to_owned()];
+        let error = plan_hello(&lab.reader, &lab.settings, &asks).unwrap_err();
+        assert!(error.to_string().contains(cidr), "{error}");
+    }
+    asks.pod_cidrs_held = vec!["10.1.9.0/24".to_owned()];
+    let plan = plan_hello(&lab.reader, &lab.settings, &asks).unwrap();
+    commit(&mut lab.reader, plan);
+    let value = lab.reader.get(&keys::node(&lab.settings.name, "n3"));
+    let record = Node::decode(&value.unwrap().value).unwrap();
+    assert_eq!(record.ipv4_health_ip, None);
+    assert!(record.extension.unwrap().chained);
+}
+
+#[test]
 fn only_the_record_of_a_machine_in_reduced_mode_says_so() {
     let mut lab = lab();
     for reduced in [true, false] {
