@@ -177,7 +177,7 @@ groups:
           summary: "The OpenTelemetry collector refuses flows of {{ $labels.instance }}"
           description: "They are not sent again. The logs of clustermesh-node and of the collector say why."
       - alert: ClustermeshWarnings
-        expr: clustermesh_node_warnings > 0 or clustermesh_node_encryption_warnings > 0
+        expr: clustermesh_node_warnings > 0 or clustermesh_node_chaining_faults > 0 or clustermesh_node_encryption_warnings > 0
         for: 1h
         labels: {severity: warning}
         annotations:

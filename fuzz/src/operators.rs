@@ -5,7 +5,7 @@ use std::path::Path;
 use clustermesh_api::manifest::Manifest;
 use clustermesh_mesh::MapReader;
 use clustermesh_mesh::manifests::plan_apply;
-use clustermesh_node_core::endpoints::cni;
+use clustermesh_node_core::endpoints::{chain, cni};
 use clustermesh_server::config::Config;
 
 use crate::agents::commit;
@@ -19,7 +19,12 @@ pub(crate) fn files(bytes: &[u8]) -> bool {
         0 => std::str::from_utf8(text).is_ok_and(apply),
         1 => std::str::from_utf8(text)
             .is_ok_and(|text| Config::parse(text, Path::new("/etc/server.toml")).is_ok()),
-        _ => cni::Config::from_json(text).is_ok(),
+        _ => {
+            let chains = chain::appended("10-net.conflist", text, "", "").is_ok();
+            let runs = chain::Running::from_cache(text).is_some();
+            let config = cni::Config::from_json(text);
+            config.is_ok_and(|config| config.chained_addresses("eth0").is_ok()) || chains || runs
+        }
     }
 }
 
@@ -58,6 +63,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         seed(
             1,
             "data_dir = \"/d\"\nlisten_client = \"0.0.0.0:2379\"\nquota_bytes = 1\n[cluster]\nname = \"c1\"\nid = 1\npod_cidr_v4 = \"10.1.0.0/16\"\nservice_cidr_v4 = \"10.96.1.0/24\"\n[tls]\nca = \"ca.crt\"\ncert = \"s.crt\"\nkey = \"s.key\"\n[compaction]\nmode = \"periodic\"\nretention = \"30m\"\n[replica]\nname = \"r1\"\nlisten_peer = \"0.0.0.0:2380\"\nclient_urls = [\"https://s1:2379\"]\ninitial_cluster = [\"r1=https://s1:2380\"]\n[[peers]]\nname = \"c2\"\nendpoints = [\"s:2379\"]\nca = \"a\"\ncert = \"b\"\nkey = \"c\"\n",
+        ),
+        seed(
+            2,
+            r#"{"cniVersion":"1.0.0","name":"net","plugins":[{"type":"ptp","ipam":{"type":"host-local"}}]}"#,
+        ),
+        seed(
+            2,
+            r#"{"containerId":"c","ifName":"eth0","networkName":"net","cniArgs":[["K8S_POD_NAMESPACE","a"],["K8S_POD_NAME","b"]],"result":{"interfaces":[{"name":"eth0","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.1.0.2/24"}]}}"#,
         ),
         seed(
             2,

@@ -1,5 +1,6 @@
 //! Connections to the server and from the CNI plugin, and the commands that act on a node. They name no feature.
 
+pub(crate) mod chaining;
 pub(crate) mod cni;
 pub mod command;
 pub mod servers;

@@ -191,6 +191,9 @@ impl EgressFeature {
     /// Returns why this node can be no gateway. Without the marks of the eBPF programs, packets would leave under the pods' own
     /// addresses.
     fn refusal(&self) -> Option<&'static str> {
+        if self.node.config.chaining.enabled {
+            return Some("another CNI plugin routes and masquerades there");
+        }
         let is_reduced = self.node.signals.reduced.borrow().is_some();
         is_reduced.then_some("its kernel takes no programs from the agent")
     }

@@ -211,6 +211,7 @@ impl Fixture {
             max_connected_clusters: 255,
             pod_cidr_v4: Some("10.1.1.0/24".parse().unwrap()),
             pod_cidr_v6: None,
+            is_chained: false,
             cluster_pod_cidrs: vec!["10.1.0.0/16".parse().unwrap()],
             service_cidrs: vec!["10.101.0.0/16".parse().unwrap()],
         }
@@ -236,6 +237,7 @@ pub fn stored_pod(name: &str) -> StoredEndpoint {
         pod_mac: [0; 6],
         mtu: 1_450,
         network: String::new(),
+        is_chained: false,
         is_limited: false,
         host_ports: Vec::new(),
     }

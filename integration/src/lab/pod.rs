@@ -1,5 +1,7 @@
 //! One pod of the lab: a namespace attached to its node by the CNI plugin.
 
+pub mod conflist;
+
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -120,6 +122,17 @@ impl Pod {
             }
             tokio::time::sleep(ADD_PAUSE).await;
         };
+        self.take_addresses(&result)?;
+        if result["dns"]["nameservers"].is_array() {
+            let name = format!("{}-{}.resolv.conf", self.namespace, self.name);
+            let path = self.node.folder.join(name);
+            std::fs::write(&path, resolv_conf(&result["dns"]))?;
+            self.resolv_conf = Some(path);
+        }
+        Ok(result)
+    }
+
+    fn take_addresses(&mut self, result: &Value) -> Result<()> {
         self.addresses = result["ips"]
             .as_array()
             .context("the plugin's result has no ips")?
@@ -128,13 +141,7 @@ impl Pod {
             .filter_map(|cidr| cidr.split('/').next())
             .map(str::to_owned)
             .collect();
-        if result["dns"]["nameservers"].is_array() {
-            let name = format!("{}-{}.resolv.conf", self.namespace, self.name);
-            let path = self.node.folder.join(name);
-            std::fs::write(&path, resolv_conf(&result["dns"]))?;
-            self.resolv_conf = Some(path);
-        }
-        Ok(result)
+        Ok(())
     }
 
     /// Calls the CNI plugin for this pod and returns its JSON result (null when it prints none).
@@ -178,17 +185,34 @@ impl Pod {
         verb: &str,
         more: Value,
     ) -> Result<std::result::Result<Value, Value>> {
-        let mut command = command_in(
-            &self.node.netns,
-            None,
-            &self.node.binaries.join("clustermesh-cni"),
-        );
+        let mut config = json!({
+            "cniVersion": CNI_VERSION,
+            "name": "clustermesh",
+            "type": "clustermesh-cni",
+            "socket": self.node.socket,
+            "queueDir": self.queue_dir(),
+        });
+        if let (Some(config), Value::Object(more)) = (config.as_object_mut(), more) {
+            config.extend(more);
+        }
+        let program = self.node.binaries.join("clustermesh-cni");
+        self.call_plugin(&program, interface, verb, &config).await
+    }
+
+    async fn call_plugin(
+        &self,
+        program: &Path,
+        interface: &str,
+        verb: &str,
+        config: &Value,
+    ) -> Result<std::result::Result<Value, Value>> {
+        let mut command = command_in(&self.node.netns, None, program);
         let mut child = command
             .env("CNI_COMMAND", verb)
             .env("CNI_CONTAINERID", &self.container_id)
             .env("CNI_NETNS", netns_path(&self.netns))
             .env("CNI_IFNAME", interface)
-            .env("CNI_PATH", &self.node.binaries)
+            .env("CNI_PATH", program.parent().unwrap_or(program))
             .env(
                 "CNI_ARGS",
                 format!(
@@ -203,16 +227,6 @@ impl Pod {
             .stderr(Stdio::piped())
             .spawn()
             .context("cannot start the CNI plugin")?;
-        let mut config = json!({
-            "cniVersion": CNI_VERSION,
-            "name": "clustermesh",
-            "type": "clustermesh-cni",
-            "socket": self.node.socket,
-            "queueDir": self.queue_dir(),
-        });
-        if let (Some(config), Value::Object(more)) = (config.as_object_mut(), more) {
-            config.extend(more);
-        }
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(config.to_string().as_bytes()).await?;
         }

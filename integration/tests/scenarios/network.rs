@@ -1,6 +1,7 @@
 //! Pods, nodes, services, DNS, flows and peers.
 
 mod black_hole;
+mod chaining;
 mod cilium;
 mod cnitool;
 mod continuity;

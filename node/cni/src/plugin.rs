@@ -79,6 +79,12 @@ async fn loopback(call: &Call, config: &Config) -> Result<Option<String>, CniErr
 }
 
 async fn serve(call: &Call, config: &Config) -> Result<Option<String>, CniError> {
+    let chained_addresses = match call.command {
+        Command::Add => config.chained_addresses(&call.ifname)?,
+        // The node stays ready while the agent restarts.
+        Command::Status if config.chained => return Ok(None),
+        _ => Vec::new(),
+    };
     let socket = config.socket.as_ref().map_or_else(
         || Path::new(DEFAULT_RUN_DIR).join(SOCKET_NAME),
         PathBuf::from,
@@ -103,9 +109,13 @@ async fn serve(call: &Call, config: &Config) -> Result<Option<String>, CniError>
             let request = CniRequest {
                 bandwidth: bandwidth(config)?,
                 port_mappings_json: config.port_mappings().into(),
+                chained_addresses,
                 ..request
             };
             let response = timed(client.add(request)).await?;
+            if config.chained {
+                return json(&config.prev_result);
+            }
             json(&add_result(call, response)?.for_version(&config.cni_version))
         }
         Command::Del => timed(client.del(request)).await.map(|_| None),

@@ -191,6 +191,7 @@ fn node_record(node: &records::Node) -> NodeRecord {
         device_address: node.extension.as_ref().and_then(|own| own.device_address),
         egress: node.extension.as_ref().and_then(|own| own.egress.clone()),
         has_stand_ins: node.extension.as_ref().is_some_and(|own| own.stand_in),
+        is_chained: node.extension.as_ref().is_some_and(|own| own.chained),
         zone: node.zone().map_or_else(Zone::default, Zone::named),
         machine_key: node.machine().map(|own| own.key_sha256.as_str().into()),
         labels: node

@@ -157,7 +157,7 @@ impl Model {
     pub fn begin_listing(&mut self) {
         self.sources = Sources::new(self.settings.cluster.clone(), self.settings.cluster_id);
         self.spiffe_bundles.clear();
-        self.nodes = Nodes::default();
+        self.nodes.begin_listing();
         self.addresses = Addresses::default();
         self.pods = Pods::default();
         self.routing.begin_listing();

@@ -78,6 +78,8 @@ pub struct NodeRecord {
     pub egress: Option<Box<NodeEgress>>,
     /// Its cluster has the same pod range: its pods are known by mapped addresses.
     pub has_stand_ins: bool,
+    /// Another CNI plugin attaches its pods.
+    pub is_chained: bool,
     /// Its zone.
     pub zone: Zone,
     /// Its labels, sorted by key.

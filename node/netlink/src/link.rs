@@ -49,6 +49,8 @@ pub struct Link {
     pub is_external: bool,
     /// For a veth whose other end is in another network namespace: the ID of that namespace.
     pub peer_namespace: Option<i32>,
+    /// Index of a veth's other end, or of the device below this one, in that one's namespace.
+    pub peer: Option<u32>,
 }
 
 /// Parameters of a pair.
@@ -113,6 +115,7 @@ fn read(message: &LinkMessage) -> Link {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Address(mac) => link.mac = mac[..].try_into().unwrap_or_default(),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::Link(index) => link.peer = Some(*index),
             LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(*id),
             // This is part of a bond or bridge, which counts instead.
             LinkAttribute::Controller(_) => link.is_card = false,

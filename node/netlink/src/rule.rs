@@ -70,15 +70,29 @@ pub async fn set_sealed_table(
         ]
     });
     let selector = selector.as_ref().map(<[_; 2]>::as_slice);
-    if let Some(selector) = selector {
-        // With a rule for an earlier port, packets to the present one would leave in clear.
-        let is_stale = |rule: &RuleMessage| {
-            let is_wanted = selector.iter().all(|part| rule.attributes.contains(part));
-            rule.header.table == Table::Sealed.number() && !is_wanted
-        };
-        delete_where(handle, versions(), is_stale).await?;
-    }
     set_table(handle, Table::Sealed, RULE_PRIORITY, selector).await
+}
+
+/// Returns whether a rule has this priority, and selects exactly the packets with these attributes.
+fn selects(rule: &RuleMessage, priority: u32, selector: &[RuleAttribute]) -> bool {
+    // The kernel omits a mark of 0.
+    let is_held =
+        |part: &RuleAttribute| *part == RuleAttribute::FwMark(0) || rule.attributes.contains(part);
+    let is_foreign = |part: &RuleAttribute| {
+        let narrows = matches!(
+            part,
+            RuleAttribute::Source(_)
+                | RuleAttribute::Destination(_)
+                | RuleAttribute::Iifname(_)
+                | RuleAttribute::Oifname(_)
+                | RuleAttribute::FwMark(_)
+                | RuleAttribute::UidRange(_)
+        );
+        narrows && !selector.contains(part)
+    };
+    rule.attributes.contains(&RuleAttribute::Priority(priority))
+        && selector.iter().all(is_held)
+        && !rule.attributes.iter().any(is_foreign)
 }
 
 /// Makes packets with these attributes use a table; `None` removes the rule.
@@ -95,11 +109,14 @@ pub(super) async fn set_table(
     let Some(selector) = selector else {
         return delete_where(handle, versions(), is_for_table).await;
     };
+    let is_stale = |rule: &RuleMessage| is_for_table(rule) && !selects(rule, priority, selector);
+    delete_where(handle, versions(), is_stale).await?;
     for version in versions() {
-        let is_in_place = |rule: &RuleMessage| {
-            is_for_table(rule) && rule.attributes.contains(&RuleAttribute::Priority(priority))
-        };
-        if !ours(handle, version.clone()).await?.iter().any(is_in_place) {
+        if !ours(handle, version.clone())
+            .await?
+            .iter()
+            .any(is_for_table)
+        {
             let mut request =
                 new_rule(handle, version == IpVersion::V4, Some(table)).priority(priority);
             request.message_mut().attributes.extend_from_slice(selector);

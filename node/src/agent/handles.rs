@@ -52,6 +52,15 @@ impl Handles {
     /// Takes over the programs, maps and state files of an earlier run, or creates them. Then opens the features.
     pub(super) async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         let files = Arc::new(StateFiles::open(&config.state_dir)?);
+        if files
+            .facts()?
+            .is_some_and(|facts| facts.is_chained != config.chaining.enabled)
+        {
+            anyhow::bail!(
+                "chaining.enabled has changed since this node was set up. Run `clustermesh-node cleanup` with the earlier \
+                 setting, then start the agent again"
+            );
+        }
         let handle = netlink::connect()?;
         host::ensure_tunnel_address(&handle, &config).await?;
         let underlay = Underlay::find(&handle, &config, &[]).await?;
@@ -126,7 +135,7 @@ impl Handles {
         if self.is_reduced() {
             host::ensure_tunnel_device(&self.netlink, self.node.config.tunnel_port).await
         } else {
-            let pair = host::ensure_pair(&self.netlink, self.node.config.machine.is_none()).await?;
+            let pair = host::ensure_pair(&self.netlink, self.node.config.forwards()).await?;
             self.encryption.limit_segments();
             Ok(pair)
         }

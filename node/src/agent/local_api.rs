@@ -131,7 +131,10 @@ impl Agent for AgentService {
                 .collect(),
             underlay_addresses: signals.underlay.borrow().address_texts(),
             refused_records: applied.refused,
-            warnings: signals.warnings.borrow().clone(),
+            warnings: [&signals.warnings, &signals.chaining_faults]
+                .iter()
+                .flat_map(|texts| texts.borrow().clone())
+                .collect(),
             missing: missing.map(str::to_owned).collect(),
             reduced: reduced.unwrap_or_default(),
             lagging_features: applied.lagging,

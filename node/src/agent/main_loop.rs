@@ -339,6 +339,9 @@ impl MainLoop {
             // Sockets and connections remember the earlier layout's lists by number, and check their backend only if that changes.
             model.number_lists_after(LISTS_AFTER);
         }
+        if facts.is_chained {
+            model.set_chained();
+        }
         if self.node.config.path_probe_seconds == 0 {
             model.forget_measured();
         }

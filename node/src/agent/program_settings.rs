@@ -1,6 +1,8 @@
 //! Derives the eBPF programs' settings from what the agent knows of its node.
 
-use clustermesh_ebpf::abi::{CONFIG_DIRECT, CONFIG_WORLD, NodeConfig, V4_MAPPED_BITS};
+use clustermesh_ebpf::abi::{
+    CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_WORLD, NodeConfig, V4_MAPPED_BITS,
+};
 use clustermesh_node_core::kernel::tables::address;
 use ipnetwork::IpNetwork;
 
@@ -39,6 +41,7 @@ pub fn node_config(
         tunnel_port_be: config.tunnel_port.to_be_bytes(),
         host_ifindex: pair.host_ifindex,
         flags: flag(config.routing == Routing::Direct, CONFIG_DIRECT)
+            | flag(facts.is_chained, CONFIG_CHAINED)
             | flag(config.is_world_routed(), CONFIG_WORLD),
         host_mac: pair.host_mac,
         dns_port_be: config.section::<Dns>().port.to_be_bytes(),

@@ -12,7 +12,7 @@ use super::handles::Handles;
 use super::local_api::AgentService;
 use crate::base::root_socket::serve_grpc;
 use crate::control::cni::CniService;
-use crate::control::{servers, session};
+use crate::control::{chaining, servers, session};
 use crate::endpoints::readiness;
 
 /// Starts the tasks. They end with the drain.
@@ -31,6 +31,9 @@ pub(super) fn start(
         endpoints: Arc::clone(&handles.endpoints),
         queue: Arc::clone(&handles.queue),
     };
+    if node.config.chaining.enabled {
+        drain.spawn("chaining", chaining::run(cni.clone(), drain.clone()));
+    }
     let agent = AgentService {
         node: node.clone(),
         attach_mode: handles.attach_mode,

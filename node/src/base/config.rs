@@ -20,11 +20,13 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
+pub mod chaining;
 pub mod encryption;
 mod help;
 pub mod relay;
 pub mod section;
 
+use chaining::Chaining;
 use encryption::Encryption;
 pub use help::help;
 use relay::Relay;
@@ -127,6 +129,9 @@ pub struct Config {
     /// `text` or `json`.
     #[serde(default = "default_log_format")]
     pub log_format: String,
+    /// This agent behind another CNI plugin.
+    #[serde(default)]
+    pub chaining: Chaining,
     /// Encryption between nodes.
     #[serde(default)]
     pub encryption: Encryption,
@@ -395,6 +400,7 @@ impl Config {
                 config.tunnel_port
             );
         }
+        chaining::check(&config)?;
         if !config.translates_pods() && !config.masquerade_except.is_empty() {
             bail!(
                 "masquerade_except needs masquerade = \"on\": pods keep their addresses everywhere"
@@ -421,10 +427,16 @@ impl Config {
     #[must_use]
     pub fn translates_pods(&self) -> bool {
         match self.masquerade {
-            Masquerade::Auto => self.routing == Routing::Tunnel,
+            Masquerade::Auto => self.routing == Routing::Tunnel && !self.chaining.enabled,
             Masquerade::On => true,
             Masquerade::Off => false,
         }
+    }
+
+    /// Returns whether the agent turns IP forwarding on. A VM has no pods, and another CNI plugin does that itself.
+    #[must_use]
+    pub const fn forwards(&self) -> bool {
+        self.machine.is_none() && !self.chaining.enabled
     }
 
     /// Returns whether any network outside the mesh has routes to pods.

@@ -63,6 +63,8 @@ metrics! {
         host_repairs: Counter,
         /// Things about this machine to look at in `clustermesh-node status`
         warnings: Gauge,
+        /// Pods of the first CNI plugin that are not adopted, and faults of its configuration; see `clustermesh-node status`
+        chaining_faults: Gauge,
         /// 1 while programs and maps of an earlier layout are in use
         takeover_pending: Gauge,
         /// Time of one round of map calls

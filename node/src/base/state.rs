@@ -49,6 +49,9 @@ pub struct NodeFacts {
     /// The cluster's ranges for VIPs. Earlier releases did not store them.
     #[serde(default)]
     pub service_cidrs: Vec<IpNetwork>,
+    /// True if another CNI plugin attaches the pods. The node has no health address then.
+    #[serde(default)]
+    pub is_chained: bool,
 }
 
 /// A pod of this node.
@@ -78,6 +81,9 @@ pub struct StoredEndpoint {
     /// Name of the network in the runtime's configuration; empty if an earlier build attached the pod.
     #[serde(default)]
     pub network: String,
+    /// True if another CNI plugin owns the pair.
+    #[serde(default)]
+    pub is_chained: bool,
     /// True if packets to the pod pass a queue that limits their rate.
     #[serde(default)]
     pub is_limited: bool,

@@ -36,6 +36,8 @@ pub struct Signals {
     pub hello_changes: watch::Sender<()>,
     /// Warnings about this machine for the operator. The main loop writes them.
     pub warnings: watch::Sender<Vec<String>>,
+    /// Further warnings, about the first CNI plugin and its pods. The task that follows it writes them.
+    pub chaining_faults: watch::Sender<Vec<String>>,
 }
 
 impl Signals {
@@ -54,13 +56,19 @@ impl Signals {
             is_taking_over: watch::Sender::new(false),
             hello_changes: watch::Sender::new(()),
             warnings: watch::Sender::new(Vec::new()),
+            chaining_faults: watch::Sender::new(Vec::new()),
         }
     }
 
-    /// Returns this node's pod CIDRs, IPv4 first, as far as it has them.
+    /// Returns this node's pod CIDRs, IPv4 first, as far as it has them. Probes are sent only from these.
+    ///
+    /// Behind another CNI plugin they cover all addresses, because that plugin's routes choose other sources.
     #[must_use]
     pub fn own_pod_cidrs(&self) -> [Option<IpNetwork>; 2] {
         let facts = self.facts.borrow();
+        if facts.as_ref().is_some_and(|facts| facts.is_chained) {
+            return ["0.0.0.0/0".parse().ok(), "::/0".parse().ok()];
+        }
         facts
             .as_ref()
             .map_or([None; 2], |facts| [facts.pod_cidr_v4, facts.pod_cidr_v6])

@@ -31,6 +31,7 @@ use crate::netlink::Rate;
 const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
 
 /// Answers the CNI plugin.
+#[derive(Clone)]
 pub struct CniService {
     pub node: Node,
     pub workloads: Arc<Workloads>,
@@ -87,8 +88,19 @@ impl CniService {
         })
     }
 
-    async fn attach(&self, request: &CniRequest) -> Result<CniAddResponse, CniError> {
+    pub(super) async fn attach(&self, request: &CniRequest) -> Result<CniAddResponse, CniError> {
         let facts = self.facts()?;
+        let chained = addresses(&request.chained_addresses)?;
+        if facts.is_chained == chained.is_empty() {
+            return Err(CniError::new(
+                code::INVALID_CONFIG,
+                "the CNI configuration and the agent disagree about chaining",
+                format!(
+                    "the agent has chaining.enabled = {}; the plugin's \"chained\" must be the same",
+                    facts.is_chained
+                ),
+            ));
+        }
         let host_ports = host_ports(&request.port_mappings_json)?;
         let workload = WorkloadName {
             namespace: request.namespace.as_str().into(),
@@ -142,7 +154,10 @@ impl CniService {
         let (queue, endpoints) = (Arc::clone(&self.queue), Arc::clone(&self.endpoints));
         let endpoint = Self::to_its_end(async move {
             queue.drop_before_add(&request.attachment).await;
-            endpoints.add(request).await
+            match chained.is_empty() {
+                true => endpoints.add(request).await,
+                false => endpoints.adopt(request, chained).await,
+            }
         })
         .await?;
         // The labels may have changed during the waits above, when this pod was no endpoint yet.
@@ -203,6 +218,19 @@ fn response(endpoint: &StoredEndpoint, facts: &NodeFacts) -> CniAddResponse {
     }
 }
 
+/// Parses the addresses of a `prevResult`, which may have prefix lengths.
+fn addresses(texts: &[String]) -> Result<Vec<IpAddr>, CniError> {
+    let parse = |text: &String| text.split('/').next().unwrap_or_default().parse::<IpAddr>();
+    let parsed: Result<Vec<IpAddr>, _> = texts.iter().map(parse).collect();
+    parsed.map_err(|error| {
+        CniError::new(
+            code::INVALID_CONFIG,
+            "prevResult has an invalid address",
+            format!("{error}: {texts:?}"),
+        )
+    })
+}
+
 /// Parses a hardware address; `None` if the text is not one.
 fn bytes_of_mac(text: &str) -> Option<[u8; 6]> {
     let bytes: Result<Vec<u8>, _> = text
@@ -244,6 +272,10 @@ fn cni_error(error: &EndpointError) -> CniError {
         }
         EndpointError::State(_) => (code::IO_FAILURE, "the agent's state cannot be stored"),
         EndpointError::PortTaken { .. } => (code::PORT_TAKEN, "a port of the host is taken"),
+        EndpointError::Unchainable(_) => (
+            code::INVALID_CONFIG,
+            "Clustermesh cannot be chained to the first plugin's interface",
+        ),
         EndpointError::Unknown(_) => (code::UNKNOWN_CONTAINER, "the container is not attached"),
         EndpointError::Changed(_) => (
             code::CHECK_FAILED,
@@ -293,13 +325,7 @@ impl Cni for CniService {
         let request = request.into_inner();
         let call = request.attachment.unwrap_or_default();
         let attachment = attachment(&call);
-        // An unreadable address is none of the container's.
-        let addresses: Result<Vec<IpAddr>, _> = request
-            .addresses
-            .iter()
-            .map(|text| text.split('/').next().unwrap_or_default().parse())
-            .collect();
-        let result = match addresses {
+        let result = match addresses(&request.addresses) {
             Ok(addresses) => self
                 .endpoints
                 .check(
@@ -311,11 +337,7 @@ impl Cni for CniService {
                 .await
                 .map(|()| CniCheckResponse {})
                 .map_err(|error| cni_error(&error)),
-            Err(error) => Err(CniError::new(
-                code::INVALID_CONFIG,
-                "prevResult has an invalid address",
-                format!("{error}: {:?}", request.addresses),
-            )),
+            Err(error) => Err(error),
         };
         self.outcome("CHECK", &attachment.container_id, result)
     }

@@ -138,6 +138,10 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
     };
     // Running pods have addresses from the first ranges.
     let mut pod_cidrs_held = sessions.endpoints.cidrs_held().await;
+    if node.config.chaining.enabled {
+        // The first plugin decides.
+        pod_cidrs_held.clear();
+    }
     pod_cidrs_held.extend(node.config.pod_cidrs.iter().map(ToString::to_string));
     let local_addresses: Vec<String> = match node.config.machine {
         Some(_) => own_addresses().iter().map(ToString::to_string).collect(),
@@ -159,6 +163,7 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
         local_addresses,
         device_address: device_address.map_or_else(String::new, |ip| ip.to_string()),
         reduced,
+        chained: node.config.chaining.enabled,
         ..of_features.clone()
     };
     let mut session = sessions.client.node_session(hello).await?;
@@ -227,6 +232,9 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
             node.config.cluster
         );
     }
+    if node.config.chaining.enabled && !welcome.chained {
+        bail!("the server is too old for chaining: upgrade it");
+    }
     let one = |text: &str| -> anyhow::Result<Option<IpNetwork>> {
         if text.is_empty() {
             return Ok(None);
@@ -242,6 +250,7 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
         max_connected_clusters: welcome.max_connected_clusters,
         pod_cidr_v4: one(&welcome.pod_cidr_v4)?,
         pod_cidr_v6: one(&welcome.pod_cidr_v6)?,
+        is_chained: welcome.chained,
         cluster_pod_cidrs: all(
             &welcome.cluster_pod_cidrs,
             "cluster pod CIDR of the Welcome",

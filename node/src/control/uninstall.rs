@@ -15,7 +15,7 @@ use crate::kernel::{host, reduced};
 use crate::netlink;
 
 /// Detaches the programs, and removes all pins and the host's pair. Pods keep their interfaces, but these are down
-/// until an agent runs again.
+/// until an agent runs again. Pods of another CNI plugin keep their network.
 ///
 /// # Errors
 /// An agent runs, or the kernel refused something.
@@ -37,6 +37,9 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
         }
         anyhow::Ok(())
     };
+    if config.chaining.enabled {
+        super::chaining::remove_conflist(config)?;
+    }
     // Without the programs, the host would route pods' packets in clear.
     silence_pods(&handle, &files.endpoints()?.endpoints).await?;
     remove(true).await?;
@@ -63,6 +66,8 @@ async fn silence_pods(handle: &Handle, endpoints: &[StoredEndpoint]) -> anyhow::
     // A machine that is itself a workload uses the host's own device.
     let pods = endpoints
         .iter()
+        // The first plugin goes on serving its pods.
+        .filter(|endpoint| !endpoint.is_chained)
         .map(|endpoint| endpoint.host_interface.as_str())
         .filter(|interface| *interface != host::HOST_DEVICE);
     for interface in pods {
@@ -79,7 +84,8 @@ pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> 
     uninstall(config, features).await?;
     let files = StateFiles::open(&config.state_dir)?;
     let handle = netlink::connect()?;
-    for endpoint in files.endpoints()?.endpoints {
+    let pods = files.endpoints()?.endpoints;
+    for endpoint in pods.iter().filter(|endpoint| !endpoint.is_chained) {
         netlink::delete_link(&handle, &endpoint.host_interface).await?;
     }
     let mut paths = vec![

@@ -44,6 +44,7 @@ pub(super) fn endpoint(
         pod_mac: pair.host_mac,
         mtu: 0,
         network: String::new(),
+        is_chained: false,
         is_limited: false,
         host_ports: Vec::new(),
     }

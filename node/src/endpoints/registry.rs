@@ -1,5 +1,7 @@
 //! All endpoints of the node. Each is stored, entered in the kernel maps, and has its programs attached.
 
+mod chained;
+
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::path::Path;
@@ -25,7 +27,7 @@ use super::pod::{self, Limits, PodPlan};
 use crate::base::channels::send_if_new;
 use crate::base::config::MachineWorkload;
 use crate::base::state::{NodeFacts, StateError, StateFiles, StoredEndpoint, StoredEndpoints};
-use crate::kernel::host::HostPair;
+use crate::kernel::host::{HostPair, health_addresses};
 use crate::netlink::{self, NetlinkError};
 
 /// Reason why an endpoint could not be attached or detached.
@@ -51,6 +53,9 @@ pub enum EndpointError {
         /// Namespace and name.
         holder: String,
     },
+    /// Another CNI plugin has attached the container in a way that the mesh cannot use.
+    #[error("{0}")]
+    Unchainable(String),
     /// The container is not attached.
     #[error("clustermesh has not attached container {0}")]
     Unknown(String),
@@ -177,7 +182,7 @@ impl Endpoints {
             // The next start removes the same endpoints again.
             warn!(%error, "cannot store the changed endpoints; the next start removes the same ones again");
         }
-        self.fill_maps(&next, pair)?;
+        self.fill_maps(&next, pair, facts)?;
         self.commit(&mut stored, next);
         Ok(())
     }
@@ -189,9 +194,9 @@ impl Endpoints {
         let pods = stored.endpoints.iter().filter(|held| !is_machine(held));
         let attached = self.attach_pods(pods.clone())?;
         // `clustermesh-node uninstall` removes the programs and sets the interfaces down.
-        for endpoint in pods.filter(|held| attached.contains(&held.ifindex)) {
+        for endpoint in pods.filter(|held| !held.is_chained && attached.contains(&held.ifindex)) {
             let link = netlink::link_by_name(&self.handle, &endpoint.host_interface).await?;
-            if link.is_some_and(|link| !link.up) {
+            if link.is_some_and(|link| !link.up || link.mtu != endpoint.mtu) {
                 pod::set_up(&self.handle, endpoint.ifindex, endpoint.mtu).await?;
             }
         }
@@ -212,7 +217,7 @@ impl Endpoints {
         let (mut known, mut attached) = (HashSet::new(), HashSet::new());
         for endpoint in pods {
             known.insert(endpoint.ifindex);
-            match datapath.attach_pod(endpoint.ifindex) {
+            match attach_programs(&mut datapath, endpoint) {
                 // The container ended without a DEL, so there is nothing to attach to. The other pods must not wait for
                 // it.
                 Err(clustermesh_ebpf::Error::InterfaceGone { .. }) => {}
@@ -230,12 +235,17 @@ impl Endpoints {
         Ok(attached)
     }
 
-    fn fill_maps(&self, stored: &StoredEndpoints, pair: HostPair) -> Result<(), EndpointError> {
+    fn fill_maps(
+        &self,
+        stored: &StoredEndpoints,
+        pair: HostPair,
+        facts: &NodeFacts,
+    ) -> Result<(), EndpointError> {
         let mut wanted = BTreeMap::new();
         let mut interfaces = BTreeMap::new();
         for (ips, identity) in [
             (stored.ipam.routers(), IDENTITY_REMOTE_NODE),
-            (stored.ipam.health(), IDENTITY_HEALTH),
+            (health_addresses(facts), IDENTITY_HEALTH),
         ] {
             for ip in ips {
                 let value = EndpointValue {
@@ -339,6 +349,7 @@ impl Endpoints {
             pod_mac: link.pod_mac,
             mtu: request.mtu,
             network: request.network.clone(),
+            is_chained: false,
             is_limited: request.limits.receives.is_some(),
             host_ports: request.host_ports.clone(),
         };
@@ -371,7 +382,7 @@ impl Endpoints {
             .collect();
         self.maps.endpoints.upsert(&entries)?;
         if !is_machine(endpoint) {
-            self.datapath().attach_pod(endpoint.ifindex)?;
+            attach_programs(&mut self.datapath(), endpoint)?;
         }
         Ok(())
     }
@@ -443,10 +454,13 @@ impl Endpoints {
                 ));
             }
         }
-        let namespace = netlink::open_namespace(Path::new(netns))?;
-        let ifname = attachment.ifname.clone();
-        let mac = mac.unwrap_or(held.pod_mac);
-        faults.extend(pod::check(namespace, ifname, held.addresses.clone(), mac).await?);
+        // Another plugin checks what it has made itself.
+        if !held.is_chained {
+            let namespace = netlink::open_namespace(Path::new(netns))?;
+            let ifname = attachment.ifname.clone();
+            let mac = mac.unwrap_or(held.pod_mac);
+            faults.extend(pod::check(namespace, ifname, held.addresses.clone(), mac).await?);
+        }
         if faults.is_empty() {
             Ok(())
         } else {
@@ -527,6 +541,17 @@ impl Endpoints {
     fn commit(&self, stored: &mut StoredEndpoints, next: StoredEndpoints) {
         send_if_new(&self.shown, Arc::new(next.endpoints.clone()));
         *stored = next;
+    }
+}
+
+fn attach_programs(
+    datapath: &mut Datapath,
+    endpoint: &StoredEndpoint,
+) -> Result<(), clustermesh_ebpf::Error> {
+    if endpoint.is_chained {
+        datapath.attach_chained_pod(endpoint.ifindex)
+    } else {
+        datapath.attach_pod(endpoint.ifindex)
     }
 }
 

@@ -16,10 +16,12 @@ pub use last_session::{last_session, remember_session};
 pub use own_addresses::{device_with, is_behind_nat, own_addresses};
 pub use pair::HOST_DEVICE;
 pub(crate) use pair::{
-    HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, keep_receive_offload, recreate_pair,
-    remove,
+    HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, forward_from, keep_receive_offload,
+    recreate_pair, remove,
 };
-pub(crate) use routes::{RemoteCidrs, ensure_addresses_and_routes, ipam_of, put_back};
+pub(crate) use routes::{
+    RemoteCidrs, ensure_addresses_and_routes, health_addresses, ipam_of, put_back,
+};
 pub(crate) use tunnel_address::ensure_tunnel_address;
 pub use tunnel_address::remove_tunnel_address;
 pub(crate) use tunnel_guard::{TunnelGuard, TunnelTables, remove_tunnel_guard};

@@ -94,6 +94,10 @@ impl MeshEcho {
     }
 
     fn has_route(&self, to: IpAddr, own: [Option<IpNetwork>; 2]) -> bool {
+        // Any source will do, so the sockets are not tied to our device either.
+        if own.iter().flatten().any(|cidr| cidr.prefix() == 0) {
+            return true;
+        }
         let mut routed = self.routed.lock().unwrap_or_else(PoisonError::into_inner);
         let is_recent = |since: Instant| since.elapsed() < ROUTE_KNOWN_FOR;
         if !routed.since.is_some_and(is_recent) {

@@ -54,7 +54,9 @@ pub fn rules(
             to_pods.ct_status(ct::DNAT).in_set(Source, ip, MESH),
         ));
     }
-    for pods in [facts.pod_cidr_v4, facts.pod_cidr_v6].into_iter().flatten() {
+    // Behind another CNI plugin, that one and kube-proxy decide about the pods' own connections.
+    let own = [facts.pod_cidr_v4, facts.pod_cidr_v6].into_iter().flatten();
+    for pods in own.filter(|_| !facts.is_chained) {
         let from_pods = || Rule::new().address(Source, pods);
         for services in &facts.service_cidrs {
             // With IPVS, the connection's state does not show the DNAT.
@@ -183,6 +185,7 @@ mod tests {
             max_connected_clusters: 255,
             pod_cidr_v4: pods.parse().ok(),
             pod_cidr_v6: "fd0c:1::/64".parse().ok(),
+            is_chained: false,
             cluster_pod_cidrs: Vec::new(),
             service_cidrs: ["10.96.0.0/12", "fd60::/112"]
                 .map(|text| text.parse().unwrap())

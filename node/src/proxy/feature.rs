@@ -20,6 +20,8 @@ const MISSING: &str = "HTTP rules or gateways need this node's proxy, and none i
      Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
 const ON_MACHINE: &str = "HTTP rules select this machine, and only pods can have a proxy: connections to those ports are \
      dropped. Remove `rules.http` from the policies that select it";
+const CHAINED: &str = "HTTP rules select pods of this node, and the proxy cannot serve pods of another CNI plugin: connections \
+     to those ports are dropped. Remove `rules.http` from the policies that select them";
 
 #[tonic::async_trait(?Send)]
 impl Lifecycle for ProxyFeature {
@@ -80,6 +82,8 @@ impl ProxyFeature {
             None
         } else if self.node.config.machine.is_some() {
             Some(ON_MACHINE.to_owned())
+        } else if self.node.config.chaining.enabled && self.has_rules() {
+            Some(CHAINED.to_owned())
         } else if *self.serving().borrow() {
             let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
             let fault = fault.as_ref()?;
@@ -89,6 +93,14 @@ impl ProxyFeature {
         } else {
             Some(MISSING.to_owned())
         }
+    }
+
+    fn has_rules(&self) -> bool {
+        let all = self.sources.entries.borrow();
+        all.get("policy")
+            .into_iter()
+            .flatten()
+            .any(|entries| !entries.is_empty())
     }
 
     fn take(&self, flows: &FlowsFeature, event: Event) {

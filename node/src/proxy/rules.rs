@@ -60,7 +60,10 @@ pub(super) async fn run(
                 }
             }
         }
-        let device = if_nametoindex(DEVICE).ok();
+        // The first plugin's conntrack would see only half of a proxied connection.
+        let device = if_nametoindex(DEVICE)
+            .ok()
+            .filter(|_| !node.config.chaining.enabled);
         if attached != Some(device) {
             let outcome = proxy.endpoints.attach_proxy(device);
             match &outcome {

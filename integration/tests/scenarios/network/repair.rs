@@ -14,10 +14,11 @@ use tokio::io::AsyncWriteExt as _;
 use super::underlay::{on, until_pods_connect, until_readyz_says, until_warned};
 
 /// Prints the host's state without the values that may change in a repair.
-const STATE: &str = "ip -o link | grep -o 'cm_[a-z0-9]*[@:][^>]*> mtu [0-9]*' | sort; \
+const STATE: &str = "ip -o link | grep -o 'cm[_a-z0-9]*[@:][^>]*> mtu [0-9]*' | sort; \
     ip -o address show dev cm_host scope global | awk '{print $4}' | sort; \
     for v in 4 6; do ip -$v route show table all proto 88 | sort; ip -$v rule | sort; done; \
-    sysctl net.ipv4.ip_forward net.ipv4.conf.cm_host.rp_filter; nft -s list table inet clustermesh";
+    sysctl net.ipv4.ip_forward net.ipv4.conf.cm_host.rp_filter; \
+    sysctl net.ipv4.conf.cm_host.forwarding net.ipv4.conf.eth0.forwarding; nft -s list table inet clustermesh";
 
 async fn sh(node: &Node, line: &str) -> String {
     on(node, "sh", &["-c", line]).await
@@ -42,7 +43,9 @@ async fn the_agent_undoes_changes_of_its_host_state_and_is_not_ready_while_it_ca
         "ip link set cm_net down",
         "ip link set cm_host mtu 1300",
         "ip route replace $(ip route show table 88 | head -1 | sed 's/mtu.*//') mtu 900 table 88",
-        "ip rule delete table 88",
+        "ip rule add priority 3000 from 192.0.2.1 table 88 protocol 88; ip rule delete table 88",
+        "sysctl -qw net.ipv4.conf.cm_host.forwarding=0 net.ipv4.conf.eth0.forwarding=0",
+        "ip link set $(ip -o link | grep -o 'cm[0-9a-f]*@' | head -1 | tr -d @) mtu 1300",
         "sysctl -qw net.ipv4.ip_forward=0 net.ipv4.conf.cm_host.rp_filter=1",
         "nft flush chain inet clustermesh postrouting",
         "nft flush set inet clustermesh mesh_ip",

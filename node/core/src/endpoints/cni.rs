@@ -124,7 +124,10 @@ pub struct Config {
     pub socket: Option<String>,
     /// Directory for DELs that came while the agent was down; absent = the default.
     pub queue_dir: Option<String>,
-    /// Result of ADD as the runtime has kept it; only CHECK looks into it. Whatever it is, a container can be detached.
+    /// True if an earlier plugin makes the container's interface.
+    #[serde(default)]
+    pub chained: bool,
+    /// Result of the earlier plugins, or of ADD as the runtime has kept it. Whatever it is, a container can be detached.
     pub prev_result: Option<serde_json::Value>,
     /// Attachments that GC must keep; runtimes write `null` for an empty list.
     #[serde(rename = "cni.dev/valid-attachments")]
@@ -463,33 +466,26 @@ impl Config {
     /// Returns the addresses that CHECK must find at an interface. Plugins after this one may have added others.
     #[must_use]
     pub fn expected(&self, ifname: &str) -> Expected {
-        let list = |key: &str| {
-            let result = self.prev_result.as_ref();
-            let list = result.and_then(|result| result.get(key)?.as_array());
-            list.map_or(&[][..], Vec::as_slice)
-        };
-        let text = |value: &serde_json::Value, key: &str| {
-            let text = value.get(key).and_then(serde_json::Value::as_str);
-            text.unwrap_or_default().to_owned()
-        };
-        let interfaces = list("interfaces");
-        let is_ours = |interface: &serde_json::Value| {
-            text(interface, "name") == ifname && !text(interface, "sandbox").is_empty()
-        };
-        let is_of_ours = |ip: &&serde_json::Value| {
-            let place = ip.get("interface").and_then(serde_json::Value::as_u64);
-            let place = place.and_then(|place| usize::try_from(place).ok());
-            place.is_none_or(|place| interfaces.get(place).is_none_or(is_ours))
-        };
-        let mac = interfaces.iter().find(|interface| is_ours(interface));
-        Expected {
-            addresses: list("ips")
-                .iter()
-                .filter(is_of_ours)
-                .map(|ip| text(ip, "address"))
-                .collect(),
-            mac: mac.map_or_else(String::new, |interface| text(interface, "mac")),
+        expected_of(self.prev_result.as_ref(), ifname)
+    }
+
+    /// Returns the addresses that an earlier plugin has given the interface; none if this plugin is not chained.
+    ///
+    /// # Errors
+    /// [`code::INVALID_CONFIG`] if it is chained, and `prevResult` is missing or has no such address.
+    pub fn chained_addresses(&self, ifname: &str) -> Result<Vec<String>, CniError> {
+        if !self.chained {
+            return Ok(Vec::new());
         }
+        let addresses = self.expected(ifname).addresses;
+        if addresses.is_empty() {
+            return Err(CniError::new(
+                code::INVALID_CONFIG,
+                format!("prevResult is missing, or has no address of {ifname}"),
+                "with \"chained\": true, clustermesh-cni must follow a plugin that makes the interface, in a .conflist",
+            ));
+        }
+        Ok(addresses)
     }
 
     /// Reads the configuration.
@@ -524,6 +520,36 @@ impl Config {
             ));
         }
         Ok(config)
+    }
+}
+
+/// Returns what the result of an ADD says about an interface of the container.
+pub(super) fn expected_of(result: Option<&serde_json::Value>, ifname: &str) -> Expected {
+    let list = |key: &str| {
+        let list = result.and_then(|result| result.get(key)?.as_array());
+        list.map_or(&[][..], Vec::as_slice)
+    };
+    let text = |value: &serde_json::Value, key: &str| {
+        let text = value.get(key).and_then(serde_json::Value::as_str);
+        text.unwrap_or_default().to_owned()
+    };
+    let interfaces = list("interfaces");
+    let is_ours = |interface: &serde_json::Value| {
+        text(interface, "name") == ifname && !text(interface, "sandbox").is_empty()
+    };
+    let is_of_ours = |ip: &&serde_json::Value| {
+        let place = ip.get("interface").and_then(serde_json::Value::as_u64);
+        let place = place.and_then(|place| usize::try_from(place).ok());
+        place.is_none_or(|place| interfaces.get(place).is_none_or(is_ours))
+    };
+    let mac = interfaces.iter().find(|interface| is_ours(interface));
+    Expected {
+        addresses: list("ips")
+            .iter()
+            .filter(is_of_ours)
+            .map(|ip| text(ip, "address"))
+            .collect(),
+        mac: mac.map_or_else(String::new, |interface| text(interface, "mac")),
     }
 }
 

@@ -115,6 +115,30 @@ impl Ipam {
         addresses
     }
 
+    /// Checks addresses that another allocator has given to one pod.
+    ///
+    /// # Errors
+    /// Says why the mesh cannot use one of them.
+    pub fn check_foreign(&self, addresses: &[IpAddr]) -> Result<(), String> {
+        for ip in addresses {
+            let Some(range) = self.ranges().find(|range| range.contains(*ip)) else {
+                return Err(format!("{ip} is outside this node's pod CIDRs"));
+            };
+            if (0..=OFFSET_ROUTER).any(|offset| nth(range, offset) == Some(*ip)) {
+                return Err(format!("{ip} is reserved for the router of {range}"));
+            }
+            if addresses
+                .iter()
+                .filter(|other| range.contains(**other))
+                .count()
+                > 1
+            {
+                return Err(format!("the pod has several addresses in {range}"));
+            }
+        }
+        Ok(())
+    }
+
     /// All attachments with their addresses.
     pub fn allocations(&self) -> impl Iterator<Item = (&Attachment, &[IpAddr])> {
         self.allocations.iter().map(|(a, ips)| (a, ips.as_slice()))

@@ -54,6 +54,8 @@ pub(super) struct Nodes {
     pub(super) only_ipv4: Option<bool>,
     /// This node's zone, by its own record.
     pub(super) own_zone: Zone,
+    /// Another CNI plugin attaches this node's pods.
+    is_chained: bool,
     next_index: u32,
 }
 
@@ -74,6 +76,14 @@ pub(super) struct RemoteNode<'a> {
 }
 
 impl Nodes {
+    /// Forgets what was learnt from records.
+    pub(super) fn begin_listing(&mut self) {
+        *self = Self {
+            is_chained: self.is_chained,
+            ..Self::default()
+        };
+    }
+
     pub(super) fn get(&self, source: SourceId, name: &str) -> Option<&Node> {
         self.by_name.get(&(source, name.into()))
     }
@@ -117,11 +127,22 @@ impl Model {
         self.nodes.get(self.sources.find(cluster)?, name)
     }
 
+    /// Says that another CNI plugin attaches this node's pods. Call it before the first record.
+    pub const fn set_chained(&mut self) {
+        self.nodes.is_chained = true;
+    }
+
+    /// Whether that plugin's network leads to the pods of a node. VMs and other clusters need the tunnel.
+    pub(super) fn is_native(&self, source: SourceId, record: &NodeRecord) -> bool {
+        self.nodes.is_chained && source == OWN && record.is_chained && record.machine_key.is_none()
+    }
+
     /// Pod CIDRs of other nodes with the node's cluster, sorted: what the host must route into the mesh.
     #[must_use]
     pub fn remote_pod_cidrs(&self) -> Vec<(IpNetwork, u16)> {
         let mut cidrs: Vec<(IpNetwork, u16)> = Vec::new();
-        for node in self.remote_nodes() {
+        let nodes = self.remote_nodes();
+        for node in nodes.filter(|node| !self.is_native(node.source, node.record)) {
             let value = self.wanted.nodes.get(&node.index);
             let mtu_bytes = value.map_or(0, |value| value.path_mtu_bytes);
             let ranges = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));

@@ -91,6 +91,7 @@ impl MainLoop {
         let endpoints = self.handles.endpoints.watch().borrow().clone();
         let others = endpoints
             .iter()
+            .filter(|endpoint| !endpoint.is_chained)
             .filter(|endpoint| !endpoint.is_limited && limited.contains(&endpoint.ifindex));
         let texts = others.map(|endpoint| {
             let workload = endpoint.workload().to_string();
@@ -156,7 +157,7 @@ impl MainLoop {
         let Some(facts) = &self.facts else {
             return Vec::new();
         };
-        let has_pods = self.node.config.machine.is_none();
+        let has_pods = self.node.config.forwards();
         let (netlink, has_programs) = (&self.handles.netlink, !self.is_reduced());
         let (mut unrepaired, mut faults) = (Vec::new(), Vec::new());
         for (fault, is_supported) in host::put_back(netlink, facts, has_pods, has_programs).await {

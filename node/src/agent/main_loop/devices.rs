@@ -21,7 +21,8 @@ impl MainLoop {
         if !self.is_guarded() && !self.is_gateway() && !self.has_gateway_programs {
             return Ok(());
         }
-        self.ways_out = host::ways_out(&self.handles.netlink, self.pair).await?;
+        let is_chained = self.node.config.chaining.enabled;
+        self.ways_out = host::ways_out(&self.handles.netlink, self.pair, is_chained).await?;
         if self.is_gateway() {
             self.addressed = netlink::addressed(&self.handles.netlink).await?;
         }

@@ -15,7 +15,11 @@ impl MainLoop {
     /// Restores sysctls and the tables of reduced mode. Returns true if a whole check is due, which also reports their errors.
     pub(super) async fn poll_host(&mut self) -> bool {
         let config = &self.node.config;
-        drop(host::ensure_forwarding(&self.handles.netlink, config.machine.is_none()).await);
+        drop(host::ensure_forwarding(&self.handles.netlink, config.forwards()).await);
+        // Replies to masqueraded connections arrive by these.
+        for name in self.underlay.names.iter().filter(|_| config.forwards()) {
+            drop(host::forward_from(name));
+        }
         if config.routing == Routing::Direct {
             drop(self.underlay.ask_by_own_addresses());
         }
@@ -47,7 +51,7 @@ impl MainLoop {
         self.warn(Topic::Repairs, texts);
     }
 
-    /// Restores `cm_host` and `cm_net`, and sets the host's ends of pods' interfaces up again.
+    /// Restores `cm_host` and `cm_net`, and state and MTU of the host's ends of pods' interfaces.
     pub(super) async fn repair_devices(&mut self) -> anyhow::Result<()> {
         host::ensure_tunnel_address(&self.handles.netlink, &self.node.config).await?;
         let pods = self.handles.endpoints.watch().borrow().clone();
@@ -66,14 +70,16 @@ impl MainLoop {
             self.node.metrics.host_repairs.inc();
             info!("restored {HOST_DEVICE}, which another program had changed or deleted");
         }
-        links.retain(|link| !link.up && link.name != HOST_DEVICE);
-        let is_down = links
-            .iter()
-            .any(|link| pods.iter().any(|pod| pod.ifindex == link.index));
-        if is_down && self.facts.is_some() && !self.layout_changed {
+        links.retain(|link| link.name != HOST_DEVICE);
+        let is_changed = pods.iter().filter(|pod| !pod.is_chained).any(|pod| {
+            links
+                .iter()
+                .any(|link| link.index == pod.ifindex && (!link.up || link.mtu != pod.mtu))
+        });
+        if is_changed && self.facts.is_some() && !self.layout_changed {
             self.handles.endpoints.attach_all().await?;
             self.node.metrics.host_repairs.inc();
-            info!("set the interfaces of pods up again, which another program had set down");
+            info!("restored the interfaces of pods, which another program had changed");
         }
         Ok(())
     }

@@ -43,6 +43,11 @@ Settings that may stand above [server], with their defaults:
 
   [labels]                     # of the node; none
 
+  [chaining]                   # behind another CNI plugin, which keeps addresses and routes; see docs/guides/cni-chaining.md
+  enabled = false
+  conf_dir = "/etc/cni/net.d"  # the agent keeps a copy of the first configuration there, with its plugin appended
+  results_dir = "/var/lib/cni/results" # the container runtime's; the agent adopts the pods that it names
+
   [encryption]                 # between nodes, by WireGuard; see docs/guides/encryption.md
   mode = "off"                 # or "inter-cluster", "all"
   nodes = false                # also encrypt the nodes' own traffic to each other

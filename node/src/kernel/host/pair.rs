@@ -54,6 +54,7 @@ impl HostPair {
 pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), NetlinkError> {
     if has_pods {
         netlink::write_sysctl("net/ipv4/ip_forward", "1")?;
+        forward_from(HOST_DEVICE)?;
     }
     if has_pods && netlink::has_ipv6() {
         let forwarding = "net/ipv6/conf/all/forwarding";
@@ -65,6 +66,11 @@ pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), Ne
     // Packets of pods to the host come in by this device, even if the host's routes to them lead elsewhere. No setting
     // for all devices makes "loose" strict.
     netlink::accept_other_paths(HOST_DEVICE)
+}
+
+/// IPv4 forwarding is a setting of each device, which network managers may write by itself.
+pub fn forward_from(device: &str) -> Result<(), NetlinkError> {
+    netlink::write_sysctl(&format!("net/ipv4/conf/{device}/forwarding"), "1")
 }
 
 /// Makes the pair if it is missing, and leaves an existing one as it is. `has_pods`: see [`ensure_forwarding`].

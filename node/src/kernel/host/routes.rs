@@ -33,6 +33,14 @@ pub fn ipam_of(facts: &NodeFacts) -> Ipam {
     ipam
 }
 
+/// Returns the node's health addresses. Another CNI plugin gives these to a pod.
+pub fn health_addresses(facts: &NodeFacts) -> Vec<IpAddr> {
+    match facts.is_chained {
+        true => Vec::new(),
+        false => ipam_of(facts).health(),
+    }
+}
+
 /// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds routes
 /// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the paths to other
 /// nodes where routes carry the packets; `None` = eBPF programs do.
@@ -48,7 +56,7 @@ pub async fn ensure_addresses_and_routes(
     let ipam = ipam_of(facts);
     let routers = ipam.routers();
     let present = netlink::addresses(handle, pair.host_ifindex).await?;
-    let health = ipam.health();
+    let health = health_addresses(facts);
     let knows_nodes = remote.complete || !remote.cidrs.is_empty();
     if !knows_nodes && health.iter().any(|ip| !present.contains(ip)) {
         // After a boot, other nodes ask for echoes before there are routes to them. The answers would leave in clear.
@@ -83,6 +91,11 @@ pub async fn ensure_addresses_and_routes(
     let mut wanted: BTreeMap<(Table, IpNetwork), u32> = BTreeMap::new();
     let ranges = facts.cluster_pod_cidrs.iter().map(|cidr| (*cidr, 0));
     let own = own.into_iter().flatten().map(|cidr| (cidr, 0));
+    // Another CNI plugin has the routes to this node's pods, and to the rest of the cluster's range.
+    let (ranges, own) = (
+        ranges.filter(|_| !facts.is_chained),
+        own.filter(|_| !facts.is_chained),
+    );
     let of_nodes = || own.clone().chain(remote.cidrs.iter().copied());
     // A cluster's range may contain addresses of others, to which the machine's own table has a more specific route.
     let in_main = ranges.chain(of_nodes()).map(|of| (Table::Main, of));

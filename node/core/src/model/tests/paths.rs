@@ -38,6 +38,30 @@ fn ranges(model: &Model) -> Vec<(String, u16)> {
 }
 
 #[test]
+fn a_chained_node_leaves_routes_to_its_chained_neighbours_to_the_first_plugin() {
+    let mut world = world();
+    for (name, host, machine_key) in [("e2", 2, None), ("vm", 3, Some("key".into()))] {
+        world.push(Change::Node {
+            cluster: cluster("east"),
+            name: name.into(),
+            node: Some(Box::new(NodeRecord {
+                underlay: vec![parse(&format!("192.0.2.{host}"))],
+                pod_cidrs: vec![format!("10.1.{host}.0/24").parse().unwrap()],
+                is_chained: true,
+                machine_key,
+                ..NodeRecord::default()
+            })),
+        });
+    }
+    let mut model = listed(Vec::new(), Tables::default());
+    model.set_chained();
+    model.begin_listing();
+    let routed = ranges(&list(model, world));
+    let routed: Vec<&str> = routed.iter().map(|(cidr, _)| cidr.as_str()).collect();
+    assert_eq!(routed, ["10.1.3.0/24", "10.2.0.0/24"]);
+}
+
+#[test]
 fn what_is_found_is_written_and_outlives_a_restart_until_more_is_proven() {
     let mut model = listed(world(), Tables::default());
     settle(&mut model);

@@ -1,0 +1,289 @@
+//! Chaining behind another CNI plugin: its configuration with ours appended, and the pods that it has attached.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::cni::{CONFIG_BYTES_MAX, VERSIONS, expected_of};
+use super::ipam::Attachment;
+
+/// Our copy of the first plugin's configuration. Container runtimes use the first file of the directory.
+pub const CONFLIST: &str = "00-clustermesh-chained.conflist";
+/// Name of our plugin.
+const PLUGIN: &str = "clustermesh-cni";
+/// First plugins that give each pod a veth pair. `flannel` calls `bridge`.
+const FIRST_PLUGINS: [&str; 3] = ["bridge", "flannel", "ptp"];
+/// The address manager that takes addresses from the node's pod CIDR, and keeps the first one for the router.
+const HOST_LOCAL: &str = "host-local";
+
+/// Why Clustermesh cannot run behind a configuration.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The directory has no configuration.
+    #[error(
+        "there is no configuration of another CNI plugin. Install one first, or turn chaining off"
+    )]
+    Missing,
+    /// The runtime would prefer it to ours.
+    #[error("{0} sorts before {CONFLIST}, so the container runtime would ignore ours. Rename it")]
+    SortsFirst(String),
+    /// It is no CNI configuration.
+    #[error("{file} cannot be read: {reason}")]
+    Unreadable {
+        /// Name of the file.
+        file: String,
+        /// The fault.
+        reason: String,
+    },
+    /// It is one that cannot work.
+    #[error("{file}: {reason}")]
+    Unsupported {
+        /// Name of the file.
+        file: String,
+        /// Why, and the remedy.
+        reason: String,
+    },
+}
+
+/// Returns the file among `names` that the runtime would use without ours.
+///
+/// # Errors
+/// There is none, or the runtime would use it in spite of ours.
+pub fn first_file<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<&'a str, Refusal> {
+    let is_config = |name: &&str| {
+        let suffix = name.rsplit_once('.').map(|(_, suffix)| suffix);
+        *name != CONFLIST && matches!(suffix, Some("conf" | "conflist" | "json"))
+    };
+    match names.into_iter().filter(is_config).min() {
+        None => Err(Refusal::Missing),
+        Some(name) if name < CONFLIST => Err(Refusal::SortsFirst(name.to_owned())),
+        Some(name) => Ok(name),
+    }
+}
+
+/// Returns the configuration in `text` as a list that ends with our plugin. `socket` and `queue_dir` are the agent's.
+///
+/// The network keeps its name, because `host-local` files its allocations under that.
+///
+/// # Errors
+/// It is no configuration, or one behind which Clustermesh cannot work.
+pub fn appended(file: &str, text: &[u8], socket: &str, queue_dir: &str) -> Result<Value, Refusal> {
+    let unreadable = |reason: String| Refusal::Unreadable {
+        file: file.to_owned(),
+        reason,
+    };
+    if text.len() > CONFIG_BYTES_MAX {
+        return Err(unreadable(format!(
+            "it has more than {CONFIG_BYTES_MAX} bytes"
+        )));
+    }
+    let mut list: Value =
+        serde_json::from_slice(text).map_err(|error| unreadable(error.to_string()))?;
+    if list.get("plugins").is_none() {
+        list = json!({"cniVersion": list["cniVersion"], "name": list["name"], "plugins": [list]});
+    }
+    let version = list["cniVersion"].as_str().unwrap_or_default().to_owned();
+    let plugins = list.get_mut("plugins").and_then(Value::as_array_mut);
+    let plugins = plugins.ok_or_else(|| unreadable("`plugins` is no list".to_owned()))?;
+    if let Some(reason) = obstacle(&version, plugins) {
+        let file = file.to_owned();
+        return Err(Refusal::Unsupported { file, reason });
+    }
+    plugins.push(json!({"type": PLUGIN, "chained": true, "socket": socket, "queueDir": queue_dir}));
+    Ok(list)
+}
+
+fn obstacle(version: &str, plugins: &[Value]) -> Option<String> {
+    let has = |kind: &str| plugins.iter().any(|plugin| plugin["type"] == kind);
+    let first = plugins.first().unwrap_or(&Value::Null);
+    let kind = first["type"].as_str().unwrap_or_default();
+    let ipam = first["ipam"]["type"].as_str().unwrap_or(HOST_LOCAL);
+    Some(if has(PLUGIN) {
+        "Clustermesh is this node's CNI plugin already. Turn chaining off".to_owned()
+    } else if has("cilium-cni") {
+        "Cilium's eBPF programs forward these pods' packets, past ours. Connect that cluster as a Cilium peer instead".to_owned()
+    } else if !FIRST_PLUGINS.contains(&kind) {
+        format!(
+            "the first plugin is {kind:?}. Chaining needs a veth pair for each pod and addresses from the node's pod CIDR, as {} give",
+            FIRST_PLUGINS.join(", ")
+        )
+    } else if ipam != HOST_LOCAL {
+        format!(
+            "pods get their addresses from {ipam:?}. Chaining needs {HOST_LOCAL}, with the node's pod CIDR"
+        )
+    } else if !VERSIONS.contains(&version) {
+        format!(
+            "cniVersion {version:?} has no chaining. Use one of {}",
+            VERSIONS.join(", ")
+        )
+    } else {
+        return None;
+    })
+}
+
+/// A pod that the first plugin has attached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Running {
+    /// Container and interface.
+    pub attachment: Attachment,
+    /// Name of the network.
+    pub network: String,
+    /// Path of its network namespace.
+    pub netns: String,
+    /// Namespace of the pod.
+    pub namespace: String,
+    /// Name of the pod.
+    pub name: String,
+    /// UID of the pod; empty if the runtime passed none.
+    pub pod_uid: String,
+    /// Its addresses, with prefix lengths.
+    pub addresses: Vec<String>,
+}
+
+/// A file in which libcni keeps the result of an ADD until the DEL. containerd and CRI-O use that library.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Cached {
+    container_id: String,
+    if_name: String,
+    network_name: String,
+    #[serde(default)]
+    cni_args: Vec<(String, String)>,
+    /// Only newer versions write it.
+    #[serde(default)]
+    netns: String,
+    result: Value,
+}
+
+impl Running {
+    /// Reads a file of libcni's cache; `None` if it is not about a pod's interface with addresses.
+    #[must_use]
+    pub fn from_cache(text: &[u8]) -> Option<Self> {
+        let cached: Cached = serde_json::from_slice(text).ok()?;
+        let argument = |key: &str| {
+            let found = cached.cni_args.iter().find(|(name, _)| name == key);
+            found.map(|(_, value)| value.clone())
+        };
+        let mut interfaces = cached.result["interfaces"].as_array().into_iter().flatten();
+        let sandbox = interfaces.find_map(|interface| {
+            let sandbox = interface["sandbox"].as_str()?;
+            (interface["name"] == *cached.if_name && !sandbox.is_empty()).then_some(sandbox)
+        });
+        let running = Self {
+            attachment: Attachment {
+                container_id: cached.container_id.clone(),
+                ifname: cached.if_name.clone(),
+            },
+            network: cached.network_name.clone(),
+            netns: sandbox.unwrap_or(&cached.netns).to_owned(),
+            namespace: argument("K8S_POD_NAMESPACE")?,
+            name: argument("K8S_POD_NAME")?,
+            pod_uid: argument("K8S_POD_UID").unwrap_or_default(),
+            addresses: expected_of(Some(&cached.result), &cached.if_name).addresses,
+        };
+        (cached.if_name != "lo" && !running.addresses.is_empty()).then_some(running)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chained(text: &str) -> Result<Value, Refusal> {
+        appended(
+            "10-net.conflist",
+            text.as_bytes(),
+            "/run/agent.sock",
+            "/queue",
+        )
+    }
+
+    #[test]
+    fn the_first_file_is_the_one_that_the_runtime_would_use() {
+        let names = [
+            CONFLIST,
+            "99-loopback.conf",
+            "10-net.conflist",
+            "05-net.conflist.tmp",
+        ];
+        assert_eq!(first_file(names), Ok("10-net.conflist"));
+        assert_eq!(first_file([CONFLIST, "kubeconfig"]), Err(Refusal::Missing));
+        assert!(matches!(
+            first_file(["00-a.conf"]),
+            Err(Refusal::SortsFirst(_))
+        ));
+    }
+
+    #[test]
+    fn our_plugin_comes_last_and_the_rest_stays() {
+        let text = r#"{"cniVersion": "0.3.1", "name": "kindnet", "disableCheck": true, "plugins": [
+            {"type": "ptp", "mtu": 1460, "ipam": {"type": "host-local", "ranges": [[{"subnet": "10.244.1.0/24"}]]}},
+            {"type": "portmap", "capabilities": {"portMappings": true}}]}"#;
+        let mut list = chained(text).unwrap();
+        let ours = list["plugins"].as_array_mut().unwrap().pop().unwrap();
+        assert_eq!(
+            (&ours["type"], &ours["chained"]),
+            (&json!(PLUGIN), &json!(true))
+        );
+        assert_eq!(list, serde_json::from_str::<Value>(text).unwrap());
+
+        let single =
+            chained(r#"{"cniVersion": "0.4.0", "name": "net", "type": "bridge"}"#).unwrap();
+        assert_eq!(
+            (&single["name"], &single["cniVersion"]),
+            (&json!("net"), &json!("0.4.0"))
+        );
+        assert_eq!(single["plugins"][0]["type"], "bridge");
+        assert_eq!(single["plugins"][1]["type"], PLUGIN);
+    }
+
+    #[test]
+    fn configurations_that_cannot_work_are_refused_with_the_reason() {
+        let list = |plugins: &str| format!(r#"{{"cniVersion": "1.0.0", "plugins": [{plugins}]}}"#);
+        for (text, reason) in [
+            (
+                list(r#"{"type": "ptp"}, {"type": "cilium-cni"}"#),
+                "Cilium peer",
+            ),
+            (list(r#"{"type": "clustermesh-cni"}"#), "already"),
+            (list(r#"{"type": "aws-cni"}"#), "\"aws-cni\""),
+            (list(r#"{"type": "macvlan"}"#), "veth pair"),
+            (
+                list(r#"{"type": "bridge", "ipam": {"type": "dhcp"}}"#),
+                "\"dhcp\"",
+            ),
+            (list(""), "first plugin"),
+            (
+                r#"{"cniVersion": "0.2.0", "type": "ptp"}"#.to_owned(),
+                "0.2.0",
+            ),
+            (r#"{"plugins": 7}"#.to_owned(), "no list"),
+            (r#"{"cniVersion": "1.0"#.to_owned(), "cannot be read"),
+            ("[]".to_owned(), "first plugin"),
+        ] {
+            let error = chained(&text).unwrap_err().to_string();
+            assert!(
+                error.starts_with("10-net.conflist") && error.contains(reason),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_cached_result_names_its_pod() {
+        let text = r#"{"kind": "cniCacheV1", "containerId": "c1", "config": "e30=", "ifName": "eth0", "networkName": "net",
+            "cniArgs": [["K8S_POD_NAMESPACE", "shop"], ["K8S_POD_NAME", "web-0"], ["IgnoreUnknown", "1"]],
+            "result": {"interfaces": [{"name": "cni0"}, {"name": "veth1"}, {"name": "eth0", "sandbox": "/var/run/netns/cni-1"}],
+                "ips": [{"interface": 2, "address": "10.1.0.2/24", "gateway": "10.1.0.1"}]}}"#;
+        let pod = Running::from_cache(text.as_bytes()).unwrap();
+        assert_eq!((&*pod.namespace, &*pod.name), ("shop", "web-0"));
+        assert_eq!(pod.netns, "/var/run/netns/cni-1");
+        assert_eq!(pod.addresses, ["10.1.0.2/24"]);
+        for (old, new) in [
+            ("eth0", "lo"),
+            ("K8S_POD_NAME\"", "OTHER\""),
+            ("ips", "none"),
+        ] {
+            assert_eq!(Running::from_cache(text.replace(old, new).as_bytes()), None);
+        }
+    }
+}
