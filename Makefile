@@ -43,7 +43,7 @@ demo-kube: setup-demo #! Two Kubernetes clusters on this machine, joined, a serv
 # With KERNEL=6.12 they run in a virtual machine with that kernel, which has cgroups of version 2 alone. An emulated processor is
 # too slow for Kubernetes' API server. With CGROUP_V2=1 the nodes see version 2 alone on this kernel.
 kube-conformance: IN_VM = $(if $(KERNEL),env CLUSTERMESH_LAB_PATIENCE=10 CLUSTERMESH_KERNELS_SECONDS_MAX=14400 \
-	CLUSTERMESH_KERNELS_MEMORY_MIB=16384 CLUSTERMESH_KERNELS_ENVIRONMENT="CARGO_TARGET_DIR CLUSTERMESH_LAB_PATIENCE IPV6 WITHOUT_KUBE_PROXY" \
+	CLUSTERMESH_KERNELS_MEMORY_MIB=16384 CLUSTERMESH_KERNELS_ENVIRONMENT="CARGO_TARGET_DIR CLUSTERMESH_LAB_PATIENCE CHAINING IPV6 WITHOUT_KUBE_PROXY" \
 	integration/kernels/run $(KERNEL))
 kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluster of the lab (POLICY=1 RESTARTS=1 ONLY="session affinity")
 	$(STEP) "installing what Kubernetes and its tests need" deploy/setup.sh kube conformance

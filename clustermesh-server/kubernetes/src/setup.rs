@@ -1,6 +1,7 @@
 //! Prepares the chart's pods before their program starts: writes certificates and settings, made from what Kubernetes
 //! knows.
 
+mod chaining;
 mod enrolment;
 #[cfg(test)]
 mod homes;

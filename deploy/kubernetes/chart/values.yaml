@@ -15,6 +15,10 @@ kubernetes:
   host: ""
   port: 6443
 
+cni:
+  # The cluster keeps its CNI plugin, and running pods join the mesh without a restart: docs/guides/cni-chaining.md.
+  chaining: false
+
 # Services that the mesh serves: all, or only global ones. kube-proxy then serves the others, and network policies do not
 # know who talks through them.
 services: all

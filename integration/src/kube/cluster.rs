@@ -164,6 +164,20 @@ impl KubeCluster {
         self.machines.iter().map(Machine::name)
     }
 
+    /// The root directory of each node, as the lab sees it.
+    ///
+    /// # Errors
+    /// When a node is off.
+    pub fn roots(&self) -> Result<Vec<PathBuf>> {
+        let root = |machine: &Machine| {
+            Ok(PathBuf::from(format!(
+                "/proc/{}/root",
+                machine.first_process()?
+            )))
+        };
+        self.machines.iter().map(root).collect()
+    }
+
     /// Returns the nftables rules of all nodes.
     ///
     /// # Errors

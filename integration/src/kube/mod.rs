@@ -2,6 +2,7 @@
 
 mod api_server;
 mod bandwidth;
+mod chaining;
 pub mod cluster;
 pub mod conformance;
 pub mod control_plane;
@@ -77,6 +78,7 @@ pub struct Scene {
     clusters: Vec<KubeCluster>,
     /// On the nodes of the first cluster.
     etcds: Vec<Process>,
+    before_chaining: Option<chaining::Before>,
 }
 
 /// All rows, in the order in which they are checked.
@@ -84,6 +86,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "up",
         "two Kubernetes clusters of two nodes, each kept in a clustermesh-server",
+    ),
+    (
+        "first-plugin",
+        "A has pods already, with `ptp` as its CNI plugin",
     ),
     (
         "install",
@@ -104,6 +110,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "attach",
         "Deployments up: pods attached through the CNI plugin",
+    ),
+    (
+        "adopted",
+        "A's pods of before are in the mesh, without a restart",
     ),
     (
         "bandwidth",
@@ -190,10 +200,14 @@ const ROWS: &[(&str, &str)] = &[
         "node-lost",
         "one of B's nodes loses its power: its pods leave the Service",
     ),
+    (
+        "unchained",
+        "Clustermesh is removed from A: its nodes are as before, and no connection has broken",
+    ),
 ];
 
 /// The rows that all others need.
-const SET_UP: [&str; 4] = ["up", "install", "connect", "attach"];
+const SET_UP: [&str; 5] = ["up", "first-plugin", "install", "connect", "attach"];
 
 /// Names of all rows.
 pub fn row_ids() -> impl Iterator<Item = &'static str> {
@@ -234,6 +248,7 @@ impl Scene {
             begun,
             clusters: Vec::new(),
             etcds: Vec::new(),
+            before_chaining: None,
         })
     }
 
@@ -246,7 +261,7 @@ impl Scene {
         progress: impl Fn(&str),
     ) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::with_capacity(ROWS.len());
-        for &(id, text) in ROWS {
+        for &(id, text) in ROWS.iter().filter(|(id, _)| chaining::has_row(id)) {
             if !(only.is_empty() || SET_UP.contains(&id) || only.iter().any(|row| row == id)) {
                 continue;
             }
@@ -269,6 +284,9 @@ impl Scene {
     async fn check_one(&mut self, id: &str) -> Result<Measured> {
         match id {
             "up" => rows::up(self).await,
+            "first-plugin" => chaining::first_plugin(self).await,
+            "adopted" => chaining::adopted(self).await,
+            "unchained" => chaining::unchained(self).await,
             "install" => rows::install(self).await,
             "enrolment" => enrolment::refused(self).await,
             "connect" => rows::connect(self).await,

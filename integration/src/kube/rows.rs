@@ -107,7 +107,9 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             values.push("kubeProxyReplacement=true".to_owned());
             values.push(format!("kubernetes.host={address}"));
         }
-        if scene.tools.tests.is_some() && place == 0 {
+        if super::chaining::is_on() && place == 0 {
+            values.push("cni.chaining=true".to_owned());
+        } else if scene.tools.tests.is_some() && place == 0 {
             // The API server has routes to the pods of this cluster.
             let server = family::alone(&address);
             values.push(format!("node.config=masquerade_except = [\"{server}\"]"));

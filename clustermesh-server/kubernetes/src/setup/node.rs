@@ -16,7 +16,7 @@ use toml::{Table, Value};
 use tracing::{info, warn};
 
 use super::enrolment::{AskingArgs, Pod};
-use super::{path_value, replace, section, settings, wait};
+use super::{chaining, path_value, replace, section, settings, wait};
 use crate::cluster::{self, Said as _};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
@@ -120,6 +120,7 @@ pub fn remove_cni(args: &RemoveArgs) -> Result<()> {
 /// # Errors
 /// Kubernetes does not answer and there is nothing from an earlier start, or a file cannot be written.
 pub async fn node(client: &Client, args: &NodeArgs) -> Result<()> {
+    chaining::wait_for_plugin(&settings(&args.settings)?, &args.cni_conf).await?;
     mount_bpffs(&args.bpffs)?;
     let path = configuration_path(args);
     // Settings of the cluster's earlier name lead nowhere.
@@ -275,6 +276,7 @@ fn configuration(
     table.insert("state_dir".to_owned(), path_value(&args.state_dir));
     table.insert("bpffs".to_owned(), path_value(&args.bpffs));
     table.insert("pod_cidrs".to_owned(), list(cluster::pod_cidrs(node)));
+    chaining::configure(&mut table, &args.cni_conf, &cluster::pod_cidrs(node))?;
     let labels = section(&mut table, "labels")?;
     labels.insert(
         cluster::NODE_MARK.to_owned(),
@@ -344,6 +346,9 @@ fn install_plugin(args: &NodeArgs, replaces_kube_proxy: bool) -> Result<()> {
     let plugin = std::fs::read(&args.plugin)
         .with_context(|| format!("cannot read the CNI plugin {}", args.plugin.display()))?;
     replace(&args.cni_bin.join("clustermesh-cni"), &plugin, 0o755)?;
+    if chaining::is_on(&settings(&args.settings)?) {
+        return Ok(());
+    }
     // containerd calls it for every pod, and k3s has none in this folder. Ours does its work under that name, too.
     let loopback = args.cni_bin.join("loopback");
     if !loopback.exists() {

@@ -16,6 +16,9 @@ data:
     {{- if .Values.kubeProxyReplacement }}
     kube_proxy_replacement = true
     {{- end }}
+    {{- if .Values.cni.chaining }}
+    chaining.enabled = true
+    {{- end }}
     {{- if .Values.runtime.enabled }}
     runtime.enabled = true
     {{- end }}

@@ -60,6 +60,9 @@ spec:
             - {name: settings, mountPath: /etc/clustermesh}
             - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
             - {name: state, mountPath: /var/lib/clustermesh/node}
+            {{- if .Values.cni.chaining }}
+            - {name: cni-results, mountPath: /host/var/lib/cni, readOnly: true}
+            {{- end }}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
             - {name: cgroup, mountPath: /host/cgroup}
@@ -89,7 +92,10 @@ spec:
             preStop: {exec: {command: [clustermesh-kubernetes, remove-cni]}}
           {{- end }}
           volumeMounts:
-            {{- if .Values.node.removeCNI }}
+            {{- if .Values.cni.chaining }}
+            - {name: cni-results, mountPath: /host/var/lib/cni, readOnly: true}
+            {{- end }}
+            {{- if or .Values.node.removeCNI .Values.cni.chaining }}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
             {{- end }}
             - {name: state, mountPath: /var/lib/clustermesh/node}
@@ -138,6 +144,10 @@ spec:
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
         - name: cni-conf
           hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
+        {{- if .Values.cni.chaining }}
+        - name: cni-results
+          hostPath: {path: /var/lib/cni, type: DirectoryOrCreate}
+        {{- end }}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
         - name: bpffs
