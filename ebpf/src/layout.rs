@@ -7,10 +7,10 @@ use clustermesh_ebpf_abi::{
     EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX,
     InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX,
     MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshKey, MeshValue, NODES_MAX, NOTICE_RING_BYTES,
-    NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OutsideValue, POLICED_MAX,
-    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, SOURCES_MAX, SUSPECTS_MAX, SentValue,
-    SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue,
-    UdpSocketChoices,
+    NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, QUOTA_SLOTS, QuotaUsage, SOURCES_MAX,
+    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
+    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
 use crate::Error;
@@ -83,6 +83,10 @@ impl Spec {
                 CONNECTIONS,
                 KEPT,
                 BEGUN,
+                OVERFLOW,
+                QUOTA_SLOT_OF,
+                QUOTA_USAGE,
+                QUOTA_CEILINGS,
                 MOVED_PORTS,
             ]
             .contains(self)
@@ -177,6 +181,18 @@ pub(crate) const KEPT: Spec =
     Spec::of::<ConnectionKey, ConnectionValue>("kept_connections", "KEPT", Kind::Hash, KEPT_MAX);
 pub(crate) const BEGUN: Spec =
     Spec::of::<ConnectionKey, ConnectionValue>("begun", "BEGUN", Kind::LruHash, BEGUN_MAX);
+pub(crate) const OVERFLOW: Spec =
+    Spec::of::<ConnectionKey, ConnectionValue>("overflow", "OVERFLOW", Kind::LruHash, OVERFLOW_MAX);
+pub(crate) const QUOTA_SLOT_OF: Spec = Spec::of::<Address, u32>(
+    "quota_slots",
+    "QUOTA_SLOT_OF",
+    Kind::Hash,
+    LOCAL_ENDPOINTS_MAX,
+);
+pub(crate) const QUOTA_USAGE: Spec =
+    Spec::of::<u32, QuotaUsage>("quota_usage", "QUOTA_USAGE", Kind::Array, QUOTA_SLOTS);
+pub(crate) const QUOTA_CEILINGS: Spec =
+    Spec::of::<u32, u32>("quota_ceilings", "QUOTA_CEILINGS", Kind::Array, QUOTA_SLOTS);
 pub(crate) const OUTSIDE: Spec =
     Spec::of::<FrontendKey, OutsideValue>("outside", "OUTSIDE", Kind::Hash, OUTSIDE_MAX);
 pub(crate) const MAGLEV: Spec =
@@ -206,7 +222,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 31] = [
+pub(crate) const SPECS: [Spec; 35] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -226,6 +242,10 @@ pub(crate) const SPECS: [Spec; 31] = [
     CONNECTIONS,
     KEPT,
     BEGUN,
+    OVERFLOW,
+    QUOTA_SLOT_OF,
+    QUOTA_USAGE,
+    QUOTA_CEILINGS,
     OUTSIDE,
     MAGLEV,
     DROPS,

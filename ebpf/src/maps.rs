@@ -11,14 +11,16 @@ use clustermesh_ebpf_abi::{
     Address, BackendKey, BackendValue, BlockKey, BlockValue, ConnectionKey, ConnectionValue,
     DropReason, EgressKey, EgressValue, EndpointValue, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
-    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, SentValue, SocketChoice,
-    SourceKey, SourceValue, TRAFFIC_MOVED_SLOT, TrafficPath, TrafficValue, WireTraffic,
+    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, QuotaUsage, SentValue,
+    SocketChoice, SourceKey, SourceValue, TRAFFIC_MOVED_SLOT, TrafficPath, TrafficValue,
+    WireTraffic,
 };
 
 use crate::layout::{
     BACKENDS, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS, INTERFACES,
     IPCACHE, KEPT, MAGLEV, MESH, MOVED_PORTS, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE,
-    POLICED, POLICIES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
+    OVERFLOW, POLICED, POLICIES, QUOTA_CEILINGS, QUOTA_SLOT_OF, QUOTA_USAGE, SOURCES, SUSPECTS,
+    Spec, TCP_CHOICES, TRAFFIC,
 };
 use crate::pins::Pins;
 use crate::sys::bpf;
@@ -57,6 +59,14 @@ pub struct Maps {
     pub connections: Table<ConnectionKey, ConnectionValue>,
     /// Open TCP connections of that table, which do not give way to others.
     pub kept_connections: Table<ConnectionKey, ConnectionValue>,
+    /// Entries of pods that their namespace's quota has kept out of `connections`.
+    pub overflow: Table<ConnectionKey, ConnectionValue>,
+    /// The quota slot of each pod's namespace, by the pod's address.
+    pub quota_slots: Table<Address, u32>,
+    /// The programs' counts for each quota slot.
+    pub quota_usage: ArrayTable<QuotaUsage>,
+    /// The count of established entries at which each quota slot is full.
+    pub quota_ceilings: ArrayTable<u32>,
     /// Gateways by which packets for outside networks leave.
     pub egress: Table<EgressKey, EgressValue>,
     /// Addresses under which the programs of this gateway let connections leave.
@@ -114,6 +124,10 @@ impl Maps {
             blocks: table(pins, &BLOCKS)?,
             connections: table(pins, &CONNECTIONS)?,
             kept_connections: table(pins, &KEPT)?,
+            overflow: table(pins, &OVERFLOW)?,
+            quota_slots: table(pins, &QUOTA_SLOT_OF)?,
+            quota_usage: array(pins, &QUOTA_USAGE)?,
+            quota_ceilings: array(pins, &QUOTA_CEILINGS)?,
             egress: table(pins, &EGRESS)?,
             sources: table(pins, &SOURCES)?,
             outside: table(pins, &OUTSIDE)?,
@@ -150,6 +164,10 @@ impl Maps {
             blocks: table(&BLOCKS),
             connections: table(&CONNECTIONS),
             kept_connections: table(&KEPT),
+            overflow: table(&OVERFLOW),
+            quota_slots: table(&QUOTA_SLOT_OF),
+            quota_usage: ArrayTable::in_process(QUOTA_USAGE.name, QUOTA_USAGE.entries_max),
+            quota_ceilings: ArrayTable::in_process(QUOTA_CEILINGS.name, QUOTA_CEILINGS.entries_max),
             egress: table(&EGRESS),
             sources: table(&SOURCES),
             outside: table(&OUTSIDE),
@@ -197,7 +215,7 @@ impl Maps {
     ) -> Result<HashMap<ConnectionKey, ConnectionValue>, Error> {
         let mut all = HashMap::new();
         // In this order, a connection that moves meanwhile is found: it leaves the first map only after it is in the second.
-        for table in [&self.kept_connections, &self.connections] {
+        for table in [&self.kept_connections, &self.connections, &self.overflow] {
             for (key, value) in table
                 .entries()?
                 .into_iter()

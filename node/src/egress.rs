@@ -228,7 +228,7 @@ impl EgressFeature {
                     || (!is_tcp && left.contains(&(gateway, way_group(value.egress_path())))))
         };
         let maps = &self.node.maps;
-        for connections in [&maps.kept_connections, &maps.connections] {
+        for connections in [&maps.kept_connections, &maps.connections, &maps.overflow] {
             let mut over = connections.entries()?;
             over.retain(|(key, value)| is_over(key, value));
             for (_, value) in &mut over {

@@ -175,12 +175,12 @@ impl ConnectionKey {
     }
 }
 
-/// State of a connection. In entries of pods, the fields before `seen_seconds` are zero.
+/// State of a connection. In entries of pods, the fields between `tag` and `seen_seconds` are zero.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionValue {
     /// [`ConnectionKey::tag`] of the entry's own key. It shows whether the kernel has reused the entry's memory: it is written first
-    /// and read last.
+    /// and read last. In an entry of a pod it is the slot of its [quota](crate::QuotaUsage) instead.
     pub tag: u32,
     /// New sender's port, big-endian.
     pub source_port_be: [u8; 2],

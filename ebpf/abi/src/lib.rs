@@ -20,6 +20,7 @@ mod moved;
 mod node;
 mod outwards;
 mod policy;
+mod quota;
 mod stand_in;
 
 pub use balance::*;
@@ -37,6 +38,7 @@ pub use moved::*;
 pub use node::*;
 pub use outwards::*;
 pub use policy::*;
+pub use quota::*;
 pub use stand_in::*;
 
 /// Version of every layout in this crate. Pinned names carry it.

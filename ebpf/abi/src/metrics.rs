@@ -63,11 +63,13 @@ pub enum DropReason {
     ConnectionsFull = 27,
     /// HTTP rules select the connection, and the node's proxy does not run.
     NoProxy = 28,
+    /// A new TCP connection of a pod under policies, whose namespace has used up its quota of established ones on this node.
+    ConnectionQuota = 29,
 }
 
 impl DropReason {
     /// All reasons, in the order of their numbers.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::Malformed,
         Self::VlanTagged,
         Self::UnknownEthertype,
@@ -97,6 +99,7 @@ impl DropReason {
         Self::NoBackend,
         Self::ConnectionsFull,
         Self::NoProxy,
+        Self::ConnectionQuota,
     ];
 
     /// Label of the metric.
@@ -132,6 +135,7 @@ impl DropReason {
             Self::NoBackend => "no-backend",
             Self::NoProxy => "no-proxy",
             Self::ConnectionsFull => "connections-full",
+            Self::ConnectionQuota => "connection-quota",
         }
     }
 }

@@ -27,6 +27,8 @@ pub const POLICED_DENIES: u32 = 1 << 3;
 pub const POLICED_HOST: u32 = 1 << 4;
 /// [`PolicedValue::flags`]: some entries of these pods redirect to the node's proxy.
 pub const POLICED_PROXIED: u32 = 1 << 5;
+/// [`PolicedValue::flags`]: what the pods send to this node itself needs an entry, unless it is for the node's resolver.
+pub const POLICED_TO_HOST: u32 = 1 << 6;
 
 /// [`PolicedValue::flags`]: some entries of these pods have [`DIRECTION_DNS`].
 pub const POLICED_DNS: u32 = 1 << 8;

@@ -2,6 +2,7 @@
 
 pub mod entry;
 pub mod pod;
+mod quota;
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{ConnectionKey, ConnectionValue};
@@ -27,10 +28,13 @@ pub fn entry(key: &ConnectionKey, is_tcp: bool) -> Option<*mut ConnectionValue> 
     found
 }
 
-/// Makes an entry among established TCP connections. If that fails, the connection lives on in the LRU map, and
-/// tries again with a later packet.
+/// Makes an entry among established TCP connections, within the quota of a slot. If that fails, the connection lives on in the
+/// LRU map, and tries again with a later packet.
 #[inline(always)]
-pub fn establish(key: &ConnectionKey, value: &ConnectionValue) -> bool {
+pub fn establish(key: &ConnectionKey, value: &ConnectionValue, slot: u32) -> bool {
+    if quota::quota_has_capacity(slot) == 0 {
+        return false;
+    }
     let inserted = KEPT.insert(key, value, 0);
     if inserted == Err(MAP_IS_FULL)
         && let Some(until) = FULL_UNTIL.get_ptr_mut(0)
@@ -38,7 +42,18 @@ pub fn establish(key: &ConnectionKey, value: &ConnectionValue) -> bool {
         // SAFETY: one number of this CPU.
         unsafe { *until = value.seen_seconds + REFUSED_SECONDS };
     }
+    if inserted.is_ok() {
+        quota::quota_count(slot, 1);
+    }
     inserted.is_ok()
+}
+
+/// Deletes an entry that [`establish`] has made.
+#[inline(always)]
+pub fn release(key: &ConnectionKey, slot: u32) {
+    if KEPT.remove(key).is_ok() {
+        quota::quota_count(slot, -1);
+    }
 }
 
 /// Whether the map of established connections is full, as far as this CPU has seen.

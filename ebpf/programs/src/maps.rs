@@ -15,9 +15,9 @@ use clustermesh_ebpf_abi::{
     FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue,
     KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue,
     MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
-    OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, SOURCES_MAX,
-    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
-    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue,
+    QUOTA_SLOTS, QuotaUsage, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey,
+    SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
 use crate::nat::NatScratch;
@@ -123,6 +123,24 @@ pub static CONNECTIONS: LruHashMap<ConnectionKey, ConnectionValue> =
 #[map]
 pub static KEPT: HashMap<ConnectionKey, ConnectionValue> =
     HashMap::with_max_entries(KEPT_MAX, BPF_F_NO_PREALLOC);
+
+/// Entries of pods that their namespace's quota has kept out of [`CONNECTIONS`].
+#[map]
+pub static OVERFLOW: LruHashMap<ConnectionKey, ConnectionValue> =
+    LruHashMap::with_max_entries(OVERFLOW_MAX, 0);
+
+/// The quota slot of each pod's namespace, by the pod's address.
+#[map]
+pub static QUOTA_SLOT_OF: HashMap<Address, u32> =
+    HashMap::with_max_entries(LOCAL_ENDPOINTS_MAX, BPF_F_NO_PREALLOC);
+
+/// The counts of each quota slot; the programs write them.
+#[map]
+pub static QUOTA_USAGE: Array<QuotaUsage> = Array::with_max_entries(QUOTA_SLOTS, 0);
+
+/// The value of `QuotaUsage::established` at which each slot is full; 0 = never.
+#[map]
+pub static QUOTA_CEILINGS: Array<u32> = Array::with_max_entries(QUOTA_SLOTS, 0);
 
 /// The second until which new connections are refused, see [`crate::conntrack::is_full`]; as [`SCRATCH`].
 #[map]

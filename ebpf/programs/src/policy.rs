@@ -37,6 +37,7 @@ const DENIED: u32 = 1;
 const FRAGMENT: u32 = 2;
 const MALFORMED: u32 = 3;
 const FULL: u32 = 4;
+const OVER_QUOTA: u32 = 5;
 
 /// Proof that somebody asked whether a packet may enter a pod.
 pub struct Admitted(());
@@ -69,7 +70,7 @@ struct BlockWords {
 /// Evaluates what a pod sends. Anything but [`Action::PASS`] has been the end of the packet's way.
 ///
 /// # Errors
-/// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `Malformed`.
+/// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `ConnectionQuota`, `Malformed`.
 #[inline(always)]
 pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action, DropReason> {
     let flags = policed(config, seen.identity);
@@ -94,7 +95,7 @@ fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropRe
 /// the pod's policies are for the node, too.
 ///
 /// # Errors
-/// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `Malformed`.
+/// `PolicyDenied`, `PolicyFragment`, `ConnectionsFull`, `ConnectionQuota`, `Malformed`.
 #[inline(always)]
 pub fn may_enter(
     frame: Frame,
@@ -234,6 +235,7 @@ fn conclude(verdict: u32) -> Result<(), DropReason> {
         FRAGMENT => DropReason::PolicyFragment,
         MALFORMED => DropReason::Malformed,
         FULL => DropReason::ConnectionsFull,
+        OVER_QUOTA => DropReason::ConnectionQuota,
         _ => DropReason::PolicyDenied,
     })
 }
@@ -295,8 +297,12 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     {
         return DENIED;
     }
-    if connection.is_refused(place) {
-        return FULL;
+    match connection.admit(place) {
+        Ok(()) => {}
+        // A refused probe would make the kubelet restart the pod.
+        Err(_) if other == IDENTITY_HOST => {}
+        Err(DropReason::ConnectionsFull) => return FULL,
+        Err(_) => return OVER_QUOTA,
     }
     connection.note(place, is_egress, standing, known);
     if packet.datagram != 0 {

@@ -8,8 +8,8 @@ use clustermesh_ebpf_abi::{
     Address, BackendKey, BackendValue, BlockKey, BlockValue, ConnectionKey, ConnectionValue,
     EgressKey, EgressValue, EndpointValue, FlowRecord, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
-    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, SentValue, SocketChoice,
-    SourceKey, SourceValue, TrafficValue,
+    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, QuotaUsage, SentValue,
+    SocketChoice, SourceKey, SourceValue, TrafficValue,
 };
 
 /// Plain data: what a map key or value of ours may be.
@@ -57,6 +57,7 @@ plain!(
     PolicedValue,
     PolicyKey,
     PolicyValue,
+    QuotaUsage,
     SocketChoice,
     SentValue,
     SourceKey,

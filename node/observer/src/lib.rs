@@ -324,7 +324,9 @@ const fn hubble_reason(reason: DropReason) -> HubbleReason {
         DropReason::PolicyFragment => HubbleReason::FirstLogicalDatagramFragmentNotFound,
         DropReason::NoEgressGateway => HubbleReason::NoEgressGateway,
         DropReason::NoBackend => HubbleReason::ServiceBackendNotFound,
-        DropReason::ConnectionsFull => HubbleReason::CtMapInsertionFailed,
+        DropReason::ConnectionsFull | DropReason::ConnectionQuota => {
+            HubbleReason::CtMapInsertionFailed
+        }
     }
 }
 

@@ -2,7 +2,9 @@
 
 use core::sync::atomic::{Ordering, compiler_fence};
 
-use clustermesh_ebpf_abi::{CONNECTION_KEPT, ConnectionKey, ConnectionValue, connection_tag};
+use clustermesh_ebpf_abi::{
+    CONNECTION_KEPT, ConnectionKey, ConnectionValue, QUOTA_SLOT_NAT, connection_tag,
+};
 
 use crate::conntrack;
 use crate::maps::{CONNECTIONS, KEPT};
@@ -111,7 +113,7 @@ pub fn write(key: &Key, value: &Value, flags: u64) -> bool {
 pub fn forget(key: &Key, held: &Value) {
     let _ = CONNECTIONS.remove(key.as_key());
     if held.flags & CONNECTION_KEPT != 0 {
-        let _ = KEPT.remove(key.as_key());
+        conntrack::release(key.as_key(), QUOTA_SLOT_NAT);
     }
 }
 
@@ -125,7 +127,7 @@ pub fn note(key: &Key, held: &mut Value, now: u32, mut flags: u32) {
         (true, true) => KEPT.get_ptr_mut(key.as_key()),
         (false, false) => CONNECTIONS.get_ptr_mut(key.as_key()),
         (false, true) => {
-            if conntrack::establish(key.as_key(), held.as_value()) {
+            if conntrack::establish(key.as_key(), held.as_value(), QUOTA_SLOT_NAT) {
                 return;
             }
             // It is established even if that map is full.
@@ -136,7 +138,7 @@ pub fn note(key: &Key, held: &mut Value, now: u32, mut flags: u32) {
         (true, false) => {
             // In this order, packets on other CPUs always find one of both.
             write(key, held, 0);
-            let _ = KEPT.remove(key.as_key());
+            conntrack::release(key.as_key(), QUOTA_SLOT_NAT);
             return;
         }
     };

@@ -4,7 +4,9 @@
 
 mod proxied;
 mod related;
+mod stored;
 
+use core::marker::PhantomPinned;
 use core::ptr::null_mut;
 
 use clustermesh_ebpf_abi::{
@@ -54,6 +56,8 @@ pub struct Connection {
     reserved: [u8; 3],
     /// When the packet came. The clock is slow to read.
     now_seconds: u32,
+    /// Stages use this struct while their caller holds a `&mut` to it, as they do `Seen`.
+    shared: PhantomPinned,
 }
 
 /// Result of a lookup, so that noting a packet needs no second one.
@@ -202,10 +206,16 @@ impl Connection {
         }
     }
 
-    /// Whether the packet begins a TCP connection while the map of established ones is full.
+    /// Checks that a packet which begins a TCP connection has a place among the established ones.
+    ///
+    /// # Errors
+    /// `ConnectionsFull`, `ConnectionQuota`.
     #[inline(always)]
-    pub fn is_refused(&self, place: Place) -> bool {
-        place.is_first && self.is_tcp() && conntrack::is_full(self.now_seconds)
+    pub fn admit(&self, place: Place) -> Result<(), DropReason> {
+        if place.is_first && self.is_tcp() {
+            return stored::admit();
+        }
+        Ok(())
     }
 
     /// Notes that a packet passed, so that what answers it passes, too.
@@ -252,26 +262,18 @@ impl Connection {
                     self.value.egress_path(),
                 );
             }
-            let _ = KEPT.remove(self.as_key());
+            stored::conntrack_release();
             return self.store(flags);
         }
         // A reply alone proves little: anybody may ask under a false address.
-        if is_open && asks && self.establish(flags) {
+        if is_open && asks && stored::conntrack_establish(flags | CONNECTION_KEPT) != 0 {
             return;
         }
         if known.lru.is_null() {
-            self.insert(flags);
+            stored::conntrack_insert(flags);
         } else {
             self.refresh(known.lru, flags, self.value.egress_path());
         }
-    }
-
-    /// See [`conntrack::establish`].
-    #[inline(always)]
-    fn establish(&mut self, flags: u32) -> bool {
-        self.value.flags = flags | CONNECTION_KEPT;
-        self.value.seen_seconds = self.now_seconds;
-        conntrack::establish(self.as_key(), &self.value)
     }
 
     /// Notes who began a connection of a pod without policies.
@@ -352,12 +354,19 @@ impl Connection {
         conntrack::entry(self.as_key(), self.is_tcp())
     }
 
-    /// Flags and egress path of an entry; [`UNKNOWN`] and 0 if there is none, or one that is too old.
+    /// Flags and egress path of an entry; [`UNKNOWN`] and 0 if there is none, or one that is too old. Without an entry, that of
+    /// the overflow map counts.
     #[inline(always)]
     pub fn state(&self, entry: Option<*mut ConnectionValue>) -> (u32, u32) {
         let Some(value) = entry else {
-            return (UNKNOWN, 0);
+            let found = stored::conntrack_overflowed();
+            return ((found >> 32) as u32, found as u32);
         };
+        self.state_of(value)
+    }
+
+    #[inline(always)]
+    fn state_of(&self, value: *mut ConnectionValue) -> (u32, u32) {
         // SAFETY: the entry may be given to another connection while it is read: the same may happen just after.
         let (flags, seen, path) = unsafe {
             (
@@ -398,7 +407,7 @@ impl Connection {
             return self.refresh(value, flags, path);
         }
         self.value.set_egress_path(path);
-        self.insert(flags);
+        stored::conntrack_insert(flags);
     }
 
     /// Returns as flags who began a connection that has no entry: for a first network policy.
@@ -422,16 +431,10 @@ impl Connection {
     fn store(&mut self, flags: u32) {
         match CONNECTIONS.get_ptr_mut(self.as_key()) {
             Some(value) => self.refresh(value, flags, self.value.egress_path()),
-            None => self.insert(flags),
+            None => {
+                stored::conntrack_insert(flags);
+            }
         }
-    }
-
-    #[inline(always)]
-    fn insert(&mut self, flags: u32) {
-        self.value.flags = flags;
-        self.value.seen_seconds = self.now_seconds;
-        // Without memory a reply is evaluated as if it were a request, and the next packet chooses a gateway again.
-        let _ = CONNECTIONS.insert(self.as_key(), &self.value, 0);
     }
 
     /// Writes what is new of an entry.

@@ -25,7 +25,7 @@ use clustermesh_ebpf_abi::{
 use crate::conntrack::entry::{Value, forget, lookup, lookup_entry};
 use crate::conntrack::{self, pod, quiet_seconds, seconds};
 use crate::egress::snat::{fragments, icmp};
-use crate::maps::{BEGUN, MOVED_PORTS};
+use crate::maps::{BEGUN, MOVED_PORTS, OVERFLOW};
 use crate::nat::session::PORT_TRIES_MAX;
 use crate::nat::{ERROR, NatScratch};
 use crate::packet::frame::Frame;
@@ -258,6 +258,7 @@ impl NatScratch {
         connection.name_tcp(&self.reply_key);
         conntrack::entry(connection.as_key(), true).is_some()
             || BEGUN.get_ptr(connection.as_key()).is_some()
+            || OVERFLOW.get_ptr(connection.as_key()).is_some()
     }
 
     #[inline(always)]

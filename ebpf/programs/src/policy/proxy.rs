@@ -33,6 +33,7 @@ const ADMITTED: u32 = 0;
 const DENIED: u32 = 1;
 const NO_PROXY: u32 = 2;
 const FULL: u32 = 3;
+const OVER_QUOTA: u32 = 4;
 
 /// The host's end of the proxy's veth pair; 0 without a proxy.
 #[inline(always)]
@@ -66,6 +67,7 @@ pub fn enter(
         ADMITTED => Ok(()),
         NO_PROXY => Err(DropReason::NoProxy),
         FULL => Err(DropReason::ConnectionsFull),
+        OVER_QUOTA => Err(DropReason::ConnectionQuota),
         _ => Err(DropReason::PolicyDenied),
     }
 }
@@ -126,8 +128,10 @@ extern "C" fn proxy_ingress(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     if is_denied || !keys.name(packet, seen.identity, flags, what) {
         return DENIED;
     }
-    if connection.is_refused(place) {
-        return FULL;
+    match connection.admit(place) {
+        Ok(()) => {}
+        Err(DropReason::ConnectionsFull) => return FULL,
+        Err(_) => return OVER_QUOTA,
     }
     // A connection from before the rule gets a reset from the proxy's kernel, which does not know it.
     let known = connection.known(place.is_first);

@@ -439,6 +439,7 @@ fn bad_packets_are_dropped_and_counted_each_for_its_reason() {
         DropReason::NoBackend,
         DropReason::NoProxy,
         DropReason::ConnectionsFull,
+        DropReason::ConnectionQuota,
     ];
     for reason in DropReason::ALL {
         let covered = elsewhere.contains(&reason) || cases.iter().any(|case| case.reason == reason);

@@ -1,9 +1,9 @@
 //! Conntrack operations for the redirection to the proxy.
 
-use super::{Connection, IS_UPSTREAM, Known, Place, UNKNOWN};
+use super::{Connection, IS_UPSTREAM, Known, Place, UNKNOWN, stored};
 use clustermesh_ebpf_abi::DropReason;
 
-use crate::maps::{CONNECTIONS, KEPT};
+use crate::maps::{CONNECTIONS, OVERFLOW};
 use crate::packet::bytes::Bytes;
 use crate::packet::parse::Packet;
 use crate::packet::transport::{TCP_ACK, TCP_FLAGS_OFFSET, TCP_SYN};
@@ -62,7 +62,8 @@ impl Connection {
     #[inline(always)]
     pub fn forget_upstream(&mut self) {
         self.set_upstream();
-        let _ = KEPT.remove(self.as_key());
+        stored::conntrack_release();
+        let _ = OVERFLOW.remove(self.as_key());
         let _ = CONNECTIONS.remove(self.as_key());
     }
 }
