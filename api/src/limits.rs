@@ -62,6 +62,8 @@ pub const MAX_SPIFFE_ROOT_BYTES: usize = 2048;
 pub const MAX_SVIDS_PER_MINUTE: u32 = 4096;
 /// Addresses of one node record.
 pub const MAX_ADDRESSES_PER_NODE: usize = 64;
+/// Addresses that a node reports beside those of the underlay.
+pub const MAX_OTHER_ADDRESSES_PER_NODE: usize = 16;
 /// Pod CIDRs of one node record, all families.
 pub const MAX_POD_CIDRS_PER_NODE: usize = 64;
 /// Ports of one endpoint that have a name or are probed.

@@ -61,6 +61,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         tunnel_port: 8_472,
         behind_nat: true,
         reduced: true,
+        other_addresses: vec![[192, 0, 2, 77].into()],
         chained: true,
         nat_address: Some([203, 0, 113, 7].into()),
         device_address: None,

@@ -142,6 +142,9 @@ pub struct NodeExtension {
     /// Its address in its own network, if it is not among the addresses of this record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device_address: Option<IpAddr>,
+    /// Further addresses of a node's devices, by its own word. They count only in rules that deny traffic to it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_addresses: Vec<IpAddr>,
     /// Port and epoch of `WireguardPubKey`, and the next key; `None` = Cilium's defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wireguard: Option<Box<NodeWireguard>>,

@@ -6,6 +6,7 @@
 
 pub mod cleartext;
 pub mod dns;
+pub mod host;
 pub mod mesh;
 pub mod proxy;
 
@@ -15,8 +16,8 @@ use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
     DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH,
     IDENTITY_HOST, IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES,
-    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_PROXIED, POLICY_ALLOW, POLICY_PORT_BITS,
-    PROBE_MARK, RESERVED_IDENTITY_MAX, all_of_cluster,
+    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_PROXIED, POLICED_TO_HOST, POLICY_ALLOW,
+    POLICY_PORT_BITS, PROBE_MARK, RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
@@ -105,7 +106,8 @@ pub fn may_enter(
     is_hosts: bool,
 ) -> Result<Admitted, DropReason> {
     let flags = policed(config, endpoint.identity);
-    if is_hosts && flags & POLICED_HOST == 0 {
+    // Where the pod may not send to the node, its replies need the conntrack entry.
+    if is_hosts && flags & (POLICED_HOST | POLICED_TO_HOST) == 0 {
         return Ok(Admitted(()));
     }
     let plain = sent_to(frame, seen, endpoint.identity, flags);
@@ -327,7 +329,7 @@ impl Keys {
         } else {
             (DIRECTION_INGRESS, other)
         };
-        if other == IDENTITY_HOST && (is_egress || how & POLICED_HOST == 0) {
+        if other == IDENTITY_HOST && host::is_host_exempt(how, port.into()) != 0 {
             return true;
         }
         self.policy.prefix_len_bits = POLICY_PORT_BITS;

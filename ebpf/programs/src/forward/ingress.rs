@@ -2,10 +2,10 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_WORLD, DropReason, ENDPOINT_HOST, IDENTITY_HEALTH,
-    IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit, NODE_CLEAR_REFUSED,
-    NODE_DIRECT, NODE_INDEX_LOCAL, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
-    TRANSLATED_MARK_BIT, TrafficPath, WireTraffic,
+    CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_POLICY, CONFIG_WORLD, DropReason, ENDPOINT_HOST,
+    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit,
+    NODE_CLEAR_REFUSED, NODE_DIRECT, NODE_INDEX_LOCAL, NodeConfig, NodeValue,
+    RESERVED_IDENTITY_MAX, TRANSLATED_MARK_BIT, TrafficPath, WireTraffic,
 };
 
 use crate::egress;
@@ -13,7 +13,7 @@ use crate::forward::classify::{Kind, is_translated};
 use crate::forward::deliver::{check_key, route_outer, send, to_endpoint, to_host};
 use crate::forward::fib;
 use crate::forward::route::{endpoint, in_pod_cidr, ipcache};
-use crate::maps::{NODE_ADDRESSES, NODES};
+use crate::maps::{INTERFACES, NODE_ADDRESSES, NODES};
 use crate::nat::mapped;
 use crate::packet::answer::{self, Why};
 use crate::packet::encap::{
@@ -155,11 +155,51 @@ fn to_other_address(frame: Frame, seen: &mut Seen) -> Result<Action, DropReason>
 /// A packet for the host itself.
 #[inline(always)]
 fn to_stack(frame: Frame, wire: Wire) -> Action {
+    let evaluated = Action::of_stage(ingress_machine(frame.skb));
+    if evaluated != Action::PASS {
+        return evaluated;
+    }
     if wire == Wire::Clear {
         return Action::of_stage(ingress_host(frame.skb));
     }
     cleartext::count_opened(frame);
     Action::PASS
+}
+
+/// With direct routing, pods reach a machine's underlay address outside the tunnel. Its policies apply there, too.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ingress_machine(skb: *mut __sk_buff) -> u32 {
+    const BOTH: u32 = CONFIG_DIRECT | CONFIG_POLICY;
+    stage(|config, seen| {
+        let frame = Frame { skb };
+        if config.flags & BOTH != BOTH || INTERFACES.get_ptr(config.host_ifindex).is_none() {
+            return Ok(Action::PASS);
+        }
+        // The machine's nftables table evaluates what other hosts send from their own addresses.
+        let source = ipcache(&seen.outer.source);
+        let Some(source) = source.filter(|_| !cleartext::is_node(&seen.outer.source)) else {
+            return Ok(Action::PASS);
+        };
+        seen.identity = routed_identity(source.identity);
+        match seen.outer.family {
+            Family::V4 => parse::ipv4(frame, ETHERNET_BYTES, &mut seen.packet)?,
+            Family::V6 => parse::ipv6(frame, ETHERNET_BYTES, &mut seen.packet)?,
+        }
+        seen.read_ports(config, frame);
+        may_enter_machine(frame, config, seen)?;
+        Ok(Action::PASS)
+    })
+}
+
+/// A node's health address is also the SNAT address of its node ports' clients. Through the tunnel they come as a node, too.
+#[inline(always)]
+const fn routed_identity(of_source: u32) -> u32 {
+    if of_source == IDENTITY_HEALTH {
+        IDENTITY_REMOTE_NODE
+    } else {
+        of_source
+    }
 }
 
 /// Whether [`to_stack_in_clear`] has anything to do. The sender matters only where something is encrypted, or pods are routed.
@@ -408,12 +448,7 @@ fn direct(
             Wire::Encrypted => Err(DropReason::DirectForgedSource),
         };
     };
-    // A node's health address is also the SNAT address of its node ports' clients. Through the tunnel they come as a node, too.
-    seen.identity = if source.identity == IDENTITY_HEALTH {
-        IDENTITY_REMOTE_NODE
-    } else {
-        source.identity
-    };
+    seen.identity = routed_identity(source.identity);
     let packet = &seen.packet;
     if source.node_index == NODE_INDEX_LOCAL {
         return Err(DropReason::DirectForgedSource);

@@ -2,19 +2,16 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use clustermesh_ebpf_abi::{
-    DropReason, ENDPOINT_HOST, FORWARDED_MARK_BIT, HOOK_FROM_HOST, HOOK_FROM_PROBE,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, MARK_MASK, PROBE_MARK, RESERVED_IDENTITY_MAX,
-};
+use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_HOST, HOOK_FROM_PROBE, MARK_MASK, PROBE_MARK};
 
 use crate::forward::deliver::{redirect_to_host, to_host};
-use crate::forward::route::{Next, Sender, endpoint, forward, ipcache};
+use crate::forward::route::{Next, Sender, forward};
 use crate::lb::host_snat::is_clients;
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse;
-use crate::policy::{dns, machine_may_send};
+use crate::policy::{dns, host, machine_may_send};
 use crate::scratch::Seen;
 use crate::verdict::{Action, conclude, config};
 
@@ -42,20 +39,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         return Ok(Action::IGNORE);
     }
     seen.read_ports(config, frame);
-    // The host may have masqueraded somebody else, as kube-proxy does.
-    let is_hosts = frame.mark() & FORWARDED_MARK_BIT == 0;
-    // A pod's packet comes this way when the kernel had to cut it to size: it keeps the pod's identity. The host itself has
-    // one where it is a workload.
-    seen.identity = match endpoint(&seen.packet.source) {
-        Some(endpoint)
-            if endpoint.flags & ENDPOINT_HOST == 0
-                || (is_hosts && endpoint.identity > RESERVED_IDENTITY_MAX) =>
-        {
-            endpoint.identity
-        }
-        None if ipcache(&seen.packet.source).is_none() => IDENTITY_WORLD,
-        Some(_) | None => IDENTITY_REMOTE_NODE,
-    };
+    let is_hosts = host::identify_sender(frame);
     let asker = dns::take_asker(frame, config)?;
     let sender = if asker != 0 {
         seen.identity = asker;

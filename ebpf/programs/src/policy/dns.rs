@@ -11,9 +11,8 @@ use clustermesh_ebpf_abi::{
     MARK_MASK, NodeConfig, POLICED_DNS, POLICED_DNS_OTHER_PORTS, POLICY_PORT_BITS,
 };
 
-use super::{IS_EGRESS, is_own_host};
+use super::{IS_EGRESS, host, is_own_host};
 use crate::conntrack::pod::{self, Standing};
-use crate::lb::host_snat::first_of_pods;
 use crate::maps::CONFIG;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words};
@@ -80,8 +79,7 @@ extern "C" fn redirect_dns(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     if has_dns_entry(own, how, what | u32::from(DIRECTION_DNS)) == 0 {
         return PASSES;
     }
-    let mut router = first_of_pods(config, packet.destination.is_mapped());
-    router.0[3] |= 1_u32.to_be();
+    let router = host::router(config, &packet.destination);
     if packet.destination.equals(&router) || is_reply_to_dns_port(skb) != 0 {
         return PASSES;
     }
