@@ -89,6 +89,10 @@ pub const MAX_PORTS_PER_SERVICE: usize = 128;
 pub const MAX_EXTERNAL_IPS_PER_SERVICE: usize = 16;
 /// Backends in one service that are no workloads.
 pub const MAX_ENDPOINTS_PER_SERVICE: usize = 4096;
+/// Source ranges of one service.
+pub const MAX_SOURCE_RANGES_PER_SERVICE: usize = 1024;
+/// Longest timeout of a session affinity, as in Kubernetes.
+pub const MAX_AFFINITY_SECONDS: u32 = 86_400;
 /// Checks of one service.
 pub const MAX_CHECKS_PER_SERVICE: usize = 8;
 /// Statuses that pass one check of a service.

@@ -89,7 +89,10 @@ pub use proxy_route::{
     HeaderChanges, KIND_PROXY_ROUTE, ProxyRouteManifest, ProxyRouteSpec, RouteBackend,
     RouteCertificate, RouteMatch, RouteParent, RoutePath, RouteRedirect, RouteRewrite, RouteRule,
 };
-pub use reach::{EndpointPort, ServiceEndpoints, SessionAffinity, TrafficPolicy};
+pub use reach::{
+    ClientIpConfig, EndpointPort, ServiceEndpoints, SessionAffinity, SessionAffinityConfig,
+    TrafficPolicy,
+};
 pub use service::{
     IpFamily, NoAddress, Protocol, ServiceManifest, ServicePort, ServiceSpec, ServiceStatus,
     ServiceType, StoredService,

@@ -8,9 +8,10 @@ use clustermesh_ebpf_abi::{
     InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX,
     MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshKey, MeshValue, NODES_MAX, NOTICE_RING_BYTES,
     NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX,
-    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, QUOTA_SLOTS, QuotaUsage, SOURCES_MAX,
-    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
-    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, QUOTA_SLOTS, QuotaUsage,
+    SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey,
+    SourceRangeKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue,
+    UdpSocketChoices,
 };
 
 use crate::Error;
@@ -197,6 +198,12 @@ pub(crate) const OUTSIDE: Spec =
     Spec::of::<FrontendKey, OutsideValue>("outside", "OUTSIDE", Kind::Hash, OUTSIDE_MAX);
 pub(crate) const MAGLEV: Spec =
     Spec::of::<u32, MaglevValue>("maglev", "MAGLEV", Kind::Hash, MAGLEV_TABLES_MAX);
+pub(crate) const SOURCE_RANGES: Spec = Spec::of::<SourceRangeKey, u32>(
+    "source_ranges",
+    "SOURCE_RANGES",
+    Kind::Trie,
+    SOURCE_RANGES_MAX,
+);
 pub(crate) const DROPS: Spec =
     Spec::of::<u32, u64>("drops", "DROPS", Kind::PerCpuArray, DROP_REASONS_MAX);
 pub(crate) const TRAFFIC: Spec =
@@ -209,7 +216,7 @@ pub(crate) const TCP_CHOICES: Spec =
 pub(crate) const SUSPECTS: Spec =
     Spec::of::<FrontendKey, u32>("suspects", "SUSPECTS", Kind::Hash, SUSPECTS_MAX);
 const AFFINITIES: Spec = Spec::of::<AffinityKey, AffinityValue>(
-    "affinities",
+    "client_affinities",
     "AFFINITIES",
     Kind::LruHash,
     AFFINITIES_MAX,
@@ -222,7 +229,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 35] = [
+pub(crate) const SPECS: [Spec; 36] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -248,6 +255,7 @@ pub(crate) const SPECS: [Spec; 35] = [
     QUOTA_CEILINGS,
     OUTSIDE,
     MAGLEV,
+    SOURCE_RANGES,
     DROPS,
     TRAFFIC,
     NODE_SENT,

@@ -12,15 +12,15 @@ use clustermesh_ebpf_abi::{
     DropReason, EgressKey, EgressValue, EndpointValue, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
     NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, QuotaUsage, SentValue,
-    SocketChoice, SourceKey, SourceValue, TRAFFIC_MOVED_SLOT, TrafficPath, TrafficValue,
-    WireTraffic,
+    SocketChoice, SourceKey, SourceRangeKey, SourceValue, TRAFFIC_MOVED_SLOT, TrafficPath,
+    TrafficValue, WireTraffic,
 };
 
 use crate::layout::{
-    BACKENDS, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS, INTERFACES,
-    IPCACHE, KEPT, MAGLEV, MESH, MOVED_PORTS, NODE_ADDRESSES, NODE_SENT, NODES, NOTICES, OUTSIDE,
-    OVERFLOW, POLICED, POLICIES, QUOTA_CEILINGS, QUOTA_SLOT_OF, QUOTA_USAGE, SOURCES, SUSPECTS,
-    Spec, TCP_CHOICES, TRAFFIC,
+    BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
+    INTERFACES, IPCACHE, KEPT, MAGLEV, MESH, MOVED_PORTS, NODE_ADDRESSES, NODE_SENT, NODES,
+    NOTICES, OUTSIDE, OVERFLOW, POLICED, POLICIES, QUOTA_CEILINGS, QUOTA_SLOT_OF, QUOTA_USAGE,
+    SOURCE_RANGES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
 };
 use crate::pins::Pins;
 use crate::sys::bpf;
@@ -59,6 +59,8 @@ pub struct Maps {
     pub connections: Table<ConnectionKey, ConnectionValue>,
     /// Open TCP connections of that table, which do not give way to others.
     pub kept_connections: Table<ConnectionKey, ConnectionValue>,
+    /// TCP connections that pods began or accepted without a policy. Their end is not noted.
+    pub begun: Table<ConnectionKey, ConnectionValue>,
     /// Entries of pods that their namespace's quota has kept out of `connections`.
     pub overflow: Table<ConnectionKey, ConnectionValue>,
     /// The quota slot of each pod's namespace, by the pod's address.
@@ -75,6 +77,8 @@ pub struct Maps {
     pub outside: Table<FrontendKey, OutsideValue>,
     /// Maglev tables, which decide the backends of those connections, by the backend list's number.
     pub maglev: Table<u32, MaglevValue>,
+    /// Clients that may use restricted load balancer addresses.
+    pub source_ranges: Table<SourceRangeKey, u32>,
     /// Service and backend of each connected socket, by the socket's cookie.
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
@@ -124,6 +128,7 @@ impl Maps {
             blocks: table(pins, &BLOCKS)?,
             connections: table(pins, &CONNECTIONS)?,
             kept_connections: table(pins, &KEPT)?,
+            begun: table(pins, &BEGUN)?,
             overflow: table(pins, &OVERFLOW)?,
             quota_slots: table(pins, &QUOTA_SLOT_OF)?,
             quota_usage: array(pins, &QUOTA_USAGE)?,
@@ -132,6 +137,7 @@ impl Maps {
             sources: table(pins, &SOURCES)?,
             outside: table(pins, &OUTSIDE)?,
             maglev: table(pins, &MAGLEV)?,
+            source_ranges: table(pins, &SOURCE_RANGES)?,
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
             moved_ports: array(pins, &MOVED_PORTS)?,
@@ -164,6 +170,7 @@ impl Maps {
             blocks: table(&BLOCKS),
             connections: table(&CONNECTIONS),
             kept_connections: table(&KEPT),
+            begun: table(&BEGUN),
             overflow: table(&OVERFLOW),
             quota_slots: table(&QUOTA_SLOT_OF),
             quota_usage: ArrayTable::in_process(QUOTA_USAGE.name, QUOTA_USAGE.entries_max),
@@ -172,6 +179,7 @@ impl Maps {
             sources: table(&SOURCES),
             outside: table(&OUTSIDE),
             maglev: table(&MAGLEV),
+            source_ranges: table(&SOURCE_RANGES),
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
             moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),

@@ -37,6 +37,12 @@ impl Capability {
         Self::new("policy-api-server-denials", "kube-apiserver in deny rules");
     /// Other agents would balance the host's sockets, too, and ignore rules that name the ClusterIP.
     pub(super) const PODS_ONLY: Self = Self::new("service-pods-only", "podsOnly of Services");
+    /// Other agents cannot read such a Service.
+    pub(super) const SAME_NODE: Self = Self::new("service-same-node", "PreferSameNode of Services");
+    pub(super) const SOURCE_RANGES: Self = Self::new(
+        "service-source-ranges",
+        "loadBalancerSourceRanges of Services",
+    );
 
     /// One that agents have only if they report its name.
     #[must_use]
@@ -137,6 +143,14 @@ mod tests {
         for (pods_only, expected) in [(false, &[][..]), (true, &[Capability::PODS_ONLY])] {
             let spec =
                 json!({"selector": {"app": "a"}, "ports": [{"port": 80}], "podsOnly": pods_only});
+            assert_eq!(needs("Service", "enforce", &spec), expected);
+        }
+        for (service_type, expected) in [
+            (Value::Null, &[][..]),
+            ("LoadBalancer".into(), &[Capability::SOURCE_RANGES]),
+        ] {
+            let spec = json!({"selector": {"app": "a"}, "ports": [{"port": 80}], "type": service_type,
+                "loadBalancerIngress": ["203.0.113.1"], "loadBalancerSourceRanges": ["192.0.2.0/24"]});
             assert_eq!(needs("Service", "enforce", &spec), expected);
         }
         let both = [Capability::HOST_INGRESS, Capability::HOST_EGRESS];

@@ -78,4 +78,18 @@ pub enum TrafficDistribution {
     PreferSameZone,
     /// The older name of the same.
     PreferClose,
+    /// Its own, while one is ready, and then those of its zone.
+    PreferSameNode,
+}
+
+impl TrafficDistribution {
+    /// Reads the value of a Kubernetes Service. The older name becomes the present one.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        match name {
+            "PreferSameZone" | "PreferClose" => Some(Self::PreferSameZone),
+            "PreferSameNode" => Some(Self::PreferSameNode),
+            _ => None,
+        }
+    }
 }

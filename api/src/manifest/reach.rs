@@ -13,7 +13,7 @@ pub enum SessionAffinity {
     /// Each connection gets any backend.
     #[default]
     None,
-    /// All connections from an address, or from a pod, get the same backend while it exists.
+    /// All connections from an address, or from a pod, get the same backend while it exists, until the timeout.
     #[serde(rename = "ClientIP")]
     ClientIp,
 }
@@ -23,6 +23,34 @@ impl SessionAffinity {
     #[must_use]
     pub const fn is_none(&self) -> bool {
         matches!(self, Self::None)
+    }
+}
+
+/// Settings of [`SessionAffinity::ClientIp`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionAffinityConfig {
+    /// Named as in Kubernetes.
+    #[serde(rename = "clientIP")]
+    pub client_ip: ClientIpConfig,
+}
+
+/// See [`SessionAffinityConfig`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClientIpConfig {
+    /// A client gets a backend anew after so long without a new connection.
+    pub timeout_seconds: u32,
+}
+
+impl SessionAffinityConfig {
+    /// The timeout of a service that names none, as in Kubernetes.
+    pub const DEFAULT_SECONDS: u32 = 10_800;
+
+    /// Returns the settings for a timeout; `None` for the default.
+    #[must_use]
+    pub fn of_seconds(timeout_seconds: u32) -> Option<Self> {
+        let client_ip = ClientIpConfig { timeout_seconds };
+        (timeout_seconds != Self::DEFAULT_SECONDS).then_some(Self { client_ip })
     }
 }
 
@@ -51,6 +79,12 @@ pub struct ServiceEndpoints {
     pub addresses: Vec<IpAddr>,
     /// Their ports, by the names of the service's ports.
     pub ports: Vec<EndpointPort>,
+    /// They shut down and still serve. A client gets them only if it can have no other backend.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub terminating: bool,
+    /// Their zone, for `trafficDistribution`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// A port of such backends.

@@ -1,13 +1,16 @@
 //! The kind `Service`.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::{
     ApiKind, Capabilities, Capability, ClusterPreference, Definition, Descriptor, Fault,
     InKubernetes, KIND_SERVICE, Object, Receivers, ServiceAnnotations, ServiceCheck,
-    ServiceEndpoints, SessionAffinity, Stored, TrafficDistribution, TrafficPolicy, check,
+    ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution,
+    TrafficPolicy, check,
 };
 
 /// A Service manifest.
@@ -22,6 +25,9 @@ pub struct ServiceSpec {
     /// Labels that a workload of the same namespace must have to back the service.
     #[serde(default)]
     pub selector: BTreeMap<String, String>,
+    /// Of the selected workloads, only those with these names back the service; left out: all do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workloads: Option<BTreeSet<String>>,
     /// Ports.
     pub ports: Vec<ServicePort>,
     /// Families of its virtual addresses; empty = all that the cluster has.
@@ -46,9 +52,18 @@ pub struct ServiceSpec {
         skip_serializing_if = "Option::is_none"
     )]
     pub load_balancer_ip: Option<IpAddr>,
+    /// Load balancer addresses that somebody else has assigned. Unlike `externalIPs`, they obey the source ranges.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_ingress: Vec<IpAddr>,
+    /// Clients that may use the load balancer addresses; empty = all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_source_ranges: Vec<IpNetwork>,
     /// Whether a client keeps its backend.
     #[serde(default, skip_serializing_if = "SessionAffinity::is_none")]
     pub session_affinity: SessionAffinity,
+    /// For how long it keeps it; left out: three hours.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_affinity_config: Option<SessionAffinityConfig>,
     /// Nodes whose backends serve pods and nodes.
     #[serde(default, skip_serializing_if = "TrafficPolicy::is_cluster")]
     pub internal_traffic_policy: TrafficPolicy,
@@ -210,7 +225,11 @@ impl Definition for ServiceManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::PODS_ONLY],
+        capabilities: &[
+            Capability::PODS_ONLY,
+            Capability::SAME_NODE,
+            Capability::SOURCE_RANGES,
+        ],
         listing: None,
     };
     type Stored = StoredService;
@@ -220,6 +239,15 @@ impl Definition for ServiceManifest {
     }
 
     fn needs(&self) -> Capabilities {
-        Capabilities::from_iter(self.spec.pods_only.then_some(Capability::PODS_ONLY))
+        let spec = &self.spec;
+        let prefers_node = spec.traffic_distribution == Some(TrafficDistribution::PreferSameNode);
+        // Older agents do not serve `loadBalancerIngress` at all, so only addresses from the pools would be open.
+        let restricts = spec.service_type.is_some() && !spec.load_balancer_source_ranges.is_empty();
+        let needs = [
+            spec.pods_only.then_some(Capability::PODS_ONLY),
+            prefers_node.then_some(Capability::SAME_NODE),
+            restricts.then_some(Capability::SOURCE_RANGES),
+        ];
+        needs.into_iter().flatten().collect()
     }
 }

@@ -360,9 +360,13 @@ fn preference(service: &StoredService) -> String {
             clusters.min_ready_percent
         );
     }
-    if service.object.spec.traffic_distribution.is_some() {
-        text += ", each node its own zone first";
-    }
+    text += match service.object.spec.traffic_distribution {
+        Some(clustermesh_api::manifest::TrafficDistribution::PreferSameNode) => {
+            ", each node its own backends first, then its zone"
+        }
+        Some(_) => ", each node its own zone first",
+        None => "",
+    };
     text
 }
 

@@ -338,6 +338,11 @@ impl Objects {
         let names = self.slices_of.get(service).into_iter().flatten();
         let key = |name: &String| (service.0.clone(), name.clone());
         let slices = names.filter_map(|name| self.slices.get(&key(name)));
+        // Service proxies ignore slices with the label of headless Services. The mesh has these Services for their DNS names.
+        let spec = self.services.get(service).and_then(|of| of.spec.as_ref());
+        let is_headless =
+            spec.is_some_and(|spec| spec.cluster_ips.iter().flatten().any(|ip| ip == "None"));
+        let slices = slices.filter(|slice| is_headless || !slice.is_headless);
         backends.endpoints = endpoints(slices.clone().map(|slice| &slice.given));
         // Pods that serve other ports than the first ones are in slices of their own.
         let with_pods = slices.clone().filter(|slice| !slice.pods.is_empty());
@@ -346,7 +351,9 @@ impl Objects {
         backends.are_irregular |= ports.any(|ports| Some(ports) != first);
         for slice in slices {
             let is_host = |pod: &String| self.host_pods.contains(&(service.0.clone(), pod.clone()));
-            backends.are_irregular |= slice.has_others || slice.pods.iter().any(is_host);
+            backends.has_host_pods |= slice.pods.iter().any(is_host);
+            backends.are_irregular |= slice.has_others || backends.has_host_pods;
+            backends.pods.extend(slice.pods.iter().cloned());
             for (name, number) in &slice.ports {
                 backends.ports.entry(name.clone()).or_insert(*number);
             }

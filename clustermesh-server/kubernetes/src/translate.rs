@@ -7,6 +7,7 @@ mod egress;
 pub mod endpoints;
 pub mod load_balancer;
 pub mod multicluster;
+mod options;
 mod pods_only;
 mod policy;
 
@@ -16,8 +17,7 @@ use std::net::IpAddr;
 use clustermesh_api::manifest::{
     API_VERSION, CLUSTERS_ANNOTATION, ClusterPreference, KIND_SERVICE, KIND_WORKLOAD, Manifest,
     Metadata, NoAddress, Object, Protocol, ServiceAnnotations, ServiceEndpoints, ServiceManifest,
-    ServicePort, ServiceSpec, SessionAffinity, TrafficDistribution, TrafficPolicy,
-    WorkloadManifest, WorkloadSpec,
+    ServicePort, ServiceSpec, WorkloadManifest, WorkloadSpec,
 };
 use clustermesh_api::names::POD_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{
@@ -32,6 +32,7 @@ use crate::labels::{self, Labels};
 pub use custom::{closed_custom, custom};
 pub use egress::EgressGrant;
 use endpoints::{Given, Hosts};
+pub use options::{ignored, ordinary};
 pub use pods_only::is_api_server;
 pub use policy::{closed_policy, policy};
 
@@ -71,6 +72,10 @@ pub struct Backends {
     pub is_last_resort: bool,
     /// Its backends one by one.
     pub endpoints: Vec<ServiceEndpoints>,
+    /// Names of the pods in its slices.
+    pub pods: BTreeSet<String>,
+    /// Some of them are in their node's network.
+    pub has_host_pods: bool,
 }
 
 /// Data of a slice about its service.
@@ -84,6 +89,8 @@ pub struct Slice {
     pub pods: BTreeSet<String>,
     /// It has addresses that are of no pod.
     pub has_others: bool,
+    /// It has the label that tells service proxies to ignore it.
+    pub is_headless: bool,
     /// Its addresses, unless the service stays with kube-proxy.
     pub given: Given,
     /// The nodes of its backends.
@@ -179,9 +186,13 @@ pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftO
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
     let spec = service.spec.clone().unwrap_or_default();
+    let is_global = ServiceAnnotations::read(&annotations).global;
+    options::check_labels(service, is_global)?;
+    ServiceAnnotations::check(&annotations)
+        .map_err(|fault| LeftOut::Refused(format!("metadata.annotations: {fault}")))?;
     if backends.is_last_resort {
         alone::service(service, spec, annotations, backends)
-    } else if ServiceAnnotations::read(&annotations).global {
+    } else if is_global {
         balanced(service, spec, annotations, backends)
     } else if backends.is_for_kube_proxy {
         pods_only::addresses_of_api_server(service, spec, backends).ok_or(LeftOut::KubeProxy)
@@ -195,11 +206,10 @@ pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftO
 /// Whether every client gets any of its pods, at an address of its own.
 fn is_plain(spec: &KubernetesService) -> bool {
     let is = |value: &Option<String>, usual: &str| value.as_deref().is_none_or(|v| v == usual);
-    let addresses = spec.cluster_ips.as_deref().unwrap_or_default();
     is(&spec.session_affinity, "None")
         && is(&spec.internal_traffic_policy, "Cluster")
         && spec.publish_not_ready_addresses != Some(true)
-        && addresses.iter().any(|address| address != "None")
+        && has_cluster_ip(spec)
         && spec
             .ports
             .iter()
@@ -207,12 +217,11 @@ fn is_plain(spec: &KubernetesService) -> bool {
             .all(|port| is(&port.protocol, "TCP") || is(&port.protocol, "UDP"))
 }
 
-/// Returns the field of a Service that has no effect if the Service is global. Other clusters do not tell of pods that
-/// are not ready.
-#[must_use]
-pub fn ignored(service: &Service) -> Option<&'static str> {
-    let spec = service.spec.as_ref()?;
-    (spec.publish_not_ready_addresses == Some(true)).then_some("publishNotReadyAddresses")
+fn has_cluster_ip(spec: &KubernetesService) -> bool {
+    spec.cluster_ips
+        .iter()
+        .flatten()
+        .any(|address| address != "None")
 }
 
 /// Whether traffic from outside may go to any of its pods, on any node. If the Service asks for more, that traffic is
@@ -228,20 +237,12 @@ fn is_open(spec: &KubernetesService) -> bool {
 /// Addresses at which clients outside reach the Service: those that its manifest names, and those of load balancers
 /// that do not translate them.
 fn external_ips(service: &Service, spec: &KubernetesService) -> Vec<IpAddr> {
-    let status = service.status.iter();
-    let balancers = status.filter_map(|status| status.load_balancer.as_ref());
-    // The mesh does not enforce source ranges, so it has these addresses only if every client may use them.
+    // Otherwise the addresses of load balancers go into a field of their own.
     let ranges = spec.load_balancer_source_ranges.as_deref();
     let is_for_all = ranges.is_none_or(<[_]>::is_empty);
-    let given_out = balancers
-        .filter(|_| is_for_all)
-        .flat_map(|balancer| balancer.ingress.iter().flatten())
-        .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
-        .filter_map(|ingress| ingress.ip.as_ref());
+    let given_out = options::ingress_ips(service).filter(|_| is_for_all);
     let written = spec.external_ips.iter().flatten();
-    let addresses = written
-        .chain(given_out)
-        .filter_map(|ip| ip.parse::<IpAddr>().ok());
+    let addresses = written.filter_map(|ip| ip.parse().ok()).chain(given_out);
     let once: BTreeSet<IpAddr> = addresses.collect();
     once.into_iter().collect()
 }
@@ -252,13 +253,9 @@ fn balanced(
     annotations: BTreeMap<String, String>,
     backends: &Backends,
 ) -> Result<Manifest, LeftOut> {
-    check_selector(&spec)?;
-    checked(Manifest::Service(beside_kube_proxy(
-        service,
-        spec,
-        annotations,
-        backends,
-    )?))
+    let mut manifest = beside_kube_proxy(service, spec, annotations, backends)?;
+    options::select_pods(service, &mut manifest.spec, backends)?;
+    checked(Manifest::Service(manifest))
 }
 
 fn beside_kube_proxy(
@@ -268,16 +265,7 @@ fn beside_kube_proxy(
     backends: &Backends,
 ) -> Result<ServiceManifest, LeftOut> {
     let is_open = is_open(&spec);
-    let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-    let stays_on_node = spec.internal_traffic_policy.as_deref() == Some("Local");
-    let mut manifest = manifest(service, spec, annotations, backends, is_open)?;
-    if is_sticky {
-        manifest.spec.session_affinity = SessionAffinity::ClientIp;
-    }
-    if stays_on_node {
-        manifest.spec.internal_traffic_policy = TrafficPolicy::Local;
-    }
-    Ok(manifest)
+    manifest(service, spec, annotations, backends, is_open)
 }
 
 /// Whether the mesh finds the backends of an ordinary service by its selector. Otherwise the manifest names them one by one.
@@ -317,6 +305,7 @@ fn manifest(
         .map(|text| ClusterPreference::from_annotation(text))
         .transpose()
         .map_err(|error| LeftOut::Refused(format!("annotation {CLUSTERS_ANNOTATION}: {error}")))?;
+    let options = options::of_clients(&spec)?;
     let addresses = spec.cluster_ips.unwrap_or_default();
     let is_headless = addresses.iter().any(|address| address == "None");
     Ok(ServiceManifest {
@@ -347,11 +336,7 @@ fn manifest(
                 .collect(),
             external_ips,
             clusters: clusters.unwrap_or_default(),
-            // Also for `PreferSameNode`, which asks for still more.
-            traffic_distribution: spec
-                .traffic_distribution
-                .map(|_| TrafficDistribution::PreferSameZone),
-            ..ServiceSpec::default()
+            ..options
         },
     })
 }
@@ -401,6 +386,11 @@ pub fn slice(slice: &EndpointSlice) -> Option<Slice> {
         service,
         ports: ports.collect(),
         has_others: pods.clone().any(|pod| pod.is_none()),
+        is_headless: slice
+            .metadata
+            .labels
+            .as_ref()?
+            .contains_key(options::HEADLESS_LABEL),
         given: Given::of(slice),
         hosts: Hosts::of(slice),
         pods: pods.flatten().collect(),

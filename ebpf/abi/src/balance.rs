@@ -24,6 +24,29 @@ pub const BALANCED_PORT_FIRST: u16 = 1 << 14;
 pub const OUTSIDE_LOCAL: u32 = 1 << 0;
 /// [`OutsideValue::flags`]: the host does not have the address, so its stack would not refuse connections to it.
 pub const OUTSIDE_FOREIGN: u32 = 1 << 1;
+/// [`OutsideValue::flags`]: a packet gets a backend only if a [`SourceRangeKey`] of the service has its source.
+pub const OUTSIDE_RESTRICTED: u32 = 1 << 2;
+/// [`OutsideValue::flags`]: the source ranges do not cover this node's pods. Their sockets are not balanced, so their packets are checked.
+pub const OUTSIDE_NOT_PODS: u32 = 1 << 3;
+/// [`OutsideValue::flags`]: the source ranges have no address of the host. Its sockets are not balanced.
+pub const OUTSIDE_NOT_HOST: u32 = 1 << 4;
+
+/// Entries of the map of source ranges.
+pub const SOURCE_RANGES_MAX: u32 = 1 << 16;
+/// Bits of a [`SourceRangeKey`] before the client's address.
+pub const SOURCE_RANGE_BASE_BITS: u32 = 128;
+
+/// Clients that may use a service's load balancer addresses (longest-prefix-match trie; the values mean nothing).
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct SourceRangeKey {
+    /// [`SOURCE_RANGE_BASE_BITS`] plus the bits of `clients` that count.
+    pub prefix_len_bits: u32,
+    /// The service's VIP, mapped.
+    pub service: Address,
+    /// First address of the range, mapped.
+    pub clients: Address,
+}
 
 /// The service behind a node port, an external or a virtual address (hash map, by [`FrontendKey`]).
 ///
@@ -52,3 +75,4 @@ pub struct MaglevValue {
 
 const _: () = assert!(MAGLEV_SLOTS as usize <= MAGLEV_ROOM);
 const _: () = assert!(size_of::<OutsideValue>() == 44 && size_of::<MaglevValue>() == 2_048);
+const _: () = assert!(size_of::<SourceRangeKey>() == 36);

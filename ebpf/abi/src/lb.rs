@@ -16,8 +16,8 @@ pub const BACKENDS_PER_LIST_MAX: u16 = 4_096;
 /// Connected sockets of a node that remember a choice; other TCP sockets are told the backend's address by `getpeername()`. With
 /// more, the map no longer fits into a CPU's cache, and every connect pays for it.
 pub const TCP_CHOICES_MAX: u32 = 1 << 16;
-/// Pairs of a pod and a sticky frontend whose backend a node remembers. The least recently used one chooses anew.
-pub const AFFINITIES_MAX: u32 = 1 << 13;
+/// Pairs of a client and a sticky frontend whose backend a node remembers. The least recently used one chooses anew.
+pub const AFFINITIES_MAX: u32 = 1 << 15;
 /// Backends at which connections have failed, and that the agent has not read yet.
 pub const SUSPECTS_MAX: u32 = 1_024;
 /// Virtual addresses that one unconnected UDP socket remembers; beyond, the oldest is forgotten.
@@ -31,10 +31,57 @@ pub const FRONTEND_POD: u8 = 1 << 1;
 /// [`FrontendKey::reserved`]: the address is the loopback of the host. Its sockets find it, and neither packets nor pods
 /// do.
 pub const FRONTEND_HOST: u8 = 1 << 2;
+/// [`FrontendKey::reserved`]: the list is for NodePorts and external addresses. A service has it if its VIP leads to
+/// backends of this node only.
+pub const FRONTEND_EXTERNAL: u8 = 1 << 3;
 /// [`FrontendValue::flags`]: a client gets the same backend each time.
 pub const FRONTEND_STICKY: u16 = 1 << 0;
 /// [`FrontendValue::flags`]: sockets of the host's own network do not find it, and kube-proxy serves them.
 pub const FRONTEND_PODS_ONLY: u16 = 1 << 1;
+/// [`FrontendValue::flags`], with [`FRONTEND_HERE`]: no backend of the list is ready. Only the agent reads it.
+pub const FRONTEND_DRAINING: u16 = 1 << 2;
+
+/// The timeout of a session affinity whose flags name none.
+pub const AFFINITY_DEFAULT_SECONDS: u32 = 10_800;
+/// The timeout is a number of eleven bits in [`FrontendValue::flags`]. It counts minutes if the bit above it is set.
+const TIMEOUT_SHIFT: u32 = 4;
+const TIMEOUT_NUMBER_MAX: u16 = (1 << 11) - 1;
+const TIMEOUT_IN_MINUTES: u16 = 1 << 15;
+
+/// Returns the flags of a sticky frontend. A timeout above 2,047 seconds is rounded up to whole minutes.
+#[must_use]
+pub fn affinity_flags(timeout_seconds: u32) -> u16 {
+    let number = |count: u32| {
+        u16::try_from(count)
+            .ok()
+            .filter(|count| *count <= TIMEOUT_NUMBER_MAX)
+    };
+    let timeout = match number(timeout_seconds) {
+        _ if timeout_seconds == AFFINITY_DEFAULT_SECONDS => 0,
+        Some(seconds) => seconds << TIMEOUT_SHIFT,
+        None => {
+            let minutes = number(timeout_seconds.div_ceil(60)).unwrap_or(TIMEOUT_NUMBER_MAX);
+            TIMEOUT_IN_MINUTES | (minutes << TIMEOUT_SHIFT)
+        }
+    };
+    FRONTEND_STICKY | timeout
+}
+
+/// Returns the timeout in the flags of a frontend; 0 = it has no session affinity.
+#[must_use]
+#[inline(always)]
+pub const fn affinity_seconds(flags: u16) -> u32 {
+    let number = ((flags >> TIMEOUT_SHIFT) & TIMEOUT_NUMBER_MAX) as u32;
+    if flags & FRONTEND_STICKY == 0 {
+        0
+    } else if number == 0 {
+        AFFINITY_DEFAULT_SECONDS
+    } else if flags & TIMEOUT_IN_MINUTES == 0 {
+        number
+    } else {
+        number * 60
+    }
+}
 
 /// A virtual address and port (hash map). Aligned so that the programs can work on words.
 #[repr(C, align(4))]
@@ -144,8 +191,8 @@ pub struct UdpChoice {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AffinityKey {
-    /// Lower half of the cookie of the client's network namespace. Linux counts these up.
-    pub client: u32,
+    /// Of packets, the source address, mapped. Of sockets, the cookie of their network namespace and two zeros.
+    pub client: [u32; 4],
     /// [`FrontendKey::tag`].
     pub frontend_tag: u32,
 }
@@ -158,6 +205,8 @@ pub struct AffinityValue {
     pub address: [u32; 4],
     /// Port, big-endian, in the lower half.
     pub port: u32,
+    /// When the client began its last connection, seconds since the machine started.
+    pub seen_seconds: u32,
 }
 
 /// All choices of an unconnected UDP socket (socket storage).

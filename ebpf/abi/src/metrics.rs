@@ -65,11 +65,13 @@ pub enum DropReason {
     NoProxy = 28,
     /// A new TCP connection of a pod under policies, whose namespace has used up its quota of established ones on this node.
     ConnectionQuota = 29,
+    /// For a load balancer address, from a client outside the service's source ranges.
+    SourceRange = 30,
 }
 
 impl DropReason {
     /// All reasons, in the order of their numbers.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::Malformed,
         Self::VlanTagged,
         Self::UnknownEthertype,
@@ -100,6 +102,7 @@ impl DropReason {
         Self::ConnectionsFull,
         Self::NoProxy,
         Self::ConnectionQuota,
+        Self::SourceRange,
     ];
 
     /// Label of the metric.
@@ -134,6 +137,7 @@ impl DropReason {
             Self::NoEgressGateway => "no-egress-gateway",
             Self::NoBackend => "no-backend",
             Self::NoProxy => "no-proxy",
+            Self::SourceRange => "source-range",
             Self::ConnectionsFull => "connections-full",
             Self::ConnectionQuota => "connection-quota",
         }

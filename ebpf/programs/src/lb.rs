@@ -15,9 +15,9 @@
 //! this node's pods, which no pod has, is the SNAT address, so that their replies leave by `cm_host`. Each connection
 //! has two entries in the conntrack table, one for the packets of each side: see [`crate::nat::session`].
 //!
-//! TCP and UDP. Fragments and packets with IP options or extension headers are left to the host's stack.
+//! TCP and UDP, with their fragments and ICMP errors. Packets with IP options or other extension headers are left to the host's stack.
 //!
-//! Egress SNAT uses the same sessions: see [`crate::egress::snat`].
+//! Egress SNAT uses the same sessions, and has the stages for fragments and ICMP errors: see [`crate::egress::snat`].
 //!
 //! This file has the tc stages. [`select`] decides, and knows no hook.
 
@@ -29,21 +29,28 @@ pub mod moved;
 pub mod select;
 pub mod socket;
 pub mod socket_address;
+mod source_ranges;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::{bpf_redirect, bpf_redirect_neigh};
 use clustermesh_ebpf_abi::{
-    CONFIG_BALANCE, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, DropReason,
+    CONFIG_BALANCE, CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, DropReason, ENDPOINT_HOST,
+    NodeConfig,
 };
 
 use crate::conntrack::entry::lookup;
 use crate::conntrack::seconds;
+use crate::egress::snat::fragments::{snat_first_fragment, snat_later_fragment};
+use crate::egress::snat::{icmp, read};
 use crate::forward::deliver::PACKET_HOST;
+use crate::forward::route::endpoint;
 use crate::lb::host_snat::is_for_first;
 use crate::lb::select::Selection;
 use crate::maps::CONFIG;
-use crate::nat::NatScratch;
+use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch};
 use crate::packet::frame::Frame;
+use crate::packet::ip::IP_OFFSET;
+use crate::packet::parse::{Family, Packet};
 use crate::verdict::Action;
 
 /// Takes a packet from a device of the underlay that nothing else of ours has taken. Switches flood frames of other
@@ -56,58 +63,98 @@ pub fn from_external(frame: Frame) -> Action {
     if frame.packet_type() != PACKET_HOST {
         return Action::PASS;
     }
-    if config.flags & CONFIG_BALANCE != 0 && lb_redirect(frame.skb, config.host_ifindex, 0) != 0 {
+    if config.flags & CONFIG_BALANCE != 0 && redirect(frame, config, false) {
         Action::REDIRECTED
     } else {
         Action::PASS
     }
 }
 
-/// Sends a packet for a service out of `cm_host`, where [`to_backend`] finds it; 0 = it is for none. Without a backend the
+/// Sends a packet for a service out of `cm_host`, where [`to_backend`] finds it; false if it is for none. Without a backend the
 /// host's stack refuses it where it is for the host. `is_inside`: it comes by `cm_host`.
+#[inline(always)]
+fn redirect(frame: Frame, config: &NodeConfig, is_inside: bool) -> bool {
+    let kind = read(frame.skb, CONNECTION_OF_CLIENT);
+    let found = match kind {
+        0 => 0,
+        ERROR => icmp::find(frame.skb, CONNECTION_OF_CLIENT, is_inside).into(),
+        LATER_FRAGMENT => snat_later_fragment(),
+        _ => lb_is_for_service(is_inside.into()),
+    };
+    if found != 0 {
+        // SAFETY: takes two numbers.
+        unsafe { bpf_redirect(config.host_ifindex, 0) };
+    } else if kind == FIRST_FRAGMENT {
+        snat_first_fragment(0);
+    }
+    found != 0
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn lb_redirect(skb: *mut __sk_buff, host_ifindex: u32, is_inside: u32) -> u32 {
-    let frame = Frame { skb };
-    let Some(scratch) = NatScratch::here() else {
-        return 0;
-    };
-    if !scratch.read(frame, CONNECTION_OF_CLIENT) || !scratch.is_for_service(is_inside != 0) {
-        return 0;
-    }
-    // SAFETY: takes two numbers.
-    unsafe { bpf_redirect(host_ifindex, 0) };
-    1
+extern "C" fn lb_is_for_service(is_inside: u32) -> u32 {
+    NatScratch::here().map_or(0, |scratch| scratch.is_for_service(is_inside != 0).into())
 }
+
+/// Results of the stages, beside 0 for a packet that is none of theirs.
+const FOUND: u32 = 1;
+const BROKEN: u32 = 2;
+const REFUSED: u32 = 3;
+const EXCLUDED: u32 = 4;
 
 /// Applies NAT to a packet that leaves `cm_host`, if it is for a service.
 ///
 /// # Errors
-/// `NoBackend`, `ConnectionsFull`.
+/// `NoBackend`, `ConnectionsFull`, `SourceRange`.
 #[inline(always)]
 pub fn to_backend(frame: Frame) -> Result<(), DropReason> {
-    match lb_dnat(frame.skb) {
+    let skb = frame.skb;
+    let kind = read(skb, CONNECTION_OF_CLIENT);
+    let found = match kind {
+        0 => 0,
+        ERROR => {
+            icmp::rewrite(skb, CONNECTION_OF_CLIENT, false);
+            0
+        }
+        LATER_FRAGMENT => snat_later_fragment(),
+        _ => lb_select(frame.came_in_on()),
+    };
+    if kind == FIRST_FRAGMENT {
+        snat_first_fragment((found == FOUND).into());
+    }
+    match if found == FOUND {
+        lb_rewrite(skb)
+    } else {
+        found
+    } {
         BROKEN => Err(DropReason::NoBackend),
         REFUSED => Err(DropReason::ConnectionsFull),
+        EXCLUDED => Err(DropReason::SourceRange),
         _ => Ok(()),
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn lb_dnat(skb: *mut __sk_buff) -> u32 {
-    let frame = Frame { skb };
+extern "C" fn lb_select(came_in_on: u32) -> u32 {
     let (Some(scratch), Some(config)) = (NatScratch::here(), CONFIG.get(0)) else {
         return 0;
     };
-    if !scratch.read(frame, CONNECTION_OF_CLIENT) {
-        return 0;
-    }
-    match scratch.select(config, frame.came_in_on()) {
+    match scratch.select(config, came_in_on) {
         Selection::NoService => 0,
+        Selection::Backend => FOUND,
+        Selection::NoBackend => BROKEN,
         Selection::TableFull => REFUSED,
-        Selection::Backend if scratch.rewrite(frame) => REWRITTEN,
-        Selection::Backend | Selection::NoBackend => BROKEN,
+        Selection::Excluded => EXCLUDED,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_rewrite(skb: *mut __sk_buff) -> u32 {
+    match NatScratch::here().map(|scratch| scratch.rewrite(Frame { skb })) {
+        Some(true) => FOUND,
+        _ => BROKEN,
     }
 }
 
@@ -121,10 +168,10 @@ pub fn from_pods(frame: Frame) -> Action {
     if config.flags & CONFIG_BALANCE == 0 {
         return Action::PASS;
     }
-    match lb_reverse_nat(frame.skb, config.host_ifindex) {
-        REWRITTEN => Action::REDIRECTED,
+    match reverse_nat(frame, config, true) {
+        FOUND => Action::REDIRECTED,
         BROKEN => Action::IGNORE,
-        _ if lb_redirect(frame.skb, config.host_ifindex, 1) != 0 => Action::REDIRECTED,
+        _ if redirect(frame, config, true) => Action::REDIRECTED,
         _ => Action::PASS,
     }
 }
@@ -135,32 +182,55 @@ pub fn from_pods(frame: Frame) -> Action {
 pub fn from_stack(frame: Frame) -> bool {
     match CONFIG.get(0) {
         Some(config) if config.flags & CONFIG_BALANCE != 0 => {
-            is_for_first(frame, config)
-                && lb_reverse_nat(frame.skb, config.host_ifindex) == REWRITTEN
+            is_for_first(frame, config) && reverse_nat(frame, config, false) == FOUND
         }
         _ => false,
     }
 }
 
-/// Results of [`lb_dnat`] and [`lb_reverse_nat`], beside 0 for a packet that is none of theirs.
-const REWRITTEN: u32 = 1;
-const BROKEN: u32 = 2;
-const REFUSED: u32 = 3;
+/// `is_pods`: see [`icmp::rewrite`].
+#[inline(always)]
+fn reverse_nat(frame: Frame, config: &NodeConfig, is_pods: bool) -> u32 {
+    let skb = frame.skb;
+    let kind = read(skb, CONNECTION_OF_BACKEND);
+    let mut found = match kind {
+        0 => 0,
+        ERROR => icmp::rewrite(skb, CONNECTION_OF_BACKEND, is_pods),
+        LATER_FRAGMENT => snat_later_fragment(),
+        _ => lb_find_reply(),
+    };
+    if kind == FIRST_FRAGMENT {
+        snat_first_fragment(found);
+    }
+    if found == FOUND && kind != ERROR {
+        found = lb_rewrite(skb);
+    }
+    if found == FOUND {
+        lb_send_reply(config.host_ifindex);
+    }
+    found
+}
 
+/// Looks for the connection of a reply, and notes the packet there.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn lb_reverse_nat(skb: *mut __sk_buff, host_ifindex: u32) -> u32 {
-    let frame = Frame { skb };
+extern "C" fn lb_find_reply() -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    if !scratch.read(frame, CONNECTION_OF_BACKEND) || !lookup(&scratch.packet, &mut scratch.to) {
+    if !lookup(&scratch.packet, &mut scratch.to) {
         return 0;
     }
     scratch.note_reply(seconds());
-    if !scratch.rewrite(frame) {
-        return BROKEN;
-    }
+    FOUND
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_send_reply(host_ifindex: u32) -> u32 {
+    let Some(scratch) = NatScratch::here() else {
+        return 0;
+    };
     let ifindex = scratch.to.ifindex;
     // SAFETY: these take numbers; without parameters the kernel asks its routes.
     unsafe {
@@ -171,5 +241,43 @@ extern "C" fn lb_reverse_nat(skb: *mut __sk_buff, host_ifindex: u32) -> u32 {
             bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0);
         }
     }
-    REWRITTEN
+    FOUND
+}
+
+/// Whether a pod's packet for another node answers a client that has kept that node's address. It must go to [`from_pods`], not
+/// into the tunnel.
+#[inline(always)]
+pub fn is_reply_to_node(frame: Frame, config: &NodeConfig) -> bool {
+    config.flags & CONFIG_BALANCE != 0 && lb_is_reply(frame.skb) != 0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_is_reply(skb: *mut __sk_buff) -> u32 {
+    match read(skb, CONNECTION_OF_BACKEND) {
+        0 => 0,
+        ERROR => icmp::find(skb, CONNECTION_OF_BACKEND, true).into(),
+        LATER_FRAGMENT => snat_later_fragment(),
+        _ => {
+            NatScratch::here().map_or(0, |scratch| lookup(&scratch.packet, &mut scratch.to).into())
+        }
+    }
+}
+
+/// Whether a packet that the host has handed on is a client's after SNAT. It has met no route that knows the MTU to its backend.
+#[inline(always)]
+pub fn has_snat(config: &NodeConfig, packet: &Packet) -> bool {
+    config.flags & CONFIG_BALANCE != 0
+        && endpoint(&packet.source).is_some_and(|of| of.flags & ENDPOINT_HOST != 0)
+}
+
+/// Whether a router may fragment the packet (RFC 791).
+#[inline(always)]
+pub fn may_fragment(frame: Frame, packet: &Packet) -> bool {
+    const FLAGS_OFFSET: u32 = 6;
+    const DONT_FRAGMENT: u8 = 0x40;
+    let mut flags = 0_u8;
+    packet.family == Family::V4
+        && frame.load(IP_OFFSET + FLAGS_OFFSET, &mut flags).is_ok()
+        && flags & DONT_FRAGMENT == 0
 }

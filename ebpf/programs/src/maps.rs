@@ -16,8 +16,8 @@ use clustermesh_ebpf_abi::{
     KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue,
     MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
     OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue,
-    QUOTA_SLOTS, QuotaUsage, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey,
-    SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    QUOTA_SLOTS, QuotaUsage, SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice,
+    SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
 use crate::nat::NatScratch;
@@ -160,6 +160,11 @@ pub static OUTSIDE: HashMap<FrontendKey, OutsideValue> =
 #[map]
 pub static MAGLEV: HashMap<u32, MaglevValue> =
     HashMap::with_max_entries(MAGLEV_TABLES_MAX, BPF_F_NO_PREALLOC);
+
+/// Clients of restricted load balancer addresses; the key in user space is `SourceRangeKey`.
+#[map]
+pub static SOURCE_RANGES: LpmTrie<[u32; 8], u32> =
+    LpmTrie::with_max_entries(SOURCE_RANGES_MAX, BPF_F_NO_PREALLOC);
 
 /// The packet that NAT works on; as [`SCRATCH`].
 #[map]

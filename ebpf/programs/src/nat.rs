@@ -46,8 +46,8 @@ pub struct NatScratch {
     pub frontend_flags: u32,
     pub backend: BackendKey,
     pub transport_offset: u32,
-    /// Not 0: the client gets the same backend each time.
-    pub is_sticky: u32,
+    /// The timeout of the service's session affinity; 0 = it has none.
+    pub affinity_seconds: u32,
     /// Not 0: backends see the client's own address.
     pub keeps_client: u32,
     /// 0 for UDP.
@@ -85,7 +85,7 @@ impl NatScratch {
     #[inline(always)]
     pub fn hash(&self) -> u32 {
         let [a, b, c, d] = self.packet.source.0;
-        let port = if self.is_sticky == 0 {
+        let port = if self.affinity_seconds == 0 {
             self.packet.ports & 0xffff
         } else {
             0

@@ -9,7 +9,7 @@ use clustermesh_ebpf_abi::{
     EgressKey, EgressValue, EndpointValue, FlowRecord, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
     NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, QuotaUsage, SentValue,
-    SocketChoice, SourceKey, SourceValue, TrafficValue,
+    SocketChoice, SourceKey, SourceRangeKey, SourceValue, TrafficValue,
 };
 
 /// Plain data: what a map key or value of ours may be.
@@ -61,6 +61,7 @@ plain!(
     SocketChoice,
     SentValue,
     SourceKey,
+    SourceRangeKey,
     SourceValue,
     TrafficValue,
 );

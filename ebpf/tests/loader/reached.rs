@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use clustermesh_ebpf::abi::{CONFIG_BALANCE, FRONTEND_STICKY, NodeConfig, OutsideValue};
+use aya::maps::{HashMap, Map, MapData};
+use clustermesh_ebpf::abi::{
+    CONFIG_BALANCE, FRONTEND_STICKY, LAYOUT_VERSION, NodeConfig, OUTSIDE_NOT_HOST,
+    OUTSIDE_NOT_PODS, OutsideValue,
+};
 use clustermesh_ebpf::{Datapath, Options};
 
 use crate::node::{TCP, frontend_key, in_node, set_service, tcp_server};
@@ -65,5 +69,30 @@ fn a_port_of_the_node_leads_to_a_service_whose_clients_may_keep_their_backend() 
             set_sticky(list_ids.next().unwrap(), &servers);
             assert_eq!(answered(), alone);
         }
+
+        // It chooses anew after three hours without a connection.
+        let pin = options
+            .bpffs
+            .join(format!("clustermesh/client_affinities_v{LAYOUT_VERSION}"));
+        let map = Map::LruHashMap(MapData::from_pin(pin).unwrap());
+        let mut affinities = HashMap::<_, [u32; 5], [u32; 6]>::try_from(map).unwrap();
+        let mut after = |seconds: u32| -> BTreeSet<_> {
+            let all = (0..120).map(|_| {
+                let (key, mut value) = affinities.iter().next().unwrap().unwrap();
+                value[5] = value[5].wrapping_sub(seconds);
+                affinities.insert(key, value, 0).unwrap();
+                connect(NODE_PORT).unwrap().1
+            });
+            all.collect()
+        };
+        assert_eq!(after(10_700).len(), 1);
+        assert_eq!(after(10_801).len(), servers.len());
+
+        // Source ranges that do not cover the client leave its socket alone, and this namespace has no route.
+        let flags = OUTSIDE_NOT_HOST | OUTSIDE_NOT_PODS;
+        maps.outside
+            .upsert(&[(port, OutsideValue { flags, ..way })])
+            .unwrap();
+        assert!(connect(NODE_PORT).is_err());
     });
 }

@@ -9,7 +9,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::support::bpf::mapped;
-use crate::support::net::{Namespaces, check, inside};
+use crate::support::net::{Namespaces, check, inside, sysctl};
 use crate::support::node::{Node, in_cidr, underlay};
 use crate::support::packet::{TCP, UDP, ip};
 use crate::support::tcp::{accept, transfer_to};
@@ -213,15 +213,120 @@ fn backends_of_this_node_see_the_clients_own_address() {
         let backends = [(mapped(world.backend(1).ip()), BACKEND_PORT)];
         world.a.datapath.set_service(&local, 9, &backends);
         let listener = world.listen(1);
-        let mut client = world
-            .connect(&world.client, world.entrance())
-            .unwrap_or_else(|error| panic!("{error}; {}", world.drops()));
-        let mut server = accept(&listener).expect("accept");
+        for from in [&world.client, &world.b.host] {
+            let mut client = world
+                .connect(from, world.entrance())
+                .unwrap_or_else(|error| panic!("{from}: {error}; {}", world.drops()));
+            let mut server = accept(&listener).expect("accept");
+            assert_eq!(
+                server.peer_addr().expect("peer"),
+                client.local_addr().expect("own")
+            );
+            talks(&mut client, &mut server);
+        }
+    }
+}
+
+/// Calls `check` with a UDP socket that is connected to the NodePort, and the number of the backend's node.
+fn with_each_udp_client(check: impl Fn(&World, &UdpSocket, u8, &str)) {
+    let mut world = World::new();
+    sysctl(&world.a.host, "net/ipv4/conf/cm_host/accept_local", "1");
+    for v6 in [false, true] {
+        world.turn(v6);
+        let local = FrontendKey {
+            reserved: FRONTEND_HERE,
+            ..world.service(UDP)
+        };
+        let backends = [(mapped(world.backend(1).ip()), BACKEND_PORT)];
+        world.a.datapath.set_service(&local, 9, &backends);
+        for (from, flags, n) in [
+            (&world.client, 0, 1),
+            (&world.client, 0, 2),
+            (&world.a.pod, 0, 2),
+            (&world.client, OUTSIDE_LOCAL, 1),
+            (&world.b.host, OUTSIDE_LOCAL, 1),
+        ] {
+            world.open(flags);
+            world.lead_to(n);
+            let any = if v6 { "[::]:0" } else { "0.0.0.0:0" };
+            let client = inside(from, || UdpSocket::bind(any)).expect("bind");
+            client.set_read_timeout(Some(PATIENCE)).expect("timeout");
+            client.connect(world.entrance()).expect("connect");
+            check(
+                &world,
+                &client,
+                n,
+                &format!("from {from} to {}, flags {flags}", world.backend(n)),
+            );
+        }
+    }
+}
+
+#[test]
+fn fragments_reach_the_backend_and_the_client() {
+    const RESEND_AFTER: Duration = Duration::from_millis(100);
+    with_each_udp_client(|world, client, n, case| {
+        let server = inside(world.pod(n), || UdpSocket::bind(world.backend(n))).expect("bind");
+        server
+            .set_read_timeout(Some(RESEND_AFTER))
+            .expect("timeout");
+        let (sent, mut buffer) = (Vec::from_iter((0..=250_u8).cycle().take(5_000)), [0; 6_000]);
+        // An IPv6 client must first learn the MTU of the tunnel from an ICMP error, which also fails one call.
+        let received = (0..PATIENCE.as_millis() / RESEND_AFTER.as_millis()).find_map(|_| {
+            client.send(&sent).ok()?;
+            server.recv_from(&mut buffer).ok()
+        });
+        let (length, from) = received.unwrap_or_else(|| panic!("{case}: {}", world.drops()));
+        assert_eq!(buffer[..length], sent, "{case}");
+        client.take_error().expect("the socket's error");
+        server.send_to(&sent, from).expect("answer");
+        let length = client
+            .recv(&mut buffer)
+            .unwrap_or_else(|error| panic!("{case}: {error}; {}", world.drops()));
+        assert_eq!(buffer[..length], sent, "{case}");
+    });
+}
+
+#[test]
+fn a_client_learns_that_the_backends_port_is_closed() {
+    with_each_udp_client(|world, client, n, case| {
+        for family in ["ipv4/icmp_ratelimit", "ipv6/icmp/ratelimit"] {
+            sysctl(world.pod(n), &format!("net/{family}"), "0");
+        }
+        client.send(b"anybody?").expect("send");
+        let error = client.recv(&mut [0; 16]).expect_err("nobody listens");
         assert_eq!(
-            server.peer_addr().expect("peer"),
-            client.local_addr().expect("own")
+            error.kind(),
+            ErrorKind::ConnectionRefused,
+            "{case}: {}",
+            world.drops()
         );
-        talks(&mut client, &mut server);
+    });
+}
+
+#[test]
+fn a_backend_learns_that_the_clients_port_is_closed() {
+    let mut world = World::new();
+    for (v6, n) in [(false, 1), (false, 2), (true, 1), (true, 2)] {
+        world.turn(v6);
+        world.lead_to(n);
+        let server = inside(world.pod(n), || UdpSocket::bind(world.backend(n))).expect("bind");
+        server.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        let any = if v6 { "[::]:0" } else { "0.0.0.0:0" };
+        let client = inside(&world.client, || UdpSocket::bind(any)).expect("bind");
+        client.send_to(b"question", world.entrance()).expect("send");
+        // Not `drop`: a process that another test is starting would keep the port open.
+        client.connect((world.entrance().ip(), 9)).expect("connect");
+        let (_, from) = server.recv_from(&mut [0; 16]).expect("the question");
+        server.connect(from).expect("connect");
+        server.send(b"answer").expect("send");
+        let error = server.recv(&mut [0; 16]).expect_err("nobody listens");
+        assert_eq!(
+            error.kind(),
+            ErrorKind::ConnectionRefused,
+            "{from}, node {n}: {}",
+            world.drops()
+        );
     }
 }
 
@@ -284,4 +389,5 @@ fn open_connections_keep_their_backend_and_new_ones_get_another() {
     world.a.datapath.set_service(&world.service(TCP), 0, &[]);
     let error = connect().expect_err("nobody is there");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    talks(&mut new, &mut new_server);
 }

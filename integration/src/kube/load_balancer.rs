@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::cluster::KubeCluster;
 use super::manifests::{NAMESPACE, PORT};
 use super::rows::{CHANGE_SECONDS_MAX, clusters};
-use super::{Scene, family, without_kube_proxy};
+use super::{Scene, family};
 use crate::demo::Measured;
 use crate::promise;
 use crate::scenario::announce::{
@@ -60,16 +60,11 @@ pub async fn l2(scene: &Scene) -> Result<Measured> {
     );
     b.apply("pending", &service("pending", PORT, &ranges))
         .await?;
-    let cause = if without_kube_proxy() {
-        "loadBalancerSourceRanges"
-    } else {
-        "lan has no free"
-    };
     until("an event says why a Service is pending", || async {
         let events = b
             .get("events --field-selector=involvedObject.name=pending")
             .await?;
-        Ok(events.to_string().contains(cause).then_some(()))
+        Ok(events.to_string().contains("lan has no free").then_some(()))
     })
     .await?;
 

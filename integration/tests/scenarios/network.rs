@@ -10,6 +10,7 @@ mod failover;
 mod full_maps;
 mod gateway;
 mod interop;
+mod kube_proxy;
 mod lab;
 mod load_balancer;
 mod names;

@@ -351,6 +351,16 @@ const fn number(protocol: manifest::Protocol) -> u8 {
 fn declaration(stored: &StoredService) -> ServiceDeclaration {
     let annotations = manifest::ServiceAnnotations::read(&stored.object.metadata.annotations);
     let spec = &stored.object.spec;
+    let of_balancers = [
+        &spec.load_balancer_ingress[..],
+        &stored.status.load_balancer_ips,
+    ]
+    .concat();
+    let timeout_seconds = spec
+        .session_affinity_config
+        .map_or(manifest::SessionAffinityConfig::DEFAULT_SECONDS, |of| {
+            of.client_ip.timeout_seconds
+        });
     ServiceDeclaration {
         addresses: stored.status.cluster_ips.clone(),
         ports: spec
@@ -373,6 +383,8 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
         },
         clusters: spec.clusters.clone(),
         own_zone_first: spec.traffic_distribution.is_some(),
+        own_node_first: spec.traffic_distribution
+            == Some(manifest::TrafficDistribution::PreferSameNode),
         is_headless: spec.is_headless(),
         checks: checks::declared(spec),
         node_ports: spec
@@ -386,9 +398,15 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
                 })
             })
             .collect(),
-        external_addresses: [&spec.external_ips[..], &stored.status.load_balancer_ips].concat(),
+        external_addresses: [&spec.external_ips[..], &of_balancers].concat(),
+        restricted_addresses: if spec.load_balancer_source_ranges.is_empty() {
+            Vec::new()
+        } else {
+            of_balancers
+        },
+        source_ranges: spec.load_balancer_source_ranges.clone(),
         is_for_pods_only: spec.pods_only,
-        is_sticky: !spec.session_affinity.is_none(),
+        affinity_seconds: (!spec.session_affinity.is_none()).then_some(timeout_seconds),
         is_internal_traffic_local: !spec.internal_traffic_policy.is_cluster(),
         is_external_traffic_local: !spec.external_traffic_policy.is_cluster(),
         health_port: spec.health_check_node_port,

@@ -214,6 +214,8 @@ pub struct ServiceDeclaration {
     pub clusters: ClusterPreference,
     /// Each node prefers backends of its own zone.
     pub own_zone_first: bool,
+    /// Each node prefers its own backends to those.
+    pub own_node_first: bool,
     /// It has no VIP: its name leads to its backends.
     pub is_headless: bool,
     /// Checks that each backend has to pass; empty: each port has to take connections.
@@ -222,10 +224,14 @@ pub struct ServiceDeclaration {
     pub node_ports: Vec<NodePort>,
     /// Addresses besides its own by which external traffic reaches it.
     pub external_addresses: Vec<IpAddr>,
+    /// Those of them that only clients in `source_ranges` may use.
+    pub restricted_addresses: Vec<IpAddr>,
+    /// See `restricted_addresses`.
+    pub source_ranges: Vec<IpNetwork>,
     /// Only pods are balanced, and kube-proxy serves the host.
     pub is_for_pods_only: bool,
-    /// A client keeps its backend.
-    pub is_sticky: bool,
+    /// A client keeps its backend for so long after its last connection began.
+    pub affinity_seconds: Option<u32>,
     /// Pods and nodes get backends of their own node only.
     pub is_internal_traffic_local: bool,
     /// External traffic gets backends of the node by which it comes.

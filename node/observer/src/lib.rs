@@ -324,6 +324,7 @@ const fn hubble_reason(reason: DropReason) -> HubbleReason {
         DropReason::PolicyFragment => HubbleReason::FirstLogicalDatagramFragmentNotFound,
         DropReason::NoEgressGateway => HubbleReason::NoEgressGateway,
         DropReason::NoBackend => HubbleReason::ServiceBackendNotFound,
+        DropReason::SourceRange => HubbleReason::NotInSrcRange,
         DropReason::ConnectionsFull | DropReason::ConnectionQuota => {
             HubbleReason::CtMapInsertionFailed
         }

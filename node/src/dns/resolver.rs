@@ -135,6 +135,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
     }
     // Pods get answers until the process ends.
     listening.listeners.detach();
+    resolver.policy.store_other_names();
     if !is_stored {
         resolver.store();
     }

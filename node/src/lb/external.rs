@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue};
+use clustermesh_ebpf::abi::{FrontendKey, MaglevValue, OutsideValue, SourceRangeKey};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_node_core::lb::external::{
@@ -20,7 +20,7 @@ use clustermesh_node_core::lb::external::{
     health_ports, is_of_pod, outside,
 };
 use clustermesh_node_core::lb::maglev;
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, LastFault};
 use tracing::{error, info, warn};
 
 use super::LbFeature;
@@ -28,8 +28,9 @@ use crate::base::metrics::label;
 use crate::base::state::StoredEndpoint;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
-use crate::kernel::host::ipam_of;
+use crate::kernel::host::{HOST_DEVICE, ipam_of};
 use crate::kernel::maps::write;
+use crate::netlink;
 use health_check::HealthPorts;
 
 /// Pause after each pass, so that further changes are handled together.
@@ -52,6 +53,7 @@ struct Wanted {
 #[derive(Default)]
 struct Held {
     frontends: HashMap<FrontendKey, OutsideValue>,
+    source_ranges: BTreeSet<SourceRangeKey>,
     tables: BTreeSet<u32>,
     /// True if the tables are of an earlier run. A list can have the number of one that is gone, whose table is still there.
     are_tables_old: bool,
@@ -67,6 +69,12 @@ impl Held {
         };
         Ok(Self {
             frontends: maps.outside.entries()?.into_iter().collect(),
+            source_ranges: maps
+                .source_ranges
+                .entries()?
+                .into_iter()
+                .map(|(key, _)| key)
+                .collect(),
             tables: tables.into_iter().map(|(id, _)| id).collect(),
             are_tables_old: true,
         })
@@ -82,8 +90,16 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
     let mut held = None;
     let mut left_out = 0;
     let mut health = HealthPorts::default();
+    let mut sysctl_fault = LastFault::default();
     loop {
         let pass = input.begin();
+        // The host fragments clients' packets that are too big for the path to their backend. They have its own address by then.
+        if let Err(error) =
+            netlink::write_sysctl(&format!("net/ipv4/conf/{HOST_DEVICE}/accept_local"), "1")
+            && sysctl_fault.raise(&error)
+        {
+            warn!(%error, "external IPv4 datagrams that are larger than the pods' MTU do not reach other nodes; retrying");
+        }
         // Read first: it then holds for the records that are read next.
         let is_trusted = *node.reconciler.trusted.borrow();
         let present = pods.borrow_and_update().clone();
@@ -127,7 +143,7 @@ fn log_left_out(count: usize) {
     } else {
         warn!(
             count,
-            "more than {EXTERNAL_WANTED_MAX} node ports and external addresses: the eBPF programs do not serve the rest"
+            "more than {EXTERNAL_WANTED_MAX} node ports and external addresses, or too many source ranges: the eBPF programs do not serve the rest"
         );
     }
 }
@@ -135,9 +151,18 @@ fn log_left_out(count: usize) {
 /// Returns `None` until the server's facts about this node are known.
 fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
     // The host sends only echo requests from these addresses, nothing that has ports.
-    let sources = ipam_of(node.signals.facts.borrow().as_ref()?).health();
+    let facts = node.signals.facts.borrow().clone()?;
+    let sources = ipam_of(&facts).health();
+    let pod_cidrs = [facts.pod_cidr_v4, facts.pod_cidr_v6]
+        .into_iter()
+        .flatten()
+        .collect();
     let addresses = node.signals.underlay.borrow().addresses.clone();
-    let entrance = ExternalAddresses { addresses, sources };
+    let entrance = ExternalAddresses {
+        addresses,
+        sources,
+        pod_cidrs,
+    };
     let model = node.reconciler.model();
     let mut wanted = match model.as_ref().filter(|model| model.is_listed()) {
         Some(model) => Wanted {
@@ -173,7 +198,17 @@ fn write_all(node: &Node, held: Option<Held>, wanted: Wanted) -> Result<Held, Er
     let mut held = held.map_or_else(|| Held::read(maps), Ok)?;
     let mut frontends = HashMap::from_iter(wanted.outside.frontends);
     let mut lists = wanted.outside.lists;
+    let mut source_ranges = wanted.outside.source_ranges;
     if wanted.keeps_all {
+        let named: BTreeSet<_> = frontends
+            .values()
+            .map(|value: &OutsideValue| value.service.address)
+            .collect();
+        source_ranges.extend(
+            held.source_ranges
+                .iter()
+                .filter(|key| !named.contains(&key.service)),
+        );
         // If the maps cannot hold both, wanted entries go first.
         let of_services = held.frontends.iter();
         for (key, value) in of_services.filter(|(_, value)| !is_of_pod(&value.service)) {
@@ -197,16 +232,32 @@ fn write_all(node: &Node, held: Option<Held>, wanted: Wanted) -> Result<Held, Er
     let [had, wants] = [&held.frontends, &frontends].map(host_ports::behind);
     host_ports::remove(maps, had.difference(&wants))?;
     maps.maglev.upsert(&new_tables)?;
+    // Ranges come before the frontends that they restrict, and go after them.
+    let new_ranges: Vec<_> = source_ranges
+        .difference(&held.source_ranges)
+        .map(|key| (*key, 1))
+        .collect();
+    maps.source_ranges.upsert(&new_ranges)?;
     // Deletions come first, because new entries need the capacity.
     write(&maps.outside, &deletes)?;
     write(&maps.outside, &upserts)?;
+    let old_ranges: Vec<_> = held
+        .source_ranges
+        .difference(&source_ranges)
+        .copied()
+        .collect();
+    maps.source_ranges.delete(&old_ranges)?;
     let known = if is_read_anew { BTreeSet::new() } else { had };
     host_ports::add(maps, wants.difference(&known))?;
     let old: Vec<u32> = held.tables.difference(&lists).copied().collect();
     maps.maglev.delete(&old)?;
     held.tables.retain(|id| lists.contains(id));
     held.tables.extend(new_tables.iter().map(|(id, _)| *id));
-    Ok(Held { frontends, ..held })
+    Ok(Held {
+        frontends,
+        source_ranges,
+        ..held
+    })
 }
 
 /// Computes the tables of these lists. A list that has just been deleted gets none.

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::CiliumName;
 use clustermesh_ebpf::abi::{
-    CONNECTION_ASKED, CONNECTION_ENDED, ConnectionKey, ConnectionValue, connection_idle_seconds,
+    CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD, ConnectionKey, ConnectionValue,
+    connection_idle_seconds,
 };
 use clustermesh_node_core::dns::{PROBE_NAME, asked_name};
 use clustermesh_node_core::kernel::tables::ip;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::PolicyFeature;
-use super::state::POLICY_NAMES_FILE;
+use super::state::{OTHER_NAMES_FILE, POLICY_NAMES_FILE};
 use crate::base::state::{StateError, StateFiles};
 use crate::kernel::host::HOST_DEVICE;
 
@@ -45,6 +46,8 @@ struct State {
     known: FqdnCache,
     /// Answers about names that no policy allows. Pods still use them when a policy begins to.
     others: FqdnCache,
+    /// When a new policy last took addresses from `others`.
+    adopted: Option<Instant>,
     /// Addresses that were added to `known` since the connections were listed.
     unreviewed: usize,
     /// Evictions of valid addresses have been logged in this interval.
@@ -128,8 +131,11 @@ impl Names {
             valid_until_unix_seconds: 0,
             is_open: false,
         }));
+        // No policy in force depends on this file.
+        let others: Vec<FqdnAddress> = files.read_or_default(OTHER_NAMES_FILE).unwrap_or_default();
         Ok(Self(Mutex::new(State {
             known: FqdnCache::new(known),
+            others: FqdnCache::new(others),
             ..State::default()
         })))
     }
@@ -189,6 +195,9 @@ impl PolicyFeature {
         let allowed = Vec::from_iter(allowed);
         let mut taken = state.others.take_names(&allowed);
         state.allowed = allowed;
+        if taken.addresses().next().is_some() {
+            state.adopted = Some(Instant::now());
+        }
         drop(state);
         if taken.has_old(now_unix_seconds()) {
             let usage = self.usage().unwrap_or_default();
@@ -358,6 +367,16 @@ impl PolicyFeature {
         }
     }
 
+    /// Stores the addresses of names that no policy allows, for the next run.
+    pub fn store_other_names(&self) {
+        let others: Vec<FqdnAddress> = self.names.lock().others.addresses().collect();
+        if !others.is_empty()
+            && let Err(error) = self.node.files.write(OTHER_NAMES_FILE, &others)
+        {
+            warn!(%error, "cannot store recent DNS answers; a new toFQDNs rule allows only addresses of later lookups");
+        }
+    }
+
     /// See [`FqdnCache::review`].
     fn review_names(&self) -> bool {
         self.names.lock().unreviewed = 0;
@@ -382,8 +401,22 @@ impl PolicyFeature {
         if *self.node.signals.is_taking_over.borrow() {
             return None;
         }
-        match self.node.maps.connections_where(ConnectionKey::is_pods) {
-            Ok(connections) => Some(usage_of(&connections)),
+        let adopted = self.names.lock().adopted;
+        let list = || -> Result<_, clustermesh_ebpf::Error> {
+            let maps = &self.node.maps;
+            let mut all = usage_of(&maps.connections_where(ConnectionKey::is_pods)?);
+            // A connection from before a pod's first policy is tracked only from its next packet on.
+            if adopted.is_some_and(|at| at.elapsed().as_secs() <= u64::from(RECENT_SECONDS)) {
+                for (key, value) in maps.begun.entries()? {
+                    if value.flags & CONNECTION_FROM_POD != 0 {
+                        all.entry(ip(&key.destination)).or_insert(Usage::Recent);
+                    }
+                }
+            }
+            Ok(all)
+        };
+        match list() {
+            Ok(all) => Some(all),
             Err(error) => {
                 warn!(%error, "cannot list open connections; outdated addresses of DNS names stay allowed");
                 None

@@ -13,14 +13,17 @@ pub(super) const CILIUM_POLICIES_FILE: &str = "cilium-policies.json";
 const TIER_POLICIES_FILE: &str = "tier-policies.json";
 /// Addresses of the FQDNs that policies allow.
 pub const POLICY_NAMES_FILE: &str = "policy-names.json";
+/// Addresses of all other names, from the last orderly stop.
+pub(super) const OTHER_NAMES_FILE: &str = "other-names.json";
 /// The rules for redirected queries. They name identities, which the stored policies do not.
 pub(super) const DNS_RULES_FILE: &str = "dns-rules.json";
-pub(super) const FILES: [&str; 5] = [
+pub(super) const FILES: [&str; 6] = [
     DNS_RULES_FILE,
     POLICIES_FILE,
     CILIUM_POLICIES_FILE,
     TIER_POLICIES_FILE,
     POLICY_NAMES_FILE,
+    OTHER_NAMES_FILE,
 ];
 
 /// A network policy as ADD needs it.

@@ -3,13 +3,38 @@
 use std::net::IpAddr;
 
 use super::{Checked, Fault, at_most};
-use crate::limits::{MAX_ENDPOINTS_PER_SERVICE, MAX_EXTERNAL_IPS_PER_SERVICE};
+use crate::limits::{
+    MAX_AFFINITY_SECONDS, MAX_ENDPOINTS_PER_SERVICE, MAX_EXTERNAL_IPS_PER_SERVICE,
+    MAX_SOURCE_RANGES_PER_SERVICE,
+};
 use crate::manifest::ServiceSpec;
 
 pub(super) fn check(spec: &ServiceSpec) -> Checked {
-    let field = "spec.externalIPs";
-    at_most(field, spec.external_ips.len(), MAX_EXTERNAL_IPS_PER_SERVICE)?;
-    check_addresses(field, &spec.external_ips)?;
+    for (field, addresses) in [
+        ("spec.externalIPs", &spec.external_ips),
+        ("spec.loadBalancerIngress", &spec.load_balancer_ingress),
+    ] {
+        at_most(field, addresses.len(), MAX_EXTERNAL_IPS_PER_SERVICE)?;
+        check_addresses(field, addresses)?;
+    }
+    let (field, ranges) = (
+        "spec.loadBalancerSourceRanges",
+        spec.load_balancer_source_ranges.len(),
+    );
+    at_most(field, ranges, MAX_SOURCE_RANGES_PER_SERVICE)?;
+    if ranges != 0 && spec.service_type.is_none() && spec.load_balancer_ingress.is_empty() {
+        let text = "restrict only load balancer addresses: set type LoadBalancer, or remove them";
+        return Err((field.to_owned(), Fault::Check(text)));
+    }
+    if let Some(config) = spec.session_affinity_config
+        && (spec.session_affinity.is_none()
+            || !(1..=MAX_AFFINITY_SECONDS).contains(&config.client_ip.timeout_seconds))
+    {
+        let text = "needs sessionAffinity ClientIP, and a timeout of 1 to 86400 seconds";
+        return Err(("spec.sessionAffinityConfig".to_owned(), Fault::Check(text)));
+    }
+    let named = spec.workloads.iter().flatten().count();
+    at_most("spec.workloads", named, MAX_ENDPOINTS_PER_SERVICE)?;
     if spec.health_check_node_port == Some(0) {
         return Err(("spec.healthCheckNodePort".to_owned(), Fault::PortZero));
     }

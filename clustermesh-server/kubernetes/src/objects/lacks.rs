@@ -5,11 +5,11 @@ use std::fmt;
 
 use bytes::Bytes;
 use clustermesh_api::manifest::{
-    KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, Manifest,
+    KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_SERVICE, Manifest,
 };
 
 use super::{Key, Objects};
-use crate::translate::{self, LeftOut};
+use crate::translate::{self, LeftOut, Served};
 
 /// Replacement for an object that the mesh cannot have as it is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,8 @@ pub enum Instead {
     NothingVisible,
     /// The manifest that the store already has.
     Before,
+    /// The Service without its export and its annotations.
+    Ordinary,
 }
 
 /// Why the mesh cannot have an object as it is written.
@@ -39,6 +41,10 @@ impl fmt::Display for Lack {
         let reason = &self.reason;
         match self.instead {
             Instead::Nothing => write!(f, "is not in the mesh: {reason}"),
+            Instead::Ordinary => write!(
+                f,
+                "is served as an ordinary Service, in this cluster only: {reason}"
+            ),
             Instead::Closed => write!(
                 f,
                 "cannot be enforced, so it allows nothing to the pods that it selects: {reason}"
@@ -63,6 +69,15 @@ impl Objects {
                 let name = key.name();
                 let policy = self.policies.get(&name);
                 policy.and_then(translate::closed_policy)
+            }
+            // Nobody else would serve its ClusterIP.
+            KIND_SERVICE if self.served == Served::Every => {
+                let name = key.name();
+                let ordinary = self.services.get(&name).map(translate::ordinary);
+                return match ordinary.map(|of| translate::service(&of, &self.backends(&name))) {
+                    Some(Ok(manifest)) => (Some(manifest.to_json()), Instead::Ordinary),
+                    _ => (None, Instead::Nothing),
+                };
             }
             // Its Service keeps the address.
             KIND_LOAD_BALANCER_IP => None,

@@ -213,8 +213,8 @@ mod tests {
     }
 
     #[test]
-    fn source_ranges_need_kube_proxy() {
-        for (served, is_blocked) in [(Served::All, false), (Served::Every, true)] {
+    fn source_ranges_are_enforced_with_and_without_kube_proxy() {
+        for served in [Served::All, Served::Every] {
             let mut objects = with_pool(settled());
             objects.served = served;
             objects.see(service(
@@ -222,10 +222,7 @@ mod tests {
                 &json!({"loadBalancerSourceRanges": ["203.0.113.0/24"]}),
                 &json!([]),
             ));
-            assert_eq!(
-                claims(&mut objects)[0].object.spec.blocked.is_some(),
-                is_blocked
-            );
+            assert_eq!(claims(&mut objects)[0].object.spec.blocked, None);
         }
     }
 

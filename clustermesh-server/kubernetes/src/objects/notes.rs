@@ -10,7 +10,7 @@ use clustermesh_api::manifest::{
 use super::{Instead, Key, Objects};
 use crate::custom;
 use crate::events::Note;
-use crate::translate::{self, Served};
+use crate::translate;
 
 /// Fields of one policy that a note names.
 const FIELDS_NAMED_MAX: usize = 8;
@@ -20,12 +20,12 @@ impl Objects {
     pub(super) fn look_for_ignored(&mut self, key: &Key, is_in_mesh: bool) {
         let ignored = match key.kind {
             _ if !is_in_mesh => None,
-            // Without kube-proxy nothing of this is left out.
-            KIND_SERVICE if self.served != Served::Every => {
+            KIND_SERVICE => {
                 let name = key.name();
-                let field = self.services.get(&name).and_then(translate::ignored);
-                let field = field.filter(|_| self.is_global(&name));
-                field.map(|field| format!("the mesh ignores {field} of a global Service"))
+                let service = self.services.get(&name);
+                service.and_then(|of| {
+                    translate::ignored(of, &self.backends(&name), self.is_global(&name))
+                })
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => self.unenforced(key),
             KIND_TRACING_POLICY => {
@@ -75,6 +75,7 @@ impl Objects {
         let left_out = self.left_out.iter().map(|(key, lack)| {
             let reason = match lack.instead {
                 Instead::Nothing => "NotInMesh",
+                Instead::Ordinary => "NotGlobal",
                 Instead::Closed | Instead::NothingVisible | Instead::Before => "NotEnforced",
             };
             self.note(key, reason, format!("it {lack}"))

@@ -1,3 +1,5 @@
+mod services;
+
 use serde_json::{Value, from_value, json};
 
 use super::*;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::manifest::{Manifest, ServiceAnnotations, SessionAffinity, TrafficPolicy};
+use clustermesh_api::manifest::{Manifest, ServiceAnnotations, ServiceEndpoints};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 
-use super::{Backends, LeftOut, check_selector, checked, manifest, selects_workloads};
+use super::{Backends, LeftOut, checked, has_cluster_ip, manifest, options, selects_workloads};
 
 /// Translates a service for the mesh. If its pods are Workloads, the mesh finds them itself. Otherwise the service
 /// names its backends one by one.
@@ -16,48 +16,35 @@ pub(super) fn service(
     backends: &Backends,
 ) -> Result<Manifest, LeftOut> {
     let is_global = ServiceAnnotations::read(&annotations).global;
-    // Nobody misses an ordinary Service that the mesh cannot have.
-    let reason = |reason| {
-        if is_global {
-            reason
-        } else {
-            LeftOut::KubeProxy
-        }
-    };
-    let are_workloads = is_global || selects_workloads(&spec, backends);
-    if is_global {
-        check_selector(&spec)?;
-    }
-    let addresses = spec.cluster_ips.as_deref().unwrap_or_default();
-    if !is_global && !addresses.iter().any(|address| address != "None") {
+    if !is_global && !has_cluster_ip(&spec) {
         return Err(LeftOut::KubeProxy);
     }
-    let policy = |wanted: &Option<String>| match wanted.as_deref() {
-        Some("Local") => TrafficPolicy::Local,
-        _ => TrafficPolicy::Cluster,
-    };
-    let internal = policy(&spec.internal_traffic_policy);
-    let external = policy(&spec.external_traffic_policy);
-    let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-    let health_port = spec.health_check_node_port;
-    let mut manifest = manifest(service, spec, annotations, backends, true).map_err(reason)?;
+    let are_workloads = is_global || selects_workloads(&spec, backends);
+    let external_traffic_policy = options::traffic_policy(spec.external_traffic_policy.as_deref());
+    let health_port = spec
+        .health_check_node_port
+        .and_then(|port| u16::try_from(port).ok());
+    let mut manifest = manifest(service, spec, annotations, backends, true)?;
     let into = &mut manifest.spec;
-    into.internal_traffic_policy = internal;
-    into.external_traffic_policy = external;
-    if is_sticky {
-        into.session_affinity = SessionAffinity::ClientIp;
-    }
-    let health_port = health_port.and_then(|port| u16::try_from(port).ok());
+    into.external_traffic_policy = external_traffic_policy;
     into.health_check_node_port = health_port.filter(|port| *port > 0);
-    if !are_workloads {
+    options::restrict(service, into)?;
+    if is_global {
+        options::select_pods(service, into, backends)?;
+    } else if !are_workloads {
         into.selector.clear();
         into.endpoints.clone_from(&backends.endpoints);
+        // A manifest needs a selector or a group. With an empty one, connections are refused.
+        if into.endpoints.is_empty() {
+            into.endpoints.push(ServiceEndpoints::default());
+        }
     }
-    checked(Manifest::Service(manifest)).map_err(reason)
+    checked(Manifest::Service(manifest))
 }
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_api::manifest::{SessionAffinity, TrafficPolicy};
     use serde_json::{Value, from_value, json};
 
     use super::*;
@@ -78,9 +65,9 @@ mod tests {
         let backends = Backends {
             ports: slice.ports.clone(),
             are_irregular,
-            is_for_kube_proxy: false,
             is_last_resort: true,
             endpoints: endpoints::endpoints([&slice.given].into_iter()),
+            ..Backends::default()
         };
         let object =
             json!({"metadata": {"name": "kubernetes", "namespace": "default"}, "spec": spec});

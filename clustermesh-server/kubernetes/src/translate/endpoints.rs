@@ -1,6 +1,6 @@
 //! Backends that are no Workloads: pods in their node's network, and addresses that somebody has written down.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{EndpointPort, Protocol, ServiceEndpoints};
@@ -9,10 +9,8 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 /// Backends of one slice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Given {
-    /// Those that take connections.
-    ready: Vec<IpAddr>,
-    /// Those that end and still answer: used while nobody is ready.
-    ending: Vec<IpAddr>,
+    /// Those that serve, by whether they are terminating, and by their zone.
+    groups: BTreeMap<(bool, Option<String>), BTreeSet<IpAddr>>,
     ports: Vec<EndpointPort>,
 }
 
@@ -31,20 +29,24 @@ impl Given {
                 port: u16::try_from(port.port?).ok().filter(|port| *port > 0)?,
             })
         });
-        let of = |is_wanted: fn(&Endpoint) -> bool| {
-            let endpoints = slice.endpoints.iter().filter(|of| is_wanted(of));
+        let mut groups: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for endpoint in slice
+            .endpoints
+            .iter()
+            .filter(|of| is_ready(of) || is_ending(of))
+        {
             // The addresses of one endpoint are interchangeable.
-            let mut addresses: Vec<IpAddr> = endpoints
-                .filter_map(|endpoint| endpoint.addresses.first()?.parse().ok())
-                .filter(is_usable)
-                .collect();
-            addresses.sort_unstable();
-            addresses.dedup();
-            addresses
-        };
+            let address = endpoint
+                .addresses
+                .first()
+                .and_then(|text| text.parse::<IpAddr>().ok());
+            if let Some(address) = address.filter(is_usable) {
+                let group = (!is_ready(endpoint), endpoint.zone.clone());
+                groups.entry(group).or_default().insert(address);
+            }
+        }
         Self {
-            ready: of(is_ready),
-            ending: of(|endpoint| !is_ready(endpoint) && is_ending(endpoint)),
+            groups,
             ports: ports.collect(),
         }
     }
@@ -88,21 +90,23 @@ fn is_ending(endpoint: &Endpoint) -> bool {
     conditions.is_some_and(|of| of.serving == Some(true) && of.terminating == Some(true))
 }
 
-/// The backends of a service, out of its slices.
+/// The backends of a service, out of its slices. Terminating ones are among them: under a `Local` traffic policy, each node needs its own.
 #[must_use]
-pub fn endpoints<'a>(slices: impl Iterator<Item = &'a Given> + Clone) -> Vec<ServiceEndpoints> {
-    let is_any_ready = slices.clone().any(|slice| !slice.ready.is_empty());
-    let groups = slices.map(|slice| ServiceEndpoints {
-        addresses: if is_any_ready {
-            slice.ready.clone()
-        } else {
-            slice.ending.clone()
-        },
-        ports: slice.ports.clone(),
-    });
-    groups
-        .filter(|group| !group.addresses.is_empty() && !group.ports.is_empty())
-        .collect()
+pub fn endpoints<'a>(slices: impl Iterator<Item = &'a Given>) -> Vec<ServiceEndpoints> {
+    let groups = slices
+        .filter(|slice| !slice.ports.is_empty())
+        .flat_map(|slice| {
+            slice
+                .groups
+                .iter()
+                .map(|((terminating, zone), addresses)| ServiceEndpoints {
+                    addresses: addresses.iter().copied().collect(),
+                    ports: slice.ports.clone(),
+                    terminating: *terminating,
+                    zone: zone.clone(),
+                })
+        });
+    groups.collect()
 }
 
 #[cfg(test)]

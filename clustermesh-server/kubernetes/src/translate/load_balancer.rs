@@ -10,7 +10,7 @@ use clustermesh_api::manifest::{
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 
 use super::endpoints::Hosts;
-use super::pods_only::OTHER_PROXY_LABEL;
+use super::options::{HEADLESS_LABEL, OTHER_PROXY_LABEL};
 use super::{LeftOut, checked, metadata};
 
 /// The `loadBalancerClass` that asks for the mesh by name.
@@ -18,15 +18,12 @@ pub const CLASS: &str = "clustermesh.io/load-balancer";
 /// Source ranges as cloud providers read them. kube-proxy does not.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// kube-proxy ignores a Service with one of these labels.
-const IGNORED_LABELS: [&str; 2] = [OTHER_PROXY_LABEL, "service.kubernetes.io/headless"];
-
 /// The facts about the cluster that decide a claim.
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster {
     /// Without a pool, Services without a class belong to another controller.
     pub has_pools: bool,
-    /// kube-proxy enforces `loadBalancerSourceRanges`. The agents do not.
+    /// kube-proxy does the DNAT, not the agents.
     pub has_kube_proxy: bool,
 }
 
@@ -102,21 +99,18 @@ pub fn claim<'a>(
     let is_annotated = annotations
         .get(SOURCE_RANGES_ANNOTATION)
         .is_some_and(|ranges| !ranges.trim().is_empty());
-    if has_ranges && !cluster.has_kube_proxy {
-        let cause = "the kube-proxy replacement does not enforce loadBalancerSourceRanges; remove them, or run kube-proxy";
-        claim.blocked = Some(cause.to_owned());
-    } else if is_annotated && !has_ranges {
+    if is_annotated && !has_ranges {
         claim.blocked = Some(format!(
             "nothing enforces the annotation {SOURCE_RANGES_ANNOTATION}; write spec.loadBalancerSourceRanges"
         ));
     }
-    // Without kube-proxy's DNAT, the Service's ports would be the node's own, such as SSH.
+    // Without DNAT, the Service's ports would be the node's own, such as SSH.
     let mut labels = service.metadata.labels.iter().flat_map(|all| all.keys());
-    if cluster.has_kube_proxy
-        && let Some(label) = labels.find(|key| IGNORED_LABELS.contains(&key.as_str()))
+    if let Some(label) = labels
+        .find(|key| *key == OTHER_PROXY_LABEL || (cluster.has_kube_proxy && *key == HEADLESS_LABEL))
     {
         claim.blocked = Some(format!(
-            "kube-proxy ignores a Service with the label {label}; remove the label, or set another loadBalancerClass"
+            "service proxies ignore a Service with the label {label}; remove the label, or set another loadBalancerClass"
         ));
     }
     Some(checked(Manifest::LoadBalancerIp(Object {

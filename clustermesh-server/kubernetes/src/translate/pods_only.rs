@@ -8,12 +8,7 @@ use std::collections::BTreeMap;
 use clustermesh_api::manifest::{Manifest, NoAddress};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 
-use super::{Backends, beside_kube_proxy, checked, manifest, selects_workloads};
-
-/// Label of a Service that kube-proxy leaves to another program.
-pub(super) const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
-/// Kubernetes writes this timeout into each Service with session affinity that names none.
-const AFFINITY_SECONDS_DEFAULT: i32 = 10_800;
+use super::{Backends, beside_kube_proxy, checked, has_cluster_ip, manifest, selects_workloads};
 
 /// Whether this is the Service of the API server.
 #[must_use]
@@ -28,15 +23,7 @@ pub(super) fn service(
     annotations: BTreeMap<String, String>,
     backends: &Backends,
 ) -> Option<Manifest> {
-    let has_address = spec.cluster_ips.iter().flatten().any(|ip| ip != "None");
-    let labels = service.metadata.labels.as_ref();
-    if !has_address || labels.is_some_and(|labels| labels.contains_key(OTHER_PROXY_LABEL)) {
-        return None;
-    }
-    // The mesh's affinity never ends, so a timeout that somebody has chosen needs kube-proxy.
-    let affinity = spec.session_affinity_config.as_ref();
-    let seconds = affinity.and_then(|of| of.client_ip.as_ref()?.timeout_seconds);
-    if seconds.is_some_and(|seconds| seconds != AFFINITY_SECONDS_DEFAULT) {
+    if !has_cluster_ip(&spec) {
         return None;
     }
     let are_workloads = selects_workloads(&spec, backends);

@@ -1,3 +1,4 @@
+use clustermesh_api::manifest::{SessionAffinity, TrafficPolicy};
 use serde_json::json;
 
 use super::*;
@@ -175,10 +176,6 @@ fn services_that_the_mesh_cannot_have_say_why() {
             "it has no selector",
         ),
         (
-            json!({"spec": {"selector": {"statefulset.kubernetes.io/pod-name": "cart-0"}}}),
-            "statefulset.kubernetes.io/pod-name",
-        ),
-        (
             json!({"spec": {"ports": null}}),
             "spec.ports: must not be empty",
         ),
@@ -230,7 +227,7 @@ fn an_ordinary_service_is_balanced_for_pods_only_if_it_asks_for_more() {
             Some((true, false)),
         ),
         (sticky(10_800), Some((true, false))),
-        (sticky(10), None),
+        (sticky(10), Some((true, false))),
         (json!({"selector": null}), Some((true, true))),
         (json!({"selector": one_pod}), Some((true, true))),
         (

@@ -36,10 +36,11 @@ pub(super) fn slices(
                 .map(|address| Endpoint {
                     addresses: vec![address.to_string()],
                     conditions: Some(EndpointConditions {
-                        ready: Some(true),
+                        ready: Some(!group.terminating),
                         serving: Some(true),
-                        terminating: Some(false),
+                        terminating: Some(group.terminating),
                     }),
+                    zone: group.zone.clone(),
                     ..Endpoint::default()
                 })
                 .collect();

@@ -411,7 +411,9 @@ impl ServiceJoin {
     /// Endpoints of a service in the order of their addresses.
     fn backends(&self, name: &Name, service: &StoredService) -> Vec<Backend> {
         let members = self.members.get(name).into_iter().flatten();
+        let named = service.object.spec.workloads.as_ref();
         let addresses: BTreeSet<IpAddr> = members
+            .filter(|workload| named.is_none_or(|names| names.contains(&workload.1)))
             .filter_map(|workload| self.addresses.get(workload))
             .flatten()
             .copied()
@@ -438,7 +440,7 @@ impl ServiceJoin {
                     zone: self.zones.get(&holder.node).cloned(),
                     name: holder.workload.1.clone(),
                     ready: answers && workload.is_ready && !workload.is_terminating,
-                    draining: answers && workload.is_terminating || hangs && workload.is_ready,
+                    draining: workload.is_ready && (answers && workload.is_terminating || hangs),
                     closed,
                 })
             })

@@ -90,7 +90,7 @@ fn is_on() -> bool {
 
 /// Reads a packet into [`NatScratch`], for an entry of that kind. Gives [`WHOLE`] or one of the numbers after it.
 #[inline(always)]
-fn read(skb: *mut __sk_buff, kind: u8) -> u8 {
+pub fn read(skb: *mut __sk_buff, kind: u8) -> u8 {
     match snat_read(skb, kind.into()) {
         0 => fragments::snat_read_rare(skb, kind.into()) as u8,
         _ => WHOLE,

@@ -3,12 +3,13 @@
 use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     CONFIG_DIRECT, DropReason, EGRESS_FROM_OUTSIDE, ENDPOINT_HOST, EndpointValue, IDENTITY_HOST,
-    IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheValue, NODE_INDEX_LOCAL, NodeConfig,
-    RESERVED_IDENTITY_MAX, TrafficPath,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheValue, NODE_INDEX_LOCAL,
+    NodeConfig, RESERVED_IDENTITY_MAX, TrafficPath,
 };
 
 use crate::egress::{self, Entry, gateway};
 use crate::forward::deliver::{to_endpoint, to_node};
+use crate::lb;
 use crate::maps::{ENDPOINTS, IPCACHE, IpcacheData};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Family, Words, in_network};
@@ -120,6 +121,12 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
     let own_cidr = in_pod_cidr(config, packet.family, &packet.destination);
     let (mut node_index, mut to_gateway, mut tunnelled) = (NODE_INDEX_LOCAL, false, false);
     if !own_cidr && let Some(value) = ipcache(&packet.destination) {
+        if sender == Sender::Pod
+            && value.identity == IDENTITY_REMOTE_NODE
+            && lb::is_reply_to_node(frame, config)
+        {
+            return Next::Host;
+        }
         node_index = value.node_index;
         tunnelled = sender != Sender::Pod
             && config.flags & CONFIG_DIRECT != 0

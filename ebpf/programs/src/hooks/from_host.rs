@@ -6,6 +6,7 @@ use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_HOST, HOOK_FROM_PROBE, MARK_MAS
 
 use crate::forward::deliver::{redirect_to_host, to_host};
 use crate::forward::route::{Next, Sender, forward};
+use crate::lb;
 use crate::lb::host_snat::is_clients;
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
@@ -59,6 +60,19 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         }
         // The host's stack would only send it here again.
         Next::Elsewhere => Err(DropReason::NoRoute),
+        Next::TooBig if !is_hosts && lb::has_snat(config, &seen.packet) => {
+            if lb::may_fragment(frame, &seen.packet) {
+                return to_host(frame, config, seen.packet.family);
+            }
+            // `from_pods` applies reverse NAT to the error.
+            if answer::make(frame, ETHERNET_BYTES, Why::too_big(seen.path_mtu_bytes))
+                != Action::PASS
+            {
+                return Err(DropReason::TooBig);
+            }
+            redirect_to_host(frame, config, seen.packet.family)?;
+            Ok(Action::answer(DropReason::TooBig))
+        }
         Next::TooBig | Next::TooBigForGateway => Err(DropReason::TooBig),
         Next::UnknownPod => {
             let made = answer::make(frame, ETHERNET_BYTES, Why::UNKNOWN_POD);

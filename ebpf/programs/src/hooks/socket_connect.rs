@@ -32,7 +32,7 @@ fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
         forget(ctx, protocol);
         return ALLOW;
     };
-    let Some(chosen) = kept_or_chosen(ctx, &key, frontend) else {
+    let Some((chosen, _)) = kept_or_chosen(ctx, &key, frontend) else {
         return refuse();
     };
     if !F::write(ctx, &chosen) {

@@ -4,6 +4,7 @@ use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
 use clustermesh_ebpf_abi::{FrontendKey, FrontendValue, UDP_CHOICES_PER_SOCKET_MAX, UdpChoice};
 
+use crate::lb::affinity;
 use crate::lb::socket::{
     ALLOW, LIST_LOOKUPS_MAX, UDP, backend_of, called, choose, contains, frontend, frontend_key,
     refuse, remember, store, vip_of,
@@ -48,7 +49,7 @@ fn kept_or_chosen(
     let storage = unsafe { UDP_CHOICES.get_or_insert_ptr_mut(ctx, None) };
     if storage.is_null() {
         // Out of memory: the datagram arrives, its answer comes from the backend's own address.
-        return choose(ctx, key, frontend).map(|(chosen, _)| chosen);
+        return choose(ctx, key, frontend, false).map(|(chosen, _)| chosen);
     }
     // SAFETY: checked. Threads that share the socket may write at the same time, because the target has no atomic add.
     // If two take the same entry for their first datagrams, one of them chooses anew with its next.
@@ -68,7 +69,7 @@ fn kept_or_chosen(
     {
         return Some(kept);
     }
-    let (chosen, list_id) = choose(ctx, key, frontend)?;
+    let (chosen, list_id) = affinity::kept_or_chosen(ctx, key, frontend)?;
     let place = found.unwrap_or_else(|| {
         let oldest = storage.next as usize % UDP_CHOICES_PER_SOCKET_MAX;
         storage.next = storage.next.wrapping_add(1);

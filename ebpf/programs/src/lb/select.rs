@@ -3,19 +3,22 @@
 use core::sync::atomic::{Ordering, compiler_fence};
 
 use clustermesh_ebpf_abi::{
-    BALANCED_PORT_FIRST, FRONTEND_HERE, FRONTEND_STICKY, FrontendKey, NodeConfig, OUTSIDE_FOREIGN,
-    OUTSIDE_LOCAL, frontend_tag,
+    BALANCED_PORT_FIRST, FRONTEND_HERE, FrontendKey, IDENTITY_REMOTE_NODE, NodeConfig,
+    OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_RESTRICTED, affinity_seconds, frontend_tag,
 };
 
 use crate::conntrack::entry::lookup;
 use crate::conntrack::{self, seconds};
 use crate::forward::route::{endpoint, ipcache_in};
+use crate::lb::affinity::{KEPT, REPLACED, UNKNOWN, lb_recall, lb_remember};
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::maglev::place;
+use crate::lb::source_ranges::lb_admits;
 use crate::maps::{BACKENDS, FRONTENDS, OUTSIDE};
 use crate::nat::NatScratch;
 use crate::nat::session::PORT_TRIES_MAX;
 use crate::packet::parse::Words;
+use crate::policy::cleartext::is_node;
 
 /// Attempts to read a list that user space replaces and deletes meanwhile.
 const LIST_LOOKUPS_MAX: u32 = 2;
@@ -41,6 +44,8 @@ pub enum Selection {
     NoBackend,
     /// It begins a connection while the conntrack table is full.
     TableFull,
+    /// Its sender is outside the service's source ranges.
+    Excluded,
 }
 
 impl NatScratch {
@@ -51,7 +56,13 @@ impl NatScratch {
         self.find_service(is_inside)
             && !self.has_backend()
             && !self.is_stacks()
-            && (self.frontend_flags & OUTSIDE_FOREIGN != 0 || self.list().1 != 0)
+            && (self.frontend_flags & OUTSIDE_FOREIGN != 0 || self.list().1 != 0 || self.is_open())
+    }
+
+    /// Whether the packet is of a known TCP connection. That outlives the service's last backend, which may still be draining.
+    #[inline(always)]
+    fn is_open(&mut self) -> bool {
+        self.is_tcp() && !self.begins() && lookup(&self.packet, &mut self.to)
     }
 
     /// Finds the backend of the packet's connection, or chooses one, and updates conntrack. Replies leave by `came_in_on`.
@@ -66,6 +77,9 @@ impl NatScratch {
         }
         let is_known = lookup(&self.packet, &mut self.to);
         if !is_known || !self.is_settled(config, came_in_on, now) {
+            if self.frontend_flags & OUTSIDE_RESTRICTED != 0 && lb_admits() == 0 {
+                return Selection::Excluded;
+            }
             if is_known {
                 self.forget_earlier(now);
             }
@@ -76,13 +90,14 @@ impl NatScratch {
         Selection::Backend
     }
 
-    /// Finds the service that the packet is for. With `is_inside` the client gets backends of all nodes.
+    /// Finds the service that the packet is for. This node's own pods get backends of all nodes. Other nodes' pods come by
+    /// `cm_host` too, and are external clients.
     #[inline(always)]
     fn find_service(&mut self, is_inside: bool) -> bool {
         let [a, b, c, d] = self.packet.destination.0;
         let protocol = self.packet.protocol & 0xff;
         self.frontend = [a, b, c, d, (self.packet.ports >> 16) | (protocol << 16)];
-        self.find_external(is_inside)
+        self.find_external(is_inside && endpoint(&self.packet.source).is_some())
     }
 
     /// Finds the service behind the node port or external address in `frontend`.
@@ -116,7 +131,7 @@ impl NatScratch {
         match FRONTENDS.get_ptr(as_frontend(&self.service)) {
             // SAFETY: plain numbers. Backends have a tag, which shows whether the list is the service's.
             Some(value) => unsafe {
-                self.is_sticky = u32::from((*value).flags & FRONTEND_STICKY);
+                self.affinity_seconds = affinity_seconds((*value).flags);
                 ((*value).list_id, u32::from((*value).backend_count))
             },
             None => (0, 0),
@@ -144,7 +159,7 @@ impl NatScratch {
     /// Chooses a backend for a connection, and a port under which it knows the client. False: there is none.
     #[inline(always)]
     fn settle(&mut self, config: &NodeConfig, ifindex: u32, now: u32) -> bool {
-        if !self.choose() {
+        if lb_choose() == 0 {
             return false;
         }
         self.choose_source(config);
@@ -166,16 +181,22 @@ impl NatScratch {
         self.keeps_client = 0;
         if !is_in_mesh {
             self.to.source = first_of_pods(config, self.is_v6 == 0).0;
-        } else if self.frontend_flags & OUTSIDE_LOCAL != 0
-            // Replies to clients in the mesh would go back to them directly, past this node.
-            && endpoint(&self.packet.source).is_none()
-            && ipcache_in(&mut self.address, &self.packet.source).is_none()
-        {
+        } else if self.frontend_flags & OUTSIDE_LOCAL != 0 && self.replies_come_by() {
             self.keeps_client = 1;
             self.to.source = self.packet.source.0;
         } else {
             self.to.source = self.own;
         }
+    }
+
+    /// Whether a local pod's replies to the packet's sender get reverse NAT. Those to pods go back directly. For other nodes' own
+    /// addresses, see [`super::is_reply_to_node`].
+    #[inline(always)]
+    fn replies_come_by(&mut self) -> bool {
+        let source = &self.packet.source;
+        endpoint(source).is_none()
+            && ipcache_in(&mut self.address, source)
+                .is_none_or(|known| known.identity == IDENTITY_REMOTE_NODE && is_node(source))
     }
 
     #[inline(always)]
@@ -187,10 +208,24 @@ impl NatScratch {
             }
             self.to.set_list_id(list_id);
             self.backend.list_id = list_id;
-            self.backend.slot = place(&self.backend.list_id, count, self.hash());
-            if self.read_backend() {
-                return true;
+            let found = if self.affinity_seconds == 0 {
+                UNKNOWN
+            } else {
+                lb_recall(count)
+            };
+            if found == REPLACED {
+                continue;
             }
+            if found != KEPT {
+                self.backend.slot = place(&self.backend.list_id, count, self.draw(found));
+                if !self.read_backend() {
+                    continue;
+                }
+            }
+            if self.affinity_seconds != 0 {
+                lb_remember();
+            }
+            return true;
         }
         false
     }
@@ -209,6 +244,13 @@ impl NatScratch {
             (&raw const (*value).frontend_tag).read_volatile() == frontend_tag(self.service)
         }
     }
+}
+
+/// Puts a backend into [`NatScratch::to`]; 0 = there is none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_choose() -> u32 {
+    NatScratch::here().map_or(0, |scratch| scratch.choose().into())
 }
 
 /// One attempt to take a source port; 0 = it is taken. As a stage, the verifier walks it once for all attempts.

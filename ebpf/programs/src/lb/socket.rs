@@ -11,7 +11,7 @@ use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_set_retval};
 use aya_ebpf::programs::SockAddrContext;
 use clustermesh_ebpf_abi::{
     BACKENDS_PER_LIST_MAX, BackendKey, CONFIG_BALANCE, FRONTEND_HOST, FRONTEND_PODS_ONLY,
-    FRONTEND_STICKY, FrontendKey, FrontendValue, SocketChoice, mixed,
+    FrontendKey, FrontendValue, OUTSIDE_NOT_HOST, OUTSIDE_NOT_PODS, SocketChoice, mixed,
 };
 
 use crate::features::{host_network, socket_errors};
@@ -67,10 +67,20 @@ pub fn called(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendVa
     // SAFETY: the entry may be used anew meanwhile, which the tag shows: it is written first and read last.
     unsafe {
         let external = OUTSIDE.get_ptr(&*key)?;
-        let service = (*external).service;
+        let (service, flags) = ((*external).service, (*external).flags);
         compiler_fence(Ordering::Acquire);
         if (&raw const (*external).frontend_tag).read_volatile() != key.tag() {
             return None;
+        }
+        if flags & (OUTSIDE_NOT_HOST | OUTSIDE_NOT_PODS) != 0 {
+            let excluded = if is_of_host(ctx) {
+                OUTSIDE_NOT_HOST
+            } else {
+                OUTSIDE_NOT_PODS
+            };
+            if flags & excluded != 0 {
+                return None;
+            }
         }
         *key = service;
     }
@@ -97,8 +107,8 @@ pub fn frontend(key: &FrontendKey) -> Option<FrontendValue> {
     unsafe { FRONTENDS.get(key) }.copied()
 }
 
-/// Chooses a backend of the frontend, and returns it with the list that it is from; `None` = there is none. A sticky
-/// frontend gives all programs of a pod the same backend.
+/// Chooses a backend of the frontend, and returns it with the list that it is from; `None` = there is none. Without
+/// `is_random`, all programs of a pod get the same backend.
 ///
 /// The kernel may have reused the frontend's memory, and the list may be gone. Then the frontend is looked up again.
 #[inline(always)]
@@ -106,13 +116,14 @@ pub fn choose(
     ctx: &SockAddrContext,
     key: &FrontendKey,
     first: FrontendValue,
+    is_random: bool,
 ) -> Option<(SocketAddress, u32)> {
     let tag = key.tag();
     let mut frontend = first;
     for _ in 0..LIST_LOOKUPS_MAX {
         let count = u32::from(frontend.backend_count);
         if count != 0 {
-            let slot = if frontend.flags & FRONTEND_STICKY == 0 {
+            let slot = if is_random {
                 // SAFETY: a plain helper.
                 let number = unsafe { bpf_get_prandom_u32() };
                 number % count

@@ -438,6 +438,7 @@ fn bad_packets_are_dropped_and_counted_each_for_its_reason() {
         DropReason::NoEgressGateway,
         DropReason::NoBackend,
         DropReason::NoProxy,
+        DropReason::SourceRange,
         DropReason::ConnectionsFull,
         DropReason::ConnectionQuota,
     ];

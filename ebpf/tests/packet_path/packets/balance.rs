@@ -1,5 +1,7 @@
 //! Single packets for a service: which are taken, what becomes of them, and of their answers.
 
+mod clients;
+
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
@@ -464,7 +466,10 @@ fn everything_else_is_left_to_the_hosts_stack() {
             "another port",
             packet(V4.client, V4.node, UDP, &udp(1, 81, b"")),
         ),
-        ("a fragment", first_fragment(segment(&V4, V4.node, SYN))),
+        (
+            "a fragment for another port",
+            first_fragment(packet(V4.client, V4.node, UDP, &udp(1, 81, b""))),
+        ),
     ] {
         let outcome = datapath.run("from_network", &ethernet(&packet));
         assert_eq!(outcome.verdict, PASS, "{what}");

@@ -151,7 +151,8 @@ impl Datapath {
         }
     }
 
-    fn update<K: Copy, V: Copy>(&self, map: &str, key: &K, value: &V) {
+    /// Writes an entry of any map.
+    pub fn update<K: Copy, V: Copy>(&self, map: &str, key: &K, value: &V) {
         let mut attributes = MapAttributes::new(
             self.map_fd(map),
             bytes_of(key),
@@ -253,7 +254,11 @@ impl Datapath {
 
     /// A connection's entry in one of these maps.
     pub fn connection(&self, map: &str, key: &ConnectionKey) -> Option<ConnectionValue> {
-        let mut value = ConnectionValue::default();
+        self.lookup(map, key, ConnectionValue::default())
+    }
+
+    /// Reads an entry of any map into `value`.
+    pub fn lookup<K: Copy, V: Copy>(&self, map: &str, key: &K, mut value: V) -> Option<V> {
         let mut attributes =
             MapAttributes::new(self.map_fd(map), bytes_of(key), (&raw mut value) as u64);
         let found = call(BPF_MAP_LOOKUP_ELEM, &mut attributes);

@@ -8,6 +8,7 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, outside, until, workload};
 use nix::sys::signal::Signal;
+use serde_json::Value;
 
 use crate::verdict::Drops;
 
@@ -82,16 +83,30 @@ async fn addresses_in_use_outlast_a_new_policy_a_busy_name_and_a_dead_upstream()
         .unwrap();
     }
 
-    // The pod has resolved both names before it gets a policy.
+    // The pod resolves names and connects before it gets a policy.
     resolve("api.example.org").await.unwrap();
-    let (drops, api) = (Drops::of(&lab), outside::server(false));
+    resolve("b0.example.org").await.unwrap();
+    let api = outside::server(false);
     let stream = web
         .start("stream", &["stream", "--to", &api])
         .await
         .unwrap();
+
+    // The agent restarts, and the answer behind the open connection expires meanwhile.
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.stop_agent(Signal::SIGTERM).await.unwrap();
+    let file = node.state_folder().join("other-names.json");
+    let mut stored: Vec<Value> = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    let in_use = stored.iter_mut().find(|of| of["name"] == "api.example.org");
+    in_use.unwrap()["until_unix_seconds"] = 0.into();
+    std::fs::write(&file, serde_json::to_vec(&stored).unwrap()).unwrap();
+    node.start_agent().await.unwrap();
+    let (cluster, node, drops) = (lab.cluster(0), lab.cluster(0).node(0), Drops::of(&lab));
     cluster.apply(POLICY).await.unwrap();
     cluster.wait_converged().await.unwrap();
-    drops.check_pod(&web, &api, true).await.unwrap();
+    for allowed in [&api, &format!("198.18.0.1:{}", outside::PORT)] {
+        drops.check_pod(&web, allowed, true).await.unwrap();
+    }
 
     for bucket in 0..BUCKETS {
         resolve(&format!("b{bucket}.example.org")).await.unwrap();

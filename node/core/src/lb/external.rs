@@ -5,15 +5,17 @@
 //! ([`crate::lb::maglev`]).
 
 mod host_ports;
+mod source_ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use clustermesh_ebpf_abi::{
-    FRONTEND_HERE, FrontendKey, MAGLEV_TABLES_MAX, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_MAX,
-    OutsideValue,
+    FRONTEND_DRAINING, FRONTEND_EXTERNAL, FRONTEND_HERE, FrontendKey, MAGLEV_TABLES_MAX,
+    OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_MAX, OutsideValue, SourceRangeKey,
 };
+use ipnetwork::IpNetwork;
 
 use crate::kernel::tables::{LIST_ID_NONE, Tables, address, frontend_key};
 use crate::records::{NodePort, ServiceDeclaration, ServiceName, ServicePort};
@@ -38,6 +40,8 @@ pub struct ExternalAddresses {
     /// SNAT addresses, so that replies come back here; at most one for each family. A family
     /// without one is not served.
     pub sources: Vec<IpAddr>,
+    /// The ranges of its pods.
+    pub pod_cidrs: Vec<IpNetwork>,
 }
 
 impl ExternalAddresses {
@@ -55,7 +59,9 @@ pub struct Outside {
     pub frontends: BTreeMap<FrontendKey, OutsideValue>,
     /// Numbers of the backend lists that have a table.
     pub lists: BTreeSet<u32>,
-    /// Frontends for which the map has no capacity.
+    /// Clients that may use the restricted ones.
+    pub source_ranges: BTreeSet<SourceRangeKey>,
+    /// Frontends and source ranges for which the maps have no capacity.
     pub left_out: usize,
 }
 
@@ -106,17 +112,25 @@ pub fn outside<'a>(
         addresses.filter_map(move |vip| Some((*service, *vip, entrance.source_for(*vip)?)))
     });
     for (service, vip, source) in vips.clone() {
+        let restriction = outside.restrict(service, vip, entrance);
         for port in &service.ports {
-            let behind = frontend_key(vip, port.port, port.protocol);
-            let frontends = external_frontends(service, port, vip.is_ipv4(), entrance);
+            let inside = frontend_key(vip, port.port, port.protocol);
+            let behind = FrontendKey {
+                reserved: external_list(service),
+                ..inside
+            };
+            let frontends = external_frontends(service, port, vip.is_ipv4(), restriction, entrance);
             for (frontend, flags) in &frontends {
                 outside.insert(*frontend, behind, source, *flags);
             }
-            if !frontends.is_empty() || service.is_sticky {
+            if service.affinity_seconds.is_some() {
+                outside.add_table(tables, &inside);
+            }
+            if !frontends.is_empty() {
                 outside.add_table(tables, &behind);
             }
             if !frontends.is_empty() && service.is_external_traffic_local {
-                outside.add_table(tables, &local_key(vip, port));
+                outside.add_table(tables, &local_key(service, vip, port));
             }
         }
     }
@@ -135,6 +149,7 @@ fn external_frontends(
     service: &ServiceDeclaration,
     port: &ServicePort,
     v4: bool,
+    restriction: u32,
     entrance: &ExternalAddresses,
 ) -> Vec<(FrontendKey, u32)> {
     let local = if service.is_external_traffic_local {
@@ -150,7 +165,12 @@ fn external_frontends(
     let external = service.external_addresses.iter().map(|ip| {
         let is_own = entrance.addresses.contains(ip);
         let foreign = if is_own { 0 } else { OUTSIDE_FOREIGN };
-        (*ip, port.port, local | foreign)
+        let is_restricted = service.restricted_addresses.contains(ip);
+        (
+            *ip,
+            port.port,
+            local | foreign | if is_restricted { restriction } else { 0 },
+        )
     });
     let all = of_nodes.into_iter().flatten().chain(external);
     all.filter(|(ip, _, _)| ip.is_ipv4() == v4)
@@ -163,7 +183,7 @@ fn external_frontends(
 pub struct LocalBackends {
     /// The service.
     pub service: ServiceName,
-    /// How many backends are here.
+    /// How many ready backends are here. Terminating ones still serve, but load balancers are to drain the node.
     pub count: usize,
 }
 
@@ -178,14 +198,26 @@ pub fn health_ports<'a>(
         let Some(health_port) = service.health_port else {
             continue;
         };
-        let lists = service.addresses.iter().flat_map(|vip| {
-            let ports = service.ports.iter();
-            ports.map(|port| tables.backends_of(&local_key(*vip, port)))
+        let is_ready = |key: &FrontendKey| {
+            tables
+                .frontends
+                .get(key)
+                .is_some_and(|of| of.flags & FRONTEND_DRAINING == 0)
+        };
+        // A pod has an address of each family.
+        let counts = service.addresses.iter().map(|vip| {
+            let keys = service
+                .ports
+                .iter()
+                .map(|port| local_key(service, *vip, port));
+            let backends = keys
+                .filter(is_ready)
+                .flat_map(|key| tables.backends_of(&key));
+            BTreeSet::from_iter(backends.map(|backend| backend.address)).len()
         });
-        let addresses: BTreeSet<_> = lists.flatten().map(|backend| backend.address).collect();
         let backends = LocalBackends {
             service: name.clone(),
-            count: addresses.len(),
+            count: counts.max().unwrap_or_default(),
         };
         ports.insert(health_port, backends);
     }
@@ -223,17 +255,29 @@ pub fn source_ports<'a>(
     widest
 }
 
+/// Returns [`FrontendKey::reserved`] of the list behind NodePorts and external addresses. `internalTrafficPolicy` does not apply to them.
+pub(crate) const fn external_list(service: &ServiceDeclaration) -> u8 {
+    if service.is_internal_traffic_local {
+        FRONTEND_EXTERNAL
+    } else {
+        0
+    }
+}
+
 /// The frontend that has only the backends on this node.
-fn local_key(vip: IpAddr, port: &ServicePort) -> FrontendKey {
+fn local_key(service: &ServiceDeclaration, vip: IpAddr, port: &ServicePort) -> FrontendKey {
     FrontendKey {
-        reserved: FRONTEND_HERE,
+        reserved: external_list(service) | FRONTEND_HERE,
         ..frontend_key(vip, port.port, port.protocol)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_ebpf_abi::{BackendValue, FrontendValue, v4_mapped};
+    use clustermesh_ebpf_abi::{
+        BackendValue, FrontendValue, OUTSIDE_NOT_HOST, OUTSIDE_NOT_PODS, OUTSIDE_RESTRICTED,
+        v4_mapped,
+    };
 
     use super::*;
     use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
@@ -254,6 +298,7 @@ mod tests {
         ExternalAddresses {
             addresses: vec![NODE.into(), "fd00::1".parse().unwrap()],
             sources: vec![ROUTER.into()],
+            pod_cidrs: vec!["10.1.1.0/24".parse().unwrap()],
         }
     }
 
@@ -373,6 +418,47 @@ mod tests {
         assert_eq!(asked.get(&32_000).map(|backends| backends.count), Some(1));
         let none = health_ports([(&name, &service)].into_iter(), &Tables::default());
         assert_eq!(none.get(&32_000).map(|backends| backends.count), Some(0));
+        let mut draining = tables();
+        for value in draining.frontends.values_mut() {
+            value.flags = FRONTEND_DRAINING;
+        }
+        assert_eq!(
+            health_ports([(&name, &service)].into_iter(), &draining),
+            none
+        );
+    }
+
+    #[test]
+    fn source_ranges_restrict_only_their_addresses_and_the_sockets_that_they_do_not_cover() {
+        for (ranges, entries, sockets) in [
+            (
+                &["198.51.100.9/24", "198.51.100.0/24"][..],
+                1,
+                OUTSIDE_NOT_HOST | OUTSIDE_NOT_PODS,
+            ),
+            (&["10.1.1.0/25", "192.0.2.0/24"], 2, OUTSIDE_NOT_PODS),
+            (&["10.0.0.0/8"], 1, OUTSIDE_NOT_HOST),
+            (&["0.0.0.0/0"], 1, 0),
+            (&["::/0"], 0, OUTSIDE_NOT_HOST | OUTSIDE_NOT_PODS),
+        ] {
+            let service = ServiceDeclaration {
+                restricted_addresses: vec![EXTERNAL.into()],
+                source_ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
+                ..service(VIRTUAL)
+            };
+            let found = wanted(&service, &entrance());
+            let flags = |ip, port| found.frontends[&frontend(ip, port, PROTOCOL_TCP)].flags;
+            assert_eq!(
+                flags(EXTERNAL, 80),
+                OUTSIDE_FOREIGN | OUTSIDE_RESTRICTED | sockets,
+                "{ranges:?}"
+            );
+            assert_eq!(
+                (flags(NODE, 30_080), flags(VIRTUAL, 80)),
+                (0, OUTSIDE_FOREIGN)
+            );
+            assert_eq!(found.source_ranges.len(), entries, "{ranges:?}");
+        }
     }
 
     #[test]
@@ -394,7 +480,7 @@ mod tests {
         let found = wanted(&closed, &entrance());
         assert_eq!((found.frontends.len(), found.lists.len()), (2, 0));
         let sticky = ServiceDeclaration {
-            is_sticky: true,
+            affinity_seconds: Some(10),
             ..closed
         };
         assert_eq!(wanted(&sticky, &entrance()).lists, BTreeSet::from([5]));

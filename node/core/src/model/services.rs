@@ -233,7 +233,9 @@ impl Services {
 
     /// Marks services whose clients get backends of one node only.
     pub(super) fn mark_of_nodes(&mut self) {
-        self.mark_declared(|of| of.is_internal_traffic_local || of.is_external_traffic_local);
+        self.mark_declared(|of| {
+            of.is_internal_traffic_local || of.is_external_traffic_local || of.own_node_first
+        });
     }
 
     /// Marks services with such a backend, and those that have left out backends before.

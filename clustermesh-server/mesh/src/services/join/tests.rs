@@ -222,6 +222,17 @@ fn a_service_that_is_not_shared_stays_out_of_the_exported_tree() {
 }
 
 #[test]
+fn a_service_that_names_workloads_has_no_others() {
+    let mut lab = lab();
+    for (name, is_backend) in [("cart-0", true), ("cart-1", false)] {
+        let cart = service("cart", &[("app", "cart")], SHARED);
+        lab.apply(&[with(&cart, "/spec/workloads", vec![name].into())]);
+        publish(&mut lab);
+        assert_eq!(slice(&lab.reader, SLICE).is_some(), is_backend, "{name}");
+    }
+}
+
+#[test]
 fn a_workload_takes_traffic_when_its_manifest_and_the_probe_agree() {
     let mut lab = lab();
     let cart = workload("cart-0", &[("app", "cart")]);
@@ -232,6 +243,12 @@ fn a_workload_takes_traffic_when_its_manifest_and_the_probe_agree() {
         (&[("ready", false)], true, false, false),
         (&[("ready", true), ("terminating", true)], true, false, true),
         (&[("terminating", true)], false, false, false),
+        (
+            &[("ready", false), ("terminating", true)],
+            true,
+            false,
+            false,
+        ),
     ] {
         let manifest = fields
             .iter()

@@ -110,7 +110,7 @@ extern "C" fn snat_port(attempt: u32) -> u32 {
     scratch.to.set_unreported_bytes(0);
     // They belong to the hash by which a port is chosen.
     scratch.service = [0; 5];
-    scratch.is_sticky = 0;
+    scratch.affinity_seconds = 0;
     scratch.keeps_client = 0;
     scratch
         .try_port(attempt, config.host_ifindex, now, OUTWARDS_PORTS)

@@ -2,7 +2,7 @@
 //! One that overtakes the first one is lost.
 
 use aya_ebpf::bindings::__sk_buff;
-use clustermesh_ebpf_abi::{CONNECTION_PIECES, connection_idle_seconds};
+use clustermesh_ebpf_abi::{CONNECTION_OF_BACKEND, CONNECTION_PIECES, connection_idle_seconds};
 
 use super::KNOWN;
 use crate::conntrack::entry::{forget, lookup, write};
@@ -55,7 +55,7 @@ pub extern "C" fn snat_read_rare(skb: *mut __sk_buff, kind: u32) -> u32 {
 /// with the same number.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn snat_first_fragment(has_nat: u32) -> u32 {
+pub extern "C" fn snat_first_fragment(has_nat: u32) -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return 0;
     };
@@ -74,7 +74,7 @@ pub(super) extern "C" fn snat_first_fragment(has_nat: u32) -> u32 {
 /// Copies the NAT of the first fragment into `to`; 0 = it has had none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn snat_later_fragment() -> u32 {
+pub extern "C" fn snat_later_fragment() -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return 0;
     };
@@ -90,8 +90,15 @@ impl NatScratch {
     fn name_datagram(&mut self) {
         self.reply_key = self.packet;
         self.reply_key.ports = self.datagram;
+        // Egress SNAT and both sides of a service look at the same packets, and each must find only its own.
+        let kind = self.packet.protocol >> 8;
+        let side = if kind <= CONNECTION_OF_BACKEND.into() {
+            kind << 24
+        } else {
+            0
+        };
         self.reply_key.protocol =
-            (self.packet.protocol & 0xff) | (u32::from(CONNECTION_PIECES) << 8);
+            (self.packet.protocol & 0xff) | (u32::from(CONNECTION_PIECES) << 8) | side;
     }
 
     /// Reads the IP header at `offset`, of the family in `is_v6`: addresses, `fragment`, `datagram` and `transport_offset`. Gives the

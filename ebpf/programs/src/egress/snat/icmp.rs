@@ -5,7 +5,9 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_l3_csum_replace, bpf_l4_csum_replace};
-use clustermesh_ebpf_abi::{CONNECTION_OUTWARDS, CONNECTION_STACKS};
+use clustermesh_ebpf_abi::{
+    CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, CONNECTION_OUTWARDS, CONNECTION_STACKS,
+};
 
 use super::{KNOWN, fragments, is_on};
 use crate::conntrack::entry::lookup;
@@ -47,10 +49,16 @@ pub fn of_host(frame: Frame) {
 /// connection. With `is_pods` the sender must be the quoted packet's receiver: pods speak only for themselves.
 #[inline(always)]
 pub fn rewrite(skb: *mut __sk_buff, kind: u8, is_pods: bool) -> u32 {
-    if snat_quotation(skb, kind.into()) == 0 || snat_quoted(is_pods.into()) == 0 {
+    if !find(skb, kind, is_pods) {
         return 0;
     }
     snat_error(skb)
+}
+
+/// Whether [`rewrite`] would rewrite the message.
+#[inline(always)]
+pub fn find(skb: *mut __sk_buff, kind: u8, is_pods: bool) -> bool {
+    snat_quotation(skb, kind.into()) != 0 && snat_quoted(is_pods.into()) != 0
 }
 
 #[unsafe(no_mangle)]
@@ -88,9 +96,12 @@ extern "C" fn snat_error(skb: *mut __sk_buff) -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    // The error's own new addresses. External routers keep theirs.
+    // The error's own new addresses. External routers keep theirs, except across a service, where each side knows only one address.
     scratch.back.destination = scratch.to.destination;
-    scratch.back.source = if (scratch.packet.protocol >> 8) as u8 == CONNECTION_OUTWARDS {
+    scratch.back.source = if matches!(
+        (scratch.packet.protocol >> 8) as u8,
+        CONNECTION_OUTWARDS | CONNECTION_OF_CLIENT | CONNECTION_OF_BACKEND
+    ) {
         scratch.to.source
     } else {
         scratch.reply_key.source.0

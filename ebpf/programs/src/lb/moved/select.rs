@@ -55,7 +55,7 @@ extern "C" fn moved_list(skb: *mut __sk_buff) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn moved_sticks(count: u32) -> u32 {
-    let Some(scratch) = NatScratch::here().filter(|scratch| scratch.is_sticky != 0) else {
+    let Some(scratch) = NatScratch::here().filter(|scratch| scratch.affinity_seconds != 0) else {
         return 0;
     };
     let list = FrontendValue {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
-    BACKENDS_PER_LIST_MAX, BackendValue, FRONTEND_HERE, FRONTEND_PODS_ONLY, FRONTEND_STICKY,
-    FrontendKey, FrontendValue,
+    BACKENDS_PER_LIST_MAX, BackendValue, FRONTEND_DRAINING, FRONTEND_HERE, FRONTEND_PODS_ONLY,
+    FrontendKey, FrontendValue, affinity_flags,
 };
 
 use super::{BACKENDS_WANTED_MAX, Choice, FRONTENDS_WANTED_MAX, Model, Origin, Part, ServiceId};
 use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
+use crate::lb::external::external_list;
 use crate::lb::select::{OnDeadNodes, Wish, spread};
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
@@ -43,10 +44,21 @@ impl Model {
                 continue;
             }
             let mut choices = self.candidates(id, declaration, port, &key);
-            if declaration.is_internal_traffic_local || key.reserved == FRONTEND_HERE {
-                choices.retain(|choice| self.is_here(ip(&choice.value.address)));
+            let is_here = |choice: &Choice| self.is_here(ip(&choice.value.address));
+            let is_for_local_policy = key.reserved & FRONTEND_HERE != 0;
+            if is_for_local_policy || (key.reserved == 0 && declaration.is_internal_traffic_local) {
+                choices.retain(is_here);
             }
-            let (parts, found) = spread(choices, &Wish::of(declaration));
+            let is_draining =
+                is_for_local_policy && choices.iter().all(|of| of.condition != Condition::Ready);
+            let (mut parts, found) = spread(choices, &Wish::of(declaration));
+            for part in parts.iter_mut().filter(|_| declaration.own_node_first) {
+                if part.backends.iter().any(is_here) {
+                    // Other clusters keep the share that their weight gives them.
+                    part.backends
+                        .retain(|of| is_here(of) || (of.has_weight && !of.local));
+                }
+            }
             on_dead_nodes = on_dead_nodes.max(found);
             let chosen = parts.iter().flat_map(|part| &part.backends);
             let mut list: Vec<BackendValue> = chosen.map(|choice| choice.value).collect();
@@ -66,8 +78,10 @@ impl Model {
             list.dedup();
             let list = self.shared_out(list, &declaration.clusters, &parts);
             let is_left = list.is_empty() && is_shared;
-            let is_sticky = declaration.is_sticky;
-            let mut flags = if is_sticky { FRONTEND_STICKY } else { 0 };
+            let mut flags = declaration.affinity_seconds.map_or(0, affinity_flags);
+            if is_draining {
+                flags |= FRONTEND_DRAINING;
+            }
             if is_for_pods {
                 flags |= FRONTEND_PODS_ONLY;
             }
@@ -309,15 +323,19 @@ pub(super) fn usable(sources: &Sources, origin: &Origin) -> Option<u16> {
     (sources.has_slices(origin.source) == is_slice).then_some(cluster_id)
 }
 
-/// Every virtual address and port of a service; twice where the outside gets other backends than pods do.
+/// Every virtual address and port of a service, once for each list that its traffic policies need.
 fn frontends(
     declaration: &ServiceDeclaration,
 ) -> impl Iterator<Item = (&ServiceDeclaration, FrontendKey, &ServicePort)> {
-    let has_second = declaration.is_external_traffic_local && declaration.is_open();
-    let seconds = has_second.then_some(FRONTEND_HERE);
+    let (is_open, external) = (declaration.is_open(), external_list(declaration));
+    let lists = [
+        Some(0),
+        (is_open && external != 0).then_some(external),
+        (is_open && declaration.is_external_traffic_local).then_some(external | FRONTEND_HERE),
+    ];
     declaration.addresses.iter().flat_map(move |vip| {
         declaration.ports.iter().flat_map(move |port| {
-            [0].into_iter().chain(seconds).map(move |reserved| {
+            lists.into_iter().flatten().map(move |reserved| {
                 let key = frontend_key(*vip, port.port, port.protocol);
                 (declaration, FrontendKey { reserved, ..key }, port)
             })

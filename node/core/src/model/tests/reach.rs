@@ -1,7 +1,7 @@
 //! Services whose clients get backends of one node, or keep theirs.
 
 use clustermesh_api::manifest::CiliumRule;
-use clustermesh_ebpf_abi::{FRONTEND_HERE, FRONTEND_STICKY};
+use clustermesh_ebpf_abi::{FRONTEND_DRAINING, FRONTEND_EXTERNAL, FRONTEND_HERE, affinity_seconds};
 
 use super::*;
 use crate::policy::CiliumRules;
@@ -78,6 +78,52 @@ fn pods_get_backends_of_their_node_where_the_service_says_so() {
 }
 
 #[test]
+fn each_traffic_policy_holds_for_its_own_clients_and_falls_back_to_terminating_backends() {
+    let mut model = listed(two_clusters(), Tables::default());
+    model.apply(own_node("10.1.0.0/24"));
+    model.apply(web(|service| {
+        service.is_internal_traffic_local = true;
+        service.is_external_traffic_local = true;
+        service.external_addresses = vec![parse("203.0.113.7")];
+    }));
+    for (condition, all, flags) in [(Ready, 3, 0), (Condition::Draining, 2, FRONTEND_DRAINING)] {
+        model.apply(slice(
+            "east",
+            "web-e",
+            &[("10.1.0.4", condition), ("10.1.1.4", Ready)],
+        ));
+        settle(&mut model);
+        let list = |reserved| {
+            let value = model.actual().frontends[&FrontendKey {
+                reserved,
+                ..frontend(VIRTUAL)
+            }];
+            (value.backend_count, value.flags)
+        };
+        assert_eq!(backends(&model, VIRTUAL), ["10.1.0.4"]);
+        assert_eq!(list(FRONTEND_EXTERNAL), (all, 0));
+        assert_eq!(list(FRONTEND_EXTERNAL | FRONTEND_HERE), (1, flags));
+    }
+}
+
+#[test]
+fn a_node_prefers_its_own_backends_while_one_is_ready() {
+    let mut model = listed(two_clusters(), Tables::default());
+    model.apply(web(|service| service.own_node_first = true));
+    settle(&mut model);
+    model.apply(own_node("10.1.0.0/24"));
+    settle(&mut model);
+    assert_eq!(backends(&model, VIRTUAL), ["10.1.0.4"]);
+    model.apply(slice(
+        "east",
+        "web-e",
+        &[("10.1.0.4", Condition::Draining), ("10.1.1.4", Ready)],
+    ));
+    settle(&mut model);
+    assert_eq!(backends(&model, VIRTUAL), ["10.1.1.4", "10.2.0.4"]);
+}
+
+#[test]
 fn policies_know_the_backends_of_the_api_server() {
     let slice_of = |of: &str, address: &str| Change::Slice {
         cluster: cluster(of),
@@ -111,7 +157,7 @@ fn rules_for_a_service_follow_its_backends() {
     let rule = r#"{"endpointSelector":{},"egress":[{"toServices":[{"k8sService":{"serviceName":"web"}}]}]}"#;
     let rule: CiliumRule = serde_json::from_str(rule).unwrap();
     model.take_policies_changed();
-    model.apply(web(|declaration| declaration.is_sticky = true));
+    model.apply(web(|declaration| declaration.affinity_seconds = Some(1)));
     settle(&mut model);
     assert!(!model.take_policies_changed(), "nobody names it");
     model.apply(Change::CiliumPolicy {
@@ -139,7 +185,7 @@ fn rules_for_a_service_follow_its_backends() {
         names.contains("10.2.0.4") && !names.contains("10.2.0.99"),
         "{names}"
     );
-    model.apply(web(|declaration| declaration.is_sticky = false));
+    model.apply(web(|declaration| declaration.affinity_seconds = None));
     settle(&mut model);
     assert!(model.take_policies_changed());
 }
@@ -149,10 +195,17 @@ fn the_kernel_knows_whether_clients_keep_their_backend() {
     let mut model = listed(two_clusters(), Tables::default());
     settle(&mut model);
     let flags = |model: &Model| model.actual().frontends[&frontend(VIRTUAL)].flags;
-    for (is_sticky, expected) in [(true, FRONTEND_STICKY), (false, 0)] {
-        model.apply(web(|service| service.is_sticky = is_sticky));
+    for (seconds, expected) in [
+        (Some(10_800), 10_800),
+        (Some(1), 1),
+        (Some(2_047), 2_047),
+        (Some(2_048), 2_100),
+        (Some(86_400), 86_400),
+        (None, 0),
+    ] {
+        model.apply(web(|service| service.affinity_seconds = seconds));
         settle(&mut model);
-        assert_eq!(flags(&model), expected);
+        assert_eq!(affinity_seconds(flags(&model)), expected);
         assert_eq!(backends(&model, VIRTUAL).len(), 3);
     }
 }

@@ -1,0 +1,186 @@
+//! A Service's options beyond its ports and addresses, and the events for those that the mesh cannot serve.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use clustermesh_api::manifest::{
+    CLUSTERS_ANNOTATION, ServiceSpec, SessionAffinity, SessionAffinityConfig, TrafficDistribution,
+    TrafficPolicy,
+};
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec as KubernetesService};
+
+use super::{ANNOTATIONS, Backends, LeftOut, check_selector};
+use crate::labels;
+
+/// Label of a Service that kube-proxy leaves to another program.
+pub(super) const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// Label of an EndpointSlice that kube-proxy ignores.
+pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// Kubernetes gives every namespace this label.
+const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
+/// With these, kube-proxy routes by the hints in EndpointSlices.
+const TOPOLOGY_ANNOTATIONS: [&str; 2] = [
+    "service.kubernetes.io/topology-mode",
+    "service.kubernetes.io/topology-aware-hints",
+];
+
+/// Leaves a Service to the program that its label names.
+pub(super) fn check_labels(service: &Service, is_global: bool) -> Result<(), LeftOut> {
+    let labels = service.metadata.labels.as_ref();
+    match labels.is_some_and(|all| all.contains_key(OTHER_PROXY_LABEL)) {
+        false => Ok(()),
+        true if is_global => Err(LeftOut::Refused(format!(
+            "the label {OTHER_PROXY_LABEL} leaves it to another proxy; remove the label to make it global"
+        ))),
+        true => Err(LeftOut::KubeProxy),
+    }
+}
+
+pub(super) fn traffic_policy(wanted: Option<&str>) -> TrafficPolicy {
+    match wanted {
+        Some("Local") => TrafficPolicy::Local,
+        _ => TrafficPolicy::Cluster,
+    }
+}
+
+fn is_sctp(port: &ServicePort) -> bool {
+    port.protocol.as_deref() == Some("SCTP")
+}
+
+/// Returns the fields that decide which backend a client in the cluster gets.
+pub(super) fn of_clients(spec: &KubernetesService) -> Result<ServiceSpec, LeftOut> {
+    if spec
+        .ports
+        .as_ref()
+        .is_some_and(|ports| !ports.is_empty() && ports.iter().all(is_sctp))
+    {
+        let cause =
+            "all its ports are SCTP, and the mesh serves only TCP and UDP; SCTP needs kube-proxy";
+        return Err(LeftOut::Refused(cause.to_owned()));
+    }
+    let mut options = ServiceSpec {
+        internal_traffic_policy: traffic_policy(spec.internal_traffic_policy.as_deref()),
+        traffic_distribution: spec
+            .traffic_distribution
+            .as_deref()
+            .and_then(TrafficDistribution::named),
+        ..ServiceSpec::default()
+    };
+    if spec.session_affinity.as_deref() == Some("ClientIP") {
+        let config = spec.session_affinity_config.as_ref();
+        let seconds =
+            config.and_then(|of| u32::try_from(of.client_ip.as_ref()?.timeout_seconds?).ok());
+        options.session_affinity = SessionAffinity::ClientIp;
+        options.session_affinity_config = seconds.and_then(SessionAffinityConfig::of_seconds);
+    }
+    Ok(options)
+}
+
+/// Addresses of load balancers that forward packets without DNAT.
+pub(super) fn ingress_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let balancers = service
+        .status
+        .iter()
+        .filter_map(|status| status.load_balancer.as_ref());
+    balancers
+        .flat_map(|balancer| balancer.ingress.iter().flatten())
+        .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
+        .filter_map(|ingress| ingress.ip.as_ref()?.parse().ok())
+}
+
+/// Adds the load balancer addresses of a Service with source ranges, and those ranges.
+pub(super) fn restrict(service: &Service, into: &mut ServiceSpec) -> Result<(), LeftOut> {
+    let ranges = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
+    let addresses: Vec<IpAddr> = ingress_ips(service).collect();
+    for range in ranges.filter(|_| !addresses.is_empty()) {
+        // Kubernetes allows blanks around them.
+        let range = range.trim().parse().map_err(|_| {
+            LeftOut::Refused(format!(
+                "spec.loadBalancerSourceRanges: {range:?} is no CIDR"
+            ))
+        })?;
+        into.load_balancer_source_ranges.push(range);
+    }
+    if !into.load_balancer_source_ranges.is_empty() {
+        into.load_balancer_ingress = addresses;
+    }
+    Ok(())
+}
+
+/// Makes the manifest select the Service's pods as Workloads. These lack the labels that differ between the pods of a rollout. So for a
+/// selector with such a label, the manifest names the pods that Kubernetes has selected.
+pub(super) fn select_pods(
+    service: &Service,
+    into: &mut ServiceSpec,
+    backends: &Backends,
+) -> Result<(), LeftOut> {
+    match service
+        .spec
+        .as_ref()
+        .map_or(Err(LeftOut::NoSelector), check_selector)
+    {
+        Err(LeftOut::Selector(_)) => {}
+        checked => return checked,
+    }
+    into.selector.retain(|key, _| labels::counts(key));
+    if into.selector.is_empty() {
+        let namespace = service.metadata.namespace.clone().unwrap_or_default();
+        into.selector = labels::of_namespace(BTreeMap::from([(
+            NAMESPACE_NAME_LABEL.to_owned(),
+            namespace,
+        )]));
+    }
+    into.workloads = Some(backends.pods.clone());
+    Ok(())
+}
+
+/// Returns the Service without the annotations that speak to the mesh.
+#[must_use]
+pub fn ordinary(service: &Service) -> Service {
+    let mut service = service.clone();
+    if let Some(annotations) = &mut service.metadata.annotations {
+        annotations.retain(|key, _| {
+            key != CLUSTERS_ANNOTATION && !ANNOTATIONS.iter().any(|prefix| key.starts_with(prefix))
+        });
+    }
+    service
+}
+
+/// Says what has no effect in a Service that the mesh has.
+#[must_use]
+pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Option<String> {
+    let spec = service.spec.as_ref()?;
+    let annotation = |key: &&str| service.metadata.annotations.as_ref()?.get(*key);
+    let has_hints = TOPOLOGY_ANNOTATIONS
+        .iter()
+        .filter_map(annotation)
+        .any(|mode| mode.eq_ignore_ascii_case("auto"));
+    let has_sctp = spec.ports.iter().flatten().any(is_sctp);
+    let parts = [
+        // Other clusters do not tell of pods that are not ready.
+        (
+            is_global && spec.publish_not_ready_addresses == Some(true),
+            "publishNotReadyAddresses of a global Service",
+        ),
+        (
+            is_global && backends.has_host_pods,
+            "pods with hostNetwork of a global Service",
+        ),
+        (
+            has_sctp && backends.is_last_resort,
+            "SCTP ports, which need kube-proxy",
+        ),
+        (
+            has_hints,
+            "topology-aware hints; write spec.trafficDistribution",
+        ),
+    ];
+    let parts: Vec<&str> = parts
+        .into_iter()
+        .filter_map(|(is, part)| is.then_some(part))
+        .collect();
+    (!parts.is_empty()).then(|| format!("the mesh ignores {}", parts.join(", and ")))
+}
