@@ -45,7 +45,7 @@ demo-kube: setup-demo #! Two Kubernetes clusters on this machine, joined, a serv
 kube-conformance: IN_VM = $(if $(KERNEL),env CLUSTERMESH_LAB_PATIENCE=10 CLUSTERMESH_KERNELS_SECONDS_MAX=14400 \
 	CLUSTERMESH_KERNELS_MEMORY_MIB=16384 CLUSTERMESH_KERNELS_ENVIRONMENT="CARGO_TARGET_DIR CLUSTERMESH_LAB_PATIENCE CHAINING IPV6 WITHOUT_KUBE_PROXY" \
 	integration/kernels/run $(KERNEL))
-kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluster of the lab (POLICY=1 RESTARTS=1 ONLY="session affinity")
+kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluster of the lab (POLICY=1 SERVICES=1 RESTARTS=1 ONLY="session affinity")
 	$(STEP) "installing what Kubernetes and its tests need" deploy/setup.sh kube conformance
 	$(STEP) "building etcd" integration/references/build.sh
 	$(STEP) "building Kubernetes" integration/kube/build.sh
@@ -53,7 +53,8 @@ kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluste
 	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-kube-conformance)
 	$(STEP) "running the tests" $(IN_VM) $(CARGO_TARGET_DIR)/debug/clustermesh-kube-conformance \
 		--programs "$$(integration/kube/build.sh)" --tests "$$(integration/kube/conformance/build.sh)" \
-		$(if $(filter 1,$(POLICY)),--policy) $(if $(filter 1,$(RESTARTS)),--restart-agents) $(if $(ONLY),--only "$(ONLY)")
+		$(if $(filter 1,$(POLICY)),--policy) $(if $(filter 1,$(SERVICES)),--services) \
+		$(if $(filter 1,$(RESTARTS)),--restart-agents) $(if $(ONLY),--only "$(ONLY)")
 
 setup: setup-test references older ## Install everything that any target needs on a fresh Debian 12 with rustup; root
 	$(STEP) "installing tools for lint" deploy/setup.sh lint

@@ -54,7 +54,7 @@ for entry in "$@"; do
         place=$(find_foreign "$name")
         program=$sysroot$place
     elif [ ! -x "$program" ]; then
-        program=$(command -v "$name") || { printf 'image: %s is neither in %s nor installed\n' "$name" "$programs" >&2; exit 2; }
+        program=$(type -P "$name") || { printf 'image: %s is neither in %s nor installed\n' "$name" "$programs" >&2; exit 2; }
         place=$(realpath "$(dirname "$program")")/$name
     fi
     mkdir -p "$(dirname "$root$place")"

@@ -32,4 +32,10 @@ if [ ! -d "$folder" ]; then
     trap - EXIT
     rm -rf "$GOCACHE"
 fi
+# The server of one test. It is small, so a folder that lacks it is not built anew.
+server=regression-issue-74839
+if [ ! -x "$folder/$server" ]; then
+    find_go
+    CGO_ENABLED=0 "$go" build -trimpath -buildvcs=false -ldflags="-s -w" -o "$folder/$server" "k8s.io/kubernetes/test/images/$server"
+fi
 printf '%s\n' "$folder"

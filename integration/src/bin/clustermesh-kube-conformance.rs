@@ -31,6 +31,9 @@ struct Arguments {
     /// Run the tests of network policies instead of the conformance tests
     #[arg(long)]
     policy: bool,
+    /// Run the other tests of Services, conntrack and traffic distribution instead
+    #[arg(long, conflicts_with = "policy")]
+    services: bool,
     /// Replace the agents meanwhile, again and again, one node after the other
     #[arg(long)]
     restart_agents: bool,
@@ -52,6 +55,7 @@ async fn main() -> Result<ExitCode> {
         ("iptables", "iptables"),
         ("nc", "netcat-openbsd"),
         ("dig", "bind9-dnsutils"),
+        ("wget", "wget"),
     ] {
         missing.extend(requirements::program(program, package));
     }
@@ -77,6 +81,8 @@ async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let scripts = arguments.scripts.canonicalize()?;
     let group = if arguments.policy {
         Group::Policy
+    } else if arguments.services {
+        Group::Services
     } else {
         Group::Conformance
     };
@@ -87,13 +93,13 @@ async fn run(arguments: &Arguments) -> Result<ExitCode> {
         "no test has {:?} in its name",
         arguments.only
     );
-    let mut scene = Scene::build_one(Tools {
+    let tools = Tools {
         scripts,
         programs: arguments.programs.canonicalize()?,
         binaries: binaries_folder()?,
         tests: Some(arguments.tests.canonicalize()?),
-    })
-    .await?;
+    };
+    let mut scene = Scene::build_one(tools, group.nodes()).await?;
     let progress = |what: &str| eprintln!("[{:5.1} s] {what} …", begun.elapsed().as_secs_f64());
     let mut rows = scene.check(Some("install"), &[], progress).await;
     if rows.iter().all(|row| row.passed) {
@@ -112,6 +118,7 @@ async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let name = match group {
         Group::Conformance => "kube-conformance",
         Group::Policy => "kube-policy",
+        Group::Services => "kube-services",
     };
     report::write_json(&arguments.results, name, &rows)?;
     for failure in scene.remove().await {

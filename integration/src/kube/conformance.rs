@@ -18,10 +18,10 @@ use super::{Scene, Tools};
 use crate::demo::{Measured, Row};
 use crate::lab::process::Process;
 
-/// Test programs that run at the same time. Each spends most of its time waiting.
-const LANES: usize = 4;
 /// Minutes that a program has for each of its tests. Most take less than one.
 const MINUTES_PER_TEST: usize = 6;
+/// Least minutes that a program has. A test of session affinity waits up to ten times for a timeout of two minutes.
+const MINUTES_MIN: usize = 25;
 /// Beginning of the full names of all tests of the network.
 const NETWORK: &str = "[sig-network] ";
 /// Last lines of a test program's log that are shown if it gives no report.
@@ -40,17 +40,37 @@ pub enum Group {
     Conformance,
     /// Tests of network policies. None of them is a conformance test.
     Policy,
+    /// Tests of Services, conntrack and traffic distribution that are no conformance tests.
+    Services,
 }
 
 impl Group {
     /// All groups.
-    pub const ALL: [Self; 2] = [Self::Conformance, Self::Policy];
+    pub const ALL: [Self; 3] = [Self::Conformance, Self::Policy, Self::Services];
 
     /// File of its table.
     const fn file(self) -> &'static str {
         match self {
             Self::Conformance => "tests.md",
             Self::Policy => "policy.md",
+            Self::Services => "services.md",
+        }
+    }
+
+    /// Nodes of its cluster. Each one is a zone, and the tests of traffic distribution need three.
+    #[must_use]
+    pub const fn nodes(self) -> usize {
+        match self {
+            Self::Conformance | Self::Policy => 2,
+            Self::Services => 3,
+        }
+    }
+
+    /// Test programs that run at the same time. Each spends most of its time waiting, those of Services for minutes.
+    const fn lanes(self) -> usize {
+        match self {
+            Self::Conformance | Self::Policy => 4,
+            Self::Services => 8,
         }
     }
 
@@ -59,6 +79,16 @@ impl Group {
         match self {
             Self::Conformance => test.contains("[Conformance]"),
             Self::Policy => test.starts_with("Netpol"),
+            Self::Services => {
+                let subjects = [
+                    "Conntrack ",
+                    "Networking Granular Checks: Services ",
+                    "Services ",
+                    "Traffic Distribution ",
+                ];
+                !Self::Conformance.has(test)
+                    && subjects.iter().any(|subject| test.starts_with(subject))
+            }
         }
     }
 }
@@ -160,8 +190,10 @@ pub async fn run(
         let ended = ended.fetch_add(1, Ordering::Relaxed) + 1;
         tell(&format!("{ended} of {}: {end}", wanted.len()));
     };
-    let lanes = (0..LANES).map(|lane| {
-        let tests_of_lane = wanted.iter().copied().skip(lane).step_by(LANES).collect();
+    let count = tables.iter().map(|table| table.group.lanes()).min();
+    let count = count.context("no table")?;
+    let lanes = (0..count).map(|lane| {
+        let tests_of_lane = wanted.iter().copied().skip(lane).step_by(count).collect();
         let folder = logs.join(lane.to_string());
         run_lane(cluster, &scene.tools, folder, tests_of_lane, &tell_end)
     });
@@ -288,7 +320,7 @@ async fn run_lane(
         .arg(format!("--kubectl-path={}", kubectl.display()))
         .arg(format!(
             "--ginkgo.timeout={}m",
-            MINUTES_PER_TEST * names.len()
+            MINUTES_MIN.max(MINUTES_PER_TEST * names.len())
         ))
         .arg(format!("--ginkgo.json-report={}", report.display()))
         // One for a certain cloud has the name of a conformance test.
@@ -384,12 +416,16 @@ mod tests {
     fn the_checked_in_tables_can_be_read() {
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("kube");
         // Nothing is left out of the conformance tests.
-        for (group, expected) in [(Group::Conformance, 0), (Group::Policy, 3)] {
+        for (group, expected) in [
+            (Group::Conformance, 0),
+            (Group::Policy, 3),
+            (Group::Services, 8),
+        ] {
             let table = Table::read(&scripts, group).unwrap();
             let left_out = table.tests.values().flatten().count();
             assert_eq!(left_out, expected);
             assert_eq!(table.wanted("").len(), table.tests.len() - left_out);
-            assert!((1..=4).contains(&table.few().count()));
+            assert!(table.few().count() <= 4);
         }
     }
 

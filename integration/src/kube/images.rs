@@ -16,9 +16,10 @@ pub const TRAFFIC: &str = "localhost/clustermesh-lab:1";
 pub const PAUSE: &str = "localhost/clustermesh-lab-pause:1";
 
 /// Programs that the tests call in their pods. The first one is Kubernetes' own.
-const TEST_PROGRAMS: [&str; 19] = [
-    "agnhost", "sh", "bash", "cat", "curl", "date", "dig", "getent", "grep", "head", "hostname",
-    "ip", "ls", "nc", "nslookup", "seq", "sleep", "timeout", "wc",
+const TEST_PROGRAMS: [&str; 26] = [
+    "agnhost", "sh", "bash", "cat", "curl", "date", "dd", "dig", "echo", "false", "getent", "grep",
+    "head", "hostname", "ip", "ls", "nc", "nslookup", "seq", "sleep", "ss", "tail", "timeout",
+    "tr", "wc", "wget",
 ];
 /// Images of the tests, with their programs. Some pods name no arguments.
 const TEST_IMAGES: [(&str, &str); 3] = [
@@ -33,6 +34,11 @@ const TEST_IMAGES: [(&str, &str); 3] = [
     ),
     ("registry.k8s.io/pause:3.10.2", "/agnhost pause"),
 ];
+/// The server of the test of invalid conntrack states, and the name of its image.
+const INVALID_STATE: (&str, &str) = (
+    "regression-issue-74839",
+    "registry.k8s.io/e2e-test-images/regression-issue-74839:1.5",
+);
 
 /// Packs the images that every node gets, and returns the files.
 ///
@@ -68,6 +74,9 @@ pub async fn pack_for_tests(tools: &Tools, tests: &Path, folder: &Path) -> Resul
     for (names, entrypoint) in TEST_IMAGES {
         files.push(pack_one(&of_tests, folder, names, &TEST_PROGRAMS, entrypoint).await?);
     }
+    let (program, name) = INVALID_STATE;
+    let entrypoint = format!("/usr/local/bin/{program}");
+    files.push(pack_one(&of_tests, folder, name, &[program], &entrypoint).await?);
     Ok(files)
 }
 

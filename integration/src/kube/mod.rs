@@ -232,12 +232,8 @@ impl Scene {
     ///
     /// # Errors
     /// When this machine lacks something.
-    pub async fn build_one(tools: Tools) -> Result<Self> {
-        let config = LabConfig {
-            clusters: vec!["a".to_owned()],
-            ..LabConfig::two_by_two()?
-        };
-        Self::build_as(config, tools).await
+    pub async fn build_one(tools: Tools, nodes: usize) -> Result<Self> {
+        Self::build_as(LabConfig::one_cluster(nodes)?, tools).await
     }
 
     async fn build_as(config: LabConfig, tools: Tools) -> Result<Self> {

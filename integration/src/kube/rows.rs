@@ -73,9 +73,12 @@ pub async fn up(scene: &mut Scene) -> Result<Measured> {
         }
     }
     if scene.tools.tests.is_some() {
-        scene.clusters[0]
-            .route_to_pods(scene.lab.cluster(0))
-            .await?;
+        let cluster = &scene.clusters[0];
+        cluster.route_to_pods(scene.lab.cluster(0)).await?;
+        for node in cluster.nodes() {
+            let label = format!("label node {node} topology.kubernetes.io/zone=zone-{node}");
+            cluster.kubectl(&label).await?;
+        }
     }
     Ok(seconds(scene.begun, "s until all nodes have registered"))
 }
