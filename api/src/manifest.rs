@@ -18,6 +18,7 @@ mod evacuation;
 mod kinds;
 mod load_balancer_ip;
 mod load_balancer_pool;
+mod multicluster;
 mod network_policy;
 mod nulls;
 mod peer_view;
@@ -72,6 +73,7 @@ pub use load_balancer_ip::{
 pub use load_balancer_pool::{
     AddressRange, KIND_LOAD_BALANCER_POOL, LoadBalancerPoolManifest, LoadBalancerPoolSpec,
 };
+pub use multicluster::{EXPORT_ANNOTATION, HOSTNAME_ANNOTATION, IMPORT_ANNOTATION, Import};
 pub use network_policy::{
     EgressRule, IngressRule, IpBlock, LabelOperator, LabelRequirement, LabelSelector,
     NETWORK_POLICY_API_VERSION, NetworkPolicyManifest, NetworkPolicySpec, POLICY_MODE_ANNOTATION,

@@ -9,7 +9,7 @@ use clustermesh_api::keys::{
     ALLOC_PREFIX, Kind, LOCAL_SLICES_PREFIX, Origin, READINESS_PREFIX, RecordKey,
     STORED_SERVICES_PREFIX, Tree, WORKLOADS_PREFIX,
 };
-use clustermesh_api::manifest::{ManifestKind, StoredManifest, StoredService};
+use clustermesh_api::manifest::{HOSTNAME_ANNOTATION, ManifestKind, StoredManifest, StoredService};
 use clustermesh_api::record::Record;
 use clustermesh_api::records::{EndpointSlice, Readiness};
 
@@ -43,6 +43,7 @@ struct Holder {
 /// The part of a workload's manifest that matters here.
 #[derive(Clone, Debug)]
 struct Workload {
+    hostname: Option<String>,
     labels: BTreeMap<String, String>,
     /// The node on which it runs, if known. Addresses that another node still holds from before are not used.
     node: Option<String>,
@@ -218,6 +219,9 @@ impl ServiceJoin {
             ) => {
                 let workload = match record {
                     Some(Record::Manifest(StoredManifest::Workload(workload))) => Some(Workload {
+                        hostname: (workload.object.metadata.annotations)
+                            .get(HOSTNAME_ANNOTATION)
+                            .cloned(),
                         labels: workload.object.metadata.labels,
                         node: workload.object.spec.node,
                         is_ready: workload.object.spec.ready.unwrap_or(true),
@@ -439,6 +443,7 @@ impl ServiceJoin {
                     node: holder.node.clone(),
                     zone: self.zones.get(&holder.node).cloned(),
                     name: holder.workload.1.clone(),
+                    hostname: workload.hostname.clone(),
                     ready: answers && workload.is_ready && !workload.is_terminating,
                     draining: workload.is_ready && (answers && workload.is_terminating || hangs),
                     closed,

@@ -9,7 +9,7 @@ use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::limits::{
     ENDPOINTS_PER_SLICE, MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_PORTS_PER_SERVICE,
 };
-use clustermesh_api::manifest::{ServicePort, StoredService};
+use clustermesh_api::manifest::{EXPORT_ANNOTATION, ServicePort, StoredService};
 use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{
     BackendZone, ClusterService, Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
@@ -32,6 +32,8 @@ pub(super) struct Backend {
     pub(super) zone: Option<String>,
     /// Name of its workload.
     pub(super) name: String,
+    /// `HOSTNAME.SERVICE`, if its pod has a host name below a service.
+    pub(super) hostname: Option<String>,
     pub(super) ready: bool,
     /// Used only while no other backend is ready. It is terminating and still answers, or its program hangs.
     pub(super) draining: bool,
@@ -131,6 +133,7 @@ pub(super) fn slices(
             PUBLISHED_ANNOTATIONS
                 .iter()
                 .any(|prefix| key.starts_with(prefix))
+                && *key != EXPORT_ANNOTATION
         })
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
@@ -214,9 +217,18 @@ fn slice_port(port: &ServicePort) -> EndpointPort {
 }
 
 /// The backend's own DNS name below its service's name. Only headless services have such names.
+///
+/// Pods of an exported Service are named as in Kubernetes: by their host name, or else by their address.
 fn hostname(service: &StoredService, backend: &Backend) -> Option<String> {
-    let has_names = service.object.spec.is_headless() && check_dns_label(&backend.name).is_ok();
-    has_names.then(|| backend.name.clone())
+    let metadata = &service.object.metadata;
+    let name = if metadata.annotations.contains_key(EXPORT_ANNOTATION) {
+        let (name, subdomain) = backend.hostname.as_deref()?.split_once('.')?;
+        (subdomain == metadata.name).then_some(name)?
+    } else {
+        backend.name.as_str()
+    };
+    let has_name = service.object.spec.is_headless() && check_dns_label(name).is_ok();
+    has_name.then(|| name.to_owned())
 }
 
 fn endpoint(service: &StoredService, backend: &Backend) -> Endpoint {
@@ -267,6 +279,10 @@ pub(super) fn service(
         .cluster_ips
         .iter()
         .take(MAX_FRONTENDS_PER_SERVICE);
+    let mut labels = metadata.labels.clone();
+    if let Some(export) = metadata.annotations.get(EXPORT_ANNOTATION) {
+        labels.insert(EXPORT_ANNOTATION.to_owned(), export.clone());
+    }
     Some(ClusterService {
         cluster: settings.name.clone(),
         namespace: metadata.namespace.clone(),
@@ -294,7 +310,7 @@ pub(super) fn service(
                 Some((backend.address.to_string(), zone))
             })
             .collect(),
-        labels: metadata.labels.clone(),
+        labels,
         selector: service.object.spec.selector.clone(),
         include_external: true,
         shared: true,

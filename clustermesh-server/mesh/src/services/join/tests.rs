@@ -300,6 +300,25 @@ fn the_backends_of_a_headless_service_are_published() {
 }
 
 #[test]
+fn an_export_travels_in_the_record_and_its_pods_have_their_names_of_kubernetes() {
+    let export = clustermesh_api::manifest::EXPORT_ANNOTATION;
+    let mut lab = lab();
+    let service = service("cart", &[("app", "cart")], &[SHARED[0], (export, "{}")]);
+    lab.apply(&[with(&service, "/spec/clusterIP", "None".into())]);
+    lab.ready("n1", "10.1.0.4", true);
+    for (hostname, expected) in [("a.cart", Some("a")), ("a.other", None), ("", None)] {
+        let annotations = serde_json::json!({HOSTNAME_ANNOTATION: hostname});
+        let pod = workload("cart-0", &[("app", "cart")]);
+        lab.apply(&[with(&pod, "/metadata/annotations", annotations)]);
+        publish(&mut lab);
+        let found = slice(&lab.reader, SLICE).unwrap();
+        assert_eq!(found.endpoints[0].hostname.as_deref(), expected);
+        assert!(!found.annotations.contains_key(export));
+    }
+    assert_eq!(record(&lab.reader).unwrap().labels[export], "{}");
+}
+
+#[test]
 fn nothing_is_written_twice() {
     let mut lab = lab();
     publish(&mut lab);
