@@ -376,6 +376,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
         labels: stored.object.metadata.labels.clone(),
         selector: spec.selector.clone(),
         global: annotations.global,
+        import: manifest::Import::read(&stored.object.metadata.annotations),
         affinity: match annotations.affinity {
             manifest::Affinity::None => Affinity::None,
             manifest::Affinity::Local => Affinity::Local,

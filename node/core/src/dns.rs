@@ -6,21 +6,20 @@
 
 pub mod pending;
 pub mod upstreams;
+mod zone;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hickory_proto::op::{
     Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
 };
-use hickory_proto::rr::rdata::{A, AAAA, SOA, SRV};
+use hickory_proto::rr::rdata::{A, AAAA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{
     BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
 };
-use serde::{Deserialize, Serialize};
 
-use crate::records::{PROTOCOL_UDP, ServiceDeclaration, ServiceName};
+pub use zone::{NamedBackend, NamedPort, NamedService, Names};
 
 /// Domain of the names that hold in the whole mesh.
 pub const MESH_DOMAIN: &str = "clusterset.local";
@@ -34,196 +33,6 @@ pub const UDP_ANSWER_BYTES_MAX: u16 = 1_232;
 pub const NAMED_BACKENDS_MAX: usize = 1_000;
 /// Largest query, bytes: one question and a few options.
 pub const QUERY_BYTES_MAX: usize = 4_096;
-
-/// A service that has a name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NamedService {
-    /// Namespace.
-    pub namespace: String,
-    /// Name.
-    pub name: String,
-    /// VIPs.
-    pub addresses: Vec<IpAddr>,
-    /// Ports that have a name.
-    pub ports: Vec<NamedPort>,
-    /// Of a service without VIPs.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub backends: Vec<NamedBackend>,
-}
-
-/// A backend that has a name of its own.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct NamedBackend {
-    /// Its cluster.
-    pub cluster: String,
-    /// Its name there, below that of the service.
-    pub hostname: String,
-    /// Its address.
-    pub address: IpAddr,
-    /// The service's own name leads to it, too: it takes new connections.
-    pub is_chosen: bool,
-}
-
-impl NamedService {
-    /// Addresses to which the service's own name leads.
-    fn addresses(&self) -> Vec<IpAddr> {
-        let chosen = self.chosen().map(|backend| backend.address);
-        self.addresses.iter().copied().chain(chosen).collect()
-    }
-
-    fn chosen(&self) -> impl Iterator<Item = &NamedBackend> {
-        self.backends.iter().filter(|backend| backend.is_chosen)
-    }
-
-    /// Backends of a cluster: those that its name leads to, or the one with that hostname, whether or not it is chosen.
-    fn backends_of(&self, cluster: &str, hostname: Option<&str>) -> Option<Found<'_>> {
-        let (mut is_there, mut addresses) = (false, Vec::new());
-        for backend in self.backends.iter().filter(|of| of.cluster == cluster) {
-            let is_meant = match hostname {
-                Some(hostname) => backend.hostname == hostname,
-                None => backend.is_chosen,
-            };
-            // A cluster's name is there as long as names below it are (RFC 8020).
-            is_there |= is_meant || hostname.is_none();
-            if is_meant {
-                addresses.push(backend.address);
-            }
-        }
-        is_there.then_some(Found::Backends(addresses))
-    }
-}
-
-/// A port that has a name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NamedPort {
-    /// Name.
-    pub name: String,
-    /// It is UDP, not TCP.
-    pub is_udp: bool,
-    /// Port of the VIP, or else of the backends.
-    pub port: u16,
-}
-
-/// All names, by namespace and name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Names {
-    services: BTreeMap<(String, String), NamedService>,
-    namespaces: BTreeSet<String>,
-}
-
-impl Names {
-    /// The names of these services.
-    pub fn new(services: impl IntoIterator<Item = NamedService>) -> Self {
-        let mut names = Self::default();
-        for service in services {
-            let namespace = service.namespace.to_ascii_lowercase();
-            let name = service.name.to_ascii_lowercase();
-            names.namespaces.insert(namespace.clone());
-            names.services.insert((namespace, name), service);
-        }
-        names
-    }
-
-    /// The names of those declared services that are global. `backends` gives those of one without VIPs.
-    pub fn of_declared<'a>(
-        services: impl IntoIterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
-        backends: impl Fn(&ServiceName, &ServiceDeclaration) -> Vec<NamedBackend>,
-    ) -> Self {
-        let global = services
-            .into_iter()
-            .filter(|(_, declaration)| declaration.global);
-        Self::new(global.map(|(name, declaration)| NamedService {
-            namespace: name.namespace.to_string(),
-            name: name.name.to_string(),
-            addresses: declaration.addresses.clone(),
-            ports: NamedPort::all_of(declaration),
-            backends: backends(name, declaration),
-        }))
-    }
-
-    /// The services, in order.
-    pub fn services(&self) -> impl Iterator<Item = &NamedService> {
-        self.services.values()
-    }
-
-    /// Finds a name below [`MESH_DOMAIN`] by its labels without that domain.
-    fn find(&self, labels: &[String]) -> Found<'_> {
-        let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-        let service = |namespace: &str, name: &str| {
-            self.services.get(&(namespace.to_owned(), name.to_owned()))
-        };
-        let found = match labels[..] {
-            [] => Some(Found::Domain),
-            ["resolver"] => Some(Found::Backends(vec![
-                std::net::Ipv4Addr::LOCALHOST.into(),
-                std::net::Ipv6Addr::LOCALHOST.into(),
-            ])),
-            ["svc"] => Some(Found::Between),
-            [namespace, "svc"] => self
-                .namespaces
-                .contains(namespace)
-                .then_some(Found::Between),
-            [protocol, name, namespace, "svc"] if protocol.starts_with('_') => {
-                let mut ports = service(namespace, name)
-                    .into_iter()
-                    .flat_map(|of| &of.ports);
-                ports
-                    .any(|port| port.protocol() == protocol)
-                    .then_some(Found::Between)
-            }
-            [cluster, name, namespace, "svc"] => {
-                service(namespace, name).and_then(|service| service.backends_of(cluster, None))
-            }
-            [port, protocol, name, namespace, "svc"] if protocol.starts_with('_') => {
-                service(namespace, name).and_then(|service| {
-                    let wanted = port.strip_prefix('_')?;
-                    let mut ports = service.ports.iter();
-                    let port = ports.find(|port| {
-                        port.protocol() == protocol && port.name.eq_ignore_ascii_case(wanted)
-                    })?;
-                    Some(Found::Port(service, port.port))
-                })
-            }
-            [hostname, cluster, name, namespace, "svc"] => service(namespace, name)
-                .and_then(|service| service.backends_of(cluster, Some(hostname))),
-            [name, namespace, "svc"] => service(namespace, name).map(Found::Service),
-            _ => None,
-        };
-        found.unwrap_or(Found::Nothing)
-    }
-}
-
-impl NamedPort {
-    fn all_of(service: &ServiceDeclaration) -> Vec<Self> {
-        let named = service.ports.iter().filter(|port| !port.name.is_empty());
-        let ports = named.map(|port| Self {
-            name: port.name.to_string(),
-            is_udp: port.protocol == PROTOCOL_UDP,
-            port: if service.is_headless {
-                port.target_port
-            } else {
-                port.port
-            },
-        });
-        ports.collect()
-    }
-
-    fn protocol(&self) -> &'static str {
-        if self.is_udp { "_udp" } else { "_tcp" }
-    }
-}
-
-enum Found<'a> {
-    /// The domain itself.
-    Domain,
-    /// Something lies below it.
-    Between,
-    Service(&'a NamedService),
-    /// Some backends of a service.
-    Backends(Vec<IpAddr>),
-    Port(&'a NamedService, u16),
-    Nothing,
-}
 
 /// The reaction to a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -272,9 +81,11 @@ pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
         Ok((header, question)) => (header.metadata, question),
         Err(reply) => return reply,
     };
-    let Some(labels) = labels_below_domain(&question.name) else {
+    let is_ours = labels_below_domain(&question.name).is_some()
+        || names.is_some_and(|names| names.pointer(&question).is_some());
+    if !is_ours {
         return Reply::Forward;
-    };
+    }
     let Ok(request) = Message::from_vec(query) else {
         return refuse(query, &asked, ResponseCode::FormErr);
     };
@@ -286,7 +97,7 @@ pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
             return encode(&response, u16::MAX);
         }
     }
-    fill(&mut response, names, &question, &labels);
+    zone::fill(&mut response, names, &question);
     response.add_query(question);
     let bytes_max = if by_udp {
         request.max_payload().min(UDP_ANSWER_BYTES_MAX)
@@ -412,74 +223,6 @@ pub fn is_response_to(response: &[u8], query: &[u8]) -> bool {
     }
 }
 
-/// Fills in what the records say about the question.
-fn fill(response: &mut Message, names: Option<&Names>, question: &Query, labels: &[String]) {
-    if question.query_class != DNSClass::IN {
-        response.metadata.response_code = ResponseCode::Refused;
-        return;
-    }
-    let Some(names) = names else {
-        response.metadata.authoritative = false;
-        response.metadata.response_code = ResponseCode::ServFail;
-        return;
-    };
-    let owner = &question.name;
-    match names.find(labels) {
-        Found::Domain if matches!(question.query_type, RecordType::SOA | RecordType::ANY) => {
-            response.answers.extend(authority());
-        }
-        Found::Service(service) => {
-            response.answers = addresses(owner, &service.addresses(), question.query_type);
-        }
-        Found::Backends(found) => {
-            response.answers = addresses(owner, &found, question.query_type);
-        }
-        Found::Port(service, port)
-            if matches!(question.query_type, RecordType::SRV | RecordType::ANY) =>
-        {
-            // The two labels before the service's own name say which port.
-            let target = owner.trim_to(usize::from(owner.num_labels()).saturating_sub(2));
-            for (target, found) in targets(&target, service) {
-                let more = addresses(&target, &found, RecordType::ANY);
-                response.additionals.extend(more);
-                let data = RData::SRV(SRV::new(0, 100, port, target));
-                let answer = Record::from_rdata(owner.clone(), TTL_SECONDS, data);
-                response.answers.push(answer);
-            }
-        }
-        Found::Domain | Found::Between | Found::Port(..) => {}
-        Found::Nothing => response.metadata.response_code = ResponseCode::NXDomain,
-    }
-    // Programs take the first one: queries have various numbers.
-    if !response.answers.is_empty() {
-        let first = usize::from(response.metadata.id) % response.answers.len();
-        response.answers.rotate_left(first);
-    } else {
-        // It says for how long there is nothing (RFC 2308).
-        response.authorities.extend(authority());
-    }
-}
-
-/// Returns the names to which a service's ports belong: its own one, or without a VIP those of its
-/// backends.
-fn targets(service_name: &Name, service: &NamedService) -> Vec<(Name, Vec<IpAddr>)> {
-    if service.backends.is_empty() {
-        return vec![(service_name.clone(), service.addresses.clone())];
-    }
-    let mut backends: BTreeMap<(&str, &str), Vec<IpAddr>> = BTreeMap::new();
-    for backend in service.chosen() {
-        let name = (backend.hostname.as_str(), backend.cluster.as_str());
-        backends.entry(name).or_default().push(backend.address);
-    }
-    let targets = backends
-        .into_iter()
-        .filter_map(|((hostname, cluster), addresses)| {
-            let name = service_name.prepend_label(cluster).ok()?;
-            Some((name.prepend_label(hostname).ok()?, addresses))
-        });
-    targets.collect()
-}
-
 fn addresses(owner: &Name, found: &[IpAddr], wanted: RecordType) -> Vec<Record> {
     let data = found.iter().map(|address| match address {
         IpAddr::V4(address) => (RecordType::A, RData::A(A(*address))),
@@ -488,25 +231,6 @@ fn addresses(owner: &Name, found: &[IpAddr], wanted: RecordType) -> Vec<Record> 
     data.filter(|(kind, _)| wanted == RecordType::ANY || wanted == *kind)
         .map(|(_, data)| Record::from_rdata(owner.clone(), TTL_SECONDS, data))
         .collect()
-}
-
-/// The domain's own record. `None` never comes: its names are constant.
-fn authority() -> Option<Record> {
-    const REFRESH_SECONDS: i32 = 7_200;
-    const RETRY_SECONDS: i32 = 1_800;
-    const EXPIRE_SECONDS: i32 = 86_400;
-    let name = |text: &str| Name::from_ascii(text).ok();
-    let soa = SOA::new(
-        name("ns.dns.clusterset.local.")?,
-        name("hostmaster.clusterset.local.")?,
-        1,
-        REFRESH_SECONDS,
-        RETRY_SECONDS,
-        EXPIRE_SECONDS,
-        TTL_SECONDS,
-    );
-    let owner = name("clusterset.local.")?;
-    Some(Record::from_rdata(owner, TTL_SECONDS, RData::SOA(soa)))
 }
 
 /// The labels before [`MESH_DOMAIN`], in lower case; `None` for names of other domains.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::ClusterPreference;
+use clustermesh_api::manifest::{ClusterPreference, Import};
 use clustermesh_api::records::NodeEgress;
 use ipnetwork::IpNetwork;
 
@@ -208,6 +208,8 @@ pub struct ServiceDeclaration {
     pub selector: BTreeMap<String, String>,
     /// Merged with services of the same name in peer clusters.
     pub global: bool,
+    /// It serves a ServiceImport, and takes only the backends that this names.
+    pub import: Option<Import>,
     /// Preference for backends of this cluster or of others.
     pub affinity: Affinity,
     /// Preferred clusters, beyond the affinity.
@@ -241,6 +243,29 @@ pub struct ServiceDeclaration {
 }
 
 impl ServiceDeclaration {
+    /// False if it serves an import that the cluster does not export.
+    #[must_use]
+    pub fn takes_backends_of(&self, cluster: &str) -> bool {
+        let import = self.import.as_ref();
+        import.is_none_or(|import| import.clusters.contains_key(cluster))
+    }
+
+    /// The port at which a cluster's backends serve one of its ports.
+    #[must_use]
+    pub fn target<'a>(
+        &self,
+        port: &ServicePort,
+        cluster: &str,
+        group: &'a EndpointGroup,
+    ) -> Option<&'a BackendPort> {
+        let name = match &self.import {
+            Some(import) => import.port_in(cluster, &port.name)?,
+            None => &*port.name,
+        };
+        let mut ports = group.ports.iter();
+        ports.find(|of| &*of.name == name && of.protocol == port.protocol)
+    }
+
     /// True if external traffic can reach it.
     #[must_use]
     pub fn is_open(&self) -> bool {

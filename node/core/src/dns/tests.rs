@@ -1,10 +1,13 @@
+use std::collections::BTreeMap;
 use std::str::FromStr as _;
 
+use clustermesh_api::manifest::Import;
 use proptest::prelude::*;
 
 use super::*;
-use crate::records::PROTOCOL_TCP;
-use crate::records::{Affinity, ServicePort};
+use crate::records::{
+    Affinity, PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServiceName, ServicePort,
+};
 
 fn declared(name: &str, global: bool) -> (ServiceName, ServiceDeclaration) {
     let port = |name: &str, protocol, port| ServicePort {
@@ -47,6 +50,7 @@ fn headless() -> Names {
         hostname: hostname.to_owned(),
         address: address.parse().unwrap(),
         is_chosen,
+        ports: vec![NamedPort::new(&declaration.ports[0], 8_080)],
     };
     let backends = [
         backend("here", "db-0", "10.1.0.4", true),
@@ -99,6 +103,7 @@ fn a_cluster_that_takes_no_new_connections_has_a_name_without_addresses() {
         hostname: "db-0".to_owned(),
         address: "10.2.0.4".parse().unwrap(),
         is_chosen: false,
+        ports: Vec::new(),
     };
     let names = Names::new([NamedService {
         namespace: "shop".to_owned(),
@@ -173,6 +178,83 @@ fn named_ports_have_service_records() {
         );
         assert_eq!(data(&found.additionals), ["10.96.0.7", "fd60::7"]);
     }
+}
+
+#[test]
+fn the_name_of_a_service_has_one_service_record_for_each_number_and_target() {
+    let sorted = |names: &Names, name: &str| {
+        let name = format!("{name}.shop.svc.clusterset.local.");
+        let mut found = data(&ask(Some(names), &name, RecordType::SRV).answers);
+        found.sort();
+        found.join(",").replace(".shop.svc.clusterset.local.", "")
+    };
+    assert_eq!(
+        sorted(&names(), "orders"),
+        "0 100 53 orders,0 100 80 orders"
+    );
+    assert_eq!(
+        sorted(&headless(), "db"),
+        "0 100 8080 db-0.here.db,0 100 8080 db-0.west.db"
+    );
+    let (name, mut declaration) = declared("orders", true);
+    declaration.ports[0].port = 53;
+    let shared = Names::of_declared([(&name, &declaration)], |_, _| Vec::new());
+    assert_eq!(sorted(&shared, "orders"), "0 100 53 orders");
+    declaration.ports.truncate(1);
+    declaration.ports[0].name = "".into();
+    let unnamed = Names::of_declared([(&name, &declaration)], |_, _| Vec::new());
+    assert_eq!(sorted(&unnamed, "orders"), "0 100 53 orders");
+    assert_eq!(sorted(&unnamed, "_._tcp.orders"), "");
+}
+
+#[test]
+fn an_import_takes_the_name_from_the_local_service() {
+    let (name, mut import) = declared("clusterset-orders", true);
+    import.addresses = vec!["10.96.0.9".parse().unwrap()];
+    import.import = Some(Import {
+        service: "orders".to_owned(),
+        ..Import::default()
+    });
+    let local = declared("orders", true);
+    let names = Names::of_declared([(&name, &import), (&local.0, &local.1)], |_, _| Vec::new());
+    let found = ask(
+        Some(&names),
+        "orders.shop.svc.clusterset.local.",
+        RecordType::A,
+    );
+    assert_eq!(data(&found.answers), ["10.96.0.9"]);
+    assert_eq!(names.services().count(), 1);
+}
+
+#[test]
+fn a_headless_service_without_backends_does_not_exist() {
+    let (name, mut declaration) = declared("db", true);
+    (declaration.addresses, declaration.is_headless) = (Vec::new(), true);
+    let names = Names::of_declared([(&name, &declaration)], |_, _| Vec::new());
+    for (name, kind) in [("db", RecordType::A), ("_http._tcp.db", RecordType::SRV)] {
+        let name = format!("{name}.shop.svc.clusterset.local.");
+        let found = ask(Some(&names), &name, kind);
+        assert_eq!(found.metadata.response_code, ResponseCode::NXDomain);
+    }
+}
+
+#[test]
+fn the_zone_has_a_version_and_its_addresses_have_pointers() {
+    let name = "dns-version.clusterset.local.";
+    let found = ask(Some(&names()), name, RecordType::TXT);
+    assert_eq!(data(&found.answers), ["1.0.0"]);
+    for (names, address, expected) in [
+        (names(), "10.96.0.7", "orders"),
+        (names(), "fd60::7", "orders"),
+        (headless(), "10.2.0.4", "db-0.west.db"),
+    ] {
+        let name = Name::from(address.parse::<IpAddr>().unwrap()).to_string();
+        let found = ask(Some(&names), &name, RecordType::PTR);
+        let expected = format!("{expected}.shop.svc.clusterset.local.");
+        assert_eq!(data(&found.answers), [expected]);
+    }
+    let unknown = query("8.0.96.10.in-addr.arpa.", RecordType::PTR);
+    assert_eq!(answer(Some(&names()), &unknown, true), Reply::Forward);
 }
 
 #[test]

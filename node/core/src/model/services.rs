@@ -2,6 +2,7 @@
 
 mod cluster_ips;
 mod frontends;
+mod imports;
 mod named;
 mod reached;
 mod seen;
@@ -71,6 +72,8 @@ pub(super) struct Services {
     next_service: ServiceId,
     /// The service of each slice, which the slice's key does not say.
     slices: HashMap<(SourceId, Box<str>), ServiceId>,
+    /// Services that take the backends of another name, by that name.
+    importers: HashMap<ServiceName, ServiceId>,
     /// Services with a remote backend at this address.
     by_address: HashMap<IpAddr, SmallVec<[ServiceId; 2]>>,
     dirty: Vec<ServiceId>,
@@ -273,6 +276,7 @@ impl Services {
             let origins = service.origins.iter();
             let origins = origins.filter(|o| usable(sources, o).is_some());
             let origins = origins.filter(|o| declaration.global || o.source == OWN);
+            let origins = origins.filter(|o| declaration.takes_backends_of(sources.name(o.source)));
             let mut all = declaration.addresses.clone();
             all.extend(origins.flat_map(|origin| addresses(&origin.groups)));
             let known = KnownService {
@@ -439,6 +443,7 @@ impl Model {
             self.policies.has_changed |= is_named;
             service.declaration = declaration;
             self.services_changed = true;
+            self.services.link_import(id);
         }
         self.services.mark(id);
     }
@@ -459,9 +464,11 @@ impl Model {
         };
         if let Some(before) = before.filter(|before| Some(*before) != id) {
             services.set_origin(before, source, Part::Slice(name.clone()), None);
+            services.update_importer(before);
         }
         if let Some((id, group)) = new {
             services.set_origin(id, source, Part::Slice(name), Some(vec![group]));
+            services.update_importer(id);
         }
     }
 
@@ -473,6 +480,7 @@ impl Model {
     ) {
         let id = self.services.id(name);
         self.services.set_origin(id, source, Part::Legacy, groups);
+        self.services.update_importer(id);
         self.services.mark(id);
     }
 }

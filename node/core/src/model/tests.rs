@@ -19,6 +19,7 @@ mod choice;
 mod encryption;
 mod ended;
 mod frontends;
+mod imports;
 mod labels;
 mod listing;
 mod liveness;

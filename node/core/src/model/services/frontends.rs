@@ -133,8 +133,7 @@ impl Model {
                 continue;
             };
             for group in &origin.groups {
-                let mut ports = group.ports.iter();
-                let target = ports.find(|p| p.name == port.name && p.protocol == port.protocol);
+                let target = declaration.target(port, self.sources.name(origin.source), group);
                 let number = target.map_or(port.target_port, |target| target.port);
                 for endpoint in &group.endpoints {
                     let address = endpoint.address;
@@ -180,6 +179,9 @@ impl Model {
     ) -> Option<impl Fn(&BackendEndpoint, u16, u8) -> Option<Choice>> {
         let (source, local) = (origin.source, origin.source == OWN);
         let cluster_id = usable(&self.sources, origin).filter(|_| local || service.global)?;
+        if !service.takes_backends_of(self.sources.name(source)) {
+            return None;
+        }
         let evacuated = self.sources.is_evacuated(source);
         let rank = service.clusters.rank(self.sources.name(source));
         let has_weight = !service.clusters.weights.is_empty();

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use clustermesh_ebpf_abi::Address;
 
 use super::{Choice, Model};
-use crate::dns::{NAMED_BACKENDS_MAX, NamedBackend};
+use crate::dns::{NAMED_BACKENDS_MAX, NamedBackend, NamedPort};
 use crate::kernel::tables::address;
 use crate::lb::select::{Wish, spread};
 use crate::records::{Condition, EndpointGroup, ServiceDeclaration, ServiceName};
@@ -45,7 +45,12 @@ impl Model {
                 choice.has_weight = false;
                 choices.push(choice);
                 if endpoint.condition != Condition::Unusable {
+                    let ports = declaration.ports.iter().filter_map(|port| {
+                        let target = declaration.target(port, cluster, group)?;
+                        Some(NamedPort::new(port, target.port))
+                    });
                     named.push(NamedBackend {
+                        ports: ports.collect(),
                         cluster: cluster.to_owned(),
                         hostname: hostname(group, ip),
                         address: ip,
