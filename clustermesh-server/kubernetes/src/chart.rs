@@ -9,13 +9,14 @@ const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml"
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
 /// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
-const TEMPLATES: [&str; 12] = [
+const TEMPLATES: [&str; 13] = [
     include_str!("../../../deploy/kubernetes/chart/templates/rbac.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/users.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/gateway.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/dns.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/bgp.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/proxy.yaml"),
@@ -227,7 +228,8 @@ mod tests {
         for document in text.split("\n---\n") {
             let object: Value = serde_saphyr::from_str(document).expect(document);
             let kind = object["kind"].as_str().unwrap().to_owned();
-            if !kind.starts_with("Cluster") && kind != "Namespace" {
+            let is_for_coredns = object["metadata"]["name"] == "clustermesh-coredns";
+            if !kind.starts_with("Cluster") && kind != "Namespace" && !is_for_coredns {
                 assert_eq!(object["metadata"]["namespace"], "mesh", "{document}");
             }
             if kind == "ConfigMap" {

@@ -60,6 +60,9 @@ pub struct ControllerArgs {
     /// The nodes run the proxy. Without this, a policy with HTTP rules gets an event
     #[arg(long)]
     pub proxy: bool,
+    /// Make CoreDNS forward clusterset.local to the agents
+    #[arg(long)]
+    pub configure_coredns: bool,
     /// Read TracingPolicies. Without this they are left to Tetragon
     #[arg(long)]
     pub tracing_policies: bool,
@@ -164,6 +167,19 @@ async fn lead(
         process.clone(),
     );
     tasks.spawn("exports", exports);
+    let dns = crate::multicluster::dns::Keeper {
+        client: client.clone(),
+        store: store.clone(),
+        cluster: args.cluster.clone(),
+        namespace: args.namespace.clone(),
+        configures_coredns: args.configure_coredns,
+        notes: Default::default(),
+    };
+    tasks.spawn(
+        "dns-events",
+        events::tell(client.clone(), dns.notes.subscribe()),
+    );
+    tasks.spawn("dns", dns.run());
     let connections = connections::Keeper {
         client: client.clone(),
         store: store.clone(),

@@ -277,6 +277,7 @@ impl Objects {
                 }
             }
         }
+        exports::order(&mut difference.apply);
         load_balancers::order(&mut difference.apply);
         self.stored = Some(stored);
         difference

@@ -128,6 +128,7 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
     }
     let mut labels = labels::of_pod(pod.metadata.labels.clone().unwrap_or_default());
     labels.extend(policy::port_names(&spec));
+    let hostname = multicluster::hostname(&spec);
     let node = spec.node_name.filter(|node| !node.is_empty())?;
     let is_ready = status
         .conditions
@@ -150,6 +151,7 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
                 .uid
                 .iter()
                 .map(|uid| (POD_UID_ANNOTATION.to_owned(), uid.clone()))
+                .chain(hostname)
                 .collect(),
             ..metadata(&pod.metadata)
         },

@@ -27,6 +27,9 @@ services: all
 # kubernetes.host where there is no kube-proxy.
 kubeProxyReplacement: false
 
+# The controller adds a server block for clusterset.local to the configuration of CoreDNS: docs/guides/dns.md.
+configureCoreDNS: true
+
 proxy:
   # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
   enabled: false

@@ -19,6 +19,7 @@ mod laptop;
 mod load_balancer;
 pub mod machine;
 mod manifests;
+mod mcs;
 mod memory;
 mod outside;
 mod page;
@@ -137,7 +138,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "service-export",
-        "B exports a Service that A does not have: A's pods reach it by its import",
+        "B exports Services: A's pods reach them by their imports, and each port only where it is exported",
     ),
     (
         "policy",

@@ -387,6 +387,7 @@ pub async fn service_export(scene: &mut Scene) -> Result<Measured> {
         })
         .await?;
     }
+    super::mcs::specification(a, b).await?;
     Ok(took)
 }
 

@@ -96,7 +96,7 @@ fn query(id: u8, name: &str, kind: [u8; 4]) -> Result<Vec<u8>> {
 }
 
 impl Found {
-    /// Reads an answer that has only addresses behind its question.
+    /// Reads a response whose answer section has only addresses.
     fn note(&mut self, answer: &[u8], query_bytes: usize) -> Result<()> {
         ensure!(
             answer.len() >= query_bytes.max(HEADER_BYTES),
@@ -104,7 +104,9 @@ impl Found {
         );
         self.codes.insert(answer[1], answer[3] & 0x0f);
         let mut records = &answer[query_bytes..];
-        while let Some((head, rest)) = records.split_first_chunk::<RECORD_BYTES>() {
+        for _ in 0..u16::from_be_bytes([answer[6], answer[7]]) {
+            let record = records.split_first_chunk::<RECORD_BYTES>();
+            let (head, rest) = record.context("a missing record")?;
             let length = head[RECORD_BYTES - 1].into();
             let (data, rest) = rest.split_at_checked(length).context("a short record")?;
             let v4 = <[u8; 4]>::try_from(data).map(IpAddr::from);

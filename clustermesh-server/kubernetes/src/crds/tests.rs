@@ -138,7 +138,8 @@ fn the_foreign_crds_are_those_that_the_controller_uses() {
     }
     let found = FOREIGN.map(|text| {
         let crd: Value = serde_saphyr::from_str(text).unwrap();
-        let version = &crd["spec"]["versions"][0];
+        let (version, beta) = (&crd["spec"]["versions"][0], &crd["spec"]["versions"][1]);
+        assert!(beta["name"] == "v1beta1" && beta["schema"] == version["schema"]);
         assert!(version["schema"]["openAPIV3Schema"]["properties"]["status"].is_object());
         json!([
             crd["metadata"]["name"],

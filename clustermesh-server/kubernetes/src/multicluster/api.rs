@@ -1,14 +1,17 @@
 //! The API's objects, as far as they matter here. Clusters have several versions of the API, so missing fields are no
 //! error.
 
-use k8s_openapi::api::core::v1::Service;
+use std::collections::BTreeMap;
+
+use clustermesh_api::manifest::IpFamily;
+use k8s_openapi::api::core::v1::{Service, ServicePort, SessionAffinityConfig};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::{Metadata, NamespaceResourceScope, Resource};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Group of both kinds.
 pub const GROUP: &str = "multicluster.x-k8s.io";
-/// The version that all releases of the API serve.
+/// The version that all releases of the API serve. `v1beta1` has the same fields, and shows the same objects.
 pub const VERSION: &str = "v1alpha1";
 /// `apiVersion` of both kinds.
 pub const API_VERSION: &str = "multicluster.x-k8s.io/v1alpha1";
@@ -22,6 +25,8 @@ pub const SERVICE_LABEL: &str = "multicluster.kubernetes.io/service-name";
 pub const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
 /// Name of the controller where Kubernetes wants one.
 pub const MANAGER: &str = "clustermesh";
+/// Start of the name of each Service that has an import's addresses.
+pub const ADDRESS_PREFIX: &str = "clusterset-";
 /// Longest name of a Service, bytes.
 const SERVICE_NAME_BYTES_MAX: usize = 63;
 
@@ -31,8 +36,32 @@ const SERVICE_NAME_BYTES_MAX: usize = 63;
 pub struct ServiceExport {
     /// Its name is the Service's.
     pub metadata: ObjectMeta,
+    /// Additions to the imports.
+    pub spec: ExportSpec,
     /// Its status.
     pub status: ExportStatus,
+}
+
+/// Metadata that an export gives the imports.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ExportSpec {
+    /// Labels.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exported_labels: BTreeMap<String, String>,
+    /// Annotations.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exported_annotations: BTreeMap<String, String>,
+}
+
+/// All that an export contributes to the imports. Controllers of other clusters read this JSON, so it only gains fields.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Properties {
+    /// From the Service; without addresses.
+    pub spec: ImportSpec,
+    /// From the ServiceExport.
+    pub export: ExportSpec,
 }
 
 /// Status of an export.
@@ -43,7 +72,7 @@ pub struct ExportStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// A condition, with the fields that all versions of the API have.
+/// A condition. In early versions of the API, most of its fields are optional.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Condition {
@@ -58,6 +87,9 @@ pub struct Condition {
     pub message: String,
     /// Since when `status` is as it is.
     pub last_transition_time: Option<Time>,
+    /// The generation of the object that it describes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
 }
 
 /// A service that clusters export, as this cluster uses it.
@@ -73,8 +105,8 @@ pub struct ServiceImport {
 }
 
 /// How to reach an import.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ImportSpec {
     /// [`CLUSTER_SET_IP`] or [`HEADLESS`].
     #[serde(rename = "type")]
@@ -84,11 +116,42 @@ pub struct ImportSpec {
     /// Virtual addresses in this cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ips: Vec<String>,
+    /// One for each address. Those of the exported Services if it is headless.
+    #[serde(
+        skip_serializing_if = "Vec::is_empty",
+        deserialize_with = "known_families"
+    )]
+    pub ip_families: Vec<IpFamily>,
+    /// As in a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_affinity: Option<String>,
+    /// As in a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_affinity_config: Option<SessionAffinityConfig>,
+    /// As in a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub internal_traffic_policy: Option<String>,
+    /// As in a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traffic_distribution: Option<String>,
+}
+
+/// The CRD takes any word here, and one unreadable import must not fail the list of all.
+fn known_families<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpFamily>, D::Error> {
+    Ok(families(&Vec::<String>::deserialize(from)?))
+}
+
+/// The families that these words name.
+#[must_use]
+pub fn families(names: &[String]) -> Vec<IpFamily> {
+    let all = [IpFamily::IPv4, IpFamily::IPv6];
+    let named = |name: &String| all.into_iter().find(|of| of.name() == name.as_str());
+    names.iter().filter_map(named).collect()
 }
 
 /// A port of an import.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ImportPort {
     /// Name; may be empty if there is only one.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -97,14 +160,43 @@ pub struct ImportPort {
     pub protocol: String,
     /// Number.
     pub port: i32,
+    /// As in a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app_protocol: Option<String>,
+}
+
+impl ImportPort {
+    /// Whether clients reach both at the same number and protocol.
+    #[must_use]
+    pub fn has_number_of(&self, other: &Self) -> bool {
+        self.port == other.port && self.protocol == other.protocol
+    }
+
+    /// The same port in a Service.
+    #[must_use]
+    pub fn of_service(&self) -> ServicePort {
+        ServicePort {
+            name: Some(self.name.clone()).filter(|name| !name.is_empty()),
+            protocol: Some(self.protocol.clone()),
+            port: self.port,
+            app_protocol: self.app_protocol.clone(),
+            ..ServicePort::default()
+        }
+    }
 }
 
 /// Origin of an import.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ImportStatus {
     /// Clusters that export it.
     pub clusters: Vec<ImportCluster>,
+    /// One of each type.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+    /// `Present`: the import has EndpointSlices.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoint_slice_objects: Option<String>,
 }
 
 /// A cluster that exports.
@@ -133,11 +225,10 @@ impl ServiceImport {
     }
 }
 
-/// Name of the Service without pods that has the addresses of an import. It exists where no Service has the import's
-/// own name.
+/// Name of the Service without pods that has the addresses of an import.
 #[must_use]
 pub fn address_name(import: &str) -> String {
-    let name = format!("clusterset-{import}");
+    let name = format!("{ADDRESS_PREFIX}{import}");
     if name.len() <= SERVICE_NAME_BYTES_MAX {
         return name;
     }
@@ -147,7 +238,7 @@ pub fn address_name(import: &str) -> String {
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
-    format!("clusterset-{hash:016x}")
+    format!("{ADDRESS_PREFIX}{hash:016x}")
 }
 
 /// The import whose addresses a Service has, if it is such a one.

@@ -6,29 +6,32 @@ use std::fmt;
 use clustermesh_api::keys::{Kind, RecordKey, Tree};
 use clustermesh_api::manifest::Manifest;
 use clustermesh_api::records::ClusterService;
-use k8s_openapi::api::core::v1::{
-    Namespace, Service, ServicePort, ServiceSpec as KubernetesService,
-};
+use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::Resource;
 
-use super::api::{
-    CLUSTER_SET_IP, Condition, HEADLESS, ImportCluster, ImportPort, ImportSpec, MANAGED_BY_LABEL,
-    MANAGER, SERVICE_LABEL, ServiceExport, ServiceImport, address_name, import_of,
-};
+use super::api::{Condition, ImportStatus, ServiceExport, ServiceImport, address_name};
+use super::conditions::{CONFLICT, READY, VALID, condition, ready, stamp};
+use super::import;
 use super::merge::{Exported, Merged, merge};
 use super::slices::{SOURCE_CLUSTER_LABEL, is_equal, slices};
 use crate::objects::Seen;
-use crate::translate::{self, Backends, LeftOut};
+use crate::translate::multicluster::exported;
+use crate::translate::{Backends, LeftOut};
 
 /// Time for which an import or slice outlives its export while a cluster that had one has not been heard, s. A new
 /// store begins empty. Without this time, the import would come back with other addresses.
 const UNHEARD_GRACE_S: i64 = 600;
-/// Types of the conditions that are set here.
-const VALID: &str = "Valid";
-const READY: &str = "Ready";
-const CONFLICT: &str = "Conflict";
+/// Fields that early CRDs of the API lack. Helm does not upgrade CRDs.
+const NEWER_FIELDS: [&str; 6] = [
+    "conditions",
+    "endpointSliceObjects",
+    "internalTrafficPolicy",
+    "ipFamilies",
+    "observedGeneration",
+    "trafficDistribution",
+];
 
 /// Namespace and name.
 pub type Name = (String, String);
@@ -97,6 +100,8 @@ pub struct State {
     pub slices: Listed<EndpointSlice>,
     /// Exports of all clusters; `None` until they were listed.
     pub records: Option<Records>,
+    /// Fields that the cluster's CRDs lack, and that the plan leaves out.
+    pub undeclared: BTreeSet<&'static str>,
     /// Objects without an export, and since when, s.
     unwanted: BTreeMap<String, i64>,
 }
@@ -105,9 +110,9 @@ pub struct State {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Make or change an import.
-    Import(Name, ImportSpec),
-    /// Say where an import is from.
-    Clusters(Name, Vec<ImportCluster>),
+    Import(Name, Box<ServiceImport>),
+    /// Say where an import is from, and whether it is ready.
+    Status(Name, ImportStatus),
     /// Make the Service that has an import's addresses.
     Address(Box<Service>),
     /// Delete an import. Its Service and slices go with it.
@@ -123,7 +128,7 @@ pub enum Action {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, (namespace, name)) = match self {
-            Self::Import(name, _) | Self::Clusters(name, _) | Self::Remove(name) => {
+            Self::Import(name, _) | Self::Status(name, _) | Self::Remove(name) => {
                 ("ServiceImport", name.clone())
             }
             Self::Conditions(name, _) => ("ServiceExport", name.clone()),
@@ -170,6 +175,15 @@ impl State {
         }
     }
 
+    /// Takes the API server's refusal of a write. Returns true if it names fields that the next plan will leave out.
+    pub fn leave_out(&mut self, refusal: &str) -> bool {
+        let is_named = |field: &&str| refusal.contains(&format!(".{field}: field not declared"));
+        let before = self.undeclared.len();
+        self.undeclared
+            .extend(NEWER_FIELDS.into_iter().filter(is_named));
+        self.undeclared.len() > before
+    }
+
     /// Returns the actions that are due. An action that has succeeded is not planned again once its object was learned.
     pub fn plan(&mut self, now: &Time) -> Vec<Action> {
         let Some(known) = self.known() else {
@@ -178,10 +192,11 @@ impl State {
         let mut actions = Vec::new();
         let mut wanted = BTreeSet::new();
         for (name, clusters) in &known.records.exported {
-            if let Some(merged) = merge(clusters) {
-                known.import(name, &merged, &mut actions);
-            }
-            for slice in known.slices(name, clusters) {
+            let Some(merged) = merge(clusters) else {
+                continue;
+            };
+            known.import(name, &merged, now, &mut actions);
+            for slice in known.slices(name, clusters, &merged) {
                 let name = name_of(&slice.metadata);
                 let there = self.slices.as_ref().map(|slices| slices.get(&name));
                 // Until they were listed, nobody knows.
@@ -230,6 +245,7 @@ impl State {
             exports: self.exports.as_ref()?,
             imports: self.imports.as_ref()?,
             records: self.records.as_ref()?,
+            undeclared: &self.undeclared,
         })
     }
 }
@@ -242,6 +258,7 @@ struct Known<'a> {
     exports: &'a BTreeMap<Name, ServiceExport>,
     imports: &'a BTreeMap<Name, ServiceImport>,
     records: &'a Records,
+    undeclared: &'a BTreeSet<&'static str>,
 }
 
 impl Known<'_> {
@@ -252,28 +269,16 @@ impl Known<'_> {
         found.is_some_and(|found| found.metadata.deletion_timestamp.is_none())
     }
 
-    /// Translates this cluster's own Service of that name for the mesh. It is an error, too, if the Service is not
-    /// global.
-    fn global(&self, name: &Name, service: &Service) -> Result<Manifest, LeftOut> {
-        let only_global = Backends {
-            is_for_kube_proxy: true,
-            ..Backends::default()
-        };
-        match self.exports.get(name) {
-            Some(export) => {
-                let exported = translate::multicluster::exported(service, export.created_unix_s());
-                translate::service(&exported, &only_global)
-            }
-            None => translate::service(service, &only_global),
-        }
+    /// Translates this cluster's Service as its export makes it; `None` if either is missing.
+    fn exported(&self, name: &Name) -> Option<Result<Manifest, LeftOut>> {
+        let (service, export) = (self.services.get(name)?, self.exports.get(name)?);
+        Some(exported(service, export, &Backends::default()))
     }
 
     /// Whether any cluster exports it, this one perhaps from now on.
     fn is_exported(&self, name: &Name) -> bool {
-        let is_offered =
-            |service: &Service| self.global(name, service).is_ok_and(|it| is_shared(&it));
         self.records.exported.contains_key(name)
-            || self.exports.contains_key(name) && self.services.get(name).is_some_and(is_offered)
+            || matches!(self.exported(name), Some(Ok(manifest)) if is_shared(&manifest))
     }
 
     /// Whether all services of a cluster are known.
@@ -282,180 +287,103 @@ impl Known<'_> {
     }
 
     /// The slices of an import of ours.
-    fn slices(&self, name: &Name, clusters: &BTreeMap<String, Exported>) -> Vec<EndpointSlice> {
+    fn slices(
+        &self,
+        name: &Name,
+        clusters: &BTreeMap<String, Exported>,
+        merged: &Merged,
+    ) -> Vec<EndpointSlice> {
         let import = self.imports.get(name).filter(|import| import.is_ours());
         let Some(import) = import.filter(|_| self.has_namespace(&name.0)) else {
             return Vec::new();
         };
-        let clusters = clusters.iter();
+        // Both maps have the same keys.
+        let clusters = clusters.iter().zip(merged.clusters.values());
         clusters
-            .flat_map(|(cluster, exported)| slices(import, cluster, exported))
+            .flat_map(|((cluster, exported), served)| slices(import, cluster, exported, served))
             .collect()
     }
 
-    fn import(&self, name: &Name, merged: &Merged, actions: &mut Vec<Action>) {
+    fn import(&self, name: &Name, merged: &Merged, now: &Time, actions: &mut Vec<Action>) {
         let current = self.imports.get(name);
         if !self.has_namespace(&name.0) || current.is_some_and(|import| !import.is_ours()) {
             return;
         }
-        let spec = ImportSpec {
-            kind: if merged.is_headless {
-                HEADLESS.to_owned()
-            } else {
-                CLUSTER_SET_IP.to_owned()
-            },
-            ports: merged.ports.clone(),
-            ips: if merged.is_headless {
-                Vec::new()
-            } else {
-                self.addresses(name)
-            },
-        };
-        if current.is_none_or(|import| import.spec != spec) {
-            actions.push(Action::Import(name.clone(), spec));
+        let address = self.services.get(&(name.0.clone(), address_name(&name.1)));
+        let mut wanted = import::wanted(name, merged, address);
+        for field in self.undeclared {
+            match *field {
+                "conditions" => wanted.status.conditions.clear(),
+                "endpointSliceObjects" => wanted.status.endpoint_slice_objects = None,
+                "internalTrafficPolicy" => wanted.spec.internal_traffic_policy = None,
+                "ipFamilies" => wanted.spec.ip_families.clear(),
+                "trafficDistribution" => wanted.spec.traffic_distribution = None,
+                _ => {}
+            }
         }
         // The rest needs the import, with which the next plan goes on.
-        let Some(import) = current else { return };
-        let clusters = merged.clusters.iter().cloned();
-        let clusters: Vec<_> = clusters.map(|cluster| ImportCluster { cluster }).collect();
-        if import.status.clusters != clusters {
-            actions.push(Action::Clusters(name.clone(), clusters));
-        }
-        let address = (name.0.clone(), address_name(&name.1));
-        if !merged.is_headless
-            && !self.services.contains_key(name)
-            && !self.services.contains_key(&address)
-        {
-            let service = address_service(address, import, &merged.ports);
+        let Some(current) = current.filter(|known| import::is_equal(known, &wanted)) else {
+            actions.push(Action::Import(name.clone(), Box::new(wanted)));
+            return;
+        };
+        if address.is_none() {
+            let service = import::address_service(current);
             actions.extend(service.map(|service| Action::Address(Box::new(service))));
+        }
+        let (mut status, known) = (wanted.status, &current.status);
+        let generation = self.generation(&current.metadata);
+        if !stamp(&mut status.conditions, &known.conditions, generation, now)
+            || status.clusters != known.clusters
+            || status.endpoint_slice_objects != known.endpoint_slice_objects
+        {
+            actions.push(Action::Status(name.clone(), status));
         }
     }
 
-    /// Returns the addresses at which clients of this cluster reach the service. There are none if a Service of that
-    /// name is not global.
-    fn addresses(&self, name: &Name) -> Vec<String> {
-        let service = match self.services.get(name) {
-            Some(service) => self.global(name, service).is_ok().then_some(service),
-            None => {
-                let address = (name.0.clone(), address_name(&name.1));
-                let found = self.services.get(&address);
-                found.filter(|service| import_of(service) == Some(name.1.as_str()))
-            }
-        };
-        let spec = service.and_then(|service| service.spec.as_ref());
-        let addresses = spec.and_then(|spec| spec.cluster_ips.as_ref());
-        let addresses = addresses.into_iter().flatten();
-        addresses.filter(|ip| *ip != "None").cloned().collect()
+    fn generation(&self, object: &ObjectMeta) -> Option<i64> {
+        let is_declared = !self.undeclared.contains("observedGeneration");
+        object.generation.filter(|_| is_declared)
     }
 
     /// The conditions of an export, unless it has them.
     fn conditions(&self, name: &Name, export: &ServiceExport, now: &Time) -> Option<Action> {
-        let current = || {
-            let conditions = export.status.conditions.iter();
-            conditions.filter(|known| [VALID, READY, CONFLICT].contains(&known.kind.as_str()))
-        };
-        let condition = |(kind, is_true, reason, message): Said| {
-            let status = if is_true { "True" } else { "False" };
-            let same = current().find(|known| known.kind == kind && known.status == status);
-            let since = same.and_then(|known| known.last_transition_time.clone());
-            Condition {
-                kind: kind.to_owned(),
-                status: status.to_owned(),
-                reason,
-                message,
-                last_transition_time: Some(since.unwrap_or_else(|| now.clone())),
-            }
-        };
-        let conditions: Vec<_> = self.said(name).into_iter().map(condition).collect();
-        let has_them = current().count() == conditions.len()
-            && conditions
-                .iter()
-                .all(|wanted| current().any(|known| known == wanted));
-        (!has_them).then(|| Action::Conditions(name.clone(), conditions))
+        let mut wanted = self.wanted_conditions(name);
+        let generation = self.generation(&export.metadata);
+        let has_them = stamp(&mut wanted, &export.status.conditions, generation, now);
+        (!has_them).then(|| Action::Conditions(name.clone(), wanted))
     }
 
-    /// Returns the conditions that this cluster's export should have.
-    fn said(&self, name: &Name) -> Vec<Said> {
-        let Some(service) = self.services.get(name) else {
-            let message = "the namespace has no Service of this name";
-            return vec![said(VALID, false, "NoService", message)];
+    fn wanted_conditions(&self, name: &Name) -> Vec<Condition> {
+        let invalid = |reason: &str, message: &str| vec![condition(VALID, false, reason, message)];
+        let manifest = match self.exported(name) {
+            None => return invalid("NoService", "the namespace has no Service of this name"),
+            Some(Err(LeftOut::Refused(cause))) => return invalid("Invalid", &cause),
+            Some(Err(cause)) => return invalid("InvalidServiceType", &cause.to_string()),
+            Some(Ok(manifest)) => manifest,
         };
-        let manifest = match self.global(name, service) {
-            Ok(manifest) => manifest,
-            Err(reason) => {
-                return vec![said(
-                    VALID,
-                    false,
-                    "InvalidServiceType",
-                    &reason.to_string(),
-                )];
-            }
-        };
-        let mut all = vec![said(VALID, true, "Valid", "")];
+        let mut all = vec![condition(VALID, true, "Valid", "")];
         let exports = self.records.exported.get(name);
         let exports = exports.filter(|exports| exports.contains_key(self.cluster));
         if !is_shared(&manifest) {
             let message =
                 "the annotation service.cilium.io/shared keeps its pods from other clusters";
-            all.push(said(READY, false, "Failed", message));
+            all.push(condition(READY, false, "Failed", message));
         } else if let Some(merged) = exports.and_then(merge) {
-            all.push(said(READY, true, "Exported", ""));
+            all.push(ready("Exported", &merged.properties.spec.ports));
             all.push(match merged.conflict {
-                Some(conflict) => said(CONFLICT, true, &conflict.reason, &conflict.message),
-                None => said(CONFLICT, false, "NoConflicts", ""),
+                Some(conflict) => condition(CONFLICT, true, &conflict.reason, &conflict.message),
+                None => condition(CONFLICT, false, "NoConflicts", ""),
             });
         } else {
             let message = "the cluster's server has not published it yet";
-            all.push(said(READY, false, "Pending", message));
+            all.push(condition(READY, false, "Pending", message));
         }
         all
     }
 }
 
-/// Type, status, reason and message of a condition.
-type Said = (&'static str, bool, String, String);
-
-fn said(kind: &'static str, is_true: bool, reason: &str, message: &str) -> Said {
-    (kind, is_true, reason.to_owned(), message.to_owned())
-}
-
 fn is_shared(manifest: &Manifest) -> bool {
     matches!(manifest, Manifest::Service(service) if service.service_annotations().shared)
-}
-
-/// A Service without pods, whose addresses Kubernetes chooses. It ends with the import.
-fn address_service(
-    (namespace, name): Name,
-    import: &ServiceImport,
-    ports: &[ImportPort],
-) -> Option<Service> {
-    let owner = import.owner_ref(&())?;
-    let of = import.metadata.name.clone()?;
-    if ports.is_empty() {
-        return None;
-    }
-    let labels = [(MANAGED_BY_LABEL, MANAGER.to_owned()), (SERVICE_LABEL, of)];
-    let ports = ports.iter().map(|port| ServicePort {
-        name: Some(port.name.clone()).filter(|name| !name.is_empty()),
-        protocol: Some(port.protocol.clone()),
-        port: port.port,
-        ..ServicePort::default()
-    });
-    Some(Service {
-        metadata: ObjectMeta {
-            name: Some(name),
-            namespace: Some(namespace),
-            labels: Some(labels.map(|(key, value)| (key.to_owned(), value)).into()),
-            owner_references: Some(vec![owner]),
-            ..ObjectMeta::default()
-        },
-        spec: Some(KubernetesService {
-            ports: Some(ports.collect()),
-            ip_family_policy: Some("PreferDualStack".to_owned()),
-            ..KubernetesService::default()
-        }),
-        status: None,
-    })
 }
 
 #[cfg(test)]

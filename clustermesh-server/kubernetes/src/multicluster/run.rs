@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
-use super::api::{API_VERSION, MANAGED_BY_LABEL, MANAGER, ServiceExport, ServiceImport};
+use super::api::{API_VERSION, MANAGER, ServiceExport, ServiceImport};
 use super::plan::{Action, Listed, State, learn};
 use super::records;
 use super::slices::SLICE_MANAGER_LABEL;
@@ -39,6 +39,9 @@ const NOT_FOUND: u16 = 404;
 /// Said once by the controller of a cluster without the API.
 const MISSING: &str =
     "ServiceExport and ServiceImport are not installed; only annotations make Services global";
+/// Said once where the CRDs lack fields.
+const OLD_CRDS: &str =
+    "imports do without fields that the CRD of ServiceImport lacks; apply the CRDs of this release";
 
 /// One change on its way to the state.
 pub type Change = Box<dyn FnOnce(&mut State) + Send>;
@@ -122,7 +125,7 @@ async fn serve(
     let mut state = State::new(cluster.to_owned());
     let mut look = interval(LOOK_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told = BTreeSet::new();
+    let (mut told, mut old_crds) = (BTreeSet::new(), LastFault::default());
     let mut slices_known: Option<Instant> = None;
     loop {
         tokio::select! {
@@ -134,6 +137,8 @@ async fn serve(
                 if matches!(is_installed(client).await, Ok(false)) {
                     return;
                 }
+                // Somebody may have upgraded the CRDs.
+                state.undeclared.clear();
             }
         }
         sleep(GROUP_PAUSE).await;
@@ -146,7 +151,13 @@ async fn serve(
             learn(&mut state.slices, Seen::All(slices));
             slices_known = Some(Instant::now());
         }
-        told = act(client, &mut state, told).await;
+        let mut undeclared = None;
+        while undeclared.replace(state.undeclared.len()) != Some(state.undeclared.len()) {
+            told = act(client, &mut state, told).await;
+        }
+        if !state.undeclared.is_empty() && old_crds.raise(OLD_CRDS) {
+            warn!(fields = ?state.undeclared, "{OLD_CRDS}");
+        }
     }
 }
 
@@ -165,6 +176,7 @@ async fn act(client: &Client, state: &mut State, told: BTreeSet<String>) -> BTre
             Ok(change) => apply(change, state),
             // Somebody else was faster. The watch says what there is now.
             Err(Error::Api(status)) if [NOT_FOUND, CONFLICT].contains(&status.code) => {}
+            Err(Error::Api(status)) if state.leave_out(&status.message) => break,
             Err(error) => {
                 let failure = format!("{object}: {}", reason(&error));
                 if !told.contains(&failure) {
@@ -191,16 +203,16 @@ async fn perform(client: &Client, action: Action) -> Result<Change, Error> {
     let params = PatchParams::apply(MANAGER).force();
     let imports = |namespace: &str| Api::<ServiceImport>::namespaced(client.clone(), namespace);
     let change: Change = match action {
-        Action::Import((namespace, name), spec) => {
+        Action::Import((namespace, name), import) => {
             let patch = Patch::Apply(json!({
                 "apiVersion": API_VERSION, "kind": "ServiceImport",
-                "metadata": {"name": name, "labels": {MANAGED_BY_LABEL: MANAGER}}, "spec": spec,
+                "metadata": import.metadata, "spec": import.spec,
             }));
             let import = imports(&namespace).patch(&name, &params, &patch).await?;
             changed(import, |state| &mut state.imports)
         }
-        Action::Clusters((namespace, name), clusters) => {
-            let patch = status("ServiceImport", &name, json!({"clusters": clusters}));
+        Action::Status((namespace, name), wanted) => {
+            let patch = status("ServiceImport", &name, json!(wanted));
             let api = imports(&namespace);
             let import = api.patch_status(&name, &params, &patch).await?;
             changed(import, |state| &mut state.imports)

@@ -1,5 +1,7 @@
 //! EndpointSlices of exported services, for controllers that balance by themselves.
 
+use std::collections::BTreeMap;
+
 use clustermesh_api::manifest::IpFamily;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -18,16 +20,27 @@ const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const PODS_PER_SLICE: usize = 100;
 
 /// The pods that `cluster` has behind an import. They are deleted with the import.
+///
+/// `served` maps the import's ports that the cluster serves to their names there.
 #[must_use]
-pub fn slices(import: &ServiceImport, cluster: &str, exported: &Exported) -> Vec<EndpointSlice> {
+pub fn slices(
+    import: &ServiceImport,
+    cluster: &str,
+    exported: &Exported,
+    served: &BTreeMap<String, String>,
+) -> Vec<EndpointSlice> {
     let Some(owner) = import.owner_ref(&()) else {
         return Vec::new();
     };
-    let ports = exported.pod_ports.iter().map(|port| EndpointPort {
-        name: Some(port.name.clone()),
-        port: Some(port.port),
-        protocol: Some(port.protocol.clone()),
-        app_protocol: None,
+    let ports = import.spec.ports.iter().filter_map(|port| {
+        let name = served.get(&port.name)?;
+        let target = exported.pod_ports.iter().find(|of| of.name == *name)?;
+        Some(EndpointPort {
+            name: Some(port.name.clone()),
+            port: Some(target.port),
+            protocol: Some(port.protocol.clone()),
+            app_protocol: port.app_protocol.clone(),
+        })
     });
     let ports: Vec<EndpointPort> = ports.collect();
     let mut slices = Vec::new();
@@ -78,7 +91,11 @@ pub fn slices(import: &ServiceImport, cluster: &str, exported: &Exported) -> Vec
 #[must_use]
 pub fn is_equal(known: &EndpointSlice, wanted: &EndpointSlice) -> bool {
     known.endpoints == wanted.endpoints
-        && known.ports == wanted.ports
+        && known
+            .ports
+            .iter()
+            .flatten()
+            .eq(wanted.ports.iter().flatten())
         && known.metadata.owner_references == wanted.metadata.owner_references
 }
 
@@ -94,8 +111,13 @@ mod tests {
     fn slices_name_service_and_cluster_and_have_a_bounded_size() {
         let import = ServiceImport {
             metadata: from_value(json!({"name": "cart", "namespace": "shop", "uid": "u"})).unwrap(),
+            spec: from_value(
+                json!({"ports": [{"name": "web", "port": 80}, {"name": "http", "port": 81}]}),
+            )
+            .unwrap(),
             ..ServiceImport::default()
         };
+        let served = BTreeMap::from([("web".to_owned(), "http".to_owned())]);
         let pod = |address: String| Pod {
             address: address.parse().unwrap(),
             hostname: None,
@@ -109,10 +131,11 @@ mod tests {
                 name: "http".to_owned(),
                 protocol: "TCP".to_owned(),
                 port: 8080,
+                app_protocol: None,
             }],
             ..Exported::default()
         };
-        let found = slices(&import, "west", &exported);
+        let found = slices(&import, "west", &exported, &served);
         let sizes: Vec<_> = found
             .iter()
             .map(|slice| {
@@ -129,10 +152,17 @@ mod tests {
             sizes,
             expected.map(|(name, family, pods)| (name.to_owned(), family, pods))
         );
+        let [port] = found[0].ports.as_deref().unwrap() else {
+            panic!("{:?}", found[0].ports)
+        };
+        assert_eq!((port.name.as_deref(), port.port), (Some("web"), Some(8080)));
         let labels = found[0].metadata.labels.as_ref().unwrap();
         assert_eq!(labels[SOURCE_CLUSTER_LABEL], "west");
         assert!(is_equal(&found[0], &found[0].clone()));
         assert!(!is_equal(&found[0], &found[1]));
-        assert_eq!(slices(&ServiceImport::default(), "west", &exported), []);
+        assert_eq!(
+            slices(&ServiceImport::default(), "west", &exported, &served),
+            []
+        );
     }
 }

@@ -8,17 +8,17 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{Key, Name, Objects, Watched, name_of};
-use crate::multicluster::api::{ImportSpec, ServiceExport, ServiceImport, address_name, import_of};
+use crate::multicluster::api::{
+    ADDRESS_PREFIX, ServiceExport, ServiceImport, address_name, import_of,
+};
+use crate::translate::LeftOut;
 use crate::translate::multicluster::{exported, imported, is_by_export};
-use crate::translate::{self, LeftOut};
 
 /// Exports and imports, as far as they are known.
 #[derive(Debug, Default)]
 pub(super) struct Exports {
-    /// When each export was made, s.
-    exports: BTreeMap<Name, i64>,
-    /// Services of other clusters.
-    imports: BTreeMap<Name, ImportSpec>,
+    exports: BTreeMap<Name, ServiceExport>,
+    imports: BTreeMap<Name, ServiceImport>,
     /// Services that stay as they are stored until exports and imports are known.
     waiting: BTreeSet<Key>,
 }
@@ -44,9 +44,15 @@ impl Objects {
 
     /// All imports are compared again.
     pub(super) fn touch_imports(&mut self) {
-        let keys = self.exports.imports.keys();
-        self.changed
-            .extend(keys.map(|name| Key::new(KIND_SERVICE, name)));
+        for name in ServiceImport::names(self) {
+            self.touch_import(&name);
+        }
+    }
+
+    /// Touches both services that may serve the import of this name.
+    fn touch_import(&mut self, name: &Name) {
+        self.touch(KIND_SERVICE, name);
+        self.touch(KIND_SERVICE, &(name.0.clone(), address_name(&name.1)));
     }
 
     /// Whether a Service is global, by its annotation or by an export.
@@ -57,44 +63,66 @@ impl Objects {
             || annotations.is_some_and(|all| ServiceAnnotations::read(all).global)
     }
 
-    /// Translates a service that is exported, or that only other clusters have. Returns `None` for all others.
+    /// Translates a service that is exported, or that serves an import. Returns `None` for all others.
+    ///
+    /// An import's service has the import's name. Beside a local Service, it has the name of the Service with its addresses.
     pub(super) fn by_export(&self, name: &Name) -> Option<Result<Manifest, LeftOut>> {
-        if let Some(service) = self.services.get(name) {
-            if import_of(service).is_some() {
-                // The import itself is the service at these addresses.
-                return Some(Err(LeftOut::KubeProxy));
-            }
-            let created = self.exports.exports.get(name)?;
-            let service = exported(service, *created);
-            return Some(translate::service(&service, &self.backends(name)));
+        let service = self.services.get(name);
+        if let Some(service) = service.filter(|service| import_of(service).is_none()) {
+            let export = self.exports.exports.get(name)?;
+            // The export's conditions tell of an error. The Service goes on as without the export.
+            return exported(service, export, &self.backends(name)).ok().map(Ok);
         }
-        let import = self.exports.imports.get(name)?;
-        let address = (name.0.clone(), address_name(&name.1));
-        imported(&name.1, import, self.services.get(&address)?)
+        let served = self.import_served_by(name).and_then(|(of, import)| {
+            let address = self.services.get(&(of.0.clone(), address_name(&of.1)));
+            let address = address.filter(|service| import_of(service).is_some());
+            let local = self.services.get(of).filter(|_| self.is_global(of));
+            imported(&name.1, import, address, local)
+        });
+        served.or_else(|| service.map(|_| Err(LeftOut::KubeProxy)))
     }
 
-    /// A Service may have the addresses of an import.
+    fn import_served_by(&self, name: &Name) -> Option<(&Name, &ServiceImport)> {
+        let imports = &self.exports.imports;
+        let beside_local = || {
+            let all = imports.range((name.0.clone(), String::new())..);
+            all.take_while(|(of, _)| of.0 == name.0)
+                .find(|(of, _)| self.services.contains_key(*of) && address_name(&of.1) == name.1)
+        };
+        let found = name.1.starts_with(ADDRESS_PREFIX).then(beside_local);
+        found.flatten().or_else(|| imports.get_key_value(name))
+    }
+
+    /// A Service may have the name or the addresses of an import.
     pub(super) fn touch_service(&mut self, name: &Name, service: &Service) {
         self.touch(KIND_SERVICE, name);
-        if let Some(import) = import_of(service) {
-            self.touch(KIND_SERVICE, &(name.0.clone(), import.to_owned()));
+        let import = import_of(service).map_or_else(|| name.1.clone(), str::to_owned);
+        let import = (name.0.clone(), import);
+        if self.exports.imports.contains_key(&import) {
+            self.touch_import(&import);
         }
     }
+}
+
+/// A new Service takes its name from the service of an import, which moves on with its addresses. Those must be free by then.
+pub(super) fn order(manifests: &mut [(Key, Bytes)]) {
+    manifests
+        .sort_by_key(|(key, _)| key.kind == KIND_SERVICE && key.name.starts_with(ADDRESS_PREFIX));
 }
 
 impl Watched for ServiceExport {
     const KIND: &'static str = "serviceexports";
 
-    fn apply(self, objects: &mut Objects) {
-        let (name, created) = (name_of(&self.metadata), self.created_unix_s());
-        if objects.exports.exports.insert(name.clone(), created) != Some(created) {
-            objects.touch(KIND_SERVICE, &name);
-        }
+    fn apply(mut self, objects: &mut Objects) {
+        self.metadata.managed_fields = None;
+        let name = name_of(&self.metadata);
+        objects.touch_import(&name);
+        objects.exports.exports.insert(name, self);
     }
 
     fn remove(name: &Name, objects: &mut Objects) {
         if objects.exports.exports.remove(name).is_some() {
-            objects.touch(KIND_SERVICE, name);
+            objects.touch_import(name);
         }
     }
 
@@ -111,19 +139,20 @@ impl Watched for ServiceExport {
 impl Watched for ServiceImport {
     const KIND: &'static str = "serviceimports";
 
-    fn apply(self, objects: &mut Objects) {
+    fn apply(mut self, objects: &mut Objects) {
+        self.metadata.managed_fields = None;
         let name = name_of(&self.metadata);
-        if !self.is_ours() {
+        if self.is_ours() {
+            objects.touch_import(&name);
+            objects.exports.imports.insert(name, self);
+        } else {
             Self::remove(&name, objects);
-        } else if objects.exports.imports.get(&name) != Some(&self.spec) {
-            objects.touch(KIND_SERVICE, &name);
-            objects.exports.imports.insert(name, self.spec);
         }
     }
 
     fn remove(name: &Name, objects: &mut Objects) {
         if objects.exports.imports.remove(name).is_some() {
-            objects.touch(KIND_SERVICE, name);
+            objects.touch_import(name);
         }
     }
 

@@ -462,8 +462,9 @@ fn an_exported_service_stays_global_until_exports_are_known() {
 fn a_service_that_only_other_clusters_have_is_there_once_it_has_an_address() {
     let import: ServiceImport = from_value(json!({
         "metadata": {"name": "pay", "namespace": "shop",
+            "annotations": {"clustermesh.io/import": r#"{"service": "pay", "clusters": {}}"#},
             "labels": {"app.kubernetes.io/managed-by": "clustermesh"}},
-        "spec": {"type": "ClusterSetIP", "ports": [{"protocol": "TCP", "port": 80}]}
+        "spec": {"type": "ClusterSetIP", "ips": ["10.96.0.9"], "ports": [{"protocol": "TCP", "port": 80}]}
     }))
     .unwrap();
     let address: Service = from_value(json!({
@@ -478,6 +479,17 @@ fn a_service_that_only_other_clusters_have_is_there_once_it_has_an_address() {
     assert_eq!(objects.take_difference(), Difference::default());
     objects.see(Seen::Changed(address));
     assert_eq!(applied(&objects.take_difference()), ["pay"]);
+    // A local Service takes the name first, and then the import's service moves on with its address.
+    let mut local = service("false");
+    local.metadata.name = Some("pay".to_owned());
+    objects.see(Seen::Changed(local.clone()));
+    let difference = objects.take_difference();
+    let names: Vec<_> = difference.apply.iter().map(|(key, _)| &key.name).collect();
+    assert_eq!(names, ["pay", "clusterset-pay"]);
+    objects.see(Seen::Gone(local));
+    let difference = objects.take_difference();
+    assert_eq!(deleted(&difference), ["clusterset-pay"]);
+    assert_eq!(applied(&difference), ["pay"]);
     objects.see(Seen::Gone(import));
     assert_eq!(deleted(&objects.take_difference()), ["pay"]);
 }

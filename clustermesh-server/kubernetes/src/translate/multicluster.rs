@@ -1,81 +1,175 @@
-//! Services that the Multi-Cluster Services API makes global.
+//! Services that the Multi-Cluster Services API makes global, and services that serve its imports.
+
+use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::{
-    API_VERSION, GLOBAL_ANNOTATION, KIND_SERVICE, Manifest, Metadata, Protocol, SHARED_ANNOTATION,
-    ServiceManifest, ServicePort, ServiceSpec,
+    EXPORT_ANNOTATION, GLOBAL_ANNOTATION, HOSTNAME_ANNOTATION, IMPORT_ANNOTATION, Import, Manifest,
+    SHARED_ANNOTATION,
 };
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{PodSpec, Service, ServicePort, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::{LeftOut, checked, metadata};
-use crate::multicluster::api::{CLUSTER_SET_IP, ImportPort, ImportSpec};
+use super::{Backends, LeftOut, checked};
+use crate::multicluster::api::{
+    CLUSTER_SET_IP, HEADLESS, ImportPort, ImportSpec, Properties, ServiceExport, ServiceImport,
+    families,
+};
 
 /// Label of a service that somebody has exported: when, in seconds since 1970. All clusters read it in the service's
 /// record.
 pub const EXPORTED_LABEL: &str = "clustermesh.io/exported";
-/// Label of a service that is here only because other clusters export it. It selects by it, too, and finds no pod.
+/// Label of a service that serves an import. It selects by it, too, and finds no pod.
 const IMPORTED_LABEL: &str = "clustermesh.io/imported";
+/// The ClusterIP of a headless Service.
+const NO_ADDRESS: &str = "None";
 
-/// The Service as its export makes it. Its other annotations count as before.
-#[must_use]
-pub fn exported(service: &Service, created_unix_s: i64) -> Service {
+/// The annotation of a Workload whose pod has a host name below a Service.
+pub(super) fn hostname(pod: &PodSpec) -> Option<(String, String)> {
+    let name = format!("{}.{}", pod.hostname.as_ref()?, pod.subdomain.as_ref()?);
+    Some((HOSTNAME_ANNOTATION.to_owned(), name))
+}
+
+/// Translates a Service as its export makes it. Its other annotations count as before.
+///
+/// # Errors
+/// It cannot be exported.
+pub fn exported(
+    service: &Service,
+    export: &ServiceExport,
+    backends: &Backends,
+) -> Result<Manifest, LeftOut> {
+    let properties = Properties {
+        spec: import_spec(service.spec.clone().unwrap_or_default()),
+        export: export.spec.clone(),
+    };
     let mut service = service.clone();
     let annotations = service.metadata.annotations.get_or_insert_default();
     annotations.insert(GLOBAL_ANNOTATION.to_owned(), "true".to_owned());
     let labels = service.metadata.labels.get_or_insert_default();
-    labels.insert(EXPORTED_LABEL.to_owned(), created_unix_s.to_string());
-    service
+    let created = export.created_unix_s().to_string();
+    labels.insert(EXPORTED_LABEL.to_owned(), created);
+    let Manifest::Service(mut manifest) = super::service(&service, backends)? else {
+        return Err(LeftOut::KubeProxy);
+    };
+
+    // The API servers of all clusters would refuse an import with a malformed label or annotation.
+    let keys = export.spec.exported_annotations.keys();
+    let keys = keys.map(|key| (key.to_ascii_lowercase(), String::new()));
+    for (field, labels) in [
+        ("exportedLabels", export.spec.exported_labels.clone()),
+        ("exportedAnnotations", keys.collect()),
+    ] {
+        if !labels.is_empty() {
+            let mut trial = manifest.clone();
+            trial.metadata.labels = labels;
+            checked(Manifest::Service(trial))
+                .map_err(|error| LeftOut::Refused(format!("spec.{field}: {error}")))?;
+        }
+    }
+
+    if manifest.spec.is_headless() {
+        let families = &properties.spec.ip_families;
+        manifest.spec.ip_families.clone_from(families);
+    }
+    let text = serde_json::to_string(&properties).unwrap_or_default();
+    let annotations = &mut manifest.metadata.annotations;
+    annotations.insert(EXPORT_ANNOTATION.to_owned(), text);
+    checked(Manifest::Service(manifest))
 }
 
-/// A service of other clusters, at the addresses of `address`; `None` while it has none.
+fn import_spec(spec: ServiceSpec) -> ImportSpec {
+    let is_headless = spec.cluster_ips.iter().flatten().any(|ip| ip == NO_ADDRESS);
+    let kind = if is_headless {
+        HEADLESS
+    } else {
+        CLUSTER_SET_IP
+    };
+    let ports = spec.ports.into_iter().flatten().map(|port| ImportPort {
+        name: port.name.unwrap_or_default(),
+        protocol: port.protocol.unwrap_or_else(|| "TCP".to_owned()),
+        port: port.port,
+        app_protocol: port.app_protocol,
+    });
+    ImportSpec {
+        kind: kind.to_owned(),
+        ports: ports.collect(),
+        ips: Vec::new(),
+        ip_families: families(&spec.ip_families.unwrap_or_default()),
+        session_affinity: spec.session_affinity,
+        session_affinity_config: spec.session_affinity_config,
+        internal_traffic_policy: spec.internal_traffic_policy,
+        traffic_distribution: spec.traffic_distribution,
+    }
+}
+
+/// The service `name` that serves an import; `None` while that lacks addresses or ports.
+///
+/// `address` is the Service that holds its addresses. It takes affinity and weights from `local`, a global Service of its name.
 #[must_use]
 pub fn imported(
     name: &str,
-    import: &ImportSpec,
-    address: &Service,
+    import: &ServiceImport,
+    address: Option<&Service>,
+    local: Option<&Service>,
 ) -> Option<Result<Manifest, LeftOut>> {
-    let addresses = address.spec.as_ref()?.cluster_ips.as_ref()?;
-    let cluster_ips: Vec<_> = addresses
-        .iter()
-        .filter_map(|address| address.parse().ok())
-        .collect();
-    if import.kind != CLUSTER_SET_IP || cluster_ips.is_empty() {
+    let mut spec = import.spec.clone();
+    let cluster_ips = if spec.kind == HEADLESS {
+        // These are for proxies. The name of a headless Service has all ready pods.
+        (spec.internal_traffic_policy, spec.traffic_distribution) = (None, None);
+        vec![NO_ADDRESS.to_owned()]
+    } else {
+        // Whoever may edit an import must not claim other addresses with it.
+        let mut assigned = address?.spec.as_ref()?.cluster_ips.clone()?;
+        assigned.retain(|ip| spec.ips.contains(ip));
+        assigned
+    };
+    if cluster_ips.is_empty() || spec.ports.is_empty() {
         return None;
     }
-    let text = |text: &str| text.to_owned();
-    let manifest = ServiceManifest {
-        api_version: API_VERSION.to_owned(),
-        kind: KIND_SERVICE.to_owned(),
-        metadata: Metadata {
-            name: name.to_owned(),
-            annotations: [(GLOBAL_ANNOTATION, "true"), (SHARED_ANNOTATION, "false")]
-                .map(|(key, value)| (text(key), text(value)))
-                .into(),
-            labels: [(text(IMPORTED_LABEL), text("true"))].into(),
-            ..metadata(&address.metadata)
+    let entry = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+    let annotations = local.and_then(|local| local.metadata.annotations.clone());
+    let mut annotations = annotations.unwrap_or_default();
+    annotations.extend([
+        entry(GLOBAL_ANNOTATION, "true"),
+        entry(SHARED_ANNOTATION, "false"),
+    ]);
+    let labels = BTreeMap::from([entry(IMPORTED_LABEL, "true")]);
+    let ports: Vec<ServicePort> = spec.ports.iter().map(ImportPort::of_service).collect();
+    let service = Service {
+        metadata: ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: import.metadata.namespace.clone(),
+            annotations: Some(annotations),
+            labels: Some(labels.clone()),
+            ..ObjectMeta::default()
         },
-        spec: ServiceSpec {
-            selector: [(text(IMPORTED_LABEL), text("true"))].into(),
-            ports: import.ports.iter().filter_map(port).collect(),
-            cluster_ips,
+        spec: Some(ServiceSpec {
+            selector: Some(labels),
+            ports: Some(ports),
+            cluster_ips: Some(cluster_ips),
+            session_affinity: spec.session_affinity,
+            session_affinity_config: spec.session_affinity_config,
+            internal_traffic_policy: spec.internal_traffic_policy,
+            traffic_distribution: spec.traffic_distribution,
             ..ServiceSpec::default()
-        },
+        }),
+        status: None,
     };
+    let mut manifest = match super::service(&service, &Backends::default()) {
+        Ok(Manifest::Service(manifest)) => manifest,
+        other => return Some(other),
+    };
+    match import.metadata.annotations.as_ref().and_then(Import::read) {
+        Some(mut backends) => {
+            backends.service = import.metadata.name.clone()?;
+            let annotations = &mut manifest.metadata.annotations;
+            annotations.insert(IMPORT_ANNOTATION.to_owned(), backends.to_annotation());
+        }
+        // An earlier release has written the import. Under the import's own name, the service finds the backends all the same.
+        None if import.metadata.name.as_deref() == Some(name) => {}
+        None => return None,
+    }
     Some(checked(Manifest::Service(manifest)))
-}
-
-fn port(port: &ImportPort) -> Option<ServicePort> {
-    let protocol = match port.protocol.as_str() {
-        "TCP" => Protocol::Tcp,
-        "UDP" => Protocol::Udp,
-        _ => return None,
-    };
-    Some(ServicePort {
-        name: port.name.clone(),
-        protocol,
-        port: u16::try_from(port.port).ok()?,
-        target_port: None,
-        node_port: None,
-    })
 }
 
 /// Whether a stored service is as it is because of an export.
@@ -89,10 +183,10 @@ pub fn is_by_export(manifest: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_api::manifest::{Affinity, ServiceManifest};
     use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::translate::{Backends, service};
 
     fn cart(annotations: Value) -> Service {
         from_value(json!({
@@ -102,8 +196,14 @@ mod tests {
         .unwrap()
     }
 
-    fn translated(service_of: &Service) -> ServiceManifest {
-        match service(service_of, &Backends::default()) {
+    fn export(service: &Service, spec: Value) -> Result<Manifest, LeftOut> {
+        let export =
+            json!({"metadata": {"creationTimestamp": "1970-01-01T00:00:07Z"}, "spec": spec});
+        exported(service, &from_value(export).unwrap(), &Backends::default())
+    }
+
+    fn service(translated: Result<Manifest, LeftOut>) -> ServiceManifest {
+        match translated {
             Ok(Manifest::Service(service)) => service,
             other => panic!("{other:?}"),
         }
@@ -111,46 +211,63 @@ mod tests {
 
     #[test]
     fn an_export_makes_a_service_global_and_other_annotations_go_on_working() {
-        let plain = translated(&cart(json!(null)));
-        assert!(!plain.service_annotations().global);
-        assert!(!is_by_export(&Manifest::Service(plain).to_json()));
+        let plain = crate::translate::service(&cart(json!(null)), &Backends::default());
+        assert!(!is_by_export(&plain.unwrap().to_json()));
 
-        let of_export = translated(&exported(&cart(json!(null)), 7));
+        let of_export = service(export(&cart(json!(null)), json!({})));
         assert!(of_export.service_annotations().shared);
         assert_eq!(of_export.metadata.labels[EXPORTED_LABEL], "7");
         assert!(is_by_export(&Manifest::Service(of_export).to_json()));
 
         let annotations =
             json!({"io.cilium/global-service": "false", "service.cilium.io/shared": "false"});
-        let unshared = translated(&exported(&cart(annotations), 7)).service_annotations();
+        let unshared = service(export(&cart(annotations), json!({}))).service_annotations();
         assert!(unshared.global && !unshared.shared);
     }
 
     #[test]
-    fn an_import_uses_pods_of_other_clusters_and_offers_none() {
-        let address: Service = from_value(json!({
-            "metadata": {"name": "clusterset-cart", "namespace": "shop"},
-            "spec": {"clusterIPs": ["10.96.0.9"], "ports": [{"port": 80}]}
+    fn malformed_labels_and_annotations_are_not_exported() {
+        let cart = cart(json!(null));
+        assert!(export(&cart, json!({"exportedAnnotations": {"a": "any text"}})).is_ok());
+        for (field, value) in [
+            ("exportedLabels", json!({"a": "any text"})),
+            ("exportedAnnotations", json!({"a b": "c"})),
+        ] {
+            let error = export(&cart, json!({field: value})).unwrap_err();
+            assert!(error.to_string().contains(field), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_import_has_its_own_address_the_exported_properties_and_the_local_affinity() {
+        let address: Service =
+            from_value(json!({"spec": {"clusterIPs": ["10.96.0.9", "fd60::9"]}})).unwrap();
+        let backends = json!({"service": "other", "clusters": {"west": {"http": "http"}}});
+        let mut import: ServiceImport = from_value(json!({
+            "metadata": {"name": "cart", "namespace": "shop", "annotations": {IMPORT_ANNOTATION: backends.to_string()}},
+            "spec": {"type": "ClusterSetIP", "ips": ["10.96.0.9", "10.96.0.1"], "sessionAffinity": "ClientIP", "ports": [
+                {"name": "http", "protocol": "TCP", "port": 80}, {"name": "x", "protocol": "SCTP", "port": 90}]}
         }))
         .unwrap();
-        let mut spec: ImportSpec = from_value(json!({"type": "ClusterSetIP", "ports": [
-            {"name": "http", "protocol": "TCP", "port": 80}, {"name": "x", "protocol": "SCTP", "port": 90}]}))
-        .unwrap();
-        let Some(Ok(Manifest::Service(import))) = imported("cart", &spec, &address) else {
-            panic!("no service")
-        };
-        assert_eq!(
-            (import.metadata.name.as_str(), import.spec.ports.len()),
-            ("cart", 1)
-        );
-        assert_eq!(import.metadata.namespace, "shop");
-        let annotations = import.service_annotations();
+        let local = cart(json!({"service.cilium.io/affinity": "local"}));
+        let found = imported("clusterset-cart", &import, Some(&address), Some(&local));
+        let found = service(found.unwrap());
+        assert_eq!(json!(found.spec.cluster_ips), json!(["10.96.0.9"]));
+        assert_eq!(found.spec.ports.len(), 1);
+        assert!(!found.spec.session_affinity.is_none());
+        let annotations = found.service_annotations();
         assert!(annotations.global && !annotations.shared);
-        assert!(is_by_export(&Manifest::Service(import).to_json()));
+        assert_eq!(annotations.affinity, Affinity::Local);
+        assert_eq!(
+            Import::read(&found.metadata.annotations).unwrap().service,
+            "cart"
+        );
+        assert!(is_by_export(&Manifest::Service(found).to_json()));
 
-        let unready = Service::default();
-        assert_eq!(imported("cart", &spec, &unready), None);
-        spec.kind = "Headless".to_owned();
-        assert_eq!(imported("cart", &spec, &address), None);
+        assert_eq!(imported("cart", &import, None, None), None);
+        import.spec.kind = HEADLESS.to_owned();
+        import.spec.traffic_distribution = Some("PreferClose".to_owned());
+        let headless = service(imported("cart", &import, None, None).unwrap());
+        assert!(headless.spec.is_headless() && headless.spec.traffic_distribution.is_none());
     }
 }

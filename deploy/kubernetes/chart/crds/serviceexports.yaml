@@ -15,12 +15,12 @@ spec:
   versions:
     - name: v1alpha1
       served: true
-      storage: true
+      storage: false
       subresources:
         status: {}
-      additionalPrinterColumns:
+      additionalPrinterColumns: &columns
         - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
+      schema: &schema
         openAPIV3Schema:
           type: object
           description: Makes the Service of the same name and namespace available to all clusters.
@@ -30,11 +30,11 @@ spec:
               properties:
                 exportedLabels:
                   type: object
-                  description: Labels for the imports; an implementation may ignore them.
+                  description: Labels for the imports.
                   additionalProperties: {type: string}
                 exportedAnnotations:
                   type: object
-                  description: Annotations for the imports; an implementation may ignore them.
+                  description: Annotations for the imports.
                   additionalProperties: {type: string}
             status:
               type: object
@@ -54,3 +54,10 @@ spec:
                       message: {type: string}
                       observedGeneration: {type: integer, format: int64}
                       lastTransitionTime: {type: string, format: date-time}
+    - name: v1beta1
+      served: true
+      storage: true
+      subresources:
+        status: {}
+      additionalPrinterColumns: *columns
+      schema: *schema

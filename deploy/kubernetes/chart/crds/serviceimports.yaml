@@ -15,14 +15,14 @@ spec:
   versions:
     - name: v1alpha1
       served: true
-      storage: true
+      storage: false
       subresources:
         status: {}
-      additionalPrinterColumns:
+      additionalPrinterColumns: &columns
         - {name: Type, type: string, jsonPath: .spec.type}
         - {name: IP, type: string, jsonPath: .spec.ips}
         - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
+      schema: &schema
         openAPIV3Schema:
           type: object
           description: A service that clusters export, as this cluster reaches it. A controller keeps it.
@@ -52,6 +52,8 @@ spec:
                       protocol: {type: string}
                       appProtocol: {type: string}
                       port: {type: integer, format: int32}
+                internalTrafficPolicy: {type: string}
+                trafficDistribution: {type: string}
                 sessionAffinity: {type: string}
                 sessionAffinityConfig:
                   type: object
@@ -63,6 +65,7 @@ spec:
             status:
               type: object
               properties:
+                endpointSliceObjects: {type: string, enum: [Present, Absent]}
                 clusters:
                   type: array
                   description: Clusters that export the service.
@@ -87,3 +90,10 @@ spec:
                       message: {type: string}
                       observedGeneration: {type: integer, format: int64}
                       lastTransitionTime: {type: string, format: date-time}
+    - name: v1beta1
+      served: true
+      storage: true
+      subresources:
+        status: {}
+      additionalPrinterColumns: *columns
+      schema: *schema

@@ -42,6 +42,9 @@ spec:
             - --cluster={{ .Values.cluster.name }}
             - --port={{ .Values.server.port }}
             - --services={{ .Values.services }}
+            {{- if .Values.configureCoreDNS }}
+            - --configure-coredns
+            {{- end }}
             {{- if .Values.gateway.enabled }}
             - --gateways={{ .Values.gateway.exposure }}
             {{- end }}

@@ -1,7 +1,9 @@
+use clustermesh_api::manifest::EXPORT_ANNOTATION;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, from_value, json};
 
 use super::*;
+use crate::multicluster::api::CLUSTER_SET_IP;
 use crate::translate::multicluster::EXPORTED_LABEL;
 
 /// Address that Kubernetes gives the Service of an import.
@@ -71,17 +73,12 @@ fn settle(state: &mut State, now_s: i64) {
 fn perform(state: &mut State, action: Action) {
     let imports = state.imports.as_mut().unwrap();
     match action {
-        Action::Import(name, spec) => {
-            let import = imports.entry(name.clone()).or_default();
-            let labels = json!({MANAGED_BY_LABEL: MANAGER});
-            let metadata =
-                json!({"name": name.1, "namespace": name.0, "uid": "u", "labels": labels});
-            import.metadata = from_value(metadata).unwrap();
-            import.spec = spec;
+        Action::Import(name, wanted) => {
+            let import = imports.entry(name).or_default();
+            (import.metadata, import.spec) = (wanted.metadata, wanted.spec);
+            import.metadata.uid = Some("u".to_owned());
         }
-        Action::Clusters(name, clusters) => {
-            imports.get_mut(&name).unwrap().status.clusters = clusters;
-        }
+        Action::Status(name, status) => imports.get_mut(&name).unwrap().status = status,
         Action::Remove(name) => {
             imports.remove(&name).unwrap();
         }
@@ -167,7 +164,7 @@ fn other_controllers_find_the_pods_in_slices() {
 }
 
 #[test]
-fn an_exporting_cluster_has_the_import_at_its_own_service() {
+fn an_export_says_what_became_of_it() {
     let mut state = east(vec![cart(json!(null))], vec![export()]);
     settle(&mut state, 0);
     assert_eq!(
@@ -179,12 +176,7 @@ fn an_exporting_cluster_has_the_import_at_its_own_service() {
     record(&mut state, "east", Some(80));
     record(&mut state, "west", Some(80));
     settle(&mut state, 1);
-    assert_eq!(import(&state).unwrap().spec.ips, ["10.96.0.7"]);
-    assert_eq!(
-        state.services.as_ref().unwrap().len(),
-        1,
-        "no other Service is needed"
-    );
+    assert_eq!(import(&state).unwrap().spec.ips, [ADDRESS]);
     let expected = [
         "Valid True Valid",
         "Ready True Exported",
@@ -226,15 +218,105 @@ fn an_export_that_cannot_work_says_why() {
 }
 
 #[test]
-fn a_service_that_is_not_global_keeps_its_name_to_itself() {
+fn an_import_has_its_own_address_beside_a_service_that_is_not_exported() {
     let mut state = east(vec![cart(json!(null))], Vec::new());
     record(&mut state, "west", Some(80));
     settle(&mut state, 0);
-    assert!(import(&state).unwrap().spec.ips.is_empty());
-    let global = cart(json!({"service.cilium.io/global": "true"}));
-    learn(&mut state.services, Seen::Changed(global));
-    settle(&mut state, 0);
-    assert_eq!(import(&state).unwrap().spec.ips, ["10.96.0.7"]);
+    assert_eq!(import(&state).unwrap().spec.ips, [ADDRESS]);
+}
+
+/// West exports a Service with these fields, by a ServiceExport with that spec.
+fn publish(state: &mut State, fields: Value, export_spec: Value) {
+    let mut service = json!(cart(json!({"private": "yes"})));
+    service["metadata"]["labels"] = json!({"private": "yes"});
+    service["spec"]["ipFamilies"] = json!(["IPv4"]);
+    for (field, value) in fields.as_object().unwrap() {
+        service["spec"][field] = value.clone();
+    }
+    let export = from_value(json!({"spec": export_spec})).unwrap();
+    let manifest = exported(&from_value(service).unwrap(), &export, &Backends::default()).unwrap();
+    let mut labels = manifest.metadata().labels.clone();
+    let properties = manifest.metadata().annotations[EXPORT_ANNOTATION].clone();
+    labels.insert(EXPORT_ANNOTATION.to_owned(), properties);
+    let value = json!({"labels": labels}).to_string();
+    let key = b"cilium/cache/services/v1/west/shop/cart";
+    state
+        .records
+        .as_mut()
+        .unwrap()
+        .take(key, Some(value.as_bytes()));
+    settle(state, 0);
+}
+
+#[test]
+fn an_import_has_all_properties_of_the_service() {
+    let mut state = east(Vec::new(), Vec::new());
+    let mut fields = json!({
+        "ports": [
+            {"name": "tcp", "port": 42, "protocol": "TCP", "appProtocol": "http"},
+            {"name": "udp", "port": 42, "protocol": "UDP"}, {"name": "sctp", "port": 142, "protocol": "SCTP"}],
+        "sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 10}},
+        "internalTrafficPolicy": "Cluster", "trafficDistribution": "PreferClose", "ipFamilies": ["IPv4"]
+    });
+    publish(&mut state, fields.clone(), json!({}));
+    (fields["type"], fields["ips"]) = (json!("ClusterSetIP"), json!([ADDRESS]));
+    let found = import(&state).unwrap();
+    assert_eq!(json!(found.spec), fields);
+    let ready = &found.status.conditions[0];
+    assert!(ready.status == "True" && ready.message.contains("SCTP"));
+}
+
+#[test]
+fn an_import_has_one_family_for_each_address_or_those_of_a_headless_service() {
+    for (fields, expected) in [
+        (
+            json!({"ipFamilies": ["IPv6", "IPv4"]}),
+            json!([["IPv4"], [ADDRESS], "Ready"]),
+        ),
+        (
+            json!({"ipFamilies": ["IPv6"]}),
+            json!([[], [], "IPFamilyNotSupported"]),
+        ),
+        (
+            json!({"ipFamilies": ["IPv6"], "clusterIPs": ["None"]}),
+            json!([["IPv6"], [], "Ready"]),
+        ),
+    ] {
+        let mut state = east(Vec::new(), Vec::new());
+        publish(&mut state, fields, json!({}));
+        let ServiceImport { spec, status, .. } = import(&state).unwrap();
+        assert_eq!(
+            json!([spec.ip_families, spec.ips, status.conditions[0].reason]),
+            expected
+        );
+    }
+}
+
+#[test]
+fn only_exported_labels_and_annotations_reach_the_import_and_only_while_they_are() {
+    let mut state = east(Vec::new(), Vec::new());
+    let both = json!({"exportedLabels": {"a": "1"}, "exportedAnnotations": {"b": "2"}});
+    for (spec, expected) in [(both, json!(["1", "2"])), (json!({}), json!([null, null]))] {
+        publish(&mut state, json!({}), spec);
+        let metadata = json!(import(&state).unwrap().metadata);
+        assert_eq!(
+            json!([metadata["labels"]["a"], metadata["annotations"]["b"]]),
+            expected
+        );
+        assert!(!metadata.to_string().contains("private"));
+    }
+}
+
+#[test]
+fn fields_that_an_old_crd_lacks_are_left_out() {
+    let mut state = east(Vec::new(), Vec::new());
+    let refusal = "failed to create typed patch object: .spec.trafficDistribution: field not declared in schema";
+    assert!(state.leave_out(refusal));
+    assert!(!state.leave_out(refusal) && !state.leave_out("forbidden"));
+    let fields = json!({"trafficDistribution": "PreferClose", "internalTrafficPolicy": "Local"});
+    publish(&mut state, fields, json!({}));
+    let spec = &import(&state).unwrap().spec;
+    assert!(spec.traffic_distribution.is_none() && spec.internal_traffic_policy.is_some());
 }
 
 #[test]
