@@ -48,8 +48,8 @@ pub use cilium_policy::{
     CILIUM_API_VERSION, CiliumCidr, CiliumDefaultDeny, CiliumEgress, CiliumEntity,
     CiliumHeaderMatch, CiliumHttpRule, CiliumIcmp, CiliumIcmps, CiliumIngress, CiliumName,
     CiliumPolicyManifest, CiliumPort, CiliumPortRule, CiliumProtocol, CiliumProxied, CiliumRule,
-    CiliumService, CiliumServiceName, CiliumServiceSelector, CiliumSide, cilium_label_key,
-    selects_namespaces,
+    CiliumService, CiliumServiceName, CiliumServiceSelector, CiliumSide, UNNAMED_CLUSTER,
+    cilium_label_key, selects_namespaces,
 };
 pub use cluster_policy::{
     CLUSTER_POLICY_API_VERSION, ClusterEgressRule, ClusterIngressRule,

@@ -114,8 +114,10 @@ fn documents(text: &str) -> Result<Vec<Value>> {
             return Ok(values);
         }
     }
+    // A parser that keeps comments refuses more than 32 lines of them in a row.
+    let options = serde_saphyr::options! { emit_comments: false };
     // The parser adds a picture of the place; line and column are enough for one line.
-    serde_saphyr::from_multiple(text).map_err(|error| {
+    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
         let said = error.to_string();
         let too_many = ["Documents", "Nodes", "Events"].map(|of| format!("budget breached: {of}"));
         if too_many.iter().any(|breach| said.contains(breach)) {
@@ -211,6 +213,13 @@ spec: {}
         );
         let error = parse(&text).unwrap_err().to_string();
         assert_eq!(error.matches("as \"1.10\"").count(), tidy::FAULTS_MAX);
+    }
+
+    #[test]
+    fn a_long_comment_may_stand_before_the_first_item_of_a_list() {
+        let comment = "  # an explanation\n".repeat(500);
+        let commented = TWO.replace("  ports:\n", &format!("  ports:\n{comment}"));
+        assert_eq!(parse(&commented).unwrap(), parse(TWO).unwrap());
     }
 
     #[test]

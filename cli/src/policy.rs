@@ -1,5 +1,6 @@
 //! `policy preview`: what new policies would change for connections that the nodes have recorded.
 
+pub mod admitting;
 mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use clustermesh_api::hubble::flow::layer4::Protocol;
 use clustermesh_api::hubble::flow::{DropReason, Endpoint, Flow, FlowFilter, Verdict};
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
-use clustermesh_api::keys::CACHE_PREFIX;
+use clustermesh_api::keys::{CACHE_PREFIX, RecordKey};
 use clustermesh_api::manifest::{
     CiliumRule, ClusterPolicyPeer, Manifest, ManifestKind, PolicyType,
 };
@@ -50,6 +51,11 @@ pub struct PolicyArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
+    /// List the policies whose ingress rules admit pods of another cluster, connected or not
+    #[command(after_help = "\
+Examples:
+  clustermesh policy admitting west --pod-cidr 10.2.0.0/16")]
+    Admitting(admitting::AdmittingArgs),
     /// List recorded connections that new policies would drop or let pass; nothing is changed
     #[command(after_help = "\
 Nodes record connections while `[hubble] enabled = true` stands in their configuration.
@@ -79,6 +85,7 @@ pub struct PreviewArgs {
 
 pub async fn run(global: &GlobalArgs, args: &PolicyArgs) -> Result<()> {
     match &args.command {
+        PolicyCommand::Admitting(args) => admitting::run(global, args).await,
         PolicyCommand::Preview(args) => preview(global, args).await,
     }
 }
@@ -115,6 +122,14 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
     now.nodes = nodes.labelled.as_slice().into();
     let mut then = now.clone();
     for (name, rules) in given {
+        let rules = match rules {
+            Rules::Cilium(all) => Rules::Cilium(
+                all.iter()
+                    .map(|rule| rule.lowered(&status.cluster))
+                    .collect(),
+            ),
+            other => other,
+        };
         if args.delete {
             then.remove(&name, &rules);
         } else {
@@ -225,14 +240,21 @@ async fn records(
 ) -> Result<PolicyRecords> {
     let decoder = Decoder::new(cluster.into(), split);
     let mut records = PolicyRecords::default();
-    for prefix in [
+    let labels = [
         Kind::Identities.state_prefix(cluster),
         format!("{CACHE_PREFIX}{}/v1/", Kind::Identities),
+    ];
+    let labels = labels.into_iter().filter(|_| !identities.is_empty());
+    let config = RecordKey::ClusterConfig {
+        cluster: cluster.to_owned(),
+    };
+    for prefix in labels.chain([
+        config.to_string(),
         ManifestKind::NetworkPolicy.prefix().to_owned(),
         ManifestKind::CiliumPolicy.prefix().to_owned(),
         ManifestKind::ClusterNetworkPolicy.prefix().to_owned(),
         ManifestKind::CidrGroup.prefix().to_owned(),
-    ] {
+    ]) {
         let listed = client.list_prefix(&prefix).collect(RECORDS_MAX).await?;
         for kv in listed.kvs {
             // Nodes leave out what they cannot read, too.
@@ -245,6 +267,13 @@ async fn records(
                     subject: Some(subject),
                 } if identities.contains(&identity) => {
                     records.subjects.insert(identity, *subject);
+                }
+                Change::Cluster {
+                    name,
+                    config: Some(config),
+                    ..
+                } if *name == *cluster && config.is_policy_local => {
+                    records.local_cluster = Some(cluster.into());
                 }
                 Change::Policy {
                     policy,

@@ -26,6 +26,7 @@ pub(crate) fn settings() -> ClusterSettings {
         service_cidrs: vec![cidr("10.96.1.0/24"), cidr("fd00:96:1::/112")],
         machine_networks: Vec::new(),
         overlapping_peers: BTreeSet::new(),
+        policy_default_local_cluster: false,
         peer_ranges: Default::default(),
     };
     match settings.checked() {

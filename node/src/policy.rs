@@ -20,7 +20,9 @@ use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::policy::{
     PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room, TooLarge,
 };
+use clustermesh_proxy_core::feed::DEVICE;
 use clustermesh_proxy_core::policy::Grant;
+use nix::net::if_::if_nametoindex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
@@ -65,6 +67,8 @@ struct Inner {
     own: BTreeSet<u32>,
     /// Identities of pods that are being added, with the number of these pods.
     held: HashMap<u32, usize>,
+    /// True while the node has a proxy.
+    has_proxy: bool,
     /// True if a map call has failed.
     has_missed: bool,
     /// True if policies need pods of other clusters that the records leave out.
@@ -101,6 +105,8 @@ impl PolicyFeature {
     fn take_over(node: Node, metrics: PolicyMetrics) -> anyhow::Result<Self> {
         let inner = Inner {
             tables: read(&node.maps)?,
+            // The proxy keeps its connections while the agent restarts.
+            has_proxy: if_nametoindex(DEVICE).is_ok(),
             stored: PolicyRecords {
                 is_enforced_for_node: node.config.policies_for_node,
                 ..state::load(&node.files)?
@@ -160,6 +166,14 @@ impl PolicyFeature {
     #[must_use]
     pub fn http_grants(&self) -> Option<BTreeMap<u32, Vec<Grant>>> {
         self.lock().grants.clone()
+    }
+
+    /// Says whether the node has a proxy, and runs a round if that has changed. This blocks.
+    pub fn set_has_proxy(&self, has_proxy: bool) {
+        let before = std::mem::replace(&mut self.lock().has_proxy, has_proxy);
+        if before != has_proxy {
+            self.node.reconciler.round();
+        }
     }
 
     /// Returns a description of each policy that is not fully in force.

@@ -35,6 +35,15 @@ impl Capability {
         Self::numbered(4, "host-policy-egress", "egress of policies for nodes");
     pub(super) const API_SERVER_DENIALS: Self =
         Self::new("policy-api-server-denials", "kube-apiserver in deny rules");
+    pub(super) const RESERVED_PEERS: Self = Self::new(
+        "policy-reserved-peers",
+        "further entities, reserved labels and protocols in policies",
+    );
+    /// Policies need it while the server's `policy_default_local_cluster` is on.
+    pub const LOCAL_CLUSTER: Self = Self::new(
+        "policy-default-local-cluster",
+        "policy_default_local_cluster",
+    );
     /// Other agents would balance the host's sockets, too, and ignore rules that name the ClusterIP.
     pub(super) const PODS_ONLY: Self = Self::new("service-pods-only", "podsOnly of Services");
     /// Other agents cannot read such a Service.
@@ -152,6 +161,34 @@ mod tests {
             let spec = json!({"selector": {"app": "a"}, "ports": [{"port": 80}], "type": service_type,
                 "loadBalancerIngress": ["203.0.113.1"], "loadBalancerSourceRanges": ["192.0.2.0/24"]});
             assert_eq!(needs("Service", "enforce", &spec), expected);
+        }
+        for (field, rule, is_needed) in [
+            (
+                "ingress",
+                json!({"fromEntities": ["ingress", "init"]}),
+                false,
+            ),
+            ("ingressDeny", json!({"fromEntities": ["ingress"]}), true),
+            ("ingress", json!({"fromEntities": ["none"]}), true),
+            (
+                "ingress",
+                json!({"toPorts": [{"ports": [{"protocol": "VRRP"}]}]}),
+                true,
+            ),
+            (
+                "ingressDeny",
+                json!({"toPorts": [{"ports": [{"port": "0"}]}]}),
+                true,
+            ),
+            (
+                "ingressDeny",
+                json!({"fromEndpoints": [{"matchLabels": {"reserved:world": ""}}]}),
+                true,
+            ),
+        ] {
+            let spec = json!({"endpointSelector": {}, field: [rule]});
+            let expected = Vec::from_iter(is_needed.then_some(Capability::RESERVED_PEERS));
+            assert_eq!(needs("CiliumNetworkPolicy", "enforce", &spec), expected);
         }
         let both = [Capability::HOST_INGRESS, Capability::HOST_EGRESS];
         for (field, expected) in [("ingress", &both[..1]), ("egress", &both)] {

@@ -3,6 +3,7 @@
 //! Some fields are read and not enforced yet. A rule allows nothing by them, and [`CiliumPolicyManifest::dropped`] names them.
 
 mod http;
+mod lowered;
 mod name;
 mod peers;
 mod ports;
@@ -20,6 +21,7 @@ use super::{
 use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_default};
 
 pub use http::{CiliumHeaderMatch, CiliumHttpRule, CiliumProxied};
+pub use lowered::UNNAMED_CLUSTER;
 pub use name::CiliumName;
 pub use peers::{CiliumCidr, CiliumEntity};
 pub use ports::{CiliumIcmp, CiliumIcmps, CiliumPort, CiliumPortRule, CiliumProtocol};
@@ -294,6 +296,24 @@ impl CiliumRule {
         ingress.any(|rule| rule.from_nodes.is_some()) || egress.any(|rule| rule.to_nodes.is_some())
     }
 
+    /// Whether earlier agents cannot read it, or let more pass by it.
+    fn is_later(&self) -> bool {
+        let is_later = |side: &CiliumSide<'_>| {
+            let entities = side.entities.unwrap_or_default();
+            let ports = || side.ports.iter().flat_map(|rule| &rule.ports);
+            let is_unreadable = entities.contains(&CiliumEntity::None)
+                || entities.contains(&CiliumEntity::ClusterMesh)
+                || ports().any(|port| port.protocol.portless().is_some());
+            let mut icmps = side.icmps.into_iter().flatten().flat_map(|of| &of.fields);
+            let is_ignored = entities.contains(&CiliumEntity::Ingress)
+                || (self.node_selector.is_some() && side.names_api_server())
+                || ports().any(CiliumPort::is_any)
+                || icmps.any(CiliumIcmp::has_later_name);
+            is_unreadable || (side.is_deny && is_ignored)
+        };
+        self.lowered("") != *self || self.sides().iter().any(is_later)
+    }
+
     /// Whether it has an effect in a direction.
     #[must_use]
     pub fn is_for(&self, direction: PolicyType) -> bool {
@@ -325,11 +345,18 @@ impl CiliumPolicyManifest {
         one.chain(several.map(|(index, rule)| (format!("specs[{index}]"), rule)))
     }
 
+    /// Its rules as the nodes of `cluster` compile them.
+    pub fn lowered(&self, cluster: &str) -> impl Iterator<Item = CiliumRule> {
+        let rules = self.spec.iter().chain(&self.specs);
+        rules.map(move |rule| rule.lowered(cluster))
+    }
+
     /// Fields that are not enforced. Traffic that only they would allow is dropped.
     #[must_use]
     pub fn dropped(&self) -> Vec<String> {
         let mut dropped = Vec::new();
         for (place, rule) in self.rules() {
+            let rule = rule.lowered(UNNAMED_CLUSTER);
             let proxied = rule.proxied();
             let is_proxied = |field: &String| proxied.iter().any(|ports| ports.place == *field);
             for side in rule.sides() {
@@ -394,6 +421,7 @@ impl Definition for CiliumPolicyManifest {
             Capability::HOST_INGRESS,
             Capability::HOST_EGRESS,
             Capability::API_SERVER_DENIALS,
+            Capability::RESERVED_PEERS,
         ],
         listing: Some(Listing {
             summary: "CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster",
@@ -424,6 +452,7 @@ impl Definition for CiliumPolicyManifest {
             if rule.sides().iter().any(denies_server) {
                 needs.insert(Capability::API_SERVER_DENIALS);
             }
+            needs.extend(rule.is_later().then_some(Capability::RESERVED_PEERS));
             if rule.node_selector.is_some() {
                 needs.insert(Capability::HOST_INGRESS);
                 needs.extend(

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor::rules_cell;
 use super::{
-    AnnotationError, ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_NETWORK_POLICY,
-    Listing, Metadata, Object, Receivers, check,
+    AnnotationError, ApiKind, Capability, Definition, Descriptor, Fault, InKubernetes,
+    KIND_NETWORK_POLICY, Listing, Metadata, Object, Receivers, check,
 };
 use crate::records::json::null_is_default;
 
@@ -209,7 +209,7 @@ pub enum PortNumberOrName {
     Name(String),
 }
 
-/// The other side of a connection. Pods of all clusters of the mesh are included.
+/// The other side of a connection. The cluster's `policy_default_local_cluster` decides whether pods of peers are included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyPeer {
@@ -397,7 +397,7 @@ impl Definition for NetworkPolicyManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
+        capabilities: &[Capability::LOCAL_CLUSTER],
         listing: Some(Listing {
             summary: "Network policies of this cluster",
             columns: &["NAMESPACE", "NAME", "PODS", "INGRESS", "EGRESS", "MODE"],

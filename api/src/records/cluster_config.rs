@@ -42,6 +42,9 @@ pub struct ClusterConfigExtension {
     /// Other clusters whose pods may have the addresses of this cluster's.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub overlaps: BTreeSet<String>,
+    /// Selectors in the rules of the cluster's policies mean its own pods and nodes, unless they name a cluster.
+    #[serde(skip_serializing_if = "is_default")]
+    pub policy_default_local_cluster: bool,
     /// In a copy: pods have stand-in addresses where their range is the reader's own too.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_ins: bool,
@@ -147,6 +150,18 @@ impl ClusterConfig {
     /// Sets the clusters for which [`Self::allows_overlap`] is true.
     pub fn set_overlaps(&mut self, clusters: BTreeSet<String>) {
         self.extend(|extension| extension.overlaps = clusters);
+    }
+
+    /// See [`ClusterConfigExtension::policy_default_local_cluster`].
+    #[must_use]
+    pub fn policy_default_local_cluster(&self) -> bool {
+        let extension = self.extension.as_ref();
+        extension.is_some_and(|held| held.policy_default_local_cluster)
+    }
+
+    /// Sets [`Self::policy_default_local_cluster`].
+    pub fn set_policy_default_local_cluster(&mut self, is_local: bool) {
+        self.extend(|extension| extension.policy_default_local_cluster = is_local);
     }
 
     /// Whether pods in this copy have stand-in addresses where their range is the reader's own too.

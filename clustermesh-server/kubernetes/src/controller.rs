@@ -204,9 +204,11 @@ async fn lead(
             objects.set_routing(Default::default(), true)
         }));
     }
-    if !args.proxy {
-        let _ = changes.try_send(Box::new(|objects| objects.lacks_proxy = true));
-    }
+    let (lacks_proxy, own) = (!args.proxy, args.cluster.clone());
+    let _ = changes.try_send(Box::new(move |objects| {
+        objects.lacks_proxy = lacks_proxy;
+        objects.cluster = own;
+    }));
     let is_read = |kind: &ApiKind| args.tracing_policies || !custom::is_tracing_policy(kind);
     for kind in custom::kinds().filter(|kind| !is_read(kind)) {
         // An empty list deletes what an earlier setting has left. The watches have not filled the queue yet.

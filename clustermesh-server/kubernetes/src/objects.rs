@@ -111,6 +111,8 @@ pub struct Objects {
     served: Served,
     /// No node runs the proxy that HTTP rules need. It is set before the first policy is seen.
     pub lacks_proxy: bool,
+    /// Name of the cluster, set likewise.
+    pub cluster: String,
     nodes: BTreeSet<Name>,
     pods: BTreeMap<Name, WorkloadManifest>,
     /// Pods with their node's addresses, which are no Workloads.

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::Record;
 use clustermesh_api::keys::{RecordKey, SESSIONS_PREFIX};
-use clustermesh_api::manifest::{Capabilities, Manifest, ManifestKind};
+use clustermesh_api::manifest::{Capabilities, Capability, Manifest, ManifestKind};
 
 use crate::claims::is_connected;
 use crate::keys;
 use crate::manifests::{ApplyError, object_name};
 use crate::reader::{Kv, Reader};
+use crate::settings::ClusterSettings;
 
 /// Nodes that an error names.
 const NODES_NAMED_MAX: usize = 10;
@@ -22,6 +23,7 @@ const NODES_NAMED_MAX: usize = 10;
 /// One for each such policy.
 pub fn check_agents(
     reader: &dyn Reader,
+    settings: &ClusterSettings,
     manifests: &[Bytes],
     behind: &BTreeMap<String, Capabilities>,
 ) -> Result<(), Vec<ApplyError>> {
@@ -41,7 +43,9 @@ pub fn check_agents(
     // The plan refuses those that cannot be read.
     for manifest in guarded.filter_map(|json| Manifest::from_json(json).ok()) {
         let in_force = reader.get(&keys::bytes(&manifest.key()));
-        let needed = &manifest.needs() - &in_force.as_ref().map(needs_of).unwrap_or_default();
+        let before = in_force.as_ref().and_then(read);
+        let before = before.map(|before| needs_with(settings, &before));
+        let needed = &needs_with(settings, &manifest) - &before.unwrap_or_default();
         let ignoring = behind
             .iter()
             .filter(|(_, missing)| !missing.is_disjoint(&needed));
@@ -79,7 +83,8 @@ pub fn check_reports(
     let mut errors = Vec::new();
     for manifest in manifests.filter_map(|json| Manifest::from_json(json).ok()) {
         let in_force = reader.get(&keys::bytes(&manifest.key()));
-        let needed = &manifest.needs() - &in_force.as_ref().map(needs_of).unwrap_or_default();
+        let before = in_force.as_ref().and_then(read);
+        let needed = &manifest.needs() - &before.map(|of| of.needs()).unwrap_or_default();
         if needed.is_empty() || !matches!(manifest, Manifest::Service(_)) {
             continue;
         }
@@ -111,9 +116,10 @@ pub fn check_reports(
 
 /// The capabilities that the stored manifests need.
 #[must_use]
-pub fn needed(reader: &dyn Reader) -> Capabilities {
+pub fn needed(reader: &dyn Reader, settings: &ClusterSettings) -> Capabilities {
     let stored = guarded().flat_map(|kind| reader.list(kind.prefix().as_bytes()));
-    stored.flat_map(|kv| needs_of(&kv)).collect()
+    let stored = stored.filter_map(|kv| read(&kv));
+    stored.flat_map(|of| needs_with(settings, &of)).collect()
 }
 
 fn guarded() -> impl Iterator<Item = &'static ManifestKind> {
@@ -122,11 +128,24 @@ fn guarded() -> impl Iterator<Item = &'static ManifestKind> {
         .filter(|kind| !kind.descriptor().capabilities.is_empty())
 }
 
-fn needs_of(stored: &Kv) -> Capabilities {
+fn read(stored: &Kv) -> Option<Manifest> {
     match Record::decode_pair(&stored.key, &stored.value) {
-        Ok((_, Record::Manifest(stored))) => stored.into_manifest().needs(),
-        _ => Capabilities::new(),
+        Ok((_, Record::Manifest(stored))) => Some(stored.into_manifest()),
+        _ => None,
     }
+}
+
+/// The capabilities that a manifest needs in a cluster with these settings.
+fn needs_with(settings: &ClusterSettings, manifest: &Manifest) -> Capabilities {
+    let is_policy = matches!(
+        manifest,
+        Manifest::NetworkPolicy(_) | Manifest::CiliumPolicy(_) | Manifest::ClusterNetworkPolicy(_)
+    );
+    let mut needs = manifest.needs();
+    if is_policy && settings.policy_default_local_cluster && !manifest.metadata().is_audited() {
+        needs.insert(Capability::LOCAL_CLUSTER);
+    }
+    needs
 }
 
 fn named(nodes: &[&str]) -> String {
@@ -139,12 +158,12 @@ fn named(nodes: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::manifest::Capability;
     use clustermesh_api::records::SessionState;
     use serde_json::json;
 
     use super::*;
     use crate::claims::plan_session;
+    use crate::settings::example;
     use crate::test_support::{Lab, commit, service, with, workload};
 
     fn policy(name: &str, mode: &str, priority: u32) -> Bytes {
@@ -191,7 +210,7 @@ mod tests {
             ("w2".to_owned(), &Capability::all() - &tiers),
         ]);
         let check = |lab: &Lab, list: &[Bytes]| {
-            check_agents(&lab.reader, list, &behind).map_err(|all| all[0].to_string())
+            check_agents(&lab.reader, &example(), list, &behind).map_err(|all| all[0].to_string())
         };
         let list = [workload("a", &[]), policy("guard", "enforce", 1)];
         let refusal = check(&lab, &list).unwrap_err();
@@ -200,15 +219,24 @@ mod tests {
             "{refusal}"
         );
         assert!(!refusal.contains("w2"), "its agent knows the kind");
-        assert!(check_agents(&lab.reader, &list, &BTreeMap::new()).is_ok());
+        assert!(check_agents(&lab.reader, &example(), &list, &BTreeMap::new()).is_ok());
         // On trial it drops nothing anywhere.
         assert_eq!(check(&lab, &[policy("guard", "audit", 1)]), Ok(()));
         lab.apply(&[policy("guard", "audit", 1)]);
-        assert_eq!(needed(&lab.reader), Capabilities::new());
+        assert_eq!(needed(&lab.reader, &example()), Capabilities::new());
         assert!(check(&lab, &list).is_err());
         // If an older agent comes later, what is in force can still be mended.
         lab.apply(&list);
-        assert_eq!(needed(&lab.reader), tiers);
+        assert_eq!(needed(&lab.reader, &example()), tiers);
         assert_eq!(check(&lab, &[policy("guard", "enforce", 2)]), Ok(()));
+        // The agent of w2 would let the pods of all clusters in.
+        let local = ClusterSettings {
+            policy_default_local_cluster: true,
+            ..example()
+        };
+        assert!(needed(&lab.reader, &local).contains(&Capability::LOCAL_CLUSTER));
+        let new = [policy("other", "enforce", 1)];
+        let errors = check_agents(&lab.reader, &local, &new, &behind).unwrap_err();
+        assert!(errors[0].to_string().contains("w2"));
     }
 }

@@ -36,6 +36,8 @@ pub struct ClusterSettings {
     pub machine_networks: Vec<IpNetwork>,
     /// Peers whose pods may have the addresses of ours, as the operator says.
     pub overlapping_peers: BTreeSet<String>,
+    /// Selectors in the rules of policies mean only this cluster, unless they name one.
+    pub policy_default_local_cluster: bool,
     /// The ranges to which the operator confines a peer, by the peer's name.
     pub peer_ranges: BTreeMap<String, AgreedRanges>,
 }
@@ -179,6 +181,7 @@ pub(crate) fn example() -> ClusterSettings {
         ],
         machine_networks: Vec::new(),
         overlapping_peers: BTreeSet::new(),
+        policy_default_local_cluster: false,
         peer_ranges: Default::default(),
     }
     .checked()

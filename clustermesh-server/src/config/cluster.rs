@@ -41,6 +41,9 @@ pub struct ClusterConfig {
     /// its agents come back first. 0 for a cluster that never ran before.
     #[serde(default = "default_settle_seconds")]
     pub settle_seconds: u32,
+    /// Selectors in the rules of policies mean only this cluster, unless they name one.
+    #[serde(default)]
+    pub policy_default_local_cluster: bool,
     /// `hubble.port` of the agents. The server connects clients to it that cannot reach the nodes.
     #[serde(default = "default_agent_port")]
     pub agent_port: u16,
@@ -82,6 +85,7 @@ impl ClusterConfig {
             node_mask_v4: self.node_mask_size_v4,
             node_mask_v6: self.node_mask_size_v6,
             service_cidrs: self.service_cidrs().collect(),
+            policy_default_local_cluster: self.policy_default_local_cluster,
             // These stand in other sections.
             machine_networks: Vec::new(),
             overlapping_peers: BTreeSet::new(),

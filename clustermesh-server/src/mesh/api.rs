@@ -110,7 +110,7 @@ impl Mesh for MeshService {
             .shared
             .planner
             .commit(move |reader: &dyn Reader, now| {
-                check_agents(reader, &manifests, &behind)?;
+                check_agents(reader, &settings, &manifests, &behind)?;
                 check_reports(reader, &manifests, |node| {
                     let report = registry.report(node)?;
                     report.reported.map(|_| report.missing())

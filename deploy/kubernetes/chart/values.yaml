@@ -30,6 +30,11 @@ kubeProxyReplacement: false
 # The controller adds a server block for clusterset.local to the configuration of CoreDNS: docs/guides/dns.md.
 configureCoreDNS: true
 
+clustermesh:
+  # Selectors in the rules of network policies mean only this cluster's pods and nodes, unless they name a cluster, as in Cilium
+  # since 1.19. false: they mean those of all connected clusters. See docs/guides/policy.md, "Other clusters".
+  policyDefaultLocalCluster: false
+
 proxy:
   # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
   enabled: false

@@ -91,6 +91,8 @@ pub const IDENTITY_WORLD: u32 = 2;
 pub const IDENTITY_HEALTH: u32 = 4;
 /// Reserved identity: another node.
 pub const IDENTITY_REMOTE_NODE: u32 = 6;
+/// Reserved identity: a gateway for Ingress or Gateway API, of any cluster.
+pub const IDENTITY_INGRESS: u32 = 8;
 
 /// The node's own settings.
 #[repr(C)]

@@ -33,6 +33,9 @@ pub const DNS_UPSTREAM_MARK: u32 = 0x153;
 /// Position of that identity's lower 16 bits in the mark. The cluster's id supplies the rest.
 pub const DNS_IDENTITY_SHIFT: u32 = 16;
 
+/// `SO_MARK` of a gateway's connections to backends. The programs give them [`IDENTITY_INGRESS`](crate::IDENTITY_INGRESS).
+pub const INGRESS_MARK: u32 = 0x158;
+
 /// `SO_MARK` of a machine's connections to servers and relays. They take no egress gateway, or the machine could not learn
 /// of a new one.
 pub const CONTROL_MARK: u32 = 0x1d3;
@@ -148,6 +151,7 @@ const _: () = {
             (DNS_MARK, 1),
             (DNS_STANDBY_MARK, 1),
             (DNS_UPSTREAM_MARK, 1),
+            (INGRESS_MARK, 1),
             (CONTROL_MARK, 1),
             (TO_GATEWAY_MARK, 1),
             (LEAVES_HERE_MARK, 1 << u8::BITS),

@@ -6,5 +6,6 @@ mod dns;
 mod enforcement;
 mod fqdn;
 mod http;
+mod published;
 mod runtime;
 mod truth;

@@ -264,6 +264,10 @@ impl Model {
                     None => self.spiffe_bundles.remove(&*name),
                 };
                 self.mesh_changed = true;
+                if let Some(own) = config.filter(|_| *name == *self.settings.cluster) {
+                    let local = own.is_policy_local.then(|| Box::from(&*name));
+                    self.policies.set_local_cluster(local);
+                }
                 self.apply_cluster(&name, config);
                 if let Some(source) = self.source(&name) {
                     for evacuated in self.sources.set_orders(source, evacuates) {

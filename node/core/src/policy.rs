@@ -7,6 +7,7 @@
 //! An address may be in several ranges of a pod's policies. It counts to the smallest one, and a hole is a range, too.
 //! So one look-up finds which rules mean it.
 
+mod admitting;
 mod api_server;
 mod cilium;
 mod cluster;
@@ -41,6 +42,7 @@ use serde::{Deserialize, Serialize};
 use crate::records::ServiceName;
 use cluster::Asked;
 
+pub use admitting::Admission;
 pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
 pub use compile::{
@@ -196,10 +198,10 @@ impl Subject {
         selector.matches(|key| value(&self.namespace_labels, key))
     }
 
-    /// Whether a rule of a policy in `namespace` means it.
-    fn is_peer(&self, namespace: &str, peer: &PolicyPeer) -> bool {
+    /// Whether a rule of a policy in `namespace` means it. For `local`, see [`PolicyRecords::local_cluster`].
+    fn is_peer(&self, namespace: &str, local: Option<&str>, peer: &PolicyPeer) -> bool {
         // That one is for addresses, whoever has them.
-        if peer.ip_block.is_some() {
+        if peer.ip_block.is_some() || !reaches(local, peer.pod_selector.as_ref(), self.cluster()) {
             return false;
         }
         let is_in_namespace = match &peer.namespace_selector {
@@ -222,6 +224,11 @@ impl Subject {
             .collect();
         format!("{}/{}", self.namespace, labels.join(","))
     }
+}
+
+/// Whether a selector in a rule can mean pods or nodes of `cluster`. For `local`, see [`PolicyRecords::local_cluster`].
+fn reaches(local: Option<&str>, selector: Option<&LabelSelector>, cluster: Option<&str>) -> bool {
+    local.is_none() || local == cluster || selector.is_some_and(|of| of.has_key(CLUSTER_LABEL))
 }
 
 fn value<'a>(labels: &'a [(Box<str>, Box<str>)], key: &str) -> Option<&'a str> {
@@ -253,6 +260,10 @@ pub struct PolicyRecords {
     pub nodes: Arc<[PolicyNode]>,
     /// Packets that a node itself sends to its pods need a policy's permission, too.
     pub is_enforced_for_node: bool,
+    /// The cluster that selectors in rules mean if they name none; `None` = all clusters.
+    pub local_cluster: Option<Box<str>>,
+    /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
+    pub has_proxy: bool,
 }
 
 impl PolicyRecords {

@@ -193,6 +193,8 @@ pub struct ClusterConfig {
     pub slices: bool,
     /// It wants no new connections.
     pub evacuated: bool,
+    /// Selectors in the rules of its policies mean only itself, unless they name a cluster.
+    pub is_policy_local: bool,
 }
 
 /// A service of this cluster.

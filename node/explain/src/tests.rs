@@ -105,6 +105,7 @@ fn shared() -> Vec<Change> {
             id,
             slices: true,
             evacuated: false,
+            is_policy_local: false,
         }),
         evacuates: Box::default(),
         spiffe_roots: None,

@@ -204,6 +204,13 @@ impl Rule {
             .one_of(Type::PORT, ports)
     }
 
+    /// `meta l4proto { NUMBERS }`
+    pub fn ip_protocols(self, numbers: impl IntoIterator<Item = u8>) -> Self {
+        let numbers = numbers.into_iter().map(|number| vec![number]);
+        self.then(op::meta(Meta::L4proto, REG_1))
+            .one_of(Type::PROTOCOL, numbers)
+    }
+
     /// `meta l4proto { PROTOCOLS } th dport FIRST-LAST`
     pub fn port_range(self, protocols: &[Protocol], end: End, ports: RangeInclusive<u16>) -> Self {
         let (first, last) = ports.into_inner();
@@ -494,9 +501,7 @@ impl Rule {
     }
 
     fn protocols(self, protocols: &[Protocol]) -> Self {
-        let numbers = protocols.iter().map(|protocol| vec![*protocol as u8]);
-        self.then(op::meta(Meta::L4proto, REG_1))
-            .one_of(Type::PROTOCOL, numbers)
+        self.ip_protocols(protocols.iter().map(|protocol| *protocol as u8))
     }
 
     fn masked_tcp_flags(self, mask: u8) -> Self {

@@ -27,7 +27,8 @@ use clustermesh_api::records::CLUSTER_LABEL;
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
     HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_PROXY, HOOK_TO_PODS, IDENTITY_HEALTH, IDENTITY_HOST,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
+    IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, TrafficPath, VERDICT_AUDITED,
+    VERDICT_DROPPED,
 };
 
 use clustermesh_node_core::kernel::tables::ip;
@@ -190,6 +191,7 @@ fn endpoint(
         IDENTITY_HOST => Some("reserved:host"),
         IDENTITY_WORLD => Some("reserved:world"),
         IDENTITY_HEALTH => Some("reserved:health"),
+        IDENTITY_INGRESS => Some("reserved:ingress"),
         IDENTITY_REMOTE_NODE => Some("reserved:remote-node"),
         _ => None,
     };

@@ -6,7 +6,7 @@ use clustermesh_api::limits::MAX_FLOW_PAIRS_PER_REPORT;
 use clustermesh_api::v1::{FlowEnd, FlowPair, ReportFlows};
 use clustermesh_ebpf_abi::{
     Address, DropReason, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_HEALTH, IDENTITY_HOST,
-    IDENTITY_REMOTE_NODE, VERDICT_AUDITED, VERDICT_DROPPED,
+    IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 
 use crate::{End, Seen, ServicePorts, is_forged};
@@ -172,6 +172,7 @@ impl FlowAggregates {
                 (None, Some(name), _) => outside(name),
                 (None, None, IDENTITY_HOST | IDENTITY_REMOTE_NODE) => outside("nodes"),
                 (None, None, IDENTITY_HEALTH) => outside("health"),
+                (None, None, IDENTITY_INGRESS) => outside("gateways"),
                 (None, None, _) => outside("outside"),
             };
         };

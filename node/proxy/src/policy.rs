@@ -170,6 +170,7 @@ async fn connection(
     let upstreams = [Protocol::Http1, Protocol::H2c].map(|protocol| Upstream {
         address: connection.destination,
         source: Some(source.ip()),
+        mark: 0,
         namespace: Some(namespace.clone()),
         protocol,
     });

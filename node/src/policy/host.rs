@@ -281,6 +281,20 @@ mod tests {
     }
 
     #[test]
+    fn a_rule_may_name_a_whole_protocol_and_the_mesh() {
+        let rule = r#"{"nodeSelector":{},"ingress":[{"fromEntities":["cluster-mesh","health"],
+            "toPorts":[{"ports":[{"port":"0","protocol":"VRRP"},{"port":"0","protocol":"UDP"}]}]}]}"#;
+        let text = listed(rule);
+        for protocol in [["vrrp", "112"], ["udp", "17"]] {
+            let is_rule = |line: &str| {
+                let mut ends = protocol.iter().map(|name| format!("l4proto {name} accept"));
+                line.contains("@mesh") && ends.any(|end| line.ends_with(&end))
+            };
+            assert!(text.lines().any(is_rule), "{text}");
+        }
+    }
+
+    #[test]
     fn a_cidr_may_have_more_exceptions_than_a_rule_has_expressions() {
         let holes: Vec<String> = (0..200).map(|net| format!("172.16.{net}.0/25")).collect();
         let cidr = serde_json::json!({"cidr": "172.16.0.0/12", "except": holes});

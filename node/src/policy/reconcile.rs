@@ -67,6 +67,7 @@ impl PolicyFeature {
     pub(super) fn enforce(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
         let mut inner = self.lock();
         let own = self.own_identities(model, &inner);
+        model.set_has_proxy(inner.has_proxy);
         let has_changed = model.take_policies_changed();
         // A new store that lacks policies was not told to delete them.
         let keeps_all = model.is_distrusted() && !self.is_audit();

@@ -34,7 +34,7 @@ pub(super) async fn run(
     let mut needed = proxy.sources.entries.subscribe();
     let mut polls = ticks::every(DEVICE_POLLED_EVERY);
     let (mut attached, mut fault) = (None, LastFault::default());
-    let (mut is_behind, mut reported) = (false, None);
+    let (mut is_behind, mut reported, mut had_proxy) = (false, None, None);
     loop {
         let is_watched = attached != Some(None) || reported.is_some() || *serving.borrow();
         let has_changed = tokio::select! {
@@ -61,9 +61,13 @@ pub(super) async fn run(
             }
         }
         // The first plugin's conntrack would see only half of a proxied connection.
-        let device = if_nametoindex(DEVICE)
-            .ok()
-            .filter(|_| !node.config.chaining.enabled);
+        let can_redirect = !node.config.chaining.enabled && node.config.machine.is_none();
+        let device = if_nametoindex(DEVICE).ok().filter(|_| can_redirect);
+        let has_proxy = device.is_some() || (can_redirect && *serving.borrow());
+        if had_proxy.replace(has_proxy) != Some(has_proxy) {
+            let policy = Arc::clone(&policy);
+            tokio::task::spawn_blocking(move || policy.set_has_proxy(has_proxy)).await?;
+        }
         if attached != Some(device) {
             let outcome = proxy.endpoints.attach_proxy(device);
             match &outcome {

@@ -9,7 +9,7 @@ use crate::{
     limits::MAX_POLICY_TERMS,
     manifest::{
         CiliumEntity, CiliumName, CiliumPolicyManifest, CiliumRule, CiliumService, CiliumSide,
-        LabelSelector, PolicyPort, PolicyType, PortNumberOrName, cilium_label_key,
+        LabelSelector, PolicyPort, PolicyType, PortNumberOrName, UNNAMED_CLUSTER, cilium_label_key,
     },
 };
 
@@ -27,6 +27,11 @@ const NOT_ENFORCED: Fault = Fault::Cilium(
     "is not enforced yet, and only a rule that allows, with the default deny, can do without it: remove it",
 );
 
+const GATEWAYS: Fault = Fault::Cilium(
+    "selects the gateways, whose clients and backends no policy can restrict yet. Restrict clients by \
+     loadBalancerSourceRanges, and backends by their own rules with the entity ingress",
+);
+
 pub(in crate::manifest) fn check(policy: &CiliumPolicyManifest) -> Checked {
     check_mode(&policy.metadata)?;
     if policy.rules().next().is_none() {
@@ -34,6 +39,10 @@ pub(in crate::manifest) fn check(policy: &CiliumPolicyManifest) -> Checked {
     }
     at_most("specs", policy.specs.len(), MAX_POLICY_TERMS)?;
     for (place, rule) in policy.rules() {
+        let rule = &rule.lowered(UNNAMED_CLUSTER);
+        if policy.is_clusterwide() && rule.restricts_gateways() {
+            return Err((format!("{place}.endpointSelector"), GATEWAYS));
+        }
         if let Some(nodes) = &rule.node_selector {
             check_for_nodes(&place, policy, rule, nodes)?;
         }
@@ -45,7 +54,7 @@ pub(in crate::manifest) fn check(policy: &CiliumPolicyManifest) -> Checked {
 fn check_rule(place: &str, rule: &CiliumRule) -> Checked {
     let selector = format!("{place}.endpointSelector");
     match &rule.endpoint_selector {
-        Some(pods) => check_pods(&selector, pods)?,
+        Some(pods) => check_pods(&selector, &pods.without_reserved())?,
         None if rule.node_selector.is_some() => {}
         None => return Err((selector, Fault::Empty)),
     }
@@ -60,7 +69,11 @@ fn check_rule(place: &str, rule: &CiliumRule) -> Checked {
         check_peers(&place, side)?;
         check_ports(&place, side)?;
         check_icmps(&place, side)?;
-        let can_do_without = !side.is_deny && rule.is_default_deny(side.direction);
+        // In Cilium, only these conditions restrict a pod that no policy has closed.
+        let mut ports = side.ports.iter();
+        let restricts =
+            !side.conditions.is_empty() || ports.any(|of| of.dropped_beside_rules().is_some());
+        let can_do_without = !side.is_deny && (rule.is_default_deny(side.direction) || !restricts);
         // The field's path begins with the path of its rule.
         if let Some(field) = side.dropped().first().filter(|_| !can_do_without) {
             let field = field.strip_prefix(&side.place).unwrap_or(field);
@@ -87,15 +100,9 @@ fn check_for_nodes(
     for side in rule.sides() {
         let place = format!("{place}.{}", side.place);
         let entities = side.entities.unwrap_or_default();
-        let is_known = |entity: &CiliumEntity| {
-            use CiliumEntity::{All, Cluster, Host, RemoteNode, World};
-            matches!(entity, All | Cluster | Host | RemoteNode | World)
-        };
-        let has_others = side.names.is_some() || side.services.is_some();
-        if has_others || !entities.iter().all(is_known) {
+        if side.names.is_some() || side.services.is_some() {
             let fault = Fault::Cilium(
-                "a rule for nodes may name pods, nodes, ranges of addresses, and the entities all, cluster, host, \
-                 remote-node and world",
+                "a rule for nodes may name pods, nodes, ranges of addresses and entities",
             );
             return Err((place, fault));
         }
@@ -104,10 +111,12 @@ fn check_for_nodes(
             let fault = Fault::Cilium("a denial for nodes cannot name pods by their labels");
             return Err((place, fault));
         }
-        let names_nodes = side.nodes.is_some() || entities.contains(&CiliumEntity::RemoteNode);
+        let names_nodes = side.nodes.is_some()
+            || entities.contains(&CiliumEntity::RemoteNode)
+            || side.names_api_server();
         if side.is_deny && side.direction == PolicyType::Egress && names_nodes {
             let fault = Fault::Cilium(
-                "nodes can always send to each other: deny it in ingressDeny of those that get it",
+                "nodes can always send to each other and to the API server: deny it in ingressDeny of those that get it",
             );
             return Err((place, fault));
         }
@@ -239,6 +248,10 @@ fn check_ports(place: &str, side: &CiliumSide<'_>) -> Checked {
         }
         at_most(&field, rule.ports.len(), MAX_POLICY_TERMS)?;
         for (index, port) in rule.ports.iter().enumerate() {
+            if port.protocol.portless().is_some() && !port.is_any() {
+                let fault = Fault::Cilium("must be \"0\", because this protocol has no ports");
+                return Err((format!("{field}[{index}].port"), fault));
+            }
             for port in port.ports() {
                 check_port(&format!("{field}[{index}]"), &port)?;
             }
@@ -376,7 +389,7 @@ mod tests {
         let http = json!([{"ports": [{"port": "80"}], "rules": {"http": [{"method": "GET"}]}}]);
         let spec = json!({"endpointSelector": {}, "egress": [
             {"toEndpoints": [{}], "toPorts": dns}, {"toServices": names, "toGroups": [{"aws": {}}]}, {"toPorts": http},
-            {"toEntities": ["cluster", "unmanaged"]}, {"toEndpoints": [{}], "authentication": {"mode": "required"}}
+            {"toEntities": ["world", "ingress"]}, {"toEndpoints": [{}], "authentication": {"mode": "required"}}
         ]});
         assert_eq!(
             read("CiliumNetworkPolicy", &spec).unwrap().dropped(),
@@ -392,7 +405,16 @@ mod tests {
     #[test]
     fn what_would_let_too_much_pass_is_refused_by_its_name() {
         let required = json!({"mode": "required"});
-        let http = json!([{"ports": [{"port": "80"}], "rules": {"http": [{}]}}]);
+        let tls = json!([{"ports": [{"port": "443"}], "serverNames": ["a.org"]}]);
+        let gateways =
+            json!({"matchExpressions": [{"key": "reserved:ingress", "operator": "Exists"}]});
+        let for_gateways = |rule: Value| {
+            let spec = json!({"endpointSelector": gateways, "ingress": [rule], "egress": [{"toEntities": ["cluster"]}]});
+            read("CiliumClusterwideNetworkPolicy", &spec)
+        };
+        assert!(for_gateways(json!({"fromEntities": ["world", "cluster"]})).is_ok());
+        let refusal = for_gateways(json!({"fromCIDR": ["192.0.2.0/24"]})).unwrap_err();
+        assert!(refusal.contains("selects the gateways"), "{refusal}");
         for (spec, field) in [
             (
                 json!({"nodeSelector": {}, "ingress": [{}]}),
@@ -409,8 +431,8 @@ mod tests {
                 "spec.ingress[0].icmps: ",
             ),
             (
-                json!({"endpointSelector": {}, "enableDefaultDeny": {"ingress": false}, "ingress": [{"toPorts": http}]}),
-                "spec.ingress[0].toPorts[0].rules: ",
+                json!({"endpointSelector": {}, "enableDefaultDeny": {"ingress": false}, "ingress": [{"toPorts": tls}]}),
+                "spec.ingress[0].toPorts[0].serverNames: ",
             ),
             (
                 json!({"endpointSelector": {}, "ingressDeny": [{"fromEntities": ["host"]}]}),
@@ -421,7 +443,7 @@ mod tests {
                 "unknown field spec.ingress.0.fromRequires",
             ),
             (
-                json!({"endpointSelector": {"matchLabels": {"reserved:host": ""}}, "ingress": [{}]}),
+                json!({"endpointSelector": {"matchLabels": {"container:app": "db"}}, "ingress": [{}]}),
                 "spec.endpointSelector.matchLabels: ",
             ),
             (
@@ -453,7 +475,7 @@ mod tests {
                 "spec.egress[0].toServices[0]: ",
             ),
             (
-                json!({"endpointSelector": {}, "egress": [{"toPorts": [{"ports": [{"port": "0"}]}]}]}),
+                json!({"endpointSelector": {}, "egress": [{"toPorts": [{"ports": [{"port": "7", "protocol": "VRRP"}]}]}]}),
                 "spec.egress[0].toPorts[0].ports[0].port: ",
             ),
         ] {

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{CiliumPortRule, CiliumProtocol, CiliumRule};
-use crate::manifest::PolicyType;
 use crate::records::json::null_is_default;
 
 /// The proxy has a listener for each port, so wider ranges are not enforced.
@@ -59,6 +58,15 @@ impl CiliumHttpRule {
         short.chain(long.map(|header| (&*header.name, &*header.value)))
     }
 
+    /// Whether every request matches.
+    fn is_any(&self) -> bool {
+        let is_any = |pattern: &str| matches!(pattern, "" | ".*" | "^.*$");
+        is_any(&self.method)
+            && is_any(&self.host)
+            && (is_any(&self.path) || matches!(&*self.path, "/.*" | "^/.*" | "^/.*$"))
+            && self.required_headers().next().is_none()
+    }
+
     fn is_enforced(&self) -> bool {
         let mut headers = self.header_matches.iter();
         headers.all(|header| header.secret.is_none() && header.mismatch.is_empty())
@@ -73,23 +81,26 @@ impl CiliumPortRule {
         rules.filter(|rules| !rules.is_null()).map(Vec::deserialize)
     }
 
+    /// Whether its only condition is `rules.http`, and that lets every request pass. It then needs no proxy.
+    pub(super) fn allows_any_request(&self) -> bool {
+        let rules = self.enforced_http();
+        rules.is_some_and(|rules| rules.iter().any(CiliumHttpRule::is_any))
+    }
+
     /// Its HTTP rules, if the proxy can enforce them and nothing else restricts these ports.
     fn enforced_http(&self) -> Option<Vec<CiliumHttpRule>> {
         let mut rules = self.http()?.ok()?;
         let mut kinds = self.rules.as_ref()?.as_object()?.iter();
-        let rest = Self {
-            rules: None,
-            ..self.clone()
-        };
         let fits = self.ports.iter().all(|port| {
             let first = port.port.parse().unwrap_or(0_i32);
             let count = i64::from(port.end_port.unwrap_or(0)) - i64::from(first) + 1;
             matches!(port.protocol, CiliumProtocol::Tcp | CiliumProtocol::Any)
                 && count <= RANGE_PORTS_MAX
+                && !port.is_any()
         });
         let is_enforced = fits
             && kinds.all(|(kind, list)| kind == "http" || list.is_null())
-            && rest.dropped().is_none()
+            && self.dropped_beside_rules().is_none()
             && rules.iter().all(CiliumHttpRule::is_enforced);
         // As in Cilium, an empty list restricts nothing.
         if rules.is_empty() {
@@ -108,6 +119,8 @@ pub struct CiliumProxied {
     pub connections: CiliumRule,
     /// A request must match one of these.
     pub requests: Vec<CiliumHttpRule>,
+    /// Every request does. The proxy only records them, and a node without one lets the connections pass.
+    pub is_optional: bool,
 }
 
 impl CiliumRule {
@@ -115,7 +128,7 @@ impl CiliumRule {
     #[must_use]
     pub fn proxied(&self) -> Vec<CiliumProxied> {
         let mut proxied = Vec::new();
-        if self.endpoint_selector.is_none() || !self.is_default_deny(PolicyType::Ingress) {
+        if self.endpoint_selector.is_none() {
             return proxied;
         }
         for (side, ingress) in self.ingress.iter().enumerate() {
@@ -138,6 +151,7 @@ impl CiliumRule {
                         ingress: vec![alone],
                         ..Self::default()
                     },
+                    is_optional: requests.iter().any(CiliumHttpRule::is_any),
                     requests,
                 });
             }

@@ -13,8 +13,10 @@ use crate::records::json::null_is_default;
 pub enum CiliumEntity {
     /// Everybody.
     All,
-    /// This cluster's pods and API server, and all nodes.
+    /// This cluster's pods and API server, and all nodes and gateways.
     Cluster,
+    /// The same with the pods of all clusters.
+    ClusterMesh,
     /// Everybody outside the mesh.
     World,
     /// The pod's own node, which is always let in.
@@ -25,20 +27,14 @@ pub enum CiliumEntity {
     Health,
     /// The API server, by its addresses. As a sender it has all addresses of its node.
     KubeApiserver,
-    /// Not enforced.
+    /// Gateways, as senders to pods.
     Ingress,
-    /// Not enforced.
+    /// Nobody: a pod gets its network only when its identity is known.
     Init,
-    /// Not enforced.
+    /// Nobody: every pod with an address of its own has an identity.
     Unmanaged,
-}
-
-impl CiliumEntity {
-    /// Whether rules can use it.
-    #[must_use]
-    pub const fn is_enforced(self) -> bool {
-        !matches!(self, Self::Ingress | Self::Init | Self::Unmanaged)
-    }
+    /// Nobody.
+    None,
 }
 
 /// A range of addresses with exceptions.

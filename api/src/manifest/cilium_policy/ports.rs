@@ -49,8 +49,15 @@ impl CiliumPortRule {
     /// The first field that is not enforced.
     #[must_use]
     pub fn dropped(&self) -> Option<&'static str> {
+        let has_rules = self.rules.as_ref().is_some_and(|rules| !allows_all(rules));
+        has_rules
+            .then_some("rules")
+            .or_else(|| self.dropped_beside_rules())
+    }
+
+    /// The first such field other than `rules`.
+    pub(in crate::manifest) fn dropped_beside_rules(&self) -> Option<&'static str> {
         let fields = [
-            ("rules", self.rules.as_ref().is_some_and(|r| !allows_all(r))),
             ("terminatingTLS", self.terminating_tls.is_some()),
             ("originatingTLS", self.originating_tls.is_some()),
             ("serverNames", self.server_names.is_some()),
@@ -69,13 +76,9 @@ impl CiliumPortRule {
         let Some(list) = rules.get("dns").and_then(Value::as_array) else {
             return false;
         };
-        let plain = Self {
-            rules: None,
-            ..self.clone()
-        };
         let valid = self.asked_names().into_iter().filter(is_name).count();
         let is_valid = self.dropped().is_none() || (valid != 0 && valid == list.len());
-        rules.len() == 1 && is_valid && plain.dropped().is_none()
+        rules.len() == 1 && is_valid && self.dropped_beside_rules().is_none()
     }
 
     /// Names that pods may ask for at these ports; empty if there is no such rule.
@@ -103,7 +106,7 @@ fn allows_all(rules: &Value) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CiliumPort {
-    /// Number or name, as text.
+    /// Number or name, as text; `0` = all.
     #[serde(default)]
     pub port: String,
     /// Last port of the range; 0 = none.
@@ -127,9 +130,47 @@ pub enum CiliumProtocol {
     Udp,
     /// SCTP.
     Sctp,
+    /// IGMP.
+    Igmp,
+    /// IPv4 in IP.
+    Ipip,
+    /// IPv6 in IP.
+    Ipv6,
+    /// GRE.
+    Gre,
+    /// ESP of IPsec.
+    Esp,
+    /// AH of IPsec.
+    Ah,
+    /// VRRP.
+    Vrrp,
+}
+
+impl CiliumProtocol {
+    /// The IP protocol number of a protocol that has no ports.
+    #[must_use]
+    pub const fn portless(self) -> Option<u8> {
+        match self {
+            Self::Any | Self::Tcp | Self::Udp | Self::Sctp => None,
+            Self::Igmp => Some(2),
+            Self::Ipip => Some(4),
+            Self::Ipv6 => Some(41),
+            Self::Gre => Some(47),
+            Self::Esp => Some(50),
+            Self::Ah => Some(51),
+            Self::Vrrp => Some(112),
+        }
+    }
 }
 
 impl CiliumPort {
+    /// Whether it means all ports of its protocol.
+    #[must_use]
+    pub fn is_any(&self) -> bool {
+        let has_none = self.port.is_empty() && self.protocol.portless().is_some();
+        (self.port == "0" || has_none) && self.end_port.unwrap_or(0) == 0
+    }
+
     /// The same ports in the form of Kubernetes' policies, once for each protocol.
     #[must_use]
     pub fn ports(&self) -> Vec<PolicyPort> {
@@ -142,14 +183,17 @@ impl CiliumPort {
             CiliumProtocol::Tcp => &[PolicyProtocol::Tcp],
             CiliumProtocol::Udp => &[PolicyProtocol::Udp],
             CiliumProtocol::Sctp => &[PolicyProtocol::Sctp],
+            _ => &[],
         };
         let port = match self.port.parse() {
+            // No program has port 0, so a range may as well begin after it.
+            Ok(0) => PortNumberOrName::Number(1),
             Ok(number) => PortNumberOrName::Number(number),
             Err(_) => PortNumberOrName::Name(self.port.clone()),
         };
         let port = |protocol: &PolicyProtocol| PolicyPort {
             protocol: *protocol,
-            port: Some(port.clone()),
+            port: (!self.is_any()).then(|| port.clone()),
             end_port: self.end_port.filter(|last| *last != 0),
         };
         protocols.iter().map(port).collect()
@@ -179,7 +223,42 @@ pub struct CiliumIcmp {
     pub kind: PortNumberOrName,
 }
 
+/// Names of types that the released agents do not know, by IP protocol number.
+const LATER_NAMES: [(u8, &str, u8); 26] = [
+    (1, "RouterAdvertisement", 9),
+    (1, "RouterSelection", 10),
+    (1, "Photuris", 40),
+    (1, "ExtendedEchoRequest", 42),
+    (1, "ExtendedEchoReply", 43),
+    (58, "MulticastListenerQuery", 130),
+    (58, "MulticastListenerReport", 131),
+    (58, "MulticastListenerDone", 132),
+    (58, "RouterSolicitation", 133),
+    (58, "RouterAdvertisement", 134),
+    (58, "NeighborSolicitation", 135),
+    (58, "NeighborAdvertisement", 136),
+    (58, "RedirectMessage", 137),
+    (58, "RouterRenumbering", 138),
+    (58, "ICMPNodeInformationQuery", 139),
+    (58, "ICMPNodeInformationResponse", 140),
+    (58, "InverseNeighborDiscoverySolicitation", 141),
+    (58, "InverseNeighborDiscoveryAdvertisement", 142),
+    (58, "HomeAgentAddressDiscoveryRequest", 144),
+    (58, "HomeAgentAddressDiscoveryReply", 145),
+    (58, "MobilePrefixSolicitation", 146),
+    (58, "MobilePrefixAdvertisement", 147),
+    (58, "DuplicateAddressRequestCodeSuffix", 157),
+    (58, "DuplicateAddressConfirmationCodeSuffix", 158),
+    (58, "ExtendedEchoRequest", 160),
+    (58, "ExtendedEchoReply", 161),
+];
+
 impl CiliumIcmp {
+    pub(super) fn has_later_name(&self) -> bool {
+        let mut later = LATER_NAMES.iter();
+        matches!(&self.kind, PortNumberOrName::Name(name) if later.any(|of| of.1 == name))
+    }
+
     const fn family_default() -> IpFamily {
         IpFamily::IPv4
     }
@@ -214,7 +293,11 @@ impl CiliumIcmp {
             PortNumberOrName::Number(number) => u8::try_from(*number).ok()?,
             PortNumberOrName::Name(name) => match name.parse() {
                 Ok(number) => number,
-                Err(_) => names.iter().find(|(known, _)| known == name)?.1,
+                Err(_) => {
+                    let later = LATER_NAMES.iter().filter(|of| of.0 == protocol);
+                    let mut all = names.iter().copied().chain(later.map(|of| (of.1, of.2)));
+                    all.find(|(known, _)| known == name)?.1
+                }
             },
         };
         Some((protocol, kind))

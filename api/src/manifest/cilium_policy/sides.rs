@@ -3,9 +3,9 @@
 use super::peers::with_length;
 use super::{
     CiliumCidr, CiliumEgress, CiliumEntity, CiliumIcmp, CiliumIcmps, CiliumIngress, CiliumName,
-    CiliumPort, CiliumPortRule, CiliumRule, CiliumService,
+    CiliumPort, CiliumPortRule, CiliumProtocol, CiliumRule, CiliumService,
 };
-use crate::manifest::{IpBlock, LabelSelector, PolicyPort, PolicyType};
+use crate::manifest::{IpBlock, LabelSelector, PolicyPort, PolicyProtocol, PolicyType};
 use serde_json::Value;
 
 /// One rule in a form that is the same for both directions, whose fields have different names.
@@ -33,8 +33,12 @@ pub struct CiliumSide<'a> {
     pub nodes: Option<&'a [LabelSelector]>,
     /// Ports; empty = all.
     pub ports: &'a [CiliumPortRule],
-    /// Lists of names in `rules.dns` are enforced: it allows egress of pods, with the default deny.
+    /// Lists of names in `rules.dns` are enforced: it allows egress of pods.
     pub checks_dns: bool,
+    /// The entity `ingress` is enforced: it is about the ingress of pods.
+    pub knows_gateways: bool,
+    /// The node's proxy gets the ports whose HTTP rules allow every request. Otherwise they are plain ports.
+    pub has_proxy: bool,
     /// Kinds of ICMP messages in place of ports.
     pub icmps: Option<&'a [CiliumIcmps]>,
     /// Fields that select others on the other side and are not enforced.
@@ -79,21 +83,37 @@ impl CiliumSide<'_> {
         if !self.conditions.is_empty() || self.icmps.is_some() || is_empty {
             return None;
         }
-        let enforced = self
-            .ports
-            .iter()
-            .filter(|rule| self.dropped_of(rule).is_none());
-        let ports: Vec<PolicyPort> = enforced
-            .flat_map(|rule| &rule.ports)
-            .flat_map(CiliumPort::ports)
-            .collect();
+        let mut ports = Vec::new();
+        for rule in self.enforced_rules() {
+            let is_http = rule.http().is_some();
+            let is_all = |port: &CiliumPort| port.is_any() && port.protocol == CiliumProtocol::Any;
+            if rule.rules.is_none() && rule.ports.iter().any(is_all) {
+                return Some(Vec::new());
+            }
+            let own = rule.ports.iter().flat_map(CiliumPort::ports);
+            ports.extend(own.filter(|port| !is_http || port.protocol == PolicyProtocol::Tcp));
+        }
         (self.ports.is_empty() || !ports.is_empty()).then_some(ports)
+    }
+
+    /// Numbers of the IP protocols without ports that it names and that can be enforced.
+    #[must_use]
+    pub fn portless_protocols(&self) -> Vec<u8> {
+        let rules = self.enforced_rules().filter(|_| self.conditions.is_empty());
+        let ports = rules.flat_map(|rule| &rule.ports);
+        ports.filter_map(|port| port.protocol.portless()).collect()
+    }
+
+    fn enforced_rules(&self) -> impl Iterator<Item = &CiliumPortRule> {
+        let rules = self.ports.iter();
+        rules.filter(|rule| self.dropped_of(rule).is_none())
     }
 
     /// The first field of one of its port rules that is not enforced.
     fn dropped_of(&self, rule: &CiliumPortRule) -> Option<&'static str> {
+        let is_plain = || !self.is_deny && !self.has_proxy && rule.allows_any_request();
         rule.dropped()
-            .filter(|_| !(self.checks_dns && rule.is_for_dns()))
+            .filter(|_| !(self.checks_dns && rule.is_for_dns() || is_plain()))
     }
 
     /// Its ranges of addresses, without those of groups.
@@ -119,8 +139,12 @@ impl CiliumSide<'_> {
         };
         let fields = self.other_peers.iter().chain(&self.conditions);
         let mut dropped: Vec<String> = fields.map(|name| format!("{place}.{name}")).collect();
-        for (index, entity) in self.entities.into_iter().flatten().enumerate() {
-            if !entity.is_enforced() {
+        let entities = self.entities.unwrap_or_default();
+        // Elsewhere a gateway has the addresses of its node, which these entities include.
+        let has_nodes = [CiliumEntity::All, CiliumEntity::Cluster].map(|of| entities.contains(&of));
+        let knows_gateways = self.knows_gateways || has_nodes.contains(&true);
+        for (index, entity) in entities.iter().enumerate() {
+            if *entity == CiliumEntity::Ingress && !knows_gateways {
                 dropped.push(format!("{place}.{from}[{index}]"));
             }
         }
@@ -139,6 +163,11 @@ fn present<const N: usize>(fields: [(&'static str, &Option<Value>); N]) -> Vec<&
     there.map(|(name, _)| name).collect()
 }
 
+fn conditions(authentication: Option<&Value>) -> Vec<&'static str> {
+    let required = authentication.filter(|of| of["mode"] != "disabled");
+    Vec::from_iter(required.map(|_| "authentication"))
+}
+
 impl CiliumIngress {
     fn side(&self, name: &str, index: usize, is_deny: bool) -> CiliumSide<'_> {
         CiliumSide {
@@ -154,9 +183,11 @@ impl CiliumIngress {
             nodes: self.from_nodes.as_deref(),
             ports: &self.to_ports,
             checks_dns: false,
+            knows_gateways: false,
+            has_proxy: false,
             other_peers: present([("fromGroups", &self.from_groups)]),
             icmps: self.icmps.as_deref(),
-            conditions: present([("authentication", &self.authentication)]),
+            conditions: conditions(self.authentication.as_ref()),
         }
     }
 }
@@ -176,9 +207,11 @@ impl CiliumEgress {
             nodes: self.to_nodes.as_deref(),
             ports: &self.to_ports,
             checks_dns: false,
+            knows_gateways: false,
+            has_proxy: false,
             other_peers: present([("toGroups", &self.to_groups)]),
             icmps: self.icmps.as_deref(),
-            conditions: present([("authentication", &self.authentication)]),
+            conditions: conditions(self.authentication.as_ref()),
         }
     }
 }
@@ -202,9 +235,9 @@ impl CiliumRule {
             let rules = rules.iter().enumerate();
             sides.extend(rules.map(|(index, rule)| rule.side(name, index, is_deny)));
         }
-        let is_closed = self.node_selector.is_none() && self.is_default_deny(PolicyType::Egress);
-        for side in &mut sides {
-            side.checks_dns = is_closed && side.direction == PolicyType::Egress && !side.is_deny;
+        for side in sides.iter_mut().filter(|_| self.node_selector.is_none()) {
+            side.checks_dns = side.direction == PolicyType::Egress && !side.is_deny;
+            side.knows_gateways = side.direction == PolicyType::Ingress;
         }
         sides
     }

@@ -50,9 +50,23 @@ impl Objects {
         let Manifest::CiliumPolicy(policy) = policy else {
             return None;
         };
+        let mut subjects = policy
+            .lowered(&self.cluster)
+            .filter_map(|rule| rule.endpoint_selector);
+        if subjects.any(|pods| !pods.fits_cluster(&self.cluster)) {
+            return Some(format!(
+                "an endpointSelector names another cluster, so it selects no pod here: this cluster is {}",
+                self.cluster
+            ));
+        }
         let mut fields = policy.dropped();
+        fields.extend(translate::unmatched_peers(&policy));
         for (rule, spec) in policy.rules().filter(|_| self.lacks_proxy) {
-            let places = spec.proxied().into_iter().map(|ports| ports.place);
+            let needed = spec
+                .proxied()
+                .into_iter()
+                .filter(|ports| !ports.is_optional);
+            let places = needed.map(|ports| ports.place);
             let remedy = "needs the Helm value proxy.enabled";
             fields.extend(places.map(|place| format!("{rule}.{place} ({remedy})")));
         }

@@ -353,6 +353,35 @@ fn people_are_told_which_rules_of_a_policy_allow_nothing() {
         let names_remedy = |note: &crate::events::Note| note.message.contains("proxy.enabled");
         assert_eq!(objects.notes().iter().any(names_remedy), lacks_proxy);
     }
+    objects.see_custom(kind, Seen::Changed(policy(json!({"http": [{}]}))));
+    objects.take_difference();
+    assert!(objects.notes().is_empty(), "any request needs no proxy");
+    objects.cluster = "east".to_owned();
+    let labels = |key: &str, value: &str| json!({"matchLabels": {key: value}});
+    for (cluster, peer, expected) in [
+        ("default", "app", None),
+        ("east", "app", None),
+        ("home", "app", Some("selects no pod here")),
+        (
+            "east",
+            "kubernetes.io/metadata.name",
+            Some("spec.ingress[0] (no identity has"),
+        ),
+    ] {
+        let mut object = policy(json!({}));
+        object.data["spec"] = json!({"endpointSelector": labels("io.cilium.k8s.policy.cluster", cluster),
+            "ingress": [{"fromEndpoints": [labels(peer, "shop")]}]});
+        objects.see_custom(kind, Seen::Changed(object));
+        objects.take_difference();
+        let notes = objects.notes();
+        let is_expected = match (notes.first(), expected) {
+            (Some(note), Some(words)) => {
+                note.reason == "PartlyEnforced" && note.message.contains(words)
+            }
+            (note, words) => note.is_none() && words.is_none(),
+        };
+        assert!(is_expected, "{cluster} {peer}: {notes:?}");
+    }
 }
 
 #[test]

@@ -75,6 +75,9 @@ pub struct ServerArgs {
     /// Snapshots that are kept
     #[arg(long, value_name = "NUMBER", default_value_t = 12)]
     pub snapshots_kept: usize,
+    /// Selectors in the rules of policies mean only this cluster, unless they name one
+    #[arg(long)]
+    pub policy_default_local_cluster: bool,
     /// Issue SPIFFE certificates to workloads
     #[arg(long)]
     pub spiffe: bool,
@@ -106,6 +109,9 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let listen = if has_ipv6 { "[::]" } else { "0.0.0.0" };
     let mut table = configuration(args, settings(&args.settings)?, listen, &peers, is_new)?;
     let cluster = section(&mut table, "cluster")?;
+    if args.policy_default_local_cluster {
+        cluster.insert("policy_default_local_cluster".to_owned(), true.into());
+    }
     // Agents report mistakes in their own settings. The server must start all the same.
     let agents =
         settings(&args.settings.with_file_name(machines::AGENT_SETTINGS)).unwrap_or_default();
@@ -272,6 +278,7 @@ mod tests {
             snapshots: None,
             snapshot_hours: 6,
             snapshots_kept: 12,
+            policy_default_local_cluster: false,
             spiffe: false,
             giving: GivingArgs::default(),
             machines: MachineArgs::default(),

@@ -117,18 +117,45 @@ fn closed_rule(rule: &Value) -> Option<Value> {
     Some(closed.into())
 }
 
-/// As [`unknown_label`].
+/// As [`unknown_label`], without the [`unmatched_peers`].
 pub(super) fn unknown_label_of_cilium(policy: &CiliumPolicyManifest) -> Option<String> {
-    let is_unknown = |key: &&String| {
-        let key = cilium_label_key(key);
-        !key.starts_with(NAMESPACE_LABELS_PREFIX) && !is_of_identity(key)
-    };
     policy.rules().find_map(|(_, rule)| {
         let sides = rule.sides();
-        let peers = sides.iter().filter_map(|side| side.endpoints).flatten();
+        let peers = sides.iter().flat_map(|side| {
+            let selectors = side.endpoints.into_iter().flatten();
+            selectors.filter(|selector| side.is_deny || !matches_nobody(selector))
+        });
         let mut keys = rule.endpoint_selector.iter().chain(peers).flat_map(keys_of);
-        keys.find(is_unknown).cloned()
+        keys.find(|key| is_unknown_to_cilium(key)).cloned()
     })
+}
+
+/// The allow rules with a selector that requires a label which no identity has. As in Cilium, the rest of the policy works.
+#[must_use]
+pub fn unmatched_peers(policy: &CiliumPolicyManifest) -> Vec<String> {
+    let mut found = Vec::new();
+    for (place, rule) in policy.rules() {
+        for side in rule.sides() {
+            let selectors = side.endpoints.into_iter().flatten();
+            let mut keys = selectors.filter(|of| matches_nobody(of)).flat_map(keys_of);
+            if let Some(key) = keys.find(|key| is_unknown_to_cilium(key)) {
+                found.push(format!(
+                    "{place}.{} (no identity has the label {key})",
+                    side.place
+                ));
+            }
+        }
+    }
+    found
+}
+
+fn matches_nobody(selector: &LabelSelector) -> bool {
+    !selector.about(is_unknown_to_cilium).matches(|_| None)
+}
+
+fn is_unknown_to_cilium(key: &str) -> bool {
+    let key = cilium_label_key(key);
+    !key.starts_with(NAMESPACE_LABELS_PREFIX) && !is_of_identity(key)
 }
 
 /// Whether Workloads have such a label, if their pods have it.

@@ -141,7 +141,9 @@ fn look(
     let needed = if behind.is_empty() {
         Capabilities::new()
     } else {
-        shared.store.read(|state| needed(&StateReader(state)))
+        shared
+            .store
+            .read(|state| needed(&StateReader(state), &shared.settings))
     };
     for node in nodes {
         let missing = behind.get(&node.record.name);

@@ -46,6 +46,7 @@ pub async fn write(
         extension: None,
     };
     config.set_overlaps(settings.overlapping_peers.clone());
+    config.set_policy_default_local_cluster(settings.policy_default_local_cluster);
     config.set_spiffe_roots(spiffe_roots);
     let key = RecordKey::ClusterConfig {
         cluster: settings.name.clone(),

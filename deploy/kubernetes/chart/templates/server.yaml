@@ -58,6 +58,9 @@ spec:
             - --peer-port={{ .Values.server.peerPort }}
             - --replicas={{ .Values.server.replicas }}
             - --enrolment-port={{ .Values.machines.port }}
+            {{- if .Values.clustermesh.policyDefaultLocalCluster }}
+            - --policy-default-local-cluster
+            {{- end }}
             {{- if .Values.spiffe.enabled }}
             - --spiffe
             {{- end }}

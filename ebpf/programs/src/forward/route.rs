@@ -107,8 +107,8 @@ pub enum Sender {
     Host,
     /// The host, for somebody else.
     HandedOn,
-    /// The node's resolver, under the identity of a pod. Only the tunnel carries an identity that is not the source's.
-    Resolver,
+    /// The node's resolver under the identity of a pod, or its gateway. Only the tunnel carries an identity that is not the source's.
+    OtherIdentity,
 }
 
 /// Sends the packet to the pod or node that has its destination, or to the pod's egress gateway.
@@ -130,7 +130,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
         node_index = value.node_index;
         tunnelled = sender != Sender::Pod
             && config.flags & CONFIG_DIRECT != 0
-            && (sender == Sender::Resolver
+            && (sender == Sender::OtherIdentity
                 || (seen.identity == IDENTITY_WORLD
                     && Entry::find(config, value.identity, &packet.source).is_served()));
     }

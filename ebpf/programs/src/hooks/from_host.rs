@@ -2,7 +2,10 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_HOST, HOOK_FROM_PROBE, MARK_MASK, PROBE_MARK};
+use clustermesh_ebpf_abi::{
+    DropReason, HOOK_FROM_HOST, HOOK_FROM_PROBE, IDENTITY_INGRESS, INGRESS_MARK, MARK_MASK,
+    PROBE_MARK, RESERVED_IDENTITY_MAX,
+};
 
 use crate::forward::deliver::{redirect_to_host, to_host};
 use crate::forward::route::{Next, Sender, forward};
@@ -44,43 +47,44 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     let asker = dns::take_asker(frame, config)?;
     let sender = if asker != 0 {
         seen.identity = asker;
-        Sender::Resolver
+        Sender::OtherIdentity
     } else if is_hosts {
         machine_may_send(frame, config, seen)?;
-        Sender::Host
+        if frame.mark() & MARK_MASK == INGRESS_MARK && seen.identity <= RESERVED_IDENTITY_MAX {
+            seen.identity = IDENTITY_INGRESS;
+            Sender::OtherIdentity
+        } else {
+            Sender::Host
+        }
     } else {
         Sender::HandedOn
     };
-    match forward(frame, config, seen, sender) {
-        Next::Done => Ok(seen.action),
-        Next::Host | Next::EgressSnat => to_host(frame, config, seen.packet.family),
+    let (why, reason) = match forward(frame, config, seen, sender) {
+        Next::Done => return Ok(seen.action),
+        Next::Host | Next::EgressSnat => return to_host(frame, config, seen.packet.family),
         // For a service whose backend is this host or outside the mesh.
         Next::Elsewhere if is_clients(config, &seen.packet) => {
-            to_host(frame, config, seen.packet.family)
+            return to_host(frame, config, seen.packet.family);
         }
         // The host's stack would only send it here again.
-        Next::Elsewhere => Err(DropReason::NoRoute),
+        Next::Elsewhere => return Err(DropReason::NoRoute),
         Next::TooBig if !is_hosts && lb::has_snat(config, &seen.packet) => {
             if lb::may_fragment(frame, &seen.packet) {
                 return to_host(frame, config, seen.packet.family);
             }
             // `from_pods` applies reverse NAT to the error.
-            if answer::make(frame, ETHERNET_BYTES, Why::too_big(seen.path_mtu_bytes))
-                != Action::PASS
-            {
-                return Err(DropReason::TooBig);
-            }
-            redirect_to_host(frame, config, seen.packet.family)?;
-            Ok(Action::answer(DropReason::TooBig))
+            (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig)
         }
-        Next::TooBig | Next::TooBigForGateway => Err(DropReason::TooBig),
-        Next::UnknownPod => {
-            let made = answer::make(frame, ETHERNET_BYTES, Why::UNKNOWN_POD);
-            if made != Action::PASS {
-                return Ok(made);
-            }
-            redirect_to_host(frame, config, seen.packet.family)?;
-            Ok(Action::answer(DropReason::UnknownPod))
+        // With direct routing, the host's routes leave no room for the tunnel that carries this identity.
+        Next::TooBig if seen.identity == IDENTITY_INGRESS => {
+            (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig)
         }
+        Next::TooBig | Next::TooBigForGateway => return Err(DropReason::TooBig),
+        Next::UnknownPod => (Why::UNKNOWN_POD, DropReason::UnknownPod),
+    };
+    if answer::make(frame, ETHERNET_BYTES, why) != Action::PASS {
+        return Err(reason);
     }
+    redirect_to_host(frame, config, seen.packet.family)?;
+    Ok(Action::answer(reason))
 }

@@ -19,7 +19,7 @@ kind: CiliumNetworkPolicy
 metadata: {namespace: shop, name: from-gateways}
 spec:
   endpointSelector: {matchLabels: {app: web}}
-  ingress: [{fromEntities: [host, remote-node], toPorts: [{ports: [{port: '8080', endPort: 8081, protocol: TCP}]}]}]
+  ingress: [{fromEntities: [ingress], toPorts: [{ports: [{port: '8080', endPort: 8081, protocol: TCP}]}]}]
 ";
 
 fn manifest(kind: &str, name: &str, spec: Value) -> String {

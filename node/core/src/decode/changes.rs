@@ -153,7 +153,9 @@ impl Decoder {
                 _ => Announced::Neighbor(name, None),
             }),
             ManifestKind::NetworkPolicy => policy(service_name(namespace, name), record),
-            ManifestKind::CiliumPolicy => cilium_policy(service_name(namespace, name), record),
+            ManifestKind::CiliumPolicy => {
+                cilium_policy(&self.cluster, service_name(namespace, name), record)
+            }
             ManifestKind::CidrGroup => Change::CidrGroup {
                 name: name.into(),
                 group: match record {
@@ -254,6 +256,7 @@ impl Decoder {
                         | EndpointSlicesExportMode::EndpointSlicesOnly
                 ),
                 evacuated: config.evacuated_since_unix_ms().is_some(),
+                is_policy_local: config.policy_default_local_cluster(),
             }),
             _ => None,
         };
@@ -305,13 +308,13 @@ fn policy(policy: PolicyName, record: Option<StoredManifest>) -> Change {
     }
 }
 
-fn cilium_policy(policy: PolicyName, record: Option<StoredManifest>) -> Change {
+fn cilium_policy(cluster: &str, policy: PolicyName, record: Option<StoredManifest>) -> Change {
     let Some(StoredManifest::CiliumPolicy(stored)) = record else {
         let rules = None;
         return Change::CiliumPolicy { policy, rules };
     };
     let is_audited = stored.metadata.is_audited();
-    let rules = stored.spec.into_iter().chain(stored.specs).collect();
+    let rules = stored.lowered(cluster).collect();
     if is_audited {
         let rules = Rules::Cilium(rules);
         Change::AuditedPolicy { policy, rules }

@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
-    Address, IDENTITY_HEALTH, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NODE_INDEX_LOCAL, NODES_MAX,
-    NodeValue,
+    Address, IDENTITY_HEALTH, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+    NODE_INDEX_LOCAL, NODES_MAX, NodeValue,
 };
 use ipnetwork::IpNetwork;
 
@@ -27,8 +27,6 @@ use underlay::{AddressClaim, AddressRank};
 const POD_CIDR_V4_BITS_MIN: u8 = 8;
 /// Shortest prefix of an IPv6 pod CIDR that is taken.
 const POD_CIDR_V6_BITS_MIN: u8 = 16;
-/// Reserved identity of a node's ingress address.
-const IDENTITY_INGRESS: u32 = 8;
 
 #[derive(Default)]
 pub(super) struct Nodes {

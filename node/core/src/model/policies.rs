@@ -110,6 +110,11 @@ impl Policies {
         self.services = named.into_iter().cloned().collect();
     }
 
+    pub(super) fn set_local_cluster(&mut self, cluster: Option<Box<str>>) {
+        self.has_changed |= self.records.local_cluster != cluster;
+        self.records.local_cluster = cluster;
+    }
+
     pub(super) fn set_group(&mut self, name: Box<str>, group: Option<Box<CidrGroupManifest>>) {
         let groups = Arc::make_mut(&mut self.records.groups);
         match group {
@@ -156,6 +161,7 @@ impl Model {
         all.groups = Arc::clone(&records.groups);
         all.nodes = Arc::clone(&records.nodes);
         all.is_enforced_for_node = records.is_enforced_for_node;
+        all.local_cluster.clone_from(&records.local_cluster);
         // There may be many, and nobody else looks meanwhile.
         std::mem::swap(&mut all.subjects, &mut records.subjects);
         let answer = ask(all);
@@ -219,6 +225,12 @@ impl Model {
     /// Says whether policies are also for what the node itself sends to its pods.
     pub fn set_enforced_for_node(&mut self, is_enforced_for_node: bool) {
         self.policies.records.is_enforced_for_node = is_enforced_for_node;
+    }
+
+    /// See [`PolicyRecords::has_proxy`].
+    pub fn set_has_proxy(&mut self, has_proxy: bool) {
+        self.policies.has_changed |= self.policies.records.has_proxy != has_proxy;
+        self.policies.records.has_proxy = has_proxy;
     }
 
     /// The labels that a workload's identity has.

@@ -38,6 +38,7 @@ impl Sources {
                 id: cluster_id,
                 slices: true,
                 evacuated: false,
+                is_policy_local: false,
             }),
             accepted: Some(cluster_id),
             synced: true,

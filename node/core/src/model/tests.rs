@@ -114,6 +114,7 @@ fn config(name: &str, id: u16) -> Change {
             id,
             slices: true,
             evacuated: false,
+            is_policy_local: false,
         }),
     }
 }

@@ -18,12 +18,7 @@ impl PolicyRecords {
         cluster: Option<&str>,
     ) -> Vec<Rule> {
         if side.direction == PolicyType::Ingress {
-            // A ClusterIP never sends, and a load balancer may send for others.
-            let backends = self.ports_of_api_server().flat_map(|port| &port.backends);
-            let mut senders: BTreeSet<IpAddr> = backends.map(SocketAddr::ip).collect();
-            let of_nodes = self.addresses_of_hosts(cluster, &senders, side.is_deny);
-            senders.extend(of_nodes);
-            return vec![rule.for_addresses(senders)];
+            return vec![rule.for_addresses(self.senders_of_api_server(cluster, side.is_deny))];
         }
         let mut rules = vec![rule.for_addresses(self.names.of(API_SERVER_NAME))];
         // A connection that kube-proxy serves has the Service's port, and must not escape a denial of the backend's.
@@ -39,6 +34,20 @@ impl PolicyRecords {
             }
         }
         rules
+    }
+
+    /// The addresses from which the API server of `cluster` connects.
+    pub(super) fn senders_of_api_server(
+        &self,
+        cluster: Option<&str>,
+        is_deny: bool,
+    ) -> BTreeSet<IpAddr> {
+        // A ClusterIP never sends, and a load balancer may send for others.
+        let backends = self.ports_of_api_server().flat_map(|port| &port.backends);
+        let mut senders: BTreeSet<IpAddr> = backends.map(SocketAddr::ip).collect();
+        let of_nodes = self.addresses_of_hosts(cluster, &senders, is_deny);
+        senders.extend(of_nodes);
+        senders
     }
 
     fn ports_of_api_server(&self) -> impl Iterator<Item = &KnownPort> {

@@ -11,13 +11,14 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::records::{CLUSTER_LABEL, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 use clustermesh_ebpf_abi::{
-    DNS_PORT, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+    DNS_PORT, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE,
+    IDENTITY_WORLD,
 };
 use ipnetwork::IpNetwork;
 
-use super::compile::{Rule, Subjects, icmp_prefixes, is_port_of};
+use super::compile::{Rule, Subjects, icmp_prefixes, is_port_of, protocol_prefixes};
 use super::meant::{Meant, is_by_cluster};
-use super::{Attempt, PolicyName, PolicyRecords, Subject, value};
+use super::{Attempt, PolicyName, PolicyRecords, Subject, reaches, value};
 use crate::records::PROTOCOL_UDP;
 
 /// The rules of one object.
@@ -54,6 +55,8 @@ struct Peers<'a> {
     namespace: &'a str,
     /// The policy's own.
     cluster: Option<&'a str>,
+    /// See [`PolicyRecords::local_cluster`].
+    local: Option<&'a str>,
 }
 
 impl Peers<'_> {
@@ -76,13 +79,17 @@ impl Peers<'_> {
     /// How pods with these labels are meant.
     fn have(&self, subject: &Subject) -> Meant {
         let is_of_cluster = self.cluster.is_some() && subject.cluster() == self.cluster;
-        if is_of_cluster && self.has(CiliumEntity::Cluster) {
+        if (is_of_cluster && self.has(CiliumEntity::Cluster)) || self.has(CiliumEntity::ClusterMesh)
+        {
             return Meant::ByCluster;
         }
         let meant = |selector: &LabelSelector| {
             let is_everywhere = self.namespace.is_empty() || selects_namespaces(selector);
             let has_namespace = is_everywhere || &*subject.namespace == self.namespace;
-            if !has_namespace || !subject.has_labels_of(selector) {
+            if !has_namespace
+                || !reaches(self.local, Some(selector), subject.cluster())
+                || !subject.has_labels_of(selector)
+            {
                 Meant::Not
             } else if is_everywhere && is_by_cluster(selector, Some(NAMESPACE_LABEL)) {
                 Meant::ByCluster
@@ -105,6 +112,10 @@ impl Peers<'_> {
             (IDENTITY_WORLD, self.has(CiliumEntity::World)),
             (IDENTITY_REMOTE_NODE, has(CiliumEntity::RemoteNode)),
             (IDENTITY_HEALTH, has(CiliumEntity::Health)),
+            (
+                IDENTITY_INGRESS,
+                self.side.knows_gateways && has(CiliumEntity::Ingress),
+            ),
         ];
         let meant = all.into_iter().filter(|(_, is_meant)| *is_meant);
         meant.map(|(identity, _)| identity).collect()
@@ -139,16 +150,20 @@ impl PolicyRecords {
         rule: &CiliumRule,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for side in rule.sides() {
-            let icmp = side.icmp_types();
+        for mut side in rule.sides() {
+            side.has_proxy = self.has_proxy && side.direction == PolicyType::Ingress;
+            let (icmp, protocols) = (side.icmp_types(), side.portless_protocols());
             let ports = side.enforced_ports();
-            let Some(ports) = ports.or_else(|| icmp.is_some().then(Vec::new)) else {
+            let has_ports = ports.is_some();
+            if !has_ports && icmp.is_none() && protocols.is_empty() {
                 continue;
-            };
+            }
+            let ports = ports.unwrap_or_default();
             let peers = Peers {
                 side: &side,
                 namespace,
                 cluster,
+                local: self.local_cluster.as_deref(),
             };
             let everybody = peers.are_everybody();
             let meant = |subject: &Subject| peers.have(subject);
@@ -157,9 +172,10 @@ impl PolicyRecords {
             let selectors = side.endpoints.into_iter().flatten().map(Some);
             let among = subjects.among(within, selectors.chain(all));
             let mut rule = subjects.rule(side.direction, &ports, everybody, &among, meant);
-            if let Some(types) = icmp {
-                rule.ports = icmp_prefixes(&types);
+            if !has_ports {
+                rule.ports = icmp_prefixes(&icmp.unwrap_or_default());
             }
+            rule.ports.extend(protocol_prefixes(&protocols));
             rule.is_deny = side.is_deny;
             rule.is_for_outside = true;
             if !everybody {
@@ -176,7 +192,7 @@ impl PolicyRecords {
             let nodes: Vec<&LabelSelector> = side.nodes.into_iter().flatten().collect();
             if !everybody && !nodes.is_empty() {
                 let mut named = rule.without_peers();
-                if nodes.contains(&&LabelSelector::default()) {
+                if nodes.contains(&&LabelSelector::default()) && self.local_cluster.is_none() {
                     let own = self.is_enforced_for_node.then_some(IDENTITY_HOST);
                     named.others.push(IDENTITY_REMOTE_NODE);
                     named.others.extend(own);
@@ -237,6 +253,7 @@ impl PolicyRecords {
             protocol: PROTOCOL_UDP,
             port: DNS_PORT,
         };
+        self.closing(subject, PolicyType::Egress).next()?;
         let mut names = Vec::new();
         for (_, _, rule) in self.selecting_of_cilium(subject) {
             let sides = rule.sides().into_iter();
@@ -296,6 +313,7 @@ impl PolicyRecords {
             side,
             namespace,
             cluster: subject.cluster(),
+            local: self.local_cluster.as_deref(),
         };
         let other = self.subjects.get(&attempt.other);
         let is_node = matches!(attempt.other, IDENTITY_HOST | IDENTITY_REMOTE_NODE);
@@ -308,6 +326,6 @@ impl PolicyRecords {
                 .contains(&attempt.other)
             || (attempt.other == IDENTITY_WORLD
                 && (side.blocks().next().is_some() || !self.ranges_of_groups(side).is_empty()));
-        is_meant && is_asked
+        is_meant && (is_asked || side.portless_protocols().contains(&attempt.protocol))
     }
 }

@@ -51,7 +51,9 @@ impl PolicyRecords {
             for rule in spec.rules(direction) {
                 let pods = pods_of(&rule);
                 let ports = rule.ports();
-                let meant = |subject: &Subject| Meant::by_peers(&pods, "", subject);
+                let meant = |subject: &Subject| {
+                    Meant::by_peers(&pods, "", self.local_cluster.as_deref(), subject)
+                };
                 let selectors = pods.iter().map(|peer| peer.pod_selector.as_ref());
                 let among = subjects.among(None, selectors);
                 let mut compiled = subjects.rule(direction, &ports, false, &among, meant);
@@ -119,7 +121,8 @@ impl PolicyRecords {
         };
         let is_pod = other.is_some_and(|other| {
             let pods = pods_of(rule);
-            pods.iter().any(|peer| other.is_peer("", peer))
+            pods.iter()
+                .any(|peer| other.is_peer("", self.local_cluster.as_deref(), peer))
         });
         if is_pod && has_port(asked_one) {
             return true;

@@ -36,7 +36,7 @@ use tiers::{Looks, TierRules};
 pub use cluster_ips::KnownPort;
 pub use dns::{DnsRules, DnsServer};
 pub(super) use ports::PortSet;
-pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of};
+pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of, protocol_prefixes};
 pub(super) use subjects::Subjects;
 
 /// Ranges that the policies of one identity may name, holes included: each is compared with each.
@@ -205,9 +205,14 @@ impl PolicyRecords {
             }
             let policies: Vec<_> = self.selecting(subject).collect();
             for (name, spec) in &policies {
-                rules
-                    .entry(*name)
-                    .or_insert_with(|| rules_of(&subjects, &name.namespace, spec));
+                rules.entry(*name).or_insert_with(|| {
+                    rules_of(
+                        &subjects,
+                        &name.namespace,
+                        self.local_cluster.as_deref(),
+                        spec,
+                    )
+                });
             }
             let selecting: Vec<_> = self.selecting_of_cilium(subject).collect();
             for (name, place, rule) in &selecting {
@@ -360,11 +365,16 @@ impl PolicyRecords {
     }
 }
 
-fn rules_of(subjects: &Subjects<'_>, namespace: &str, spec: &NetworkPolicySpec) -> Vec<Rule> {
+fn rules_of(
+    subjects: &Subjects<'_>,
+    namespace: &str,
+    local: Option<&str>,
+    spec: &NetworkPolicySpec,
+) -> Vec<Rule> {
     let mut rules = Vec::new();
     for direction in DIRECTIONS.into_iter().filter(|d| spec.is_for(*d)) {
         for (ports, peers) in spec.rules(direction) {
-            let meant = |subject: &Subject| Meant::by_peers(peers, namespace, subject);
+            let meant = |subject: &Subject| Meant::by_peers(peers, namespace, local, subject);
             let is_near = peers.iter().all(|peer| peer.namespace_selector.is_none());
             let pods = peers.iter().filter(|peer| peer.ip_block.is_none());
             let selectors = pods.map(|peer| peer.pod_selector.as_ref());

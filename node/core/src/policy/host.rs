@@ -16,7 +16,7 @@ use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId
 use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
-use super::{DIRECTIONS, PolicyName, PolicyRecords, PolicyRef};
+use super::{DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, reaches};
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 
 /// A node, and everything that passes whatever policies say.
@@ -148,7 +148,10 @@ impl PolicyRecords {
         }
         let meant = self.subjects.iter().filter(|(_, subject)| {
             let mut selectors = selectors.iter();
-            selectors.any(|selector| subject.has_labels_of(selector))
+            let local = self.local_cluster.as_deref();
+            selectors.any(|selector| {
+                reaches(local, Some(selector), subject.cluster()) && subject.has_labels_of(selector)
+            })
         });
         meant.map(|(identity, _)| *identity).collect()
     }
@@ -198,7 +201,13 @@ impl PolicyRecords {
                     CiliumEntity::World => others.push(Rule::new().not_in_set(end, ip, MESH)),
                     CiliumEntity::RemoteNode => others.push(among(NODES)),
                     CiliumEntity::Cluster => others.extend([among(NODES), among(OWN)]),
-                    // The host always reaches itself, and manifests with others are refused.
+                    CiliumEntity::ClusterMesh => others.push(among(MESH)),
+                    // The node may always send to it.
+                    CiliumEntity::KubeApiserver if side.direction == PolicyType::Ingress => {
+                        let senders = self.senders_of_api_server(Some(host.cluster), side.is_deny);
+                        others.push(Rule::new().address_in(end, ip, senders));
+                    }
+                    // The host always reaches itself, and health probes always pass.
                     _ => {}
                 }
             }
@@ -313,14 +322,17 @@ fn with_ports(other: &Rule, side: &CiliumSide<'_>) -> Vec<Rule> {
         };
         return types.into_iter().map(with_type).collect();
     }
-    match side.enforced_ports().as_deref() {
-        None => Vec::new(),
-        Some([]) => vec![other.clone()],
-        Some(ports) => ports
-            .iter()
-            .filter_map(|port| with_port(other, port))
-            .collect(),
+    let ports = side.enforced_ports();
+    if ports.as_ref().is_some_and(Vec::is_empty) {
+        return vec![other.clone()];
     }
+    let ports = ports.iter().flatten();
+    let mut matches: Vec<Rule> = ports.filter_map(|port| with_port(other, port)).collect();
+    let protocols = side.portless_protocols();
+    if !protocols.is_empty() {
+        matches.push(other.clone().ip_protocols(protocols));
+    }
+    matches
 }
 
 /// Manifests with names of ports, or with numbers out of range, are refused.
@@ -330,8 +342,10 @@ fn with_port(other: &Rule, port: &PolicyPort) -> Option<Rule> {
         PolicyProtocol::Udp => Udp,
         PolicyProtocol::Sctp => Sctp,
     };
-    let Some(PortNumberOrName::Number(first)) = port.port else {
-        return None;
+    let first = match port.port {
+        None => return Some(other.clone().ip_protocols([protocol as u8])),
+        Some(PortNumberOrName::Number(first)) => first,
+        Some(PortNumberOrName::Name(_)) => return None,
     };
     let last = port.end_port.map_or(first, i64::from);
     let ports = u16::try_from(first).ok()?..=u16::try_from(last).ok()?;

@@ -10,8 +10,8 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, IDENTITY_ANY,
-    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, POLICED_BLOCKS,
-    POLICED_DENIES, all_of_cluster,
+    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+    POLICED_BLOCKS, POLICED_DENIES, all_of_cluster,
 };
 
 use super::cluster::Asked;
@@ -223,6 +223,7 @@ impl PolicyRecords {
             groups: Arc::clone(&self.groups),
             nodes: Arc::clone(&self.nodes),
             is_enforced_for_node: self.is_enforced_for_node,
+            local_cluster: self.local_cluster.clone(),
             ..Self::default()
         }
     }
@@ -236,6 +237,7 @@ impl PolicyRecords {
             IDENTITY_HOST => "the node".to_owned(),
             IDENTITY_WORLD => "the world".to_owned(),
             IDENTITY_HEALTH => "a node's health address".to_owned(),
+            IDENTITY_INGRESS => "a gateway (the entity ingress)".to_owned(),
             IDENTITY_REMOTE_NODE => "another node".to_owned(),
             _ => match self.subjects.get(&identity) {
                 Some(subject) => subject.text(),

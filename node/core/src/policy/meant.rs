@@ -17,8 +17,15 @@ pub(super) enum Meant {
 
 impl Meant {
     /// How the peers of a rule in `namespace` mean pods with these labels.
-    pub(super) fn by_peers(peers: &[PolicyPeer], namespace: &str, subject: &Subject) -> Self {
-        let peers = peers.iter().filter(|peer| subject.is_peer(namespace, peer));
+    pub(super) fn by_peers(
+        peers: &[PolicyPeer],
+        namespace: &str,
+        local: Option<&str>,
+        subject: &Subject,
+    ) -> Self {
+        let peers = peers
+            .iter()
+            .filter(|peer| subject.is_peer(namespace, local, peer));
         peers.map(Self::by_peer).max().unwrap_or(Self::Not)
     }
 

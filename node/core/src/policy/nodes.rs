@@ -8,7 +8,7 @@ use clustermesh_api::manifest::{CiliumEntity, CiliumRule, LabelSelector, cilium_
 use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
 use ipnetwork::IpNetwork;
 
-use super::{PolicyRecords, value};
+use super::{PolicyRecords, reaches, value};
 use crate::records::NodeRecord;
 
 /// A node as rules see it.
@@ -95,7 +95,12 @@ impl PolicyRecords {
         } else {
             PolicyNode::is_selected
         };
-        let is_meant = |node: &&PolicyNode| selectors.iter().any(|selector| means(node, selector));
+        let is_meant = |node: &&PolicyNode| {
+            let (local, cluster) = (self.local_cluster.as_deref(), Some(&*node.cluster));
+            let mut selectors = selectors.iter().copied();
+            selectors
+                .any(|selector| reaches(local, Some(selector), cluster) && means(node, selector))
+        };
         let addresses = self
             .nodes
             .iter()

@@ -20,6 +20,7 @@ mod http;
 mod model;
 mod names;
 mod nodes;
+mod published;
 mod tiers;
 
 use model::{

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clustermesh_ebpf_abi::INGRESS_MARK;
 use clustermesh_proxy_core::route::{Arrival, Decision};
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
@@ -108,6 +109,7 @@ impl Connection {
             let upstream = Upstream {
                 address,
                 source: None,
+                mark: INGRESS_MARK,
                 namespace: None,
                 protocol: Protocol::Http1,
             };

@@ -155,6 +155,9 @@ async fn dial(upstream: &Upstream) -> io::Result<TcpStream> {
         None => open()?,
     };
     socket.set_tcp_nodelay(true)?;
+    if upstream.mark != 0 {
+        socket.set_mark(upstream.mark)?;
+    }
     if let Some(source) = upstream.source {
         // The kernel has one flag for both families.
         socket.set_ip_transparent_v4(true)?;

@@ -32,6 +32,8 @@ pub struct Upstream {
     pub address: SocketAddr,
     /// The source address, which need not be local. Without one the kernel chooses.
     pub source: Option<IpAddr>,
+    /// The socket's mark; 0 = none.
+    pub mark: u32,
     /// The namespace of the socket; `None` is that of the process.
     pub namespace: Option<Namespace>,
     /// The protocol.

@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
 
 use clustermesh_ebpf::abi::{
-    FlowRecord, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+    FlowRecord, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE,
+    IDENTITY_WORLD,
 };
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
@@ -208,6 +209,7 @@ fn end(pod: Option<&PodName>, identity: u32) -> String {
         (None, IDENTITY_HOST) => "host",
         (None, IDENTITY_WORLD) => "world",
         (None, IDENTITY_HEALTH) => "health",
+        (None, IDENTITY_INGRESS) => "ingress",
         (None, IDENTITY_REMOTE_NODE) => "remote-node",
         (None, _) => "unknown",
     };

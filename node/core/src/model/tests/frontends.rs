@@ -119,6 +119,7 @@ fn older_peers_are_read_from_their_service_records() {
             id: 2,
             slices: false,
             evacuated: false,
+            is_policy_local: false,
         }),
     });
     changes.push(pod("west", "10.2.0.5", WEST_ID << 16 | 300, "192.0.2.21"));

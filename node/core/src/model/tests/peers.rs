@@ -88,6 +88,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             id: 2,
             slices: true,
             evacuated,
+            is_policy_local: false,
         }),
     };
     model.apply(said(true));
@@ -103,6 +104,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             id: 3,
             slices: true,
             evacuated: false,
+            is_policy_local: false,
         }),
     };
     let mut after = |orders: &[&str]| {

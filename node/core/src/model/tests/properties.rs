@@ -83,6 +83,7 @@ fn change_of(op: &Op) -> Option<Change> {
                 id,
                 slices: *slices,
                 evacuated: false,
+                is_policy_local: false,
             }),
         },
         Op::Service(n, Some((vip, affinity))) => {

@@ -202,7 +202,14 @@ impl PolicyRecords {
         let (mut found, mut to_cache) = (DnsRules::default(), Vec::new());
         for (namespace, rule, egress, ports) in all.clone().filter(|of| of.3.is_for_dns()) {
             let mut rules = alone(namespace, rule, egress, ports);
-            let names = ports.asked_names();
+            let mut names = ports.asked_names();
+            // As in Cilium, a list restricts only pods whose egress some policy closes.
+            if self.closing(subject, PolicyType::Egress).next().is_none() {
+                names = vec![CiliumName {
+                    match_pattern: "*".to_owned(),
+                    ..CiliumName::default()
+                }];
+            }
             if let Some(last) = rules.last().filter(|_| names_host(egress)) {
                 // The datapath takes the addresses of a dummy device for outside ones.
                 let addresses: BTreeSet<IpAddr> = self.names.of_host().clone();

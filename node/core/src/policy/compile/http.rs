@@ -38,7 +38,8 @@ impl PolicyRecords {
         for &(name, place, rule) in selecting {
             known.entry((name, place)).or_insert_with(|| {
                 let mut all = Vec::new();
-                for proxied in rule.proxied() {
+                let proxied = rule.proxied().into_iter();
+                for proxied in proxied.filter(|of| self.has_proxy || !of.is_optional) {
                     let rules = self.rules_of_cilium(
                         subjects,
                         &name.namespace,

@@ -105,6 +105,12 @@ pub(in crate::policy) fn icmp_prefixes(types: &[(u8, u8)]) -> Vec<PortPrefix> {
     types.iter().map(prefix).collect()
 }
 
+/// Whole IP protocols.
+pub(in crate::policy) fn protocol_prefixes(numbers: &[u8]) -> impl Iterator<Item = PortPrefix> {
+    let whole = |number: &u8| PortSet::range(*number, ALL_PORTS).prefixes();
+    numbers.iter().flat_map(whole)
+}
+
 /// Whether an attempt goes to one of these ports. Names count as none.
 pub(in crate::policy) fn is_port_of(ports: &[PolicyPort], attempt: &Attempt) -> bool {
     let ranges = PortSet::of(&port_prefixes(ports)).ranges_of(attempt.protocol);

@@ -52,8 +52,8 @@ fn rules_for_all_pods_take_an_entry_for_each_cluster() {
         ),
     ];
     let of_cilium = [
-        // Other nodes and their health addresses belong to the cluster.
-        (r#""fromEntities":["cluster"]"#, 3, [true, false]),
+        // Other nodes, their health addresses and the gateways belong to the cluster.
+        (r#""fromEntities":["cluster"]"#, 4, [true, false]),
         (
             r#""fromEndpoints":[{"matchExpressions":[{"key":"k8s:io.kubernetes.pod.namespace","operator":"Exists"}]}]"#,
             2,
