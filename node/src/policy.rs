@@ -1,6 +1,7 @@
 //! Enforces network policies in the datapath. They are compiled for the identities of this node's pods, and apply before
 //! a pod's first packet.
 
+mod addresses;
 mod conntrack;
 mod dns;
 mod earlier;
@@ -8,17 +9,20 @@ mod feature;
 mod fqdn;
 mod host;
 mod moved_ports;
+mod quota;
 mod reconcile;
 mod state;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::policy::{
-    PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room, TooLarge,
+    HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room,
+    TooLarge,
 };
 use clustermesh_proxy_core::feed::DEVICE;
 use clustermesh_proxy_core::policy::Grant;
@@ -27,7 +31,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::base::config::PolicyMode;
-use crate::base::metrics::metrics;
+use crate::base::metrics::{Gauges, metrics};
 use crate::contract::node::Node;
 
 use fqdn::Names;
@@ -37,6 +41,12 @@ pub(crate) use state::POLICY_NAMES_FILE;
 metrics! {
     /// Metrics of network policies.
     pub struct PolicyMetrics in "clustermesh_node" {
+        /// Established TCP connections of pods under network policies, by namespace; counted every minute
+        conntrack_established: Gauges,
+        /// Limit of these connections, by namespace
+        conntrack_quota: Gauges,
+        /// Conntrack entries that were beyond the rate of their namespace in the last minute, and may be evicted early
+        conntrack_overflowed: Gauges,
         /// Identities whose policies do not fit into the kernel maps: their pods get and send nothing; see the log
         policies_too_large: Gauge,
         /// Addresses of DNS names that policies allow but that do not fit into the eBPF maps, counted for each identity
@@ -55,6 +65,8 @@ pub struct PolicyFeature {
     dns: dns::Rules,
     /// Rules that would apply if the policies in audit mode were in force, too. Empty if there are none.
     audited: RwLock<PolicyTables>,
+    /// The addresses that a node reports.
+    addresses: Mutex<Vec<IpAddr>>,
 }
 
 #[derive(Default)]
@@ -76,6 +88,8 @@ struct Inner {
     /// True if the last compilation removed no entries.
     keeps_all: bool,
     too_large: Vec<TooLarge>,
+    /// Identities whose rules lack some further addresses of hosts.
+    lacking_hosts: BTreeSet<u32>,
     /// The HTTP rules by identity; `None` until those behind the entries in the maps are known.
     grants: Option<BTreeMap<u32, Vec<Grant>>>,
     /// Policies from the state directory, until the records have been read.
@@ -122,6 +136,7 @@ impl PolicyFeature {
             metrics,
             inner: Mutex::new(inner),
             audited: RwLock::default(),
+            addresses: Mutex::default(),
         };
         keeper.hold_to_earlier()?;
         Ok(keeper)
@@ -178,7 +193,11 @@ impl PolicyFeature {
 
     /// Returns a description of each policy that is not fully in force.
     fn faults(&self) -> Vec<String> {
-        self.lock().too_large.iter().map(text).collect()
+        let inner = self.lock();
+        let too_large = inner.too_large.iter().map(text);
+        too_large
+            .chain(lack_of_hosts(&inner.lacking_hosts))
+            .collect()
     }
 }
 
@@ -194,6 +213,16 @@ fn read(maps: &Maps) -> Result<PolicyTables, Error> {
         policed: maps.policed.entries()?.into_iter().collect(),
         entries: maps.policies.entries()?.into_iter().collect(),
         blocks: maps.blocks.entries()?.into_iter().collect(),
+    })
+}
+
+fn lack_of_hosts(identities: &BTreeSet<u32>) -> Option<String> {
+    (!identities.is_empty()).then(|| {
+        format!(
+            "the network policies of identities {identities:?} mean more hosts than fit: at most \
+             {HOST_ADDRESSES_PER_IDENTITY_MAX} further addresses each. Some hosts count only at the addresses that rules name. Name \
+             the pod CIDRs beside the nodes' networks, or use the entity remote-node"
+        )
     })
 }
 

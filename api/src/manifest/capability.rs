@@ -35,6 +35,8 @@ impl Capability {
         Self::numbered(4, "host-policy-egress", "egress of policies for nodes");
     pub(super) const API_SERVER_DENIALS: Self =
         Self::new("policy-api-server-denials", "kube-apiserver in deny rules");
+    pub(super) const OWN_NODE_DENIALS: Self =
+        Self::new("policy-own-node-denials", "host in egressDeny");
     pub(super) const RESERVED_PEERS: Self = Self::new(
         "policy-reserved-peers",
         "further entities, reserved labels and protocols in policies",

@@ -421,6 +421,7 @@ impl Definition for CiliumPolicyManifest {
             Capability::HOST_INGRESS,
             Capability::HOST_EGRESS,
             Capability::API_SERVER_DENIALS,
+            Capability::OWN_NODE_DENIALS,
             Capability::RESERVED_PEERS,
         ],
         listing: Some(Listing {
@@ -451,6 +452,15 @@ impl Definition for CiliumPolicyManifest {
             let denies_server = |side: &CiliumSide<'_>| side.is_deny && side.names_api_server();
             if rule.sides().iter().any(denies_server) {
                 needs.insert(Capability::API_SERVER_DENIALS);
+            }
+            let denies_host = |side: &CiliumSide<'_>| {
+                side.is_deny
+                    && side
+                        .entities
+                        .is_some_and(|all| all.contains(&CiliumEntity::Host))
+            };
+            if rule.sides().iter().any(denies_host) {
+                needs.insert(Capability::OWN_NODE_DENIALS);
             }
             needs.extend(rule.is_later().then_some(Capability::RESERVED_PEERS));
             if rule.node_selector.is_some() {

@@ -64,8 +64,8 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// Whether a node spoke to its own pod and needs a permission for that.
+    /// Whether the connection is between a pod and its own node, and needs a permission there.
     pub fn is_judged(&self, talk: &ObservedConnection) -> bool {
-        talk.is_by_own_node() && self.judged.contains(&talk.source.address)
+        talk.own_node().is_some_and(|ip| self.judged.contains(&ip))
     }
 }

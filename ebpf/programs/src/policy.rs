@@ -106,7 +106,7 @@ pub fn may_enter(
     is_hosts: bool,
 ) -> Result<Admitted, DropReason> {
     let flags = policed(config, endpoint.identity);
-    // Where the pod may not send to the node, its replies need the conntrack entry.
+    // A pod that may not send to the node needs the conntrack entry for its replies.
     if is_hosts && flags & (POLICED_HOST | POLICED_TO_HOST) == 0 {
         return Ok(Admitted(()));
     }

@@ -11,6 +11,7 @@ mod egress;
 mod fixture;
 mod flow;
 mod forward;
+mod hosts;
 mod icmp;
 mod moved;
 mod pass;

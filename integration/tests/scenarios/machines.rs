@@ -1,5 +1,6 @@
 //! VMs and hosts outside Kubernetes.
 
+mod addresses;
 mod dns;
 mod joining;
 mod membership;

@@ -151,7 +151,8 @@ fn service_name(namespace: String, name: String) -> ServiceName {
     }
 }
 
-fn node_record(node: &records::Node) -> NodeRecord {
+/// `is_own`: the node is of this cluster. The further addresses of a peer's node could be anybody's.
+fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
     let of_type = |wanted: &AddressType| -> Vec<IpAddr> {
         node.addresses_of(wanted)
             .map(|ip| ip.to_canonical())
@@ -176,6 +177,11 @@ fn node_record(node: &records::Node) -> NodeRecord {
     NodeRecord {
         underlay,
         routers: of_type(&AddressType::CiliumInternalIP),
+        other_addresses: node
+            .extension
+            .as_ref()
+            .filter(|_| is_own)
+            .map_or_else(Vec::new, |own| own.other_addresses.clone()),
         health: present([node.ipv4_health_ip, node.ipv6_health_ip]),
         ingress: present([node.ipv4_ingress_ip, node.ipv6_ingress_ip]),
         pod_cidrs: node.pod_cidrs().map(|cidr| cidr.0).collect(),

@@ -14,10 +14,12 @@ mod cluster;
 mod compile;
 mod host;
 mod judge;
+mod machine;
 mod meant;
 mod names;
 mod nodes;
 mod preview;
+mod quota;
 mod tables;
 mod verdict;
 
@@ -36,6 +38,7 @@ use clustermesh_api::records::{
 };
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS,
+    POLICED_TO_HOST,
 };
 use serde::{Deserialize, Serialize};
 
@@ -46,14 +49,17 @@ pub use admitting::Admission;
 pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
 pub use compile::{
-    Compiled, DnsRules, DnsServer, KnownPort, RANGES_PER_IDENTITY_MAX, Room, TooLarge,
+    Compiled, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort,
+    RANGES_PER_IDENTITY_MAX, Room, TooLarge,
 };
 pub use host::Host;
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
+pub use machine::Machine;
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, Usage, answered};
 pub(crate) use names::{KnownService, names_service};
 pub use nodes::PolicyNode;
 pub use preview::{ConnectionSide, ObservedConnection, Outcome, Preview};
+pub use quota::Census;
 pub use tables::{PolicyStep, PolicyTables};
 
 /// Namespace and name of a policy.
@@ -256,9 +262,9 @@ pub struct PolicyRecords {
     pub ports: Arc<[KnownPort]>,
     /// Ranges of addresses that Cilium's policies name together.
     pub groups: Arc<CidrGroups>,
-    /// Nodes that rules may name by their labels.
+    /// The hosts of the mesh.
     pub nodes: Arc<[PolicyNode]>,
-    /// Packets that a node itself sends to its pods need a policy's permission, too.
+    /// Packets between a node itself and its pods need a policy's permission, too.
     pub is_enforced_for_node: bool,
     /// The cluster that selectors in rules mean if they name none; `None` = all clusters.
     pub local_cluster: Option<Box<str>>,
@@ -361,11 +367,11 @@ impl PolicyRecords {
             .into_iter()
             .filter(|direction| is_for(*direction));
         let flags = directions.fold(0, |flags, direction| flags | policed_bit(direction));
-        if self.is_enforced_for_node && flags & POLICED_INGRESS != 0 {
-            flags | POLICED_HOST
-        } else {
-            flags
-        }
+        let for_node = |direction: u32, bit: u32| match flags & direction {
+            0 => 0,
+            _ => bit * u32::from(self.is_enforced_for_node),
+        };
+        flags | for_node(POLICED_INGRESS, POLICED_HOST) | for_node(POLICED_EGRESS, POLICED_TO_HOST)
     }
 
     /// Says which policies dropped a connection and what is missing in them.

@@ -54,6 +54,8 @@ pub struct NodeRecord {
     pub underlay: Vec<IpAddr>,
     /// Addresses of its side of the pair between host and pods.
     pub routers: Vec<IpAddr>,
+    /// Further addresses of a node of this cluster, by its own word.
+    pub other_addresses: Vec<IpAddr>,
     /// Health addresses.
     pub health: Vec<IpAddr>,
     /// Ingress addresses.

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::{KIND_NETWORK_POLICY, PolicyType};
 use clustermesh_ebpf_abi::{
-    EGRESS_EXCEPTION, EGRESS_OPEN, EGRESS_OTHERS, EgressValue, IDENTITY_HOST, IDENTITY_WORLD,
-    NODE_DIRECT, NODE_ENCRYPTED, NODE_INDEX_LOCAL, NODE_WITHHELD, RESERVED_IDENTITY_MAX,
+    DNS_PORT, EGRESS_EXCEPTION, EGRESS_OPEN, EGRESS_OTHERS, EgressValue, IDENTITY_HOST,
+    IDENTITY_WORLD, NODE_DIRECT, NODE_ENCRYPTED, NODE_INDEX_LOCAL, NODE_WITHHELD,
+    RESERVED_IDENTITY_MAX,
 };
 use ipnetwork::IpNetwork;
 
@@ -133,9 +134,19 @@ impl View<'_> {
         if let Some(text) = exemption(from, to, self.protocol) {
             return passes(text);
         }
-        if other == IDENTITY_HOST {
-            return passes("a pod may always speak to its own node");
+        if is_beside_mesh(self.worlds, from, to) {
+            return passes("network policies do not limit what a machine sends by its own routes");
         }
+        let is_router = router(self.worlds, to) == Some(to.address);
+        if other == IDENTITY_HOST && is_router && port == Some(DNS_PORT) {
+            return passes("a pod may always ask its node's resolver");
+        }
+        let enforcement = self.world.enforcement(&from.node);
+        let policies = PolicyRecords {
+            is_enforced_for_node: enforcement.is_for_node,
+            nodes: self.model.policy_nodes().into(),
+            ..self.world.policies.clone()
+        };
         let attempt = attempt(
             PolicyType::Egress,
             (from, other),
@@ -143,8 +154,11 @@ impl View<'_> {
             port,
             self.protocol,
         );
-        let step = evaluated(&self.world.policies, from, &attempt, to.address, port);
-        audited(step, self.world.enforcement(&from.node))
+        let step = evaluated(&policies, from, &attempt, to.address, port);
+        if other == IDENTITY_HOST && !enforcement.is_for_node && step.verdict == Verdict::Allowed {
+            return passes("a pod may reach its own node unless a rule denies it");
+        }
+        audited(step, enforcement)
     }
 
     fn travel(&self, from: &Side, to: &Side) -> Step {
@@ -152,7 +166,7 @@ impl View<'_> {
         if self.is_here(to) || self.own.contains(&to.address) {
             return step(Verdict::Allowed, "both are on this node".to_owned()).by(Path::SameNode);
         }
-        if from.kind == Kind::Machine && to.kind == Kind::Machine && is_underlay(self.worlds, to) {
+        if is_beside_mesh(self.worlds, from, to) {
             let text = "by the machine's own routes".to_owned();
             return step(Verdict::Allowed, text).by(Path::Host);
         }
@@ -292,10 +306,20 @@ impl View<'_> {
     }
 }
 
-/// Whether the address is one that a machine has on its own network.
-fn is_underlay(worlds: &[World], side: &Side) -> bool {
+/// Whether a host sends to an address that another one has on its own network.
+fn is_beside_mesh(worlds: &[World], from: &Side, to: &Side) -> bool {
     let mut nodes = worlds.iter().flat_map(World::nodes);
-    nodes.any(|(_, _, record)| record.underlay.contains(&side.address))
+    (from.kind, to.kind) == (Kind::Machine, Kind::Machine)
+        && nodes.any(|(_, _, record)| record.underlay.contains(&to.address))
+}
+
+/// A host's router address in the family of the side's address. The host sends into the mesh from there.
+fn router(worlds: &[World], side: &Side) -> Option<IpAddr> {
+    let mut nodes = worlds.iter().flat_map(World::nodes);
+    let (_, _, record) =
+        nodes.find(|(cluster, node, _)| ***cluster == *side.cluster && *node == side.node)?;
+    let mut routers = record.routers.iter().copied();
+    routers.find(|ip| side.kind == Kind::Machine && ip.is_ipv4() == side.address.is_ipv4())
 }
 
 /// Ingress policies of the receiver, as its own cluster has them.
@@ -309,6 +333,12 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
     if let Some(text) = exemption(to, from, protocol) {
         return step(Verdict::Allowed, text);
     }
+    let is_beside_mesh = is_beside_mesh(worlds, from, to);
+    if is_beside_mesh && from.identity <= RESERVED_IDENTITY_MAX {
+        let text =
+            "network policies do not limit what a node sends to a machine's underlay address";
+        return step(Verdict::Allowed, text);
+    }
     let is_own_node = from.kind == Kind::Machine
         && (&from.cluster, &from.node) == (&to.cluster, &to.node)
         && !from.node.is_empty();
@@ -319,7 +349,8 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
         let text = format!("only the store of cluster {} has its policies", to.cluster);
         return step(Verdict::Unknown, &text);
     };
-    let address = from.address;
+    let source = router(worlds, from).filter(|_| !is_beside_mesh);
+    let address = source.unwrap_or(from.address);
     let for_node = is_own_node.then(|| PolicyRecords {
         is_enforced_for_node: true,
         ..world.policies.clone()

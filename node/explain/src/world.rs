@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 use crate::{Kind, Name, Side};
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName};
-use clustermesh_node_core::policy::{PolicyNode, PolicyRecords, Subject};
+use clustermesh_node_core::policy::{PolicyRecords, Subject};
 use clustermesh_node_core::records::{
     AddressOwner, ClusterName, Condition, NodeRecord, PodName, ServiceDeclaration, ServiceName,
 };
@@ -94,7 +94,6 @@ impl World {
     ) -> Self {
         let mut policies = PolicyRecords::default();
         let (mut by_address, mut of_nodes) = (HashMap::new(), Vec::new());
-        let mut labelled = Vec::new();
         for (index, change) in changes.iter().enumerate() {
             match change {
                 Change::Identity {
@@ -128,15 +127,7 @@ impl World {
                     let groups = Arc::make_mut(&mut policies.groups);
                     groups.insert(name.clone(), CidrGroupManifest::clone(group));
                 }
-                Change::Node {
-                    cluster,
-                    name,
-                    node,
-                } => {
-                    of_nodes.push(index);
-                    let record = node.as_deref();
-                    labelled.extend(record.map(|of| PolicyNode::new(cluster, name, of, |_| true)));
-                }
+                Change::Node { .. } => of_nodes.push(index),
                 _ => {
                     // The own cluster's word goes first, as it does on nodes.
                     if let Some(place) = place(change)
@@ -147,7 +138,6 @@ impl World {
                 }
             }
         }
-        policies.nodes = labelled.into();
         let mut world = Self {
             cluster,
             cluster_id,
@@ -163,6 +153,7 @@ impl World {
             // All nodes know the same addresses of services and of the API server.
             let mut model = crate::view::model(&world, "", Vec::new());
             model.set_known_names(&Arc::default());
+            world.policies.nodes = model.policy_nodes().into();
             world.policies.names = Arc::clone(&model.policies().names);
             world.policies.ports = Arc::clone(&model.policies().ports);
         }
@@ -258,11 +249,23 @@ impl World {
             return Some(self.side(&place));
         }
         let mut nodes = self.nodes();
-        let (cluster, node, _) = nodes.find(|(_, _, record)| {
+        let (cluster, node, record) = nodes.find(|(_, _, record)| {
             let own = record.underlay.iter().chain(&record.routers);
             own.chain(&record.health).any(|held| *held == address)
         })?;
-        Some(machine(cluster, node, address))
+        // A VM is its workload at each of its addresses.
+        let mut places = record
+            .routers
+            .iter()
+            .filter_map(|ip| self.by_address.get(ip));
+        let workload = places.find_map(|index| place(self.changes.get(*index)?));
+        Some(match workload {
+            Some(place) => Side {
+                address,
+                ..self.side(&place)
+            },
+            None => machine(cluster, node, address),
+        })
     }
 
     fn side(&self, place: &Place<'_>) -> Side {

@@ -121,7 +121,7 @@ pub struct Admission<'a> {
 }
 
 /// Ports of this node that the mesh itself needs.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Ports {
     /// TCP ports for other nodes.
     pub tcp: Vec<u16>,

@@ -13,6 +13,7 @@ use clustermesh_ebpf::abi::{
     Address, CONNECTION_KEPT, CONNECTION_MOVED, CONNECTION_MOVED_REPLY, ConnectionKey,
     ConnectionValue, KEPT_MAX, MOVED_IDLE_SECONDS, MOVED_SLOT_SCANS, connection_idle_seconds,
 };
+use clustermesh_node_core::policy::Census;
 use clustermesh_process::Drain;
 use tracing::{debug, warn};
 
@@ -28,38 +29,52 @@ const GONE_SECONDS: u32 = 120;
 /// Established entries above which idle NAT entries move to the table that evicts.
 const ENTRIES_CALM_MAX: usize = KEPT_MAX as usize / 2;
 
-/// Removes ended connections until the drain.
+/// Removes ended connections and keeps the quotas, until the drain.
 pub async fn run(policy: Arc<PolicyFeature>, drain: Drain) {
     let mut scans = ticks::every(SCAN_EVERY);
+    let mut pods = policy.node.pods.clone();
+    let mut latest: Option<Census> = None;
     loop {
-        tokio::select! {
-            () = scans.tick() => {}
+        let is_due = tokio::select! {
+            () = scans.tick() => true,
+            Ok(()) = pods.changed() => false,
             () = drain.draining() => return,
+        };
+        let mut before = None;
+        if is_due {
+            let keeper = Arc::clone(&policy);
+            // There may be many.
+            match tokio::task::spawn_blocking(move || keeper.remove_ended()).await {
+                Ok(Ok(census)) => before = latest.replace(census.clone()).or(Some(census)),
+                Ok(Err(error)) => warn!(
+                    %error,
+                    "cannot remove connections that have ended; when there are too many, new ones are refused; retrying"
+                ),
+                Err(_) => {}
+            }
         }
-        let keeper = Arc::clone(&policy);
-        // There may be many.
-        let removed = tokio::task::spawn_blocking(move || keeper.remove_ended()).await;
-        match removed {
-            Ok(Ok(0)) | Err(_) => {}
-            Ok(Ok(count)) => debug!(count, "removed connections that have ended unnoticed"),
-            Ok(Err(error)) => warn!(
-                %error,
-                "cannot remove connections that have ended; when there are too many, new ones are refused; retrying"
-            ),
+        let Some(census) = &latest else { continue };
+        match (policy.write_quotas(census), before) {
+            (Ok(slots), Some(before)) => policy.report_quotas(&slots, census, &before),
+            (Ok(_), None) => {}
+            (Err(error), _) => {
+                warn!(%error, "cannot write the conntrack quotas; new pods have none; retrying");
+            }
         }
     }
 }
 
 impl PolicyFeature {
-    /// Returns how many it has removed.
-    fn remove_ended(&self) -> Result<usize, Error> {
+    /// Returns the census of those that are left.
+    fn remove_ended(&self) -> Result<Census, Error> {
         let maps = &self.node.maps;
         let mut open = maps.kept_connections.entries()?;
+        let usage = maps.quota_usage.entries()?;
         let marked = maps.moved_ports.entries()?;
         maps.moved_ports
             .upsert(&moved_ports::after_scan(&marked, &open))?;
         if open.is_empty() {
-            return Ok(0);
+            return Ok(Census::new(&open, usage));
         }
         let pods = maps.endpoints.entries()?.into_iter();
         let mut own: HashSet<Address> = pods.map(|(address, _)| address).collect();
@@ -71,12 +86,20 @@ impl PolicyFeature {
         maps.kept_connections.delete(&ended)?;
         let ended: HashSet<ConnectionKey> = ended.into_iter().collect();
         open.retain(|(key, _)| !ended.contains(key));
-        let idle = idlest(open, ENTRIES_CALM_MAX);
+        let idle = idlest(open.clone(), ENTRIES_CALM_MAX);
         // They live on there, and come back with the client's next packet.
         maps.connections.upsert(&idle)?;
         let keys: Vec<ConnectionKey> = idle.iter().map(|(key, _)| *key).collect();
         maps.kept_connections.delete(&keys)?;
-        Ok(ended.len())
+        if !ended.is_empty() {
+            debug!(
+                count = ended.len(),
+                "removed connections that have ended unnoticed"
+            );
+        }
+        let moved: HashSet<ConnectionKey> = keys.into_iter().collect();
+        open.retain(|(key, _)| !moved.contains(key));
+        Ok(Census::new(&open, usage))
     }
 }
 
@@ -228,7 +251,7 @@ mod tests {
         let all = [connection(GONE, 1, 1_000), connection(GONE, 2, 1)];
         kept.upsert(&all).unwrap();
         let policies = &fixture.policy;
-        assert_eq!(policies.remove_ended().unwrap(), 1);
+        assert_eq!(policies.remove_ended().unwrap().entries(0), 1);
         assert_eq!(kept.entries().unwrap(), all[..1]);
     }
 }

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::Capability;
-use clustermesh_api::v1::{AgentStatusResponse, PolicyReport, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, Hello, PolicyReport, ReportApplied};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
 
-use super::{PolicyFeature, PolicyMetrics, conntrack, enforce_egress, host, state};
+use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, enforce_egress, host, state};
 use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::inputs::Topic;
@@ -24,10 +24,15 @@ const SELECTED: &str = "network policies select this machine, and its kernel tak
 #[tonic::async_trait(?Send)]
 impl Lifecycle for PolicyFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
-        Self::take_over(setup.node.clone(), PolicyMetrics::register(setup.registry))
+        let feature = Self::take_over(setup.node.clone(), PolicyMetrics::register(setup.registry))?;
+        if feature.node.config.machine.is_none() {
+            feature.list_addresses();
+        }
+        Ok(feature)
     }
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
+        netlink::delete_table(addresses::TABLE).await?;
         Ok(netlink::delete_table(host::TABLE).await?)
     }
 
@@ -52,6 +57,14 @@ impl Feature for PolicyFeature {
             .config
             .host_firewall
             .then(|| node.inputs.track("host-policy", topics));
+        let policy = Arc::clone(&self);
+        if node.config.machine.is_some() {
+            let input = node.inputs.track("machine-policy", &[Topic::Policies]);
+            let task = addresses::filter(policy, input, ports.clone(), drain.clone());
+            drain.spawn("machine-policy", task);
+        } else {
+            drain.spawn("node-addresses", addresses::report(policy, drain.clone()));
+        }
         drain.spawn("host-policy", host::run(node, input, ports, drain.clone()));
         drain.spawn("conntrack-gc", conntrack::run(self, drain.clone()));
         Ok(())
@@ -80,6 +93,10 @@ impl Feature for PolicyFeature {
                 error.to_string(),
             )
         })
+    }
+
+    fn hello(&self, hello: &mut Hello) {
+        hello.other_addresses = self.listed_addresses();
     }
 
     fn report(&self, report: &mut ReportApplied) {

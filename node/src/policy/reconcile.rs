@@ -14,7 +14,7 @@ use clustermesh_node_core::policy::{
 use clustermesh_node_core::records::WorkloadName;
 use tracing::{error, info, warn};
 
-use super::{Inner, PolicyFeature, enforce_egress, read, state, text};
+use super::{Inner, PolicyFeature, enforce_egress, lack_of_hosts, read, state, text};
 use crate::base::metrics::label;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -232,6 +232,15 @@ impl PolicyFeature {
     }
 
     fn report(&self, inner: &mut Inner, compiled: &Compiled) {
+        if inner.lacking_hosts != compiled.lacking_hosts {
+            inner.lacking_hosts.clone_from(&compiled.lacking_hosts);
+            if let Some(fault) = lack_of_hosts(&inner.lacking_hosts) {
+                warn!(
+                    fault,
+                    "network policies do not cover all addresses of hosts"
+                );
+            }
+        }
         if inner.too_large == compiled.too_large {
             return;
         }

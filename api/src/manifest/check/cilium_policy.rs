@@ -112,6 +112,7 @@ fn check_for_nodes(
             return Err((place, fault));
         }
         let names_nodes = side.nodes.is_some()
+            || entities.contains(&CiliumEntity::Host)
             || entities.contains(&CiliumEntity::RemoteNode)
             || side.names_api_server();
         if side.is_deny && side.direction == PolicyType::Egress && names_nodes {
@@ -148,9 +149,13 @@ fn check_peers(place: &str, side: &CiliumSide<'_>) -> Checked {
     }
     let entities = side.entities.unwrap_or_default();
     at_most(&field("Entities"), entities.len(), MAX_POLICY_TERMS)?;
-    if side.is_deny && entities.contains(&CiliumEntity::Host) {
-        let fault =
-            Fault::Cilium("a pod and its own node always reach each other: remove \"host\"");
+    if side.is_deny
+        && side.direction == PolicyType::Ingress
+        && entities.contains(&CiliumEntity::Host)
+    {
+        let fault = Fault::Cilium(
+            "the kubelet must reach its pods: remove \"host\", or use policies_for_node and allow rules",
+        );
         return Err((field("Entities"), fault));
     }
     let (whole, sets) = (

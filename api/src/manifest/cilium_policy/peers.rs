@@ -19,7 +19,7 @@ pub enum CiliumEntity {
     ClusterMesh,
     /// Everybody outside the mesh.
     World,
-    /// The pod's own node, which is always let in.
+    /// The pod's own node.
     Host,
     /// All other nodes.
     RemoteNode,

@@ -16,7 +16,7 @@ use clustermesh_api::records::{
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
 use ipnetwork::IpNetwork;
 
-use super::underlay::{accepted, is_for_tunnels_only, is_unusable};
+use super::underlay::{accepted, is_for_tunnels_only, is_unusable, others};
 use super::wireguard::check_keys;
 use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
@@ -122,6 +122,9 @@ pub fn plan_hello_from(
         extension.device_address = parse_address(&hello.device_address)
             .ok()
             .filter(|address| !is_unusable(*address));
+        if machine.is_none() {
+            extension.other_addresses = others(reader, settings, hello, &underlay);
+        }
         extension.egress = hello.egress.as_ref().map(|report| Box::new(egress(report)));
     }
     if let Some(keys) = wireguard {

@@ -4,6 +4,8 @@
 
 use std::net::IpAddr;
 
+use clustermesh_api::address::parse_address;
+use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use clustermesh_api::records::{AddressType, Node};
 use clustermesh_api::v1::Hello;
 
@@ -81,6 +83,22 @@ pub(super) fn accepted(
         // Often the one of the other family.
         _ => Ok(taken),
     }
+}
+
+/// The further addresses for a node's record. Those that could not be its underlay addresses are left out.
+pub(super) fn others(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    hello: &Hello,
+    underlay: &[IpAddr],
+) -> Vec<IpAddr> {
+    let named = hello.other_addresses.iter();
+    let named = named.take(MAX_OTHER_ADDRESSES_PER_NODE);
+    named
+        .filter_map(|text| Some(parse_address(text).ok()?.to_canonical()))
+        .filter(|ip| !underlay.contains(ip))
+        .filter(|ip| check_underlay(reader, settings, &hello.node, &[*ip]).is_ok())
+        .collect()
 }
 
 fn check_underlay(
@@ -217,6 +235,22 @@ mod tests {
         let tunnel = ["240.1.2.3"];
         assert_eq!(says(&mut lab, &tunnel, BALANCER), own(&tunnel, true));
         assert!(says(&mut lab, &[OWN], BALANCER).is_err());
+    }
+
+    #[test]
+    fn only_a_node_has_further_addresses_on_record_and_none_of_somebody_else() {
+        let mut lab = lab();
+        for (name, own, expected) in [("db-1", OWN, None), ("n9", BALANCER, Some(OTHERS))] {
+            let mut asks = hello(name, own);
+            let named = [own, OWN, "127.0.0.1", "no address", OTHERS];
+            asks.other_addresses = named.map(str::to_owned).to_vec();
+            let plan = plan_hello_from(&lab.reader, &lab.settings, &asks, own.parse().ok());
+            commit(&mut lab.reader, plan.unwrap());
+            let kv = lab.reader.get(&keys::node(&lab.settings.name, name));
+            let extension = Node::decode(&kv.unwrap().value).unwrap().extension;
+            let expected = expected.map(|text| text.parse::<IpAddr>().unwrap());
+            assert_eq!(extension.unwrap().other_addresses, Vec::from_iter(expected));
+        }
     }
 
     #[test]

@@ -2,15 +2,16 @@
 
 use clustermesh_ebpf_abi::{
     CONNECTION_ASKED, CONNECTION_ENDED, CONNECTIONS_MAX, ConnectionKey, ConnectionValue,
-    DIRECTION_INGRESS, DropReason, KEPT_MAX, POLICED_EGRESS, POLICED_INGRESS,
+    DIRECTION_INGRESS, DropReason, KEPT_MAX, POLICED_EGRESS, POLICED_INGRESS, QUOTA_BURST_ENTRIES,
+    QUOTA_SLOT_FIRST,
 };
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
 use super::fixture::*;
-use super::policy::{goes_out, policed, port, segment};
+use super::policy::{comes_in, goes_out, policed, port, segment};
 use crate::support::bpf::{Datapath, addr};
-use crate::support::packet::{ICMP, TCP, UDP, packet, tunnelled, udp};
+use crate::support::packet::{ICMP, TCP, UDP, ethernet, packet, tunnelled, udp};
 
 const OTHER: &str = "10.2.0.9";
 const PORT: u16 = 80;
@@ -116,6 +117,64 @@ fn open_connections_outlive_a_flood_and_new_ones_are_refused_while_there_is_no_r
     assert_eq!(asks(&datapath, 1001, ACK), REDIRECT);
     assert!(datapath.has_connection("KEPT", &key(TCP, 1001)));
     assert!(!datapath.has_connection("KEPT", &key(TCP, 1000)));
+}
+
+#[test]
+fn a_namespace_at_its_ceiling_gets_no_new_connections_until_one_ends() {
+    let datapath = policed(POLICED_INGRESS | POLICED_EGRESS);
+    datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, PORT));
+    datapath.set_quota(addr(V4), QUOTA_SLOT_FIRST, 2);
+    datapath.set_quota(addr(V6), QUOTA_SLOT_FIRST + 1, 2);
+    // This one has begun in time, and is established too late.
+    assert_eq!(asks(&datapath, 999, SYN), REDIRECT);
+    open(&datapath, 1000);
+    open(&datapath, 1001);
+    assert!(answers(&datapath, 999, SYN | ACK));
+    assert_eq!(asks(&datapath, 999, ACK), REDIRECT);
+    assert!(!datapath.has_connection("KEPT", &key(TCP, 999)));
+    assert_eq!(asks(&datapath, 1002, SYN), DROP);
+    assert_eq!(datapath.drops(DropReason::ConnectionQuota), 1);
+    assert!(answers(&datapath, 1000, ACK));
+    let to_other_namespace = segment(("fd10:0:0:2::9", 1002), (V6, PORT), SYN);
+    assert!(comes_in(&datapath, &to_other_namespace));
+    assert_eq!(asks(&datapath, 1000, FIN | ACK), REDIRECT);
+    open(&datapath, 1002);
+    assert_eq!(asks(&datapath, 1003, SYN), DROP);
+}
+
+#[test]
+fn a_flood_of_one_namespace_evicts_no_entry_of_another() {
+    let datapath = policed(POLICED_INGRESS);
+    datapath.set_quota(addr(V4), QUOTA_SLOT_FIRST, 0);
+    datapath.set_quota(addr(V6), QUOTA_SLOT_FIRST + 1, 0);
+    let datagram = |from, to, (own, other)| packet(from, to, UDP, &udp(own, other, b""));
+    let server = "fd10:0:0:2::9";
+    assert!(goes_out(&datapath, &datagram(V6, server, (4000, 53))));
+    let mut frame = ethernet(&datagram(V4, OTHER, (0, 0)));
+    for ports in 0..CONNECTIONS_MAX + 2 * QUOTA_BURST_ENTRIES {
+        frame[34..38].copy_from_slice(&ports.to_be_bytes());
+        datapath.run("from_pod", &frame);
+    }
+    let quiet = ConnectionKey {
+        source: addr(V6),
+        destination: addr(server),
+        source_port_be: 4000_u16.to_be_bytes(),
+        ..key(UDP, 53)
+    };
+    // On a busy machine the entry may have expired meanwhile, so a reply would prove nothing.
+    assert!(datapath.has_connection("CONNECTIONS", &quiet));
+    // The flood's own namespace still gets replies. The rate may admit some of these entries.
+    let has_overflowed = (1000..u16::MAX).any(|other_port| {
+        let answer = datagram(OTHER, V4, (other_port, PORT));
+        assert!(!comes_in(&datapath, &answer));
+        assert!(goes_out(
+            &datapath,
+            &datagram(V4, OTHER, (PORT, other_port))
+        ));
+        assert!(comes_in(&datapath, &answer));
+        datapath.has_connection("OVERFLOW", &key(UDP, other_port))
+    });
+    assert!(has_overflowed);
 }
 
 #[test]

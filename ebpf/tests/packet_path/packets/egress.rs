@@ -308,7 +308,7 @@ fn a_machine_that_is_a_workload_has_gateways_as_a_pod_has() {
     let out = forwarded(&datapath, "from_host", &request, TrafficPath::TunnelOut);
     assert_tunnelled(&out.packet, "192.168.1.1", "192.168.2.1", MACHINE, &inner);
     forwarded(&datapath, "from_network", &answer, TrafficPath::ToHost);
-    // What the machine forwards under its own address is the machine's.
+    // The machine answers for packets that it forwards under its own address.
     let handed_on = datapath.run_marked("from_host", &request, FORWARDED_MARK_BIT);
     assert_eq!(handed_on.verdict, REDIRECT);
 }

@@ -227,6 +227,12 @@ impl Datapath {
         self.update("POLICED", &identity, &PolicedValue { flags });
     }
 
+    /// Gives a pod a quota slot, and that a ceiling.
+    pub fn set_quota(&self, pod: Address, slot: u32, ceiling: u32) {
+        self.update("QUOTA_SLOT_OF", &pod, &slot);
+        self.update("QUOTA_CEILINGS", &slot, &ceiling);
+    }
+
     /// Something that a policy allows.
     pub fn allow(&self, key: &PolicyKey) {
         self.update("POLICIES", key, &PolicyValue::ALLOW);

@@ -31,7 +31,9 @@ impl Decoder {
                 cluster: self.name_of(&cluster),
                 name: name.into(),
                 node: match record {
-                    Some(Record::Node(node)) => Some(Box::new(node_record(&node))),
+                    Some(Record::Node(node)) => {
+                        Some(Box::new(node_record(&node, *cluster == *self.cluster)))
+                    }
                     _ => None,
                 },
             },

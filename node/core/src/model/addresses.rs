@@ -206,6 +206,10 @@ impl Model {
             }
         };
         if changed {
+            // A machine's router address gets the identity of its workload after the node is known.
+            let mut claims = self.addresses.claims.of(&key).iter();
+            self.policies.have_nodes_changed |=
+                claims.any(|of| matches!(of.origin, Origin::Node(_)));
             self.dirty.insert(Key::Ipcache(key));
             self.services.mark_address(address);
             self.mark_if_ended(address);

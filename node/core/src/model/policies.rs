@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_api::records::Identity;
-use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL};
+use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
 use ipnetwork::IpNetwork;
 
 use super::Model;
@@ -42,9 +42,7 @@ pub(super) struct Policies {
     services: Vec<CiliumService>,
     /// Ranges by which egress rules may name a ClusterIP, likewise.
     ranges: Vec<IpNetwork>,
-    /// Rules name nodes by their labels, since somebody last asked for changes.
-    are_nodes_named: bool,
-    /// Nodes have changed since then.
+    /// Nodes have changed since the records got them.
     pub(super) have_nodes_changed: bool,
 }
 
@@ -262,39 +260,37 @@ impl Model {
         equal.map(|(identity, _)| identity).min()
     }
 
-    /// True once after a policy, the labels of an identity, or a node that a policy names changed.
+    /// True once after a policy, the labels of an identity, or a node changed. Nodes count only while there are policies.
     pub fn take_policies_changed(&mut self) -> bool {
-        let has_changed = std::mem::take(&mut self.policies.has_changed);
-        let have_nodes_changed = std::mem::take(&mut self.policies.have_nodes_changed);
-        if has_changed {
-            let (records, audited) = (&self.policies.records, &self.policies.audited);
-            self.policies.are_nodes_named = records.name_nodes() || audited.name_nodes();
+        let mut has_changed = std::mem::take(&mut self.policies.has_changed);
+        let has_policies = !self.policies.records.is_empty() || !self.policies.audited.is_empty();
+        if has_policies && std::mem::take(&mut self.policies.have_nodes_changed) {
+            let nodes: Arc<[PolicyNode]> = self.policy_nodes().into();
+            has_changed |= self.policies.records.nodes != nodes;
+            self.policies.records.nodes = nodes;
         }
-        let is_due = has_changed || (have_nodes_changed && self.policies.are_nodes_named);
-        if !is_due {
-            return false;
-        }
-        let nodes: Arc<[PolicyNode]> = if self.policies.are_nodes_named {
-            self.named_nodes().into()
-        } else {
-            Arc::default()
-        };
-        let is_news = has_changed || self.policies.records.nodes != nodes;
-        self.policies.records.nodes = nodes;
-        is_news
+        has_changed
     }
 
-    /// All nodes with their labels, in order.
-    fn named_nodes(&self) -> Vec<PolicyNode> {
+    /// All nodes as the policies of this one see them, in order.
+    #[must_use]
+    pub fn policy_nodes(&self) -> Vec<PolicyNode> {
         let nodes = self.nodes.by_name.iter();
         let nodes = nodes.map(|((source, name), node)| {
+            let (record, is_local) = (&node.record, node.index == Some(NODE_INDEX_LOCAL));
             // Each address has one owner in the kernel's map, which has none for those of this node.
-            let is_its_own = |ip: IpAddr| {
-                let owner = self.wanted.owner_of(ip);
-                node.index == Some(NODE_INDEX_LOCAL)
-                    || owner.is_some_and(|owner| Some(owner.node_index) == node.index)
+            let is_its_own = |ip: IpAddr| match self.wanted.owner_of(ip) {
+                owner if record.other_addresses.contains(&ip) => owner.is_none(),
+                owner => is_local || owner.is_some_and(|of| Some(of.node_index) == node.index),
             };
-            PolicyNode::new(self.sources.name(*source), name, &node.record, is_its_own)
+            let found = PolicyNode::new(self.sources.name(*source), name, record, is_its_own);
+            let routers = record.routers.iter().filter(|ip| is_its_own(**ip));
+            let mut identities = routers.filter_map(|ip| Some(self.wanted.owner_of(*ip)?.identity));
+            match identities.find(|identity| *identity > RESERVED_IDENTITY_MAX) {
+                _ if is_local => found.into_local(),
+                Some(identity) => found.into_workload(identity),
+                None => found,
+            }
         });
         let mut nodes: Vec<PolicyNode> = nodes.collect();
         nodes.sort_unstable();

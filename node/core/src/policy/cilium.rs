@@ -101,14 +101,12 @@ impl Peers<'_> {
         selectors.map(meant).max().unwrap_or(Meant::Not)
     }
 
-    /// Identities that are of no pod. The pod's own node needs one only if it is judged. Otherwise it is always let in.
+    /// Identities that are of no pod. As a sender, the pod's own node needs one only if policies are for it.
     fn reserved(&self, is_enforced_for_node: bool) -> Vec<u32> {
         let has = |entity| self.has(CiliumEntity::Cluster) || self.has(entity);
+        let names_host = is_enforced_for_node || self.side.direction == PolicyType::Egress;
         let all = [
-            (
-                IDENTITY_HOST,
-                is_enforced_for_node && has(CiliumEntity::Host),
-            ),
+            (IDENTITY_HOST, names_host && has(CiliumEntity::Host)),
             (IDENTITY_WORLD, self.has(CiliumEntity::World)),
             (IDENTITY_REMOTE_NODE, has(CiliumEntity::RemoteNode)),
             (IDENTITY_HEALTH, has(CiliumEntity::Health)),
@@ -193,7 +191,8 @@ impl PolicyRecords {
             if !everybody && !nodes.is_empty() {
                 let mut named = rule.without_peers();
                 if nodes.contains(&&LabelSelector::default()) && self.local_cluster.is_none() {
-                    let own = self.is_enforced_for_node.then_some(IDENTITY_HOST);
+                    let is_egress = side.direction == PolicyType::Egress;
+                    let own = (self.is_enforced_for_node || is_egress).then_some(IDENTITY_HOST);
                     named.others.push(IDENTITY_REMOTE_NODE);
                     named.others.extend(own);
                 } else {
@@ -213,7 +212,11 @@ impl PolicyRecords {
             }
             rules.push(rule);
         }
-        rules
+        let with_hosts = |rule: Rule| {
+            let is_deny = rule.is_deny;
+            self.with_hosts(rule, is_deny)
+        };
+        rules.into_iter().flat_map(with_hosts).collect()
     }
 
     /// Ranges of the groups that a rule names, with their holes.

@@ -7,12 +7,12 @@ use clustermesh_api::manifest::{
     CiliumName, ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyPeer,
     ClusterPolicyRule, ClusterPolicyTier, LabelSelector, PolicyPeer, PolicyType,
 };
-use clustermesh_ebpf_abi::{IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
+use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
 use ipnetwork::IpNetwork;
 
 use super::compile::{Rule, Subjects, is_port_of};
 use super::meant::Meant;
-use super::{Attempt, PolicyName, PolicyRecords, PolicyRef, Subject};
+use super::{Attempt, PolicyName, PolicyNode, PolicyRecords, PolicyRef, Subject};
 
 /// The rules of one policy in a tier.
 pub type TierSpec = Arc<ClusterNetworkPolicySpec>;
@@ -58,11 +58,15 @@ impl PolicyRecords {
                 let among = subjects.among(None, selectors);
                 let mut compiled = subjects.rule(direction, &ports, false, &among, meant);
                 if rule.peers.iter().any(ClusterPolicyPeer::means_all_nodes) {
-                    compiled.others.push(IDENTITY_REMOTE_NODE);
+                    compiled
+                        .others
+                        .extend([IDENTITY_HOST, IDENTITY_REMOTE_NODE]);
                 }
                 compiled.blocks = self.ranges_in_tiers(&rule);
                 let mut named = compiled.without_peers();
-                rules.push((rule.action, compiled));
+                let is_deny = rule.action == ClusterPolicyAction::Deny;
+                let with_hosts = self.with_hosts(compiled, is_deny).into_iter();
+                rules.extend(with_hosts.map(|compiled| (rule.action, compiled)));
                 let names = names_of(&rule);
                 if !names.is_empty() {
                     named.is_for_outside = true;
@@ -108,7 +112,9 @@ impl PolicyRecords {
 
     fn is_meant(&self, rule: &ClusterPolicyRule<'_>, own: &Subject, asked: Asked<'_>) -> bool {
         let attempt = asked.attempt;
-        let other = self.subjects.get(&attempt.other);
+        let host = asked.address.and_then(|address| self.host_at(address));
+        let other = host.and_then(PolicyNode::workload).unwrap_or(attempt.other);
+        let other = self.subjects.get(&other);
         let ports = rule.ports();
         let has_port = |asked_one: Option<&Subject>| {
             !asked.has_port
@@ -130,12 +136,19 @@ impl PolicyRecords {
         let is_outside = attempt.other == IDENTITY_WORLD;
         // Without an address, any labels of nodes count.
         let means_some = asked.address.is_none() && !labels_of_nodes(rule).is_empty();
-        let is_node = attempt.other == IDENTITY_REMOTE_NODE
-            && (means_some || rule.peers.iter().any(ClusterPolicyPeer::means_all_nodes));
+        let is_node = matches!(
+            attempt.other,
+            IDENTITY_HOST | IDENTITY_HEALTH | IDENTITY_REMOTE_NODE
+        ) && (means_some
+            || rule.peers.iter().any(ClusterPolicyPeer::means_all_nodes));
         let is_in_range = match asked.address {
             Some(address) => {
                 let ranges = self.ranges_in_tiers(rule);
-                ranges.iter().any(|(range, _)| range.contains(address))
+                let mut addresses = host
+                    .into_iter()
+                    .flat_map(PolicyNode::underlay)
+                    .chain([address]);
+                addresses.any(|ip| ranges.iter().any(|(range, _)| range.contains(ip)))
                     || (is_outside && self.names.meant_by(&names_of(rule)).contains(&address))
             }
             None => is_outside && !ranges_of(rule).is_empty(),

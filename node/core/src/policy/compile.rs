@@ -4,6 +4,7 @@ mod alike;
 mod cluster_ips;
 mod dns;
 mod fqdn;
+mod hosts;
 mod http;
 mod ports;
 mod prefixes;
@@ -17,8 +18,8 @@ use crate::kernel::tables;
 use clustermesh_api::manifest::{IpBlock, NetworkPolicySpec, PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BLOCKS_MAX, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_OUTSIDE,
-    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICY_ENTRIES_MAX, PolicedValue,
-    PolicyKey, PolicyValue, V4_MAPPED_BITS,
+    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_TO_HOST,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
 use clustermesh_proxy_core::policy::Grant;
 use ipnetwork::IpNetwork;
@@ -31,10 +32,12 @@ use super::{
 };
 use alike::Alike;
 use fqdn::Budgets;
+use hosts::Hosts;
 use tiers::{Looks, TierRules};
 
 pub use cluster_ips::KnownPort;
 pub use dns::{DnsRules, DnsServer};
+pub use hosts::HOST_ADDRESSES_PER_IDENTITY_MAX;
 pub(super) use ports::PortSet;
 pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of, protocol_prefixes};
 pub(super) use subjects::Subjects;
@@ -79,6 +82,8 @@ pub struct Compiled {
     pub too_large: Vec<TooLarge>,
     /// Addresses of names that found no room, counted for each identity.
     pub fqdn_addresses_left_out: usize,
+    /// Identities whose rules lack capacity for some further addresses of hosts.
+    pub lacking_hosts: BTreeSet<u32>,
     /// Own identities whose labels are not known: nothing is said of them.
     pub unknown: BTreeSet<u32>,
     /// The HTTP rules of own identities, for the proxy.
@@ -96,6 +101,10 @@ pub(super) struct Rule {
     pub(super) blocks: Vec<(IpNetwork, Vec<IpNetwork>)>,
     /// Single addresses, beside the ranges: those of names, of which there may be many.
     pub(super) addresses: BTreeSet<IpAddr>,
+    /// Further addresses of the hosts that another rule means.
+    hosts: Hosts,
+    /// Addresses in the ranges that it does not mean, because their host is in a hole.
+    excepted_hosts: Hosts,
     /// The ranges mean only addresses outside the mesh.
     pub(super) is_for_outside: bool,
     pub(super) ports: Vec<PortPrefix>,
@@ -114,6 +123,8 @@ impl Rule {
             others: vec![IDENTITY_ANY],
             blocks: Vec::new(),
             addresses: BTreeSet::new(),
+            hosts: Hosts::new(),
+            excepted_hosts: Hosts::new(),
             is_for_outside: false,
             ports: vec![PortPrefix::ALL],
             names: Vec::new(),
@@ -154,7 +165,7 @@ impl Rule {
     }
 
     fn has_ranges(&self) -> bool {
-        !self.blocks.is_empty() || !self.addresses.is_empty()
+        !self.blocks.is_empty() || !self.addresses.is_empty() || !self.hosts.is_empty()
     }
 }
 
@@ -205,14 +216,9 @@ impl PolicyRecords {
             }
             let policies: Vec<_> = self.selecting(subject).collect();
             for (name, spec) in &policies {
-                rules.entry(*name).or_insert_with(|| {
-                    rules_of(
-                        &subjects,
-                        &name.namespace,
-                        self.local_cluster.as_deref(),
-                        spec,
-                    )
-                });
+                rules
+                    .entry(*name)
+                    .or_insert_with(|| rules_of(self, &subjects, &name.namespace, spec));
             }
             let selecting: Vec<_> = self.selecting_of_cilium(subject).collect();
             for (name, place, rule) in &selecting {
@@ -247,12 +253,16 @@ impl PolicyRecords {
                     && !is_closed(rule.direction)
                     && !is_in_tiers(rule.direction)
             });
-            let rules: Vec<&Rule> = of_kubernetes
+            let mut rules: Vec<&Rule> = of_kubernetes
                 .chain(with_cilium)
                 .flatten()
                 .chain(&to_cache)
                 .chain(open)
                 .collect();
+            let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
+            let own_node = self.own_node_rule(&ranked, is_closed(PolicyType::Egress));
+            flags |= own_node.as_ref().map_or(0, |_| POLICED_TO_HOST);
+            rules.extend(&own_node);
             let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
             let for_backends = cluster_ips::for_backends(&self.ports, &ranked);
             let (ranked, rules) = cluster_ips::merged(&ranked, &for_backends);
@@ -366,11 +376,12 @@ impl PolicyRecords {
 }
 
 fn rules_of(
+    records: &PolicyRecords,
     subjects: &Subjects<'_>,
     namespace: &str,
-    local: Option<&str>,
     spec: &NetworkPolicySpec,
 ) -> Vec<Rule> {
+    let local = records.local_cluster.as_deref();
     let mut rules = Vec::new();
     for direction in DIRECTIONS.into_iter().filter(|d| spec.is_for(*d)) {
         for (ports, peers) in spec.rules(direction) {
@@ -383,7 +394,7 @@ fn rules_of(
             let mut rule = subjects.rule(direction, ports, everybody, &among, meant);
             let blocks = peers.iter().filter_map(|peer| peer.ip_block.as_ref());
             rule.blocks = blocks.filter_map(IpBlock::ranges).collect();
-            rules.push(rule);
+            rules.extend(records.with_hosts(rule, false));
         }
     }
     rules
@@ -484,8 +495,11 @@ impl Rule {
             _ => (IpAddr::V6(address), bits),
         };
         let is_single = bits == if address.is_ipv4() { 32 } else { 128 };
-        if is_single && self.addresses.contains(&address) {
+        if is_single && (self.addresses.contains(&address) || self.hosts.contains_key(&address)) {
             return true;
+        }
+        if is_single && self.excepted_hosts.contains_key(&address) {
+            return false;
         }
         let has = |range: &IpNetwork| u32::from(range.prefix()) <= bits && range.contains(address);
         let mut blocks = self.blocks.iter();

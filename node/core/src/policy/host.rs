@@ -57,7 +57,7 @@ const PINGS: [(Ip, u8); 2] = [(Ip::V4, 8), (Ip::V6, 128)];
 /// TCP port at which nodes try whether one lives that answers no echo requests.
 const KNOCK_PORT: u16 = 9;
 /// Types of ICMPv6 messages without which IPv6 does not work: MLD (130 to 132, 143) and neighbour discovery (133 to 136).
-const NEIGHBOURS: [u8; 8] = [130, 131, 132, 133, 134, 135, 136, 143];
+pub(super) const NEIGHBOURS: [u8; 8] = [130, 131, 132, 133, 134, 135, 136, 143];
 /// Link-local multicast groups: IGMP, and programs that share an address (VRRP).
 const OWN_NETWORK: [(IpAddr, u8); 2] = [
     (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 24),
@@ -271,7 +271,7 @@ impl PolicyRecords {
 
 /// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed
 /// policy counts for open connections, too. Those that a helper expects, such as FTP's, belong to an allowed one.
-fn answers() -> [Rule; 3] {
+pub(super) fn answers() -> [Rule; 3] {
     [
         Rule::new().ct_state(ct::RELATED),
         Rule::new().ct_status(ct::EXPECTED),

@@ -11,15 +11,15 @@ use clustermesh_api::manifest::{
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, IDENTITY_ANY,
     IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
-    POLICED_BLOCKS, POLICED_DENIES, all_of_cluster,
+    POLICED_BLOCKS, POLICED_DENIES, POLICED_TO_HOST, all_of_cluster,
 };
 
 use super::cluster::Asked;
 use super::compile::{PortPrefix, PortSet};
 use super::names::API_SERVER_NAME;
 use super::{
-    Attempt, Compiled, DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, PolicyTables, Room,
-    Subject, direction_number, policed_bit,
+    Attempt, Compiled, DIRECTIONS, PolicyName, PolicyNode, PolicyRecords, PolicyRef, PolicyTables,
+    Room, Subject, direction_number, policed_bit,
 };
 use crate::kernel::tables;
 
@@ -78,7 +78,8 @@ impl PolicyRecords {
         has_port: bool,
     ) -> Option<PolicyEvaluation> {
         let subject = self.subjects.get(&attempt.own)?;
-        let sides = [attempt.own, attempt.other].into_iter();
+        let machine = self.host_at(address).and_then(PolicyNode::workload);
+        let sides = [attempt.own, attempt.other].into_iter().chain(machine);
         let sides = sides.filter_map(|side| Some((side, self.subjects.get(&side)?.clone())));
         // The policies that are for this direction, with the labels of the two sides alone.
         let mut all = self.without_policies(sides.collect());
@@ -272,7 +273,10 @@ impl PolicyTables {
     /// (`ebpf/programs/src/policy.rs`). `address` is the other side's.
     fn open_ports(&self, attempt: &Attempt, address: IpAddr) -> Vec<Ports> {
         let flags = self.flags_of(attempt.own);
-        if flags & policed_bit(attempt.direction) == 0 {
+        let is_to_host = attempt.direction == PolicyType::Egress && attempt.other == IDENTITY_HOST;
+        if flags & policed_bit(attempt.direction) == 0
+            || (is_to_host && flags & POLICED_TO_HOST == 0)
+        {
             return vec![ALL_PORTS];
         }
         let open = |table: u8| {
@@ -292,7 +296,7 @@ impl PolicyTables {
     }
 
     /// Ports that entries of one kind name. `kind` has the `DIRECTION_*` bits beside the direction.
-    fn ports_named(&self, attempt: &Attempt, address: IpAddr, kind: u8) -> PortSet {
+    pub(super) fn ports_named(&self, attempt: &Attempt, address: IpAddr, kind: u8) -> PortSet {
         let range = (self.flags_of(attempt.own) & POLICED_BLOCKS != 0)
             .then(|| self.smallest_range(attempt.own, address))
             .flatten();

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::{CiliumEntity, CiliumRule, LabelSelector, cilium_label_key};
+use clustermesh_api::manifest::{LabelSelector, cilium_label_key};
 use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
+use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
 use ipnetwork::IpNetwork;
 
 use super::{PolicyRecords, reaches, value};
@@ -20,8 +21,32 @@ pub struct PolicyNode {
     is_machine: bool,
     /// Sorted by key.
     labels: Arc<[(Box<str>, Box<str>)]>,
-    /// Addresses from which it sends to pods. `false`: somebody else has this one, too.
-    addresses: Box<[(IpAddr, bool)]>,
+    addresses: Box<[HostAddress]>,
+    /// The identity of the workload that a machine is.
+    workload: Option<u32>,
+    /// It is the node for which policies are compiled.
+    is_local: bool,
+}
+
+/// The use of an address of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Underlay,
+    Router,
+    Health,
+    /// See [`NodeRecord::other_addresses`].
+    Other,
+}
+
+/// An address of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HostAddress {
+    pub(super) ip: IpAddr,
+    pub(super) role: Role,
+    /// The identity that the datapath finds for a receiver at it.
+    pub(super) identity: u32,
+    /// False if somebody else has it, too.
+    is_its_own: bool,
 }
 
 impl PolicyNode {
@@ -33,14 +58,81 @@ impl PolicyNode {
         record: &NodeRecord,
         is_its_own: impl Fn(IpAddr) -> bool,
     ) -> Self {
-        let addresses = record.underlay.iter().chain(&record.routers);
+        let mut addresses = Vec::new();
+        for (ips, role, identity) in [
+            (&record.underlay, Role::Underlay, IDENTITY_REMOTE_NODE),
+            (&record.routers, Role::Router, IDENTITY_REMOTE_NODE),
+            (&record.health, Role::Health, IDENTITY_HEALTH),
+            (&record.other_addresses, Role::Other, IDENTITY_WORLD),
+        ] {
+            addresses.extend(ips.iter().map(|ip| HostAddress {
+                ip: *ip,
+                role,
+                identity,
+                is_its_own: is_its_own(*ip),
+            }));
+        }
         Self {
             cluster: cluster.into(),
             name: name.into(),
             is_machine: record.machine_key.is_some(),
             labels: Arc::clone(&record.labels),
-            addresses: addresses.map(|ip| (*ip, is_its_own(*ip))).collect(),
+            addresses: addresses.into(),
+            workload: None,
+            is_local: false,
         }
+    }
+
+    /// The same host, as the one for which policies are compiled.
+    pub(crate) fn into_local(mut self) -> Self {
+        for address in self.addresses.iter_mut() {
+            if address.role != Role::Other {
+                address.identity = IDENTITY_HOST;
+            }
+        }
+        Self {
+            is_local: true,
+            ..self
+        }
+    }
+
+    /// The same host, as a machine that is a workload of this identity.
+    pub(crate) fn into_workload(mut self, identity: u32) -> Self {
+        for address in self.addresses.iter_mut() {
+            if address.role == Role::Router {
+                address.identity = identity;
+            }
+        }
+        Self {
+            workload: Some(identity),
+            ..self
+        }
+    }
+
+    pub(super) const fn is_local(&self) -> bool {
+        self.is_local
+    }
+
+    pub(super) const fn workload(&self) -> Option<u32> {
+        self.workload
+    }
+
+    /// All its addresses that nobody else has.
+    pub(super) fn own_addresses(&self) -> impl Iterator<Item = &HostAddress> {
+        self.addresses.iter().filter(|of| of.is_its_own)
+    }
+
+    /// Those of them on the underlay.
+    pub(super) fn underlay(&self) -> impl Iterator<Item = IpAddr> {
+        let underlay = self.own_addresses().filter(|of| of.role == Role::Underlay);
+        underlay.map(|of| of.ip)
+    }
+
+    /// Addresses from which it sends to pods. `false`: somebody else has this one, too.
+    fn sources(&self) -> impl Iterator<Item = (IpAddr, bool)> + Clone {
+        let addresses = self.addresses.iter();
+        let sources = addresses.filter(|of| matches!(of.role, Role::Underlay | Role::Router));
+        sources.map(|of| (of.ip, of.is_its_own))
     }
 
     /// Whether it has this name.
@@ -50,8 +142,8 @@ impl PolicyNode {
 
     /// Its addresses that nobody else has.
     pub(super) fn prefixes(&self) -> impl Iterator<Item = IpNetwork> {
-        let addresses = self.addresses.iter().filter(|(_, is_its_own)| *is_its_own);
-        addresses.map(|(ip, _)| IpNetwork::from(*ip))
+        let addresses = self.sources().filter(|(_, is_its_own)| *is_its_own);
+        addresses.map(|(ip, _)| IpNetwork::from(ip))
     }
 
     /// Whether a policy that the node enforces on itself means it. A machine's name counts here: the machine could ignore the
@@ -105,10 +197,10 @@ impl PolicyRecords {
             .nodes
             .iter()
             .filter(is_meant)
-            .flat_map(|node| node.addresses.iter());
+            .flat_map(PolicyNode::sources);
         let counting = addresses.filter(|(_, is_its_own)| is_deny || *is_its_own);
         counting
-            .map(|(ip, _)| (IpNetwork::from(*ip), Vec::new()))
+            .map(|(ip, _)| (IpNetwork::from(ip), Vec::new()))
             .collect()
     }
 
@@ -122,10 +214,10 @@ impl PolicyRecords {
     ) -> Vec<IpAddr> {
         let mut found = Vec::new();
         for node in self.nodes.iter().filter(|of| Some(&*of.cluster) == cluster) {
-            let addresses = node.addresses.iter();
+            let addresses = node.sources();
             let counting =
                 addresses.filter(|(_, is_its_own)| is_deny || (*is_its_own && !node.is_machine));
-            let counting = counting.map(|(ip, _)| *ip);
+            let counting = counting.map(|(ip, _)| ip);
             if counting.clone().any(|ip| hosts.contains(&ip)) {
                 found.extend(counting);
             }
@@ -133,15 +225,9 @@ impl PolicyRecords {
         found
     }
 
-    /// Whether rules name nodes by their labels, or as senders that run the API server.
-    pub(crate) fn name_nodes(&self) -> bool {
-        let names_sender = |rule: &CiliumRule| {
-            let ingress = rule.ingress.iter().chain(&rule.ingress_deny);
-            let mut entities = ingress.flat_map(|rule| rule.from_entities.iter().flatten());
-            entities.any(|entity| *entity == CiliumEntity::KubeApiserver)
-        };
-        let mut rules = self.cilium.values().flat_map(|rules| rules.iter());
-        rules.any(|rule| rule.names_nodes() || names_sender(rule))
-            || self.tiers.values().any(|spec| spec.names_nodes())
+    /// The host that has an address.
+    pub(super) fn host_at(&self, ip: IpAddr) -> Option<&PolicyNode> {
+        let has = |node: &&PolicyNode| node.own_addresses().any(|of| of.ip == ip);
+        self.nodes.iter().find(has)
     }
 }

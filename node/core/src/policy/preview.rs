@@ -29,10 +29,11 @@ pub struct ObservedConnection {
 }
 
 impl ObservedConnection {
-    /// Whether the receiver's own node made it.
+    /// The node's address, if the connection is between a pod and its own node.
     #[must_use]
-    pub const fn is_by_own_node(&self) -> bool {
-        self.source.identity == IDENTITY_HOST
+    pub fn own_node(&self) -> Option<IpAddr> {
+        let mut sides = [self.source, self.destination].into_iter();
+        Some(sides.find(|side| side.identity == IDENTITY_HOST)?.address)
     }
 }
 

@@ -4,10 +4,11 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::PolicyType;
 use clustermesh_ebpf_abi::{
-    BLOCK_BASE_BITS, BlockKey, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, FlowRecord,
-    HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD, POLICED_BLOCKS,
-    POLICED_DENIES, POLICED_HOST, POLICED_PROXIED, POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey,
-    TrafficPath, VERDICT_AUDITED, VERDICT_FORWARDED, all_of_cluster,
+    BLOCK_BASE_BITS, BlockKey, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, DNS_PORT,
+    FlowRecord, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD,
+    POLICED_BLOCKS, POLICED_DENIES, POLICED_HOST, POLICED_PROXIED, POLICED_TO_HOST,
+    POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey, TrafficPath, VERDICT_AUDITED, VERDICT_FORWARDED,
+    all_of_cluster,
 };
 
 use super::{Attempt, PolicyTables, direction_number, policed_bit};
@@ -24,7 +25,11 @@ impl PolicyTables {
             return true;
         };
         let flags = policed.flags;
-        let is_open_to_host = attempt.direction == PolicyType::Egress || flags & POLICED_HOST == 0;
+        let is_open_to_host = match attempt.direction {
+            PolicyType::Ingress => flags & POLICED_HOST == 0,
+            // The entries do not say where the node's resolver listens, so its usual port counts.
+            PolicyType::Egress => flags & POLICED_TO_HOST == 0 || attempt.port == DNS_PORT,
+        };
         if flags & policed_bit(attempt.direction) == 0
             || (attempt.other == IDENTITY_HOST && is_open_to_host)
         {

@@ -32,7 +32,7 @@ Settings that may stand above [server], with their defaults:
   admin = "127.0.0.1:9964"     # metrics and health
   kube_proxy_replacement = false # node ports, external addresses, ports for pods; see docs/guides/kube-proxy.md
   policy_mode = "enforce"      # or "audit": network policies drop nothing, flows say what they would drop
-  policies_for_node = false    # true: the node itself, with the kubelet's probes, reaches its pods only as policies allow
+  policies_for_node = false    # true: the node itself, with the kubelet's probes, and its pods reach each other only as policies allow
   host_firewall = false        # true: policies with a nodeSelector are in force for this node
   probe_interval_ms = 1000
   node_probe_interval_ms = 300 # nodes with backends are asked for an echo; dead ones leave services; 0 = never

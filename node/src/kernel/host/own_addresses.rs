@@ -1,8 +1,12 @@
-//! Detects whether this machine is behind a NAT: the server then sees an address that the machine does not have.
+//! Lists this host's addresses, and detects whether this machine is behind a NAT: the server then sees an address that the machine does not have.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
 use tracing::warn;
 
 /// Limit of addresses that the server is told. It reads no more.
@@ -34,8 +38,40 @@ pub fn own_addresses() -> Vec<IpAddr> {
     found
 }
 
+/// Returns the addresses that this host has on its networks, in order; `None` if the kernel does not say.
+///
+/// Those without a network of their own are left out, because such addresses float between hosts. So are those of dummy devices,
+/// where kube-proxy keeps ClusterIPs.
+#[must_use]
+pub fn lasting_addresses() -> Option<Vec<IpAddr>> {
+    let lasting = |interface: InterfaceAddress| {
+        let has = |flag| interface.flags.contains(flag);
+        let is_virtual = has(InterfaceFlags::IFF_LOOPBACK)
+            || (has(InterfaceFlags::IFF_NOARP) && !has(InterfaceFlags::IFF_POINTOPOINT));
+        let ip = address_of(&interface).filter(|_| !is_virtual)?;
+        let is_lasting = match (ip, ip_of(interface.netmask.as_ref()?)?) {
+            (IpAddr::V4(ip), IpAddr::V4(mask)) => !ip.is_link_local() && !mask.is_broadcast(),
+            (IpAddr::V6(ip), IpAddr::V6(mask)) => {
+                !ip.is_unicast_link_local() && mask.to_bits() != u128::MAX
+            }
+            _ => false,
+        };
+        is_lasting.then_some(ip)
+    };
+    let found: BTreeSet<IpAddr> = getifaddrs().ok()?.filter_map(lasting).collect();
+    Some(
+        found
+            .into_iter()
+            .take(MAX_OTHER_ADDRESSES_PER_NODE)
+            .collect(),
+    )
+}
+
 fn address_of(interface: &InterfaceAddress) -> Option<IpAddr> {
-    let address = interface.address.as_ref()?;
+    ip_of(interface.address.as_ref()?)
+}
+
+fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
     let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
     let v6 = address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip()));
     v4.or(v6)

@@ -99,7 +99,7 @@ impl Rule {
     }
 
     /// Its ranges that have an address outside their holes.
-    fn ranges_with(&self, address: IpAddr) -> impl Iterator<Item = IpNetwork> {
+    pub(super) fn ranges_with(&self, address: IpAddr) -> impl Iterator<Item = IpNetwork> {
         let has = move |range: &IpNetwork| range.contains(address);
         let blocks = self.blocks.iter();
         let blocks = blocks.filter(move |(whole, holes)| has(whole) && !holes.iter().any(has));

@@ -78,7 +78,8 @@ impl DnsRules {
     }
 
     fn add(&mut self, rule: &Rule, names: Option<&Vec<CiliumName>>) {
-        let addresses = rule.addresses.iter().map(|ip| ((*ip).into(), Vec::new()));
+        let addresses = rule.addresses.iter().chain(rule.hosts.keys());
+        let addresses = addresses.map(|ip| ((*ip).into(), Vec::new()));
         self.0.push(DnsRule {
             identities: rule.others.clone(),
             blocks: rule.blocks.iter().cloned().chain(addresses).collect(),

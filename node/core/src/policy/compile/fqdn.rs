@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use clustermesh_ebpf_abi::{BlockKey, BlockValue};
 use ipnetwork::IpNetwork;
 
+use super::hosts::{HOST_ADDRESSES_PER_IDENTITY_MAX, add_hosts};
 use super::{Compiled, RANGES_PER_IDENTITY_MAX, Room, Rule};
 use crate::policy::{FqdnCache, PolicyRecords};
 
@@ -23,6 +24,11 @@ pub(super) struct Budgets {
     limits: HashMap<u32, usize>,
     taken: HashMap<u32, usize>,
     left_out: usize,
+    /// Identities that have not fitted even without names. They do without the further addresses of hosts.
+    without_hosts: BTreeSet<u32>,
+    /// Identities that have got such addresses, and those that lack some.
+    with_hosts: BTreeSet<u32>,
+    lacking_hosts: BTreeSet<u32>,
 }
 
 impl Budgets {
@@ -44,6 +50,15 @@ impl Budgets {
             if ranges.len() < RANGES_PER_IDENTITY_MAX {
                 ranges.insert(address.into());
             }
+        }
+        let is_without = self.without_hosts.contains(&identity);
+        let most = HOST_ADDRESSES_PER_IDENTITY_MAX * usize::from(!is_without);
+        let before = ranges.len();
+        if !add_hosts(rules, most, ranges) {
+            self.lacking_hosts.insert(identity);
+        }
+        if ranges.len() > before {
+            self.with_hosts.insert(identity);
         }
         let is_new = |address: &IpAddr| !ranges.contains(&IpNetwork::from(*address));
         let named: BTreeSet<IpAddr> = addresses(true).filter(is_new).collect();
@@ -75,6 +90,7 @@ impl PolicyRecords {
         loop {
             let mut compiled = self.compile_within(own, room, held, &mut budgets);
             compiled.fqdn_addresses_left_out = std::mem::take(&mut budgets.left_out);
+            compiled.lacking_hosts = std::mem::take(&mut budgets.lacking_hosts);
             let taken = std::mem::take(&mut budgets.taken);
             let mut has_shrunk = false;
             for failed in &compiled.too_large {
@@ -82,6 +98,8 @@ impl PolicyRecords {
                     let kept = count / SHRINK_BY * usize::from(retries < SHRINKING_RETRIES);
                     budgets.limits.insert(failed.identity, kept);
                     has_shrunk = true;
+                } else if budgets.with_hosts.contains(&failed.identity) {
+                    has_shrunk |= budgets.without_hosts.insert(failed.identity);
                 }
             }
             if !has_shrunk || retries == RETRIES_MAX {

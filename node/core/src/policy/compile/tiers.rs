@@ -19,7 +19,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::ports::PortSet;
-use super::{PortPrefix, Rule, Share};
+use super::{PortPrefix, Rule, Share, block_key};
 use crate::policy::{PolicyName, Subject, direction_number};
 
 /// Groups of others, times groups of ranges, that are judged for one identity. With more of them its policies are too large.
@@ -238,11 +238,22 @@ impl Share {
         let kind = direction_number(direction);
         // Ranges that the same rules have.
         let mut ranges: BTreeMap<Vec<usize>, Vec<u32>> = BTreeMap::new();
+        // The receiver at a host's address is known, so its entries are exact and cost other receivers nothing.
+        let of_hosts = rules.iter().filter(|_| direction == PolicyType::Egress);
+        let holders: HashMap<_, u32> = of_hosts
+            .flat_map(|of| of.rule.hosts.iter().chain(&of.rule.excepted_hosts))
+            .map(|(ip, holder)| (block_key(self.identity, (*ip).into()), *holder))
+            .collect();
+        let mut hosts: BTreeMap<(u32, Vec<usize>), Vec<u32>> = BTreeMap::new();
         for (key, value) in &self.blocks {
             let covering = rules.iter().enumerate();
             let covering = covering.filter(|(_, ranked)| ranked.rule.covers(key));
             let covering = covering.map(|(place, _)| place).collect();
-            ranges.entry(covering).or_default().push(value.other);
+            match holders.get(key) {
+                Some(holder) => hosts.entry((*holder, covering)).or_default(),
+                None => ranges.entry(covering).or_default(),
+            }
+            .push(value.other);
         }
         let has_ranges = ranges.keys().any(|covering| !covering.is_empty());
         if !has_ranges {
@@ -259,7 +270,7 @@ impl Share {
             let naming = judge.naming(&[IDENTITY_ANY, cluster, identity]);
             of_pods.entry((cluster, naming)).or_default().push(identity);
         }
-        let groups = of_clusters.len() + of_pods.len();
+        let groups = of_clusters.len() + of_pods.len() + hosts.len();
         let of_pods_named = of_pods.keys().map(|(_, naming)| naming);
         let named: usize = of_clusters.keys().chain(of_pods_named).map(Vec::len).sum();
         let covering: usize = ranges.keys().map(Vec::len).sum();
@@ -277,6 +288,22 @@ impl Share {
                 .collect()
         };
 
+        for ((holder, covering), numbers) in &hosts {
+            let naming = judge.naming(&[IDENTITY_ANY, all_of_cluster(*holder), *holder]);
+            let open_at =
+                |covering: &[usize]| judge.open(&naming, covering, *holder == IDENTITY_WORLD);
+            let here = open_at(covering);
+            // Entries for its identity allow nothing that is closed in all other ranges.
+            let elsewhere = ranges
+                .keys()
+                .fold(PortSet::default(), |all, of| all.union(&open_at(of)));
+            let (allowed, denied) = (here.prefixes(), elsewhere.minus(&here).prefixes());
+            for number in numbers {
+                self.add(kind, *number, &allowed);
+                self.add(kind | DIRECTION_DENIES, *number, &denied);
+            }
+        }
+
         // Whatever is open to each cluster, and to others in the mesh that nobody names. Nothing must be denied to a whole
         // cluster then, which would count for pods that are allowed more.
         let of_clusters: Vec<(Vec<PortSet>, Vec<u32>)> = of_clusters
@@ -289,6 +316,36 @@ impl Share {
                 *floor = floor.and(open);
             }
         }
+        let of_pods = of_pods.into_iter();
+        let of_pods =
+            of_pods.map(|((cluster, naming), identities)| (cluster, open(&naming), identities));
+        let of_pods: Vec<(u32, Vec<PortSet>, Vec<u32>)> = of_pods.collect();
+        let world = judge.naming(&[IDENTITY_ANY, IDENTITY_WORLD]);
+        let of_world = ranges
+            .keys()
+            .map(|covering| judge.open(&world, covering, true));
+        let of_world: Vec<PortSet> = of_world.collect();
+        // Ports that are closed to everybody in a range get a denial there, so they need not be withheld from identities.
+        let mut closed: Vec<PortSet> = of_world.iter().map(|of| PortSet::all().minus(of)).collect();
+        let groups = of_clusters
+            .iter()
+            .map(|of| &of.0)
+            .chain(of_pods.iter().map(|of| &of.1));
+        for open in groups {
+            for (closed, open) in closed.iter_mut().zip(open) {
+                *closed = closed.minus(open);
+            }
+        }
+        let by_identity = |open: &[PortSet]| {
+            let somewhere = open
+                .iter()
+                .fold(PortSet::default(), |all, of| all.union(of));
+            let each = open.iter().zip(&closed);
+            each.fold(somewhere, |all, (open, closed)| {
+                all.and(&open.union(closed))
+            })
+        };
+        let mut granted = PortSet::default();
         let everywhere = common(&floor);
         self.add(kind, IDENTITY_ANY, &everywhere.prefixes());
         for (numbers, floor) in ranges.values().zip(&floor) {
@@ -299,20 +356,22 @@ impl Share {
         }
         let mut more_of_cluster: HashMap<u32, PortSet> = HashMap::new();
         for (open, clusters) in of_clusters {
-            let more = common(&open).minus(&everywhere);
+            let more = by_identity(&open).minus(&everywhere);
+            granted = granted.union(&more);
             let prefixes = more.prefixes();
             for cluster in clusters {
                 self.add(kind, cluster, &prefixes);
                 more_of_cluster.insert(cluster, more.clone());
             }
         }
-        for ((cluster, naming), identities) in &of_pods {
-            let open = open(naming);
+        for (cluster, open, identities) in &of_pods {
             let held = more_of_cluster.get(cluster).cloned().unwrap_or_default();
-            let more = common(&open).minus(&everywhere).minus(&held).prefixes();
+            let more = by_identity(open).minus(&everywhere).minus(&held);
+            granted = granted.union(&more);
+            let more = more.prefixes();
             let mut less = PortSet::default();
-            for (floor, open) in floor.iter().zip(&open) {
-                less = less.union(&floor.union(&held).minus(open));
+            for ((floor, open), closed) in floor.iter().zip(open).zip(&closed) {
+                less = less.union(&floor.union(&held).minus(open).minus(closed));
             }
             let less = less.prefixes();
             for identity in identities {
@@ -320,10 +379,14 @@ impl Share {
                 self.add(kind | DIRECTION_DENIES, *identity, &less);
             }
         }
-        let world = judge.naming(&[IDENTITY_ANY, IDENTITY_WORLD]);
-        for ((covering, numbers), floor) in ranges.iter().zip(&floor) {
-            let open = judge.open(&world, covering, true);
-            let (more, less) = (open.minus(floor).prefixes(), floor.minus(&open).prefixes());
+        for (numbers, closed) in ranges.values().zip(&closed) {
+            let denied = closed.and(&granted).prefixes();
+            for number in numbers {
+                self.add(kind | DIRECTION_DENIES, *number, &denied);
+            }
+        }
+        for ((numbers, floor), open) in ranges.values().zip(&floor).zip(&of_world) {
+            let (more, less) = (open.minus(floor).prefixes(), floor.minus(open).prefixes());
             if !has_ranges {
                 self.add(kind, IDENTITY_WORLD, &more);
                 self.add(kind | DIRECTION_DENIES, IDENTITY_WORLD, &less);

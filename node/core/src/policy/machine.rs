@@ -1,0 +1,176 @@
+//! A VM's ingress policies for traffic that reaches it beside the mesh, as an nftables table.
+//!
+//! The mesh carries packets of pods only to the addresses in the VM's record. To any other address of the VM they come by the
+//! network, masqueraded as their node. Nothing tells which pod has sent them, so they get only what the policies allow everybody.
+//! Other VMs also come by the network, and their source address identifies them.
+//!
+//! The VM claims nothing for this: it only restricts what it receives itself.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use clustermesh_api::manifest::{PolicyProtocol, PolicyType};
+use clustermesh_ebpf_abi::{
+    DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_OUTSIDE, IDENTITY_ANY, POLICED_INGRESS,
+};
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
+use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId, priority, tcp};
+use ipnetwork::IpNetwork;
+
+use super::compile::{PortPrefix, PortSet};
+use super::host::{NEIGHBOURS, answers};
+use super::nodes::PolicyNode;
+use super::{Attempt, PolicyTables};
+
+/// A VM, and the traffic that no policy means.
+#[derive(Clone, Copy, Debug)]
+pub struct Machine<'a> {
+    /// Its table.
+    pub table: TableId,
+    /// The identity of its workload.
+    pub identity: u32,
+    /// The device on which the eBPF programs deliver what they have allowed.
+    pub device: &'a str,
+    /// All hosts of the mesh, with this one.
+    pub nodes: &'a [PolicyNode],
+    /// The pod CIDRs of the other hosts.
+    pub pods: &'a [IpNetwork],
+    /// UDP ports of the tunnel and of encryption.
+    pub udp_ports: &'a [u16],
+    /// TCP ports that hosts need from each other.
+    pub tcp_ports: &'a [u16],
+}
+
+impl PolicyTables {
+    /// Returns the table of a VM; `None` if no policy restricts its ingress.
+    #[must_use]
+    pub fn machine_rules(&self, machine: &Machine<'_>) -> Option<Table> {
+        if self.policed.get(&machine.identity)?.flags & POLICED_INGRESS == 0 {
+            return None;
+        }
+        let (mut known, mut unidentified) = (Vec::new(), machine.pods.to_vec());
+        let mut of_machines: BTreeMap<Vec<PortPrefix>, Vec<IpAddr>> = BTreeMap::new();
+        for node in machine.nodes {
+            let addresses = node.own_addresses().map(|of| of.ip);
+            if node.is_local() {
+                known.extend(addresses);
+            } else if let Some(other) = node.workload() {
+                let attempt = Attempt {
+                    direction: PolicyType::Ingress,
+                    own: machine.identity,
+                    other,
+                    protocol: 0,
+                    port: 0,
+                };
+                for ip in node.underlay() {
+                    let named = |kind| self.ports_named(&attempt, ip, kind);
+                    let open = named(0).minus(&named(DIRECTION_DENIES));
+                    of_machines.entry(open.prefixes()).or_default().push(ip);
+                }
+            } else {
+                unidentified.extend(addresses.map(IpNetwork::from));
+            }
+        }
+        // Before DNAT, so that the published ports of containers count as they do in the mesh.
+        let mut first = Chain::filter("received", Hook::Prerouting, priority::MANGLE)
+            .with(exempt(machine).into_iter().map(Rule::accept));
+        let mut chains = Vec::new();
+        for (number, (open, senders)) in of_machines.iter().enumerate() {
+            let name = format!("machines_{number}");
+            let from = |ip| to_host().address_in(Source, ip, senders.iter().copied());
+            first = first.with(Ip::BOTH.map(|ip| from(ip).goto(&name)));
+            chains.push(only(&name, &PortSet::of(open)));
+        }
+        // Pods reach a known address through the mesh, so a node's packet to it is the node's own.
+        let to_known = |ip| Rule::new().address_in(Destination, ip, known.iter().copied());
+        let from = |ip| to_host().address_in(Source, ip, unidentified.iter().copied());
+        let first = first
+            .with(Ip::BOTH.map(|ip| to_known(ip).accept()))
+            .with(Ip::BOTH.map(|ip| from(ip).goto("unidentified")));
+        chains.extend([
+            only("unidentified", &self.open_to_all(machine.identity)),
+            first,
+        ]);
+        Some(Table {
+            id: machine.table,
+            sets: Vec::new(),
+            chains,
+        })
+    }
+
+    /// Ports that ingress entries allow to everybody in the mesh, and deny to nobody there.
+    fn open_to_all(&self, own: u32) -> PortSet {
+        let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+        for key in self.entries.keys().filter(|key| key.own == own) {
+            if (key.direction, key.other) == (DIRECTION_INGRESS, IDENTITY_ANY) {
+                allowed.push(PortPrefix::of_key(key));
+            } else if key.direction & !DIRECTION_OUTSIDE == DIRECTION_INGRESS | DIRECTION_DENIES {
+                denied.push(PortPrefix::of_key(key));
+            }
+        }
+        PortSet::of(&allowed).minus(&PortSet::of(&denied))
+    }
+}
+
+fn to_host() -> Rule {
+    Rule::new().not_unicast()
+}
+
+/// Matches for all that keeps the VM in its network and in the mesh.
+fn exempt(machine: &Machine<'_>) -> Vec<Rule> {
+    let rule = Rule::new;
+    // Conntrack may have begun in the middle of the agent's own connection, and then mistakes its direction.
+    let mut all = vec![
+        rule().not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN),
+        rule().iif("lo"),
+        rule().iif(machine.device),
+    ];
+    all.extend(answers());
+    all.extend([
+        rule().icmp(Ip::V6, &NEIGHBOURS),
+        // DHCP's clients.
+        rule().ports(&[Udp], Destination, &[68, 546]),
+        rule().ports(&[Udp], Destination, machine.udp_ports),
+        rule().ports(&[Tcp], Destination, machine.tcp_ports),
+    ]);
+    let multicast: [(IpAddr, u8); 2] = [
+        (Ipv4Addr::new(224, 0, 0, 0).into(), 4),
+        (Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8),
+    ];
+    let groups = multicast.map(|(first, bits)| IpNetwork::new(first, bits));
+    all.extend(
+        groups
+            .into_iter()
+            .flatten()
+            .map(|to| rule().address(Destination, to)),
+    );
+    all
+}
+
+/// A chain that drops all but these ports.
+fn only(name: &str, open: &PortSet) -> Chain {
+    let chain = Chain::regular(name);
+    if *open == PortSet::all() {
+        return chain.with([Rule::new().accept()]);
+    }
+    let mut rules = Vec::new();
+    for (protocol, of_policy) in [
+        (Tcp, PolicyProtocol::Tcp),
+        (Udp, PolicyProtocol::Udp),
+        (Sctp, PolicyProtocol::Sctp),
+    ] {
+        for (first, last) in open.ranges_of(of_policy.number()) {
+            rules.push(Rule::new().port_range(&[protocol], Destination, first..=last));
+        }
+    }
+    for (ip, protocol) in [(Ip::V4, 1), (Ip::V6, 58)] {
+        let types = open.ranges_of(protocol).into_iter();
+        let types = types.flat_map(|(first, last)| first..=last.min(u8::MAX.into()));
+        let types: Vec<u8> = types.filter_map(|kind| kind.try_into().ok()).collect();
+        rules.push(Rule::new().icmp(ip, &types));
+    }
+    chain
+        .with(rules.into_iter().map(Rule::accept))
+        .with([Rule::new().counter().drop()])
+}

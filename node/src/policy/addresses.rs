@@ -1,0 +1,122 @@
+//! Policies for the addresses of this host that the mesh does not route to.
+//!
+//! A node reports them, so that rules which deny traffic to it cover them. A VM's word counts for nothing, so it filters at those
+//! addresses itself. Its table stays while no agent runs.
+
+use std::net::IpAddr;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use clustermesh_nftables::{Table, TableId};
+use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
+use clustermesh_node_core::policy::Machine;
+use clustermesh_process::Drain;
+use ipnetwork::IpNetwork;
+
+use super::PolicyFeature;
+use crate::base::ticks;
+use crate::contract::feature::Ports;
+use crate::contract::inputs::{Input, Topic};
+use crate::endpoints::is_machine;
+use crate::kernel::host::{HOST_DEVICE, lasting_addresses};
+use crate::netlink::{Keeper, Wanted};
+
+pub const TABLE: TableId = TableId::inet("clustermesh_machine");
+/// Interval at which a node lists its addresses.
+const LIST_EVERY: Duration = Duration::from_secs(2);
+
+/// Tells the server about changes of a node's addresses, until the drain.
+pub async fn report(policy: Arc<PolicyFeature>, drain: Drain) {
+    let mut listings = ticks::every(LIST_EVERY);
+    loop {
+        tokio::select! {
+            () = listings.tick() => {}
+            () = drain.draining() => return,
+        }
+        if policy.list_addresses() {
+            policy.node.signals.hello_changes.send_replace(());
+        }
+    }
+}
+
+/// Reconciles a VM's table until the drain.
+pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, drain: Drain) {
+    let mut keeper = Keeper::new(TABLE);
+    let mut checks = ticks::every(keeper.next_check());
+    let mut policies = policy.node.inputs.subscribe(&[Topic::Policies]);
+    let (mut latest, mut compiled_for) = (None, None);
+    loop {
+        tokio::select! {
+            () = checks.tick() => {}
+            () = input.changed(), if !keeper.has_fault() => {}
+            () = drain.draining() => return,
+        }
+        let pass = input.begin();
+        let pods = policy.node.pods.borrow().clone();
+        let identity = pods.iter().find(|of| is_machine(of)).map(|of| of.identity);
+        if policies.has_changed().unwrap_or(false) || latest.is_none() || compiled_for != identity {
+            policies.mark_unchanged();
+            latest = identity.and_then(|identity| policy.machine_table(identity, &ports));
+            compiled_for = identity;
+        }
+        let wanted = latest.as_ref().map(|table| table.as_ref().into());
+        let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
+        keeper.report(
+            &outcome,
+            "cannot write the rules of network policies for this machine's other addresses; those of before stay; retrying",
+            "network policies are in force at all addresses of this machine again",
+        );
+        checks.next_as_every(keeper.next_check());
+        if outcome.is_ok() {
+            input.finish(pass);
+        }
+    }
+}
+
+impl PolicyFeature {
+    /// Lists a node's addresses anew; true if they have changed.
+    pub(super) fn list_addresses(&self) -> bool {
+        let Some(found) = lasting_addresses() else {
+            return false;
+        };
+        let mut held = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let has_changed = *held != found;
+        *held = found;
+        has_changed
+    }
+
+    /// The addresses that were listed last, as text.
+    pub(super) fn listed_addresses(&self) -> Vec<String> {
+        let held = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        held.iter().map(IpAddr::to_string).collect()
+    }
+
+    /// Returns `None` until the policies of the identity are known. The present rules then stay.
+    #[expect(clippy::option_option, reason = "unknown, or no table, or a table")]
+    fn machine_table(&self, identity: u32, ports: &Ports) -> Option<Option<Table>> {
+        let model = self.node.reconciler.model();
+        let model = model.as_ref().filter(|model| model.is_listed())?;
+        let inner = self.lock();
+        if !inner.known.contains(&identity) || inner.keeps_all {
+            return None;
+        }
+        let prefixes = model.mesh_prefixes().into_iter();
+        let pods = prefixes.filter(|of| of.kind == PrefixKind::Pods);
+        let pods: Vec<IpNetwork> = pods.map(|of| of.prefix).collect();
+        Some(inner.tables.machine_rules(&Machine {
+            table: TABLE,
+            identity,
+            device: HOST_DEVICE,
+            nodes: &model.policies().nodes,
+            pods: &pods,
+            udp_ports: &ports.udp,
+            tcp_ports: &ports.tcp,
+        }))
+    }
+}

@@ -1,0 +1,80 @@
+//! Writes the conntrack quotas of this node's namespaces, and reports their use.
+
+use std::collections::BTreeMap;
+
+use clustermesh_ebpf::Error;
+use clustermesh_ebpf::abi::{Address, QUOTA_SLOT_NAT};
+use clustermesh_node_core::kernel::tables::address;
+use clustermesh_node_core::policy::Census;
+use tracing::warn;
+
+use super::PolicyFeature;
+use crate::base::metrics::label;
+use crate::endpoints::is_machine;
+
+impl PolicyFeature {
+    /// Gives each pod the slot of its namespace, and each slot its ceiling. Returns the slots by namespace.
+    pub(super) fn write_quotas(&self, census: &Census) -> Result<BTreeMap<String, u32>, Error> {
+        let (maps, pods) = (&self.node.maps, self.node.pods.borrow().clone());
+        // A VM shares its table with no other namespace.
+        let pods = pods.iter().filter(|pod| !is_machine(pod));
+        let addresses = pods.flat_map(|pod| {
+            let addresses = pod.addresses.iter();
+            addresses.map(|ip| (pod.namespace.as_str(), address(*ip)))
+        });
+        let pods: Vec<(&str, Address)> = addresses.collect();
+        let held = maps.quota_slots.entries()?.into_iter().collect();
+        let slots = census.slots(&pods, &held);
+        let all = slots.values().copied().chain([QUOTA_SLOT_NAT]);
+        let ceilings: Vec<(u32, u32)> = all.map(|slot| (slot, census.ceiling(slot))).collect();
+        maps.quota_ceilings.upsert(&ceilings)?;
+        let wanted = pods
+            .iter()
+            .filter_map(|(namespace, address)| Some((*address, *slots.get(namespace)?)));
+        maps.quota_slots.replace_all(&wanted.collect())?;
+        let slots = slots.into_iter();
+        Ok(slots.map(|(name, slot)| (name.to_owned(), slot)).collect())
+    }
+
+    /// Sets the metrics, and logs the namespaces that have reached a quota since the census `before`.
+    pub(super) fn report_quotas(
+        &self,
+        slots: &BTreeMap<String, u32>,
+        census: &Census,
+        before: &Census,
+    ) {
+        let metrics = &self.metrics;
+        let families = [
+            &metrics.conntrack_established,
+            &metrics.conntrack_quota,
+            &metrics.conntrack_overflowed,
+        ];
+        for family in families {
+            family.clear();
+        }
+        let is_full = |census: &Census, slot| census.entries(slot) >= census.limit(slot);
+        for (namespace, &slot) in slots {
+            let (entries, limit) = (census.entries(slot), census.limit(slot));
+            let overflowed = census.usage(slot).overflowed;
+            let overflowed = overflowed.wrapping_sub(before.usage(slot).overflowed);
+            let labels = label("namespace", namespace);
+            for (family, value) in families.into_iter().zip([entries, limit, overflowed]) {
+                family.get_or_create(&labels).set(value.into());
+            }
+            if is_full(census, slot) && !is_full(before, slot) {
+                warn!(
+                    namespace,
+                    entries,
+                    "the namespace has used up its conntrack quota on this node; its pods under network policies get no new TCP \
+                     connections until others end. Spread them over more nodes"
+                );
+            }
+        }
+        if is_full(census, QUOTA_SLOT_NAT) && !is_full(before, QUOTA_SLOT_NAT) {
+            warn!(
+                entries = census.entries(QUOTA_SLOT_NAT),
+                "connections with NAT have used up their conntrack quota; further ones may be evicted. Spread them over more nodes"
+            );
+        }
+    }
+}
