@@ -7,7 +7,7 @@
 //! is down.
 
 pub mod config;
-mod containers;
+pub(crate) mod containers;
 mod fallback;
 mod feature;
 mod forward;

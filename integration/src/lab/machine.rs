@@ -22,7 +22,7 @@ const ENROLMENT_PORT: u16 = 2381;
 /// Last part of a second address of a server, which nobody else in the lab has.
 const SECOND_HOST: u8 = 98;
 /// Folder of the lab's own tools on the machine.
-const TOOLS: &str = "/lab";
+pub const TOOLS: &str = "/lab";
 
 /// Makes the root folder and stays in it. The system's programs are mounted there, read-only. Everything else is empty.
 /// Arguments: root folder, cgroup, host name, folder of the lab's tools.
@@ -58,6 +58,12 @@ pub const ENCRYPTED: &str =
 /// Starts the agent as at boot, on a machine without systemd.
 pub const START: &str = "setsid sh -c 'echo $$ > /run/clustermesh-vm.pid; exec clustermesh-vm run' \
                      < /dev/null > /var/log/clustermesh-vm.log 2>&1 &";
+/// A container on a bridge, as Docker makes it. It shares the machine's `resolv.conf`.
+pub const CONTAINER: &str = "set -e; touch /run/container; unshare --net=/run/container true
+    ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0
+    ip link add veth0 up master docker0 type veth peer name eth0 netns /run/container
+    nsenter --net=/run/container sh -ec 'ip address add 172.17.0.2/16 dev eth0; ip link set eth0 up
+        ip route add default via 172.17.0.1'";
 
 /// Prints everything that an agent could leave behind: files, devices, addresses, routes, rules, settings, programs,
 /// processes.

@@ -56,8 +56,11 @@ pub(super) async fn run(
     }
 }
 
-/// The hosts on a bridge that is the underlay are neighbours, not containers.
-async fn networks(handle: &Handle, underlay: &[String]) -> Result<Vec<IpNetwork>, NetlinkError> {
+/// Returns the networks of containers. The hosts on a bridge that is the underlay are neighbours, not containers.
+pub(crate) async fn networks(
+    handle: &Handle,
+    underlay: &[String],
+) -> Result<Vec<IpNetwork>, NetlinkError> {
     let mut found = Vec::new();
     for link in netlink::links(handle).await? {
         if link.is_bridge && !underlay.contains(&link.name) {

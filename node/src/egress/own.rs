@@ -119,10 +119,13 @@ async fn keep(
         // The table of an earlier run knows more.
         return routed;
     }
+    let underlay = egress.node.signals.underlay.borrow().device_names();
+    let containers = dns::containers::networks(netlink, &underlay).await?;
     let numbers = egress.lock().service.numbers.clone();
     let rules = paths.table(&Host {
         device: has_programs.then_some(HOST_DEVICE),
         addresses: &own.addresses,
+        containers: &containers,
         numbers: &numbers,
         nodes: &nodes.unwrap_or_default(),
         resolvers: dns::machines_resolvers(&egress.node.config.section::<Dns>()).as_ref(),
@@ -231,6 +234,7 @@ mod tests {
         let table = paths.table(&Host {
             device: Some(HOST_DEVICE),
             addresses: &["10.1.7.2", "fd0c:1:7::2"].map(|ip| ip.parse().unwrap()),
+            containers: &[],
             numbers: &[(vec![[198, 51, 100, 7].into()], 2)].into(),
             nodes: &["192.0.2.1/32", "192.0.2.5/32"]
                 .map(|ip| ip.parse().unwrap())

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, run};
-use clustermesh_integration::lab::machine::{ENCRYPTED, Machine};
+use clustermesh_integration::lab::machine::{CONTAINER, ENCRYPTED, Machine, TOOLS};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
@@ -125,6 +125,21 @@ async fn a_machine_leaves_by_its_gateways_and_keeps_its_server_and_its_clients()
         let large = format!("ping -n -c 1 -w 10 -s 4000 {address}");
         machine.paste(&large).await.unwrap();
     }
+
+    // Its containers take the gateway, too.
+    machine.paste(CONTAINER).await.unwrap();
+    until("a container arrives as the gateway", || async {
+        let probe = "nsenter --net=/run/container clustermesh-lab-traffic probe --attempts 1 --to";
+        let report = machine
+            .paste(&format!("PATH=$PATH:{TOOLS} {probe} {to}"))
+            .await?;
+        Ok(report.contains(&n2.underlay_addresses().0).then_some(()))
+    })
+    .await
+    .unwrap();
+    let remove = "ip link del veth0; ip link del docker0; umount /run/container
+        rm -rf /run/container /run/mount";
+    machine.paste(remove).await.unwrap();
 
     // Clients outside are answered the way they came.
     let serves = machine.serve(OWN_PORT).unwrap();

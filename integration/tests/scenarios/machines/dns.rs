@@ -1,6 +1,6 @@
 //! Names on a machine that has containers, a `resolv.conf` with `rotate`, or a DNS server of its own.
 
-use clustermesh_integration::lab::machine::{Machine, START};
+use clustermesh_integration::lab::machine::{CONTAINER, Machine, START};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, until};
@@ -9,12 +9,6 @@ use serde_json::Value;
 
 const RESOLV_CONF: &str = "options timeout:2 rotate\nnameserver 127.0.0.2\n";
 const LOOKUP: &str = "getent hosts resolver.clusterset.local.";
-/// A container on a bridge, as Docker makes it. It shares the machine's `resolv.conf`.
-const CONTAINER: &str = "set -e; touch /run/container; unshare --net=/run/container true
-    ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0
-    ip link add veth0 up master docker0 type veth peer name eth0 netns /run/container
-    nsenter --net=/run/container sh -ec 'ip address add 172.17.0.2/16 dev eth0; ip link set eth0 up
-        ip route add default via 172.17.0.1'";
 
 /// Starts a server that knows no name of the mesh.
 async fn server(lab: &Lab, machine: &Machine, address: &str) -> Process {

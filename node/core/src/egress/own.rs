@@ -78,6 +78,8 @@ pub struct Host<'a> {
     pub device: Option<&'a str>,
     /// Its addresses in the mesh.
     pub addresses: &'a [IpAddr],
+    /// The networks of its containers, whose connections count as its own.
+    pub containers: &'a [IpNetwork],
     /// Its addresses as a gateway, with their numbers.
     pub numbers: &'a BTreeMap<Vec<IpAddr>, u8>,
     /// Addresses of the other nodes.
@@ -149,6 +151,7 @@ impl Paths {
             .tcp_flags(tcp::SYN, tcp::SYN);
         let clamp = syn.clamp_mss(PACKET_BYTES_MAX - HEADERS_BYTES);
         let mut chains = self.chains(machine);
+        chains.extend(of_containers(machine, &clamp));
         chains.extend([
             choose.with(exempt(machine)).with(self.choices()),
             Chain::route("sent", priority::MANGLE).with(sent),
@@ -192,6 +195,33 @@ impl Paths {
             })
         })
     }
+}
+
+/// Chains that treat the connections of containers as the chain `sent` treats the machine's own.
+fn of_containers(machine: &Host<'_>, clamp: &Rule) -> Vec<Chain> {
+    if machine.containers.is_empty() {
+        return Vec::new();
+    }
+    let networks = || machine.containers.iter().copied();
+    let bridged = || Rule::new().iif_kind("bridge");
+    let leaving = Ip::BOTH.map(|ip| {
+        let from = bridged().address_in(Source, ip, networks());
+        let to = from.address_not_in(Destination, ip, networks());
+        to.ct_state(ct::NEW | ct::INVALID).jump("contained")
+    });
+    let marked = bridged()
+        .ct_direction(Direction::Original)
+        .ct_mark(MARK_MASK, TO_GATEWAY_MARK)
+        .set_mark(MARK_MASK, TO_GATEWAY_MARK);
+    // Before routing, a packet has no outgoing device yet.
+    let to_mesh = Rule::new().routed_to("cm_*").ret();
+    vec![
+        Chain::regular("contained").with([to_mesh, Rule::new().jump("choose")]),
+        Chain::filter("forwarded", Hook::Prerouting, priority::MANGLE)
+            .with(leaving)
+            .with([marked]),
+        Chain::filter("clamped", Hook::Forward, priority::MANGLE).with([clamp.clone()]),
+    ]
 }
 
 fn chain_of(mark: u32) -> String {
