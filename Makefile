@@ -109,7 +109,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
 	@cargo fmt --all --check
 	$(STEP) "clippy" cargo clippy $(WORKSPACE) --all-targets -- -D warnings
-	$(STEP) "clippy on the kernel programs" cargo clippy --locked -p clustermesh-ebpf-programs -p clustermesh-ebpf-runtime \
+	$(STEP) "clippy on the eBPF programs" cargo clippy --locked -p clustermesh-ebpf-programs -p clustermesh-ebpf-runtime \
 		--features clustermesh-ebpf-runtime/programs --profile ebpf -- -D warnings
 	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(WORKSPACE) --no-deps --quiet
 	@integration/wording.py --self-test && integration/wording.py
@@ -224,7 +224,7 @@ hubble: setup-demo ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten
 	@HUBBLE_PROGRAMS="$$(integration/hubble/build.sh)" COLLECTOR="$$(integration/hubble/build.sh collector)/collector" \
 		cargo test $(WORKSPACE) --test scenarios network::observe -- --ignored --nocapture
 
-ui: setup-demo ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=folder)
+ui: setup-demo ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=DIR)
 	@deploy/setup.sh browser
 	@integration/ui/browser.py $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 	$(call build,all programs,--bins)
@@ -237,7 +237,7 @@ cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten m
 		cargo test $(WORKSPACE) --test scenarios network::cilium -- --ignored --nocapture
 
 KERNELS ?= 5.10 6.1 6.12
-kernels: ## Kernel programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test
+kernels: ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test
 	@$(if $(ONLY),ONLY=$(ONLY)) integration/kernels/check $(KERNELS)
 
 bench: setup ## Figures beside other products, as ratios (ROUNDS=7, ONLY=policy,tunnel-tcp)

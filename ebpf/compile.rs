@@ -35,7 +35,7 @@ pub struct Object {
 /// Compiles the object, or ends the build script.
 pub fn run(object: &Object) {
     if let Err(error) = build(object) {
-        eprintln!("cannot build the kernel programs: {error}");
+        eprintln!("cannot build the eBPF programs: {error}");
         std::process::exit(1);
     }
 }
@@ -112,7 +112,7 @@ fn build(wanted: &Object) -> Result<(), BuildError> {
     }
 
     println!(
-        "cargo::warning=kernel programs: compiled by {}",
+        "cargo::warning=eBPF programs: compiled by {}",
         toolchain.name
     );
     let status = command
@@ -154,7 +154,7 @@ fn strip(object: &Path, toolchain: &Toolchain) {
     };
     if !tools.any(strips) {
         println!(
-            "cargo::warning=kernel programs: without llvm-strip they take 3 MB more in every agent"
+            "cargo::warning=eBPF programs: without llvm-strip they take 3 MB more in every agent"
         );
     }
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Finds sentences in the docs and in comments that are hard to read, and home-made terms in the docs.
+"""Finds sentences in the docs and in comments that are hard to read, and home-made terms in docs, help and messages.
 
     integration/wording.py              checks all Markdown files, and the comments of all Rust and protobuf files
     integration/wording.py FILE...      checks these files
@@ -7,7 +7,7 @@
 
 A sentence may have 35 words. It may not begin with a relative clause ("Who", "What", in comments also "Whose", "Which",
 "Where") unless it is a question.
-Markdown files use the field's terms, because readers search for them. Code spans and blocks are exempt: they quote programs.
+Markdown files, the web UI, help texts and messages use the field's terms, because readers search for them. Code spans and blocks are exempt.
 Exit codes: 0 nothing found, 1 found something, 2 a file cannot be read.
 """
 
@@ -15,6 +15,7 @@ import pathlib
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 
 WORDS_MAX = 35
 # Home-made terms and what to write instead. Words that also have an ordinary meaning, such as "room", are left to review.
@@ -45,6 +46,14 @@ RELATIVE_IN_COMMENTS = re.compile(r"(Who|Whom|Whose|What|Which|Where)\b")
 COMMENT = re.compile(r"\s*//[/!]? ?(.*)$")
 # A list item begins a block of its own.
 ITEM = re.compile(r"\s*([*+-]|\d+\.)\s+")
+# Comments and characters match too, so that a quote in them begins no string.
+TOKEN = re.compile(r"""//[^\n]*|'(?:\\.|[^\\'])'|r(#*)".*?"\1|"(?:\\.|[^"\\])*\"""", re.S)
+# clap makes help texts of the comments in these types, and the macro `metrics!` does the same.
+HELP = re.compile(r"^(#\[derive\([^)]*\b(Parser|Args|Subcommand|ValueEnum)\b|metrics! \{).*?^}", re.S | re.M)
+# Users read no message of these files. They do read the rows of the demos.
+NOT_SHIPPED = re.compile(r"(^|[/_])tests?(/|\.rs)|^fuzz/|/sim/|^integration/(?!src/(demo|kube)/mod\.rs)")
+# Released values of JSON fields.
+MESSAGES_EXEMPT = {'"data folder"'}
 
 
 def blocks(text):
@@ -56,6 +65,8 @@ def blocks(text):
             line = ""
         elif fenced:
             continue
+        # A table in a list is indented.
+        line = line.lstrip() if line.lstrip().startswith("| ") and line.endswith("|") or line.lstrip().startswith("|-") else line
         is_item = ITEM.match(line)
         # Within a list an indented line may be text; code is indented further.
         is_code = after_blank and not is_item and line.startswith(" " * (7 if in_list else 4))
@@ -115,6 +126,21 @@ def home_made_terms(text):
                 yield line, f"home-made term: write {instead}", found.group()
 
 
+def terms_in_messages(source: str) -> Iterator[tuple[int, str, str]]:
+    """The same for the strings and help texts of a Rust file."""
+    source = source.split("#[cfg(test)]\nmod tests {")[0]
+    helps = [found.span() for found in HELP.finditer(source)]
+    for token in TOKEN.finditer(source):
+        text = token.group()
+        is_help = text.startswith("///") and any(start < token.start() < end for start, end in helps)
+        if " " not in text or text in MESSAGES_EXEMPT or (text.startswith("//") and not is_help):
+            continue
+        # Placeholders and flags are names.
+        words = " ".join(re.sub(r"\{[^{} ]*\}|--[\w-]+|\\\n", " ", text).split())
+        for _, fault, term in home_made_terms(words):
+            yield source.count("\n", 0, token.start()) + 1, fault, term
+
+
 def self_test():
     """Every case: a text, and how many faults it has."""
     long = "The agent " + "very " * 33 + "slowly"
@@ -141,8 +167,13 @@ def self_test():
         ("The certificate authority recommends [this](folder.md#on-trial) and `a folder`.", 0),
         ("Like this:\n\n    cd folder\n\n```\n# kernel programs\n```", 0),
     ]
+    message_cases = [
+        ('// a folder\nlet quote = \'"\';\nbail!("no kernel \\\n    program in {folder} for --authority");', 1),
+        ("/// A folder.\n#[derive(Args)]\nstruct A {\n    /// Its folder\n    a: u8,\n}\n/// A folder.\nfn a() {}", 1),
+        ('let name = "rights";\n#[cfg(test)]\nmod tests {\n    "a folder"\n}', 0),
+    ]
     wrong = False
-    for check, its_cases in [(faults, cases), (home_made_terms, term_cases)]:
+    for check, its_cases in [(faults, cases), (home_made_terms, term_cases), (terms_in_messages, message_cases)]:
         for text, wanted in its_cases:
             if (count := len(list(check(text)))) != wanted:
                 wrong = True
@@ -160,7 +191,7 @@ def main(arguments):
     paths = [pathlib.Path(name) for name in arguments]
     if not paths:
         # Files that git does not track yet count, too.
-        wanted = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", "*.rs", "*.proto"]
+        wanted = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", "*.rs", "*.proto", "*.html"]
         sources = subprocess.run(wanted, cwd=root, check=True, capture_output=True, text=True)
         paths = [path for name in sources.stdout.splitlines() if (path := root / name).exists()]
     found = False
@@ -171,12 +202,17 @@ def main(arguments):
             print(f"{path}: {error}", file=sys.stderr)
             return 2
         is_code = path.suffix in (".rs", ".proto")
-        found_here = list(faults(comments(text), RELATIVE_IN_COMMENTS) if is_code else faults(text))
+        shown = path.resolve().relative_to(root) if path.resolve().is_relative_to(root) else path
+        if path.suffix == ".html":
+            found_here = list(home_made_terms(re.sub(r"(?m)^ +|<[^>\n]*>", "| ", text)))
+        else:
+            found_here = list(faults(comments(text), RELATIVE_IN_COMMENTS) if is_code else faults(text))
+        if path.suffix == ".rs" and not NOT_SHIPPED.search(str(shown)):
+            found_here += terms_in_messages(text)
         if path.suffix == ".md" and path.name != TERMS_EXEMPT:
             found_here += home_made_terms(text)
         for line, fault, beginning in found_here:
             found = True
-            shown = path.relative_to(root) if path.is_relative_to(root) else path
             print(f"{shown}:{line}: {fault}: {beginning} ...")
     return 1 if found else 0
 

@@ -20,16 +20,16 @@ const POOL: u32 = (100 << 8) | 64;
 pub enum StandInError {
     /// There is no range for this id.
     #[error(
-        "cluster id {0} has no stand-in addresses: clusters whose pod ranges overlap need ids up to {STAND_IN_CLUSTER_ID_MAX}"
+        "cluster id {0} has no mapped addresses: clusters whose pod ranges overlap need ids up to {STAND_IN_CLUSTER_ID_MAX}"
     )]
     ClusterId(u32),
     /// Two pods could have one stand-in.
     #[error(
-        "the IPv4 pod range is not within one /{SHARED_BITS}: the stand-ins of a cluster are a range of that size"
+        "the IPv4 pod range is not within one /{SHARED_BITS}: the mapped addresses of a cluster are a range of that size"
     )]
     PodRange,
     /// The cluster's own pods have such addresses.
-    #[error("pod range {0} is within 100.64.0.0/10, from which pods get stand-in addresses")]
+    #[error("pod range {0} is within 100.64.0.0/10, from which pods get mapped addresses")]
     InPool(Ipv4Network),
 }
 

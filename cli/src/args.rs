@@ -120,7 +120,7 @@ Examples:
   clustermesh alarm disarm
   clustermesh alarm disarm --member s2")]
     Alarm(AlarmArgs),
-    /// Show how this machine's packets to other nodes are encrypted, change keys; asks the node agent, not the server
+    /// Show how this machine's packets to other nodes are encrypted (WireGuard), rotate keys; asks the node agent, not the server
     #[command(after_help = "\
 Examples:
   clustermesh encryption status
@@ -129,7 +129,7 @@ Examples:
   clustermesh encryption rotate --wait
   clustermesh encryption status -o json | jq '.peers[] | select(.traffic != \"encrypted\")'")]
     Encryption(EncryptionArgs),
-    /// Show flows: who speaks to whom, what was dropped, and why
+    /// Show flows: connections, drops and their reasons, as `hubble observe` does
     #[command(after_help = "\
 Examples:
   clustermesh flows --summary
@@ -137,7 +137,7 @@ Examples:
   clustermesh flows --dropped --to shop/db --follow
   clustermesh flows --since 10m --port 5432 -o json | jq .flow.source.pod_name")]
     Flows(FlowsArgs),
-    /// Show what the processes of pods do: exec, exit, and matches of TracingPolicies
+    /// Show process events of pods, as `tetra getevents` does: exec, exit, and matches of TracingPolicies
     #[command(after_help = "\
 Examples:
   clustermesh events --namespace shop
@@ -146,7 +146,7 @@ Examples:
     Events(EventsArgs),
     /// Find out why this machine, the servers and their peers cannot reach each other, and what helps
     #[command(after_help = "\
-Checks name, TCP, certificates, versions, rights, clocks and MTU, and exits with 1 if
+Checks name, TCP, certificates, versions, permissions, clocks and MTU, and exits with 1 if
 one is wrong. It contacts only what flags and configuration name.
 
 Examples:
@@ -160,7 +160,7 @@ Examples:
   clustermesh sysdump
   clustermesh sysdump report.tar.gz --flows 2000")]
     Sysdump(SysdumpArgs),
-    /// Serve a page on this machine: what is wrong, clusters, services, who speaks to whom
+    /// Serve the web UI on this machine: problems, clusters, services, service map, flows
     #[command(after_help = "\
 Examples:
   clustermesh ui
@@ -180,19 +180,19 @@ Examples:
   clustermesh explain shop/web-1 west/shop/db-0:5432 --context east --peer-context west
   clustermesh explain w1 shop/dns:53 --protocol udp -o json | jq .verdict")]
     Explain(ExplainArgs),
-    /// See what network policies would change before they do
+    /// Preview what network policies would drop or allow
     #[command(after_help = "\
 Examples:
   clustermesh policy preview -f new.yaml
   clustermesh policy preview -f old.yaml --delete --since 10m")]
     Policy(PolicyArgs),
-    /// Show by which gateways pods reach outside networks
+    /// Show the egress gateways through which pods reach external networks
     #[command(after_help = "\
 Examples:
   clustermesh egress status
   clustermesh egress status shop/billing")]
     Egress(EgressArgs),
-    /// Let machines outside Kubernetes join, and serve their ports beside pods
+    /// Enrol VMs and bare-metal hosts (external workloads), and serve their ports beside pods
     #[command(after_help = "\
 Examples:
   clustermesh vm token create --labels app=db
@@ -231,7 +231,7 @@ Examples:
 Examples:
   clustermesh man /usr/local/share/man/man1")]
     Man {
-        /// Folder for the pages; made when it does not exist
+        /// Directory for the pages; made when it does not exist
         directory: PathBuf,
     },
 }

@@ -226,7 +226,7 @@ fn holder(cert: &Path) -> String {
     match held {
         Ok(held) if held.organisation == Organisation::Operator => format!(
             "--cert {shown} is that of {operator} {} of cluster {}: check that the server belongs to this cluster, \
-             and that etcd's auth gives this user the right",
+             and that etcd's auth gives this user the permission",
             held.common_name, held.cluster
         ),
         Ok(held) => format!(

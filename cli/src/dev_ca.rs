@@ -27,9 +27,9 @@ pub struct DevCaArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum DevCaCommand {
-    /// Make the authority: ca.crt and ca.key
+    /// Make the CA: ca.crt and ca.key
     Init {
-        /// Folder of the authority; made when it does not exist
+        /// Directory of the CA; made when it does not exist
         #[arg(long, value_name = "DIR", default_value = "pki")]
         dir: PathBuf,
         /// Replace what is there; every certificate must then be issued again
@@ -43,7 +43,7 @@ pub enum DevCaCommand {
         /// File with the certificate
         #[arg(value_name = "FILE")]
         certificate: PathBuf,
-        /// Folder of the authority
+        /// Directory of the CA
         #[arg(long, value_name = "DIR", default_value = "pki")]
         dir: PathBuf,
     },
@@ -51,7 +51,7 @@ pub enum DevCaCommand {
 
 #[derive(Debug, Args)]
 pub struct IssueArgs {
-    /// Role of the holder, which decides its rights
+    /// Role of the holder, which decides its permissions
     #[arg(value_enum)]
     pub role: Role,
     /// Node name, server name, or name of the peer or operator; also the files' name
@@ -62,10 +62,10 @@ pub struct IssueArgs {
     /// Host name or address of a server; can be repeated
     #[arg(long = "san", value_name = "NAME", value_parser = parse_san)]
     pub sans: Vec<String>,
-    /// Folder of the authority
+    /// Directory of the CA
     #[arg(long, value_name = "DIR", default_value = "pki")]
     pub dir: PathBuf,
-    /// Folder for the files [default: that of the authority]
+    /// Directory for the files [default: that of the CA]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
     /// Days until the certificate expires
@@ -141,10 +141,7 @@ pub fn init(dir: &Path, force: bool) -> Result<bool> {
 pub fn issue(args: &IssueArgs) -> Result<bool> {
     check_cluster_name(&args.cluster).context("--cluster")?;
     check_dns_subdomain(&args.name)?;
-    ensure!(
-        args.name != CA_NAME,
-        "{CA_NAME:?} is the authority's own name"
-    );
+    ensure!(args.name != CA_NAME, "{CA_NAME:?} is the CA's own name");
     ensure!(
         args.role != Role::Server || !args.sans.is_empty(),
         "a server needs --san with the host names and addresses that clients use"
@@ -180,7 +177,7 @@ pub fn issue(args: &IssueArgs) -> Result<bool> {
 fn load_ca(dir: &Path) -> Result<(Authority, String)> {
     let hint = || {
         format!(
-            "no usable authority in {}; `clustermesh dev-ca init --dir {}` makes one",
+            "no usable CA in {}; `clustermesh dev-ca init --dir {}` makes one",
             dir.display(),
             dir.display()
         )

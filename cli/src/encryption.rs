@@ -47,12 +47,12 @@ pub struct EncryptionArgs {
 pub enum EncryptionCommand {
     /// Devices of this machine, and how packets to every other node travel
     Status {
-        /// Prove it: ask every other node for an echo and check that it travelled encrypted; fails if that is not
+        /// Prove it: ping every other node and check that the packets travelled encrypted; fails if that is not
         /// proved for one
         #[arg(long)]
         verify: bool,
     },
-    /// Change keys now: this machine begins, and all others follow; no packet is lost
+    /// Rotate keys now: this machine begins, and all others follow; no packet is lost
     Rotate(RotateArgs),
 }
 

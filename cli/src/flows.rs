@@ -38,7 +38,7 @@ pub const AGENT_PORT: u16 = 4_244;
 
 #[derive(Debug, Args)]
 pub struct FlowsArgs {
-    /// Sums in place of single flows: which services and workloads speak to each other; the server answers for all
+    /// Aggregates in place of single flows: the service map; the server answers for all
     /// nodes and for the peers, for the last minute or --since up to 10m
     #[arg(long, conflicts_with_all = ["follow", "last", "pod", "to_service", "to_fqdn", "protocol", "node"])]
     pub summary: bool,
@@ -66,7 +66,7 @@ pub struct FlowsArgs {
     /// Flows to these services, by whichever of their backends
     #[arg(long, value_name = "NAMESPACE/NAME", conflicts_with_all = ["pod", "namespace"])]
     pub to_service: Vec<String>,
-    /// Flows to addresses outside the mesh with these names of DNS; * stands for any text
+    /// Flows to addresses outside the mesh with these DNS names; * stands for any text
     #[arg(long, value_name = "NAME", conflicts_with_all = ["pod", "namespace"])]
     pub to_fqdn: Vec<String>,
     /// Flows to this port
@@ -78,7 +78,7 @@ pub struct FlowsArgs {
     /// Only packets that were dropped
     #[arg(long)]
     pub dropped: bool,
-    /// Only packets that passed because the policies that would drop them are on trial
+    /// Only packets that passed because the policies that would drop them are in audit mode
     #[arg(long, conflicts_with = "dropped")]
     pub audited: bool,
     /// Only what this node saw

@@ -34,7 +34,7 @@ pub struct ConnectArgs {
     /// Check both clusters, change nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Change nothing, and write manifests that connect the clusters, for GitOps. Each cluster gets a folder, to be applied
+    /// Change nothing, and write manifests that connect the clusters, for GitOps. Each cluster gets a directory, to be applied
     /// there
     #[arg(long, value_name = "DIR", conflicts_with = "dry_run")]
     pub declare: Option<PathBuf>,

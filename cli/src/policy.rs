@@ -69,7 +69,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct PreviewArgs {
-    /// Network policies in YAML or JSON, those on trial as if in force; - reads standard input
+    /// Network policies in YAML or JSON, those in audit mode as if enforced; - reads standard input
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
     /// As if these policies were deleted

@@ -29,12 +29,12 @@ pub enum SnapshotCommand {
         /// File to write; an older one is replaced
         file: PathBuf,
     },
-    /// Check a backup and tell what is in it
+    /// Check a backup and show its contents
     Status {
         /// Backup
         file: PathBuf,
     },
-    /// Make the data folder of one replica of a new group; run it for each replica, with the same file and the same
+    /// Make the data directory of one replica of a new group; run it for each replica, with the same file and the same
     /// --token
     Restore(RestoreArgs),
 }
@@ -43,7 +43,7 @@ pub enum SnapshotCommand {
 pub struct RestoreArgs {
     /// Backup
     pub file: PathBuf,
-    /// Data folder of the replica (`data_dir` of its server); empty, or not there
+    /// Data directory of the replica (`data_dir` of its server); empty, or not there
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// Name of the replica (`replica.name` of its server)

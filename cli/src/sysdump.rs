@@ -46,7 +46,7 @@ const CONTENTS: &str = "contents.txt";
 
 #[derive(Debug, Args)]
 pub struct SysdumpArgs {
-    /// File to write; it must not exist [default: clustermesh-sysdump-TIME.tar.gz in this folder]
+    /// File to write; it must not exist [default: clustermesh-sysdump-TIME.tar.gz in this directory]
     pub file: Option<PathBuf>,
     /// Ask the agents of all nodes for this many of the latest flows [default: only this machine's, if there is one]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=FLOWS_MAX))]

@@ -57,7 +57,7 @@ Examples:
   clustermesh vm pending
   clustermesh vm pending -o json | jq -r '.requests[] | select(.state == \"waiting\") | .name'")]
     Pending,
-    /// Let a machine in that asks to join, or one that will ask
+    /// Approve a machine that asks to join, or one that will ask
     #[command(after_help = "\
 Examples:
   clustermesh vm approve db-1 --labels app=db
@@ -96,7 +96,7 @@ pub struct TokenArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Print the line that makes a machine a member; paste it there as root
+    /// Print the join command that enrols a machine; paste it there as root
     Create(CreateArgs),
     /// List tokens, without their secrets
     List,
@@ -438,7 +438,7 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
             output::json(&machines.iter().map(machine).collect::<Vec<_>>())
         }
         Output::Table if machines.is_empty() => {
-            output::print("no machines; `clustermesh vm token create` lets one in\n")
+            output::print("no machines; `clustermesh vm token create` prints a join command\n")
         }
         Output::Table => {
             let heading = [

@@ -26,13 +26,13 @@ pub enum Form {
 pub async fn run(data_dir: &Path, cluster_name: Option<&str>) -> anyhow::Result<CheckReport> {
     anyhow::ensure!(
         data_dir.is_dir(),
-        "there is no folder {}; give the `data_dir` of the server",
+        "there is no directory {}; give the `data_dir` of the server",
         data_dir.display()
     );
     let scratch = std::env::temp_dir().join(format!("{SCRATCH_PREFIX}-{}", std::process::id()));
     std::fs::create_dir(&scratch).with_context(|| {
         format!(
-            "cannot make {} for a copy of the log; set TMPDIR to a folder with room for it",
+            "cannot make {} for a copy of the log; set TMPDIR to a directory with space for it",
             scratch.display()
         )
     })?;
@@ -112,7 +112,7 @@ pub fn to_text(data_dir: &Path, report: &CheckReport) -> String {
         ));
     }
     text.push_str(if report.is_good() {
-        "good: a server can start from this folder\n"
+        "good: a server can start from this directory\n"
     } else {
         "NOT GOOD: see the errors above\n"
     });

@@ -30,7 +30,7 @@ pub async fn watch(store: Store, folder: PathBuf, drain: Drain) {
         let folder = folder.display();
         if !room.is_short() {
             if warned.take().is_some() {
-                info!(%folder, "the data's disk has enough room again");
+                info!(%folder, "the data's disk has enough space again");
             }
         } else if warned.is_none_or(|warned| warned.elapsed() >= WARNED_EVERY) {
             warned = Some(Instant::now());
@@ -38,7 +38,7 @@ pub async fn watch(store: Store, folder: PathBuf, drain: Drain) {
                 %folder,
                 free_mib = room.free_bytes >> 20,
                 needed_mib = room.needed_bytes >> 20,
-                "the data's disk is nearly full: make room there. Log and snapshots may need `needed_mib`; \
+                "the data's disk is nearly full: free space there. Log and snapshots may need `needed_mib`; \
                  this replica stops when the disk is full"
             );
         }

@@ -366,7 +366,7 @@ impl ServeMetrics {
         );
         registry.register(
             "unfinished_connections_evicted",
-            "Connections that ended before they had begun with HTTP, to make room for others",
+            "Connections that ended before they had begun with HTTP, to admit others",
             self.unfinished_evicted.clone(),
         );
         registry.register(
@@ -391,7 +391,7 @@ impl ReplicaPortMetrics {
         );
         registry.register(
             "unfinished_connections_evicted",
-            "Connections that ended before they had proved whose they are, to make room for others",
+            "Connections that ended before they had proved whose they are, to admit others",
             self.unfinished_evicted.clone(),
         );
         registry.register(

@@ -65,7 +65,7 @@ Environment:
 
 docs/reference/server.md lists all keys.
 
-Exit codes: 0 ended in order, 1 failed or check-data found errors, 2 wrong usage, 64 bad configuration.";
+Exit codes: 0 success, 1 failed or check-data found errors, 2 wrong usage, 64 bad configuration.";
 
 /// Control plane of one cluster: replicated store with etcd's API, node sessions, peering.
 #[derive(Debug, Parser)]
@@ -86,17 +86,17 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Look through the data folder of a server that is not running: log, vote, snapshots, identity. Nothing in it is
+    /// Check the data directory of a server that is not running: log, vote, snapshots, identity. Nothing in it is
     /// changed; the log is copied to TMPDIR, and the state is read into memory once.
     CheckData(CheckDataArguments),
 }
 
 #[derive(Debug, Args)]
 struct CheckDataArguments {
-    /// Configuration file of the server: the folder must also be of its cluster.
+    /// Configuration file of the server: the directory must also be of its cluster.
     #[arg(long, value_name = "FILE", required_unless_present = "data_dir")]
     config: Option<PathBuf>,
-    /// The data folder.
+    /// The data directory.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     data_dir: Option<PathBuf>,
     /// Form of the report.
@@ -114,7 +114,7 @@ struct RunArguments {
     check_config: bool,
     /// Begin a new group from this replica's data: only when the majority of the old one is lost for good.
     /// Group and replica get new ids, the revision grows by 1000000000, what lies below is compacted.
-    /// Start the others with empty folders and `join` afterwards, never with their old data.
+    /// Start the others with empty directories and `join` afterwards, never with their old data.
     #[arg(long, conflicts_with = "check_config")]
     force_new_cluster: bool,
 }

@@ -85,7 +85,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot write the kernel map {{ $labels.map }}"
+          summary: "{{ $labels.instance }} cannot write the eBPF map {{ $labels.map }}"
           description: "The kernel lacks what the map should hold. The log of clustermesh-node names the error."
       - alert: ClustermeshPodsCannotStart
         expr: sum by (instance, code) (increase(clustermesh_node_cni_calls_total{command="ADD", code!="0"}[10m])) > 3

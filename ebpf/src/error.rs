@@ -48,10 +48,10 @@ pub enum Error {
         cause: Box<Error>,
     },
     /// The object with the kernel programs and maps was refused.
-    #[error("cannot load the kernel programs: {0}")]
+    #[error("cannot load the eBPF programs: {0}")]
     Load(#[from] Box<aya::EbpfError>),
     /// A program is missing in the object, or the verifier refused it.
-    #[error("cannot load the kernel program {program}: {cause}")]
+    #[error("cannot load the eBPF program {program}: {cause}")]
     Program {
         /// Name of the program.
         program: &'static str,
@@ -79,7 +79,7 @@ pub enum Error {
         source: io::Error,
     },
     /// There are no programs that could write flow records.
-    #[error("there are no flow records: this machine's kernel takes no programs from the agent")]
+    #[error("there are no flow records: this machine's kernel refuses the agent's eBPF programs")]
     NoPrograms,
     /// A ring cannot be mapped.
     #[error("cannot open a ring of records from the kernel: {0}")]

@@ -331,7 +331,7 @@ fn attach_filter(
                 .map_err(|e| interface_error("ask for the qdisc for", hook, ifindex, e))?;
             if is_plain {
                 let cause = format!(
-                    "{interface} has an ingress qdisc, which knows no way out: put clsact in its place, which takes the \
+                    "{interface} has an ingress qdisc, which has no egress hook: put clsact in its place, which takes the \
                      same filters (`tc qdisc del dev {interface} ingress && tc qdisc add dev {interface} clsact`)"
                 );
                 return Err(interface_failure("attach", hook, ifindex, cause));

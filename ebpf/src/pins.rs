@@ -39,7 +39,7 @@ impl Pins {
     /// Makes the folders.
     pub(crate) fn create(&self) -> Result<(), Error> {
         for dir in [self.links(), self.filters()] {
-            fs::create_dir_all(&dir).map_err(|e| failed("create the folder", &dir, e))?;
+            fs::create_dir_all(&dir).map_err(|e| failed("create the directory", &dir, e))?;
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Pins {
         for dir in [self.links(), self.filters(), self.root.clone()] {
             match fs::remove_dir(&dir) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    return Err(failed("remove the folder", &dir, e));
+                    return Err(failed("remove the directory", &dir, e));
                 }
                 _ => {}
             }

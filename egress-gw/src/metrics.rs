@@ -37,7 +37,7 @@ impl Metrics {
             fast_sources: add(
                 registry,
                 "fast_sources",
-                "Pairs of a device and an address for which the kernel programs of this egress gateway translate; 0 = netfilter does all",
+                "Pairs of a device and an address for which the eBPF programs of this egress gateway do SNAT; 0 = netfilter does all",
             ),
             copies: add(
                 registry,
@@ -62,12 +62,12 @@ impl Metrics {
             connections: add(
                 registry,
                 "connections",
-                "Open connections that this node translates as an egress gateway, by policy and address",
+                "Open connections that this node SNATs as an egress gateway, by policy and address",
             ),
             translated: add(
                 registry,
                 "translated",
-                "Connections that this node has translated as an egress gateway, by policy and address",
+                "Connections that this node has SNATed as an egress gateway, by policy and address",
             ),
             bytes: add(
                 registry,

@@ -38,7 +38,7 @@ struct Arguments {
     /// MTU of the network device, bytes (default: 1420 for a new one).
     #[arg(long)]
     mtu: Option<u32>,
-    /// Folder of the control socket.
+    /// Directory of the control socket.
     #[arg(long, default_value = SOCKET_DIR)]
     socket_dir: PathBuf,
     /// Older device that this one replaces. To keep packets in order, this one holds its first packets until the older one has
@@ -110,7 +110,8 @@ fn report_panics(end: SyncSender<io::Result<()>>) {
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
-    let socket_dir = std::path::absolute(&arguments.socket_dir).context("folder of the socket")?;
+    let socket_dir =
+        std::path::absolute(&arguments.socket_dir).context("directory of the socket")?;
     if arguments.detached {
         close_inherited().context("files of the caller")?;
         nix::unistd::setsid().context("setsid")?;

@@ -255,7 +255,7 @@ def check_wrong_first(browser, answers):
     until("3 problems", lambda: browser.run("return document.querySelectorAll('#problems li').length") == 3)
     assert browser.run("return document.getElementById('verdict').textContent") == "2 errors, 1 warning"
     first = browser.run("return document.querySelector('main h2').textContent")
-    assert first == "What is wrong", first
+    assert first == "Problems", first
     answers.is_well = True
     until("no problem", lambda: browser.run("return document.getElementById('verdict').textContent") == "Nothing is wrong.")
     answers.is_well = False

@@ -195,7 +195,7 @@ impl EgressFeature {
             return Some("another CNI plugin routes and masquerades there");
         }
         let is_reduced = self.node.signals.reduced.borrow().is_some();
-        is_reduced.then_some("its kernel takes no programs from the agent")
+        is_reduced.then_some("its kernel refuses the agent's eBPF programs")
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -47,7 +47,7 @@ metrics! {
         conntrack_quota: Gauges,
         /// Conntrack entries that were beyond the rate of their namespace in the last minute, and may be evicted early
         conntrack_overflowed: Gauges,
-        /// Identities whose policies do not fit into the kernel maps: their pods get and send nothing; see the log
+        /// Identities whose policies do not fit into the eBPF maps: their pods get and send nothing; see the log
         policies_too_large: Gauge,
         /// Addresses of DNS names that policies allow but that do not fit into the eBPF maps, counted for each identity
         fqdn_addresses_left_out: Gauge,

@@ -122,7 +122,7 @@ async fn admitted(asking: &Enrolling) -> anyhow::Result<EnrolResponse> {
         let key = key_sha256(&files).map_err(explained)?;
         let key: String = key.chars().take(KEY_LETTERS).collect();
         println!(
-            "This machine asks to join. Unless it is approved already, the operator lets it in with:\n  \
+            "This machine asks to join. Unless it is approved already, the operator approves it with:\n  \
              clustermesh vm approve {} --machine-key {key} --labels KEY=VALUE",
             asking.node
         );
@@ -204,7 +204,7 @@ fn nat_needs_encryption(seen: &str) -> String {
         "This machine seems to be behind a NAT: the server sees it as {seen}. Other nodes reach it only if encryption is on. \
          Set `mode = \"all\"` in [encryption] on all nodes and in the server's enrolment.agent_settings. Or, if that is a load \
          balancer's address, name this machine's network in the servers' enrolment.machine_networks. Then run \
-         `clustermesh-vm leave` here, and join with a new line"
+         `clustermesh-vm leave` here, and join with a new token"
     )
 }
 
@@ -218,11 +218,11 @@ fn explained(error: EnrolError) -> anyhow::Error {
             clock::REMEDY
         )
     } else if text.contains("os error 28") {
-        "make room on that disk".to_owned()
+        "free space on that disk".to_owned()
     } else {
         return error.into();
     };
-    anyhow!("{text}\n{remedy}, then paste the same line again")
+    anyhow!("{text}\n{remedy}, then run the same command again")
 }
 
 /// With a clock that is far off, the agent could not speak to the server.
@@ -230,7 +230,10 @@ fn check_clock(member: &EnrolResponse) -> anyhow::Result<()> {
     let validity = validity(&settings::tls_files().cert)?;
     let server_unix_s = member.now_unix_ms / 1_000;
     match clock::fault(validity, clock::now_unix_s(), server_unix_s) {
-        Some(fault) => bail!("{fault}\n{}, then paste the same line again", clock::REMEDY),
+        Some(fault) => bail!(
+            "{fault}\n{}, then run the same command again",
+            clock::REMEDY
+        ),
         None => Ok(()),
     }
 }
@@ -297,7 +300,7 @@ fn reduced_mode(status: &AgentStatusResponse) -> Option<String> {
         .map(|fault| format!("\nWarning: {fault}"))
         .collect();
     Some(format!(
-        "It works in reduced mode, without kernel programs, because {cause}. It lacks:\n  - {missing}{faults}"
+        "It works in reduced mode, without eBPF programs, because {cause}. It lacks:\n  - {missing}{faults}"
     ))
 }
 

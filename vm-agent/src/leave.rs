@@ -99,7 +99,7 @@ pub fn without_configuration(config_path: &Path) -> anyhow::Result<()> {
     println!("This machine is no member of a cluster; what was left of an attempt is removed");
     if may_be_listed {
         println!(
-            "The server had let it in already. `clustermesh vm list` shows it as joining for a day; to remove it now: \
+            "The server had enrolled it already. `clustermesh vm list` shows it as joining for a day; to remove it now: \
              clustermesh vm revoke NAME"
         );
     }

@@ -27,12 +27,12 @@ use settings::CONFIG_FILE;
 
 const EXAMPLES: &str = "\
 Examples:
-  clustermesh vm token create --labels app=db     (as operator: prints the line to paste here)
+  clustermesh vm token create --labels app=db     (as operator: prints the join command to paste here)
   clustermesh-vm join https://s1.example.net:2381 --request --authority SHA256
   clustermesh-vm status
   clustermesh-vm doctor
 
-Exit codes: 0 ended in order, 1 failed, 2 wrong usage, 64 bad configuration.";
+Exit codes: 0 success, 1 failed, 2 wrong usage, 64 bad configuration.";
 
 /// The agent of a machine outside Kubernetes: the machine itself is a workload of the mesh.
 #[derive(Debug, Parser)]
@@ -61,7 +61,7 @@ enum Command {
         #[arg(short, long, value_enum, default_value_t)]
         output: command::Output,
     },
-    /// Make new connections leave by other egress gateways than this machine; those that it translates go on
+    /// Make new connections leave by other egress gateways than this machine; established ones continue
     #[command(after_help = "\
 Example, before this machine is switched off:
   clustermesh-vm egress-drain --wait-seconds 600")]

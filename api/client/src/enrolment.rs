@@ -332,7 +332,7 @@ pub async fn keep_renewed(client: &Client, files: &TlsPaths, way_back: &WayBack)
                 info!(has_ended, "certificate renewed");
                 client.hang_up();
                 if let Err(error) = way_back.remember(&answer) {
-                    warn!(%error, "this machine must join anew if it is off until its certificate ends");
+                    warn!(%error, "this machine must join anew if it is off until its certificate expires");
                 }
                 let now = unix_seconds(SystemTime::now());
                 let is_valid = |(from, until): (i64, i64)| (from..=until).contains(&now);

@@ -25,7 +25,7 @@ pub struct JoinToken {
 
 /// Text that is no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no token: paste the whole line that `clustermesh vm token create` prints")]
+#[error("this is no token: paste the whole join command that `clustermesh vm token create` prints")]
 pub struct JoinTokenError;
 
 impl fmt::Display for JoinToken {

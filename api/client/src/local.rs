@@ -75,7 +75,7 @@ pub async fn answer<T>(
             status_text(&status)
         )),
         Err(_) => Err(format!(
-            "whoever listens at {} gives no answer for {} s: look whether it is a clustermesh-node, and whether that is \
+            "whoever listens at {} gives no answer for {} s: check whether it is a clustermesh-node, and whether that is \
              stopped or hangs",
             socket.display(),
             ANSWER_WAIT.as_secs()

@@ -96,7 +96,7 @@ pub enum TlsError {
     },
     /// No authority in the CA file has signed the own new certificate, so other machines may not know its authority.
     #[error(
-        "no authority in {ca} has signed the new certificate {cert}, so others would refuse it; have one of them sign it, or add its authority to the file"
+        "no CA in {ca} has signed the new certificate {cert}, so others would refuse it; have one of them sign it, or add its CA to the file"
     )]
     ForeignAuthority {
         /// The certificate file.
@@ -330,7 +330,7 @@ impl<T> Reloading<T> {
         let left = validity.and_then(|validity| validity.days_left(SystemTime::now()));
         if let Some(days) = left {
             let cert = self.paths.cert.display();
-            warn!(%cert, days, "this certificate ends soon: issue it anew; a changed file is read without a restart");
+            warn!(%cert, days, "this certificate expires soon: issue it anew; a changed file is read without a restart");
         }
     }
 

@@ -130,9 +130,7 @@ pub fn compare(dir: &Path, name: &str, wanted: &Subject<'_>, ca_pem: &str) -> Re
         return Ok(Existing::Different("it has expired".to_owned()));
     }
     if !is_issued_by(&certificate, ca_pem)? {
-        return Ok(Existing::Different(
-            "another authority issued it".to_owned(),
-        ));
+        return Ok(Existing::Different("another CA issued it".to_owned()));
     }
     if is_revoked(ca_pem, &certificate)? {
         return Ok(Existing::Different("it is revoked".to_owned()));

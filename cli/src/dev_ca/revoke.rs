@@ -19,7 +19,7 @@ pub fn revoke(dir: &Path, certificate: &Path) -> Result<bool> {
     let (_, found) = X509Certificate::from_der(&der).with_context(unreadable)?;
     ensure!(
         files::is_issued_by(&found, &ca_pem)?,
-        "another authority issued {}",
+        "another CA issued {}",
         certificate.display()
     );
     if is_revoked(&ca_pem, &found)? {
@@ -33,9 +33,9 @@ pub fn revoke(dir: &Path, certificate: &Path) -> Result<bool> {
 /// Whether the authority's file names the certificate.
 pub fn is_revoked(ca_pem: &str, certificate: &X509Certificate<'_>) -> Result<bool> {
     for list in CertificateRevocationListDer::pem_slice_iter(ca_pem.as_bytes()) {
-        let der = list.context("the authority's list of revoked certificates")?;
+        let der = list.context("the CA's list of revoked certificates")?;
         let (_, list) = CertificateRevocationList::from_der(&der)
-            .context("the authority's list of revoked certificates")?;
+            .context("the CA's list of revoked certificates")?;
         if list
             .iter_revoked_certificates()
             .any(|one| one.raw_serial() == certificate.raw_serial())

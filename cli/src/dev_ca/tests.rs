@@ -99,7 +99,7 @@ async fn a_certificate_of_another_authority_is_refused() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.ends_with("w1.crt: another authority issued it; --force replaces it"),
+        error.ends_with("w1.crt: another CA issued it; --force replaces it"),
         "{error}"
     );
 }
@@ -179,14 +179,14 @@ fn what_cannot_be_issued_is_said_clearly() {
     let refusal = |args: &IssueArgs| format!("{:#}", issue(args).unwrap_err());
     let node = arguments(dir, Role::Node, "w1", &[]);
     assert!(
-        refusal(&node).contains("no usable authority in"),
+        refusal(&node).contains("no usable CA in"),
         "{}",
         refusal(&node)
     );
     init(dir, false).unwrap();
     assert!(refusal(&arguments(dir, Role::Server, "s", &[])).contains("a server needs --san"));
     assert!(refusal(&arguments(dir, Role::Node, "../w1", &[])).contains("name \"../w1\""));
-    assert!(refusal(&arguments(dir, Role::Node, "ca", &[])).contains("the authority's own name"));
+    assert!(refusal(&arguments(dir, Role::Node, "ca", &[])).contains("the CA's own name"));
     let bad_cluster = IssueArgs {
         cluster: "C1".to_owned(),
         ..node

@@ -80,7 +80,7 @@ async fn wait(
         if Instant::now() >= until {
             if !has_begun {
                 bail!(
-                    "the change of keys has not begun after {} s: the agent must be connected to its server; if the \
+                    "the key rotation has not begun after {} s: the agent must be connected to its server; if the \
                      agent was restarted, run this command again",
                     limit.as_secs_f32(),
                 );

@@ -70,7 +70,7 @@ pub async fn ask(
 fn fault(error: ClientError) -> Error {
     let is_old = matches!(&error, ClientError::Status { status, .. } if status.code() == Code::Unimplemented);
     if is_old {
-        anyhow!("the server is of an earlier release and does not sum up flows; upgrade it")
+        anyhow!("the server is of an earlier release and does not aggregate flows; upgrade it")
     } else {
         error.into()
     }
@@ -235,7 +235,7 @@ fn table(summary: &Summary) -> String {
     };
     for pair in &summary.pairs {
         let why = match (pair.reason.as_str(), pair.audited) {
-            ("", 1..) => "policies on trial would drop them",
+            ("", 1..) => "policies in audit mode would drop them",
             (reason, _) => reason,
         };
         table.row(vec![

@@ -242,7 +242,7 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
         (false, false) if backend.condition == Condition::Draining => {
             match problems(service, backend, facts).first() {
                 Some(problem) => format!("{problem}; others are ready"),
-                None => "it is being removed, and others are ready".to_owned(),
+                None => "it is terminating, and others are ready".to_owned(),
             }
         }
         (false, false) if facts.evacuated.contains(&backend.cluster) => {

@@ -101,7 +101,7 @@ pub fn authorities(path: &Path) -> String {
         .map(|certificate| certificate.subject)
         .collect();
     match subjects.is_empty() {
-        true => "no authority".to_owned(),
+        true => "no CA".to_owned(),
         false => subjects.join(" and "),
     }
 }

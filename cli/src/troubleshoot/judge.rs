@@ -117,7 +117,9 @@ pub fn own_certificate(place: &str, certificate: &Certificate, now_unix_s: i64) 
 
 fn ends_soon(certificate: &Certificate, now_unix_s: i64) -> Option<String> {
     let days = certificate.days_left(now_unix_s)?;
-    Some(format!("it ends in {days} days: issue a new one in time"))
+    Some(format!(
+        "it expires in {days} days: issue a new one in time"
+    ))
 }
 
 /// A line for every step that was reached, and the reason if the last one failed. `authorities` are those that the CA
@@ -274,12 +276,12 @@ fn failed(
             ),
             Refusal::UnknownAuthority => {
                 format!(
-                    "{ca} must name a file with the authority that signed the server's certificate; it has \
-                     {authorities}. An older authority may have the same name but another key"
+                    "{ca} must name a file with the CA that signed the server's certificate; it has \
+                     {authorities}. An older CA may have the same name but another key"
                 )
             }
             Refusal::Ours(_) => format!(
-                "the server's `tls.ca` must have the authority of {cert} and may not revoke that certificate, which must \
+                "the server's `tls.ca` must have the CA of {cert} and may not revoke that certificate, which must \
                  not have expired by the server's clock"
             ),
             Refusal::NoTls => format!("{endpoint} must name the server's `listen_client`"),

@@ -15,7 +15,7 @@ const MAX_CONNECTED_CLUSTERS_DEFAULT: u32 = 255;
 const PEER_REMEDIES: &[(&str, &str)] = &[
     (
         "UnknownIssuer",
-        "`ca` in this server's [[peers]] must name the authority of the peer's server",
+        "`ca` in this server's [[peers]] must name the CA of the peer's server",
     ),
     (
         "not valid for name",
@@ -31,7 +31,7 @@ const PEER_REMEDIES: &[(&str, &str)] = &[
     ),
     (
         "fatal alert",
-        "`tls.ca` of the peer's server must have the authority of our certificate for it, which must not have expired",
+        "`tls.ca` of the peer's server must have the CA of our certificate for it, which must not have expired",
     ),
     (
         "permission denied",

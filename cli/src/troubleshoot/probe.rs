@@ -150,7 +150,7 @@ impl fmt::Display for Refusal {
             Self::NotYetValid => f.write_str("the server's certificate is not valid yet"),
             Self::OtherName => f.write_str("the server's certificate is for another name"),
             Self::UnknownAuthority => {
-                f.write_str("the server's certificate is of an authority that is not known here")
+                f.write_str("the server's certificate is of a CA that is not known here")
             }
             Self::Ours(alert) => write!(f, "the server refuses our certificate: {alert}"),
             Self::NoTls => f.write_str("what listens there does not speak TLS"),

@@ -130,7 +130,7 @@ pub fn print(known: &ListRequestsResponse, form: Output) -> Result<()> {
         Output::Table if known.requests.is_empty() => {
             let how = command.map_or_else(
                 || "set enrolment.url in the server's configuration first".to_owned(),
-                |command| format!("one asks with this line, pasted there as root:\n{command}"),
+                |command| format!("one asks with this command, pasted there as root:\n{command}"),
             );
             output::print(&format!("no machine asks to join; {how}\n"))
         }

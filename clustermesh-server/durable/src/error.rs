@@ -24,28 +24,30 @@ pub enum DurableError {
         source: sled::Error,
     },
     /// Another process has the folder.
-    #[error("data folder {path} is in use by another process; stop it, or choose another folder")]
+    #[error(
+        "data directory {path} is in use by another process; stop it, or choose another directory"
+    )]
     InUse {
         /// The data folder.
         path: PathBuf,
     },
     /// The folder never belonged to a replica.
     #[error(
-        "data folder {path} holds no replica; restore the folder, or add this server to its group as a new replica with `join`"
+        "data directory {path} holds no replica; restore the directory, or add this server to its group as a new replica with `join`"
     )]
     Empty {
         /// The data folder.
         path: PathBuf,
     },
     /// The folder already has other content.
-    #[error("data folder {path} is not empty; a new replica needs an empty folder")]
+    #[error("data directory {path} is not empty; a new replica needs an empty directory")]
     NotEmpty {
         /// The data folder.
         path: PathBuf,
     },
     /// The folder belongs to another replica or cluster.
     #[error(
-        "data folder {path} belongs to {found}, not to {wanted}; point the server at its own folder"
+        "data directory {path} belongs to {found}, not to {wanted}; point the server at its own directory"
     )]
     WrongIdentity {
         /// The data folder.
@@ -87,7 +89,7 @@ pub enum DurableError {
     },
     /// The log's writer has stopped.
     #[error(
-        "the log has failed and takes no more writes: {reason}; make room on its disk or replace it, then start the server again"
+        "the log has failed and takes no more writes: {reason}; free space on its disk or replace it, then start the server again"
     )]
     Failed {
         /// The first error.

@@ -12,7 +12,7 @@ use crate::error::DurableError;
 pub(crate) fn sync(path: &Path) -> Result<(), DurableError> {
     fs::File::open(path)
         .and_then(|dir| dir.sync_all())
-        .map_err(DurableError::io("sync folder", path))
+        .map_err(DurableError::io("sync directory", path))
 }
 
 /// The files in a folder, without its subfolders.
@@ -55,11 +55,11 @@ fn create_as(path: &Path, mode: u32) -> Result<(), DurableError> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             create_as(parent(path), COMMON)?;
-            make().map_err(DurableError::io("create folder", path))?;
+            make().map_err(DurableError::io("create directory", path))?;
         }
         Err(source) => {
             return Err(DurableError::Io {
-                action: "create folder",
+                action: "create directory",
                 path: path.to_owned(),
                 source,
             });

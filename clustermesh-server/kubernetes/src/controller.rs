@@ -72,7 +72,7 @@ pub struct ControllerArgs {
     /// Name of this controller; no other one may have it
     #[arg(long, value_name = "NAME", env = "POD_NAME")]
     pub name: String,
-    /// Folder for the controller's certificate
+    /// Directory for the controller's certificate
     #[arg(
         long,
         value_name = "DIR",

@@ -186,7 +186,7 @@ pub enum ClaimError {
     /// A machine with a valid certificate has no record.
     #[error(
         "machine {0} is not known here, perhaps because a snapshot was restored: run `clustermesh-vm leave` on it, then join \
-         with a new line of `clustermesh vm token create`"
+         with a new command from `clustermesh vm token create`"
     )]
     UnknownMachine(String),
     /// A node has the name of a machine that joined before it.

@@ -103,7 +103,7 @@ impl CheckReport {
 }
 
 const RESTORE: &str =
-    "empty this folder and let the replica join its group again, or restore a backup";
+    "empty this directory and let the replica join its group again, or restore a backup";
 
 /// Checks the data folder `path` of a stopped server. With `cluster_name` it must belong to that cluster ("" for a
 /// plain store).
@@ -135,7 +135,7 @@ pub async fn check_data<R: AsyncRuntime>(
         report.error(
             "identity",
             format!(
-                "{} belongs to {}, not to {}; point data_dir to the folder of this server",
+                "{} belongs to {}, not to {}; point data_dir to the directory of this server",
                 path.display(),
                 name(&identity.cluster_name),
                 name(wanted)
@@ -221,7 +221,7 @@ fn snapshots(report: &mut CheckReport, path: &Path, cluster_id: u64) -> Option<S
                     report.error(
                         object,
                         format!(
-                            "is of group {:016x}, the identity says {cluster_id:016x}: files of two folders are mixed; {RESTORE}",
+                            "is of group {:016x}, the identity says {cluster_id:016x}: files of two directories are mixed; {RESTORE}",
                             state.cluster_id()
                         ),
                     );
@@ -352,7 +352,7 @@ async fn check_state<R: AsyncRuntime>(
         report.error(
             "log",
             format!(
-                "is of group {:016x}, the identity says {group:016x}: files of two folders are mixed; {RESTORE}",
+                "is of group {:016x}, the identity says {group:016x}: files of two directories are mixed; {RESTORE}",
                 state.cluster_id()
             ),
         );
@@ -361,12 +361,12 @@ async fn check_state<R: AsyncRuntime>(
     if state.is_removed_member(own) {
         report.error(
             "identity",
-            format!("replica {own:016x} was removed from its group and cannot come back; empty this folder and let it join as a new one"),
+            format!("replica {own:016x} was removed from its group and cannot come back; empty this directory and let it join as a new one"),
         );
     } else if has_members && !applied.membership.nodes().any(|(id, _)| *id == own) {
         report.error(
             "identity",
-            format!("replica {own:016x} is none of the group's: the identity is of another folder; {RESTORE}"),
+            format!("replica {own:016x} is none of the group's: the identity is of another directory; {RESTORE}"),
         );
     }
 }

@@ -98,7 +98,7 @@ impl Room {
         }
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         Err(format!(
-            "{} has {} MiB free and {} MiB are needed, {} of them for the log meanwhile; make room there, or ask another replica",
+            "{} has {} MiB free and {} MiB are needed, {} of them for the log meanwhile; free space there, or ask another replica",
             folder.display(),
             self.free >> 20,
             mib(needed),

@@ -311,7 +311,7 @@ impl<R: AsyncRuntime> Comparer<R> {
             tracing::error!(
                 revision,
                 replica = %format_args!("{id:016x}"),
-                "this replica's data differs from the majority's: remove it from the group, empty its data folder and let it join again"
+                "this replica's data differs from the majority's: remove it from the group, empty its data directory and let it join again"
             );
         }
         let change = pb::AlarmChange {

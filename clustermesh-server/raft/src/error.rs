@@ -101,7 +101,7 @@ pub enum ReadError {
     Stopped,
     /// The group found that this replica's data differs from the others'; see the CORRUPT alarm.
     #[error(
-        "this replica's data differs from its group's; remove it from the group (clustermesh member remove), empty its data folder and let it join again"
+        "this replica's data differs from its group's; remove it from the group (clustermesh member remove), empty its data directory and let it join again"
     )]
     Diverged,
     /// The backup's file cannot be written.
@@ -161,7 +161,7 @@ pub enum StartError {
     },
     /// The group already has a replica with this name or address.
     #[error(
-        "the group knows {name:?} at {replica_url} as replica {known:016x}, but this data folder is empty: an emptied replica must not come back under its old id; remove the old member (clustermesh member remove), then start this one with `join`"
+        "the group knows {name:?} at {replica_url} as replica {known:016x}, but this data directory is empty: an emptied replica must not come back under its old id; remove the old member (clustermesh member remove), then start this one with `join`"
     )]
     Emptied {
         /// Name of this replica.
@@ -189,7 +189,7 @@ pub enum StartError {
     },
     /// The group has removed this replica.
     #[error(
-        "replica {id:016x} was removed from the group and cannot come back; empty its data folder and start it with `join` to add it as a new one"
+        "replica {id:016x} was removed from the group and cannot come back; empty its data directory and start it with `join` to add it as a new one"
     )]
     Removed {
         /// Its id.

@@ -256,7 +256,7 @@ impl<R: AsyncRuntime> Bound<R> {
             return Err(refuse(
                 Reason::WrongReplica,
                 format!(
-                    "this is replica {:016x}, the message is for {:016x}; a data folder was replaced, the address is another one's, or a backup was restored without the same --token for all replicas",
+                    "this is replica {:016x}, the message is for {:016x}; a data directory was replaced, the address is another one's, or a backup was restored without the same --token for all replicas",
                     self.own, header.to
                 ),
             ));

@@ -103,7 +103,7 @@ impl IdentityKeeper {
         Err((
             Reason::WrongCluster,
             format!(
-                "this replica is of group {ours:016x}, the message of {theirs:016x}; check peer addresses and data folders"
+                "this replica is of group {ours:016x}, the message of {theirs:016x}; check peer addresses and data directories"
             ),
         ))
     }

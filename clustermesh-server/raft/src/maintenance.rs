@@ -132,7 +132,7 @@ pub(crate) async fn leave<R: AsyncRuntime>(
     }
     tracing::error!(
         replica = %format_args!("{:016x}", links.own),
-        "this replica was removed from its group and ends; empty its data folder before it joins again as a new one"
+        "this replica was removed from its group and ends; empty its data directory before it joins again as a new one"
     );
     if let Err(error) = raft.shutdown().await {
         tracing::error!(%error, "the Raft task failed while it was stopping");

@@ -69,7 +69,7 @@ impl ResponseBudget {
         self.try_reserve(bytes).ok_or_else(|| {
             self.metrics.refused.inc();
             Status::resource_exhausted(format!(
-                "clustermesh: {} bytes of answers wait for clients to take them, no room for {bytes} more; retry, or read in pages (limit)",
+                "clustermesh: {} bytes of answers wait for clients to take them, no capacity for {bytes} more; retry, or read in pages (limit)",
                 self.metrics.bytes.get()
             ))
         })

@@ -9,7 +9,7 @@ pub fn not_bound(key: &str, address: SocketAddr, error: &Error) -> anyhow::Error
     let remedy = match error.kind() {
         ErrorKind::AddrInUse => "; another process listens there: stop it, or give another port",
         ErrorKind::AddrNotAvailable => "; give an address of this machine",
-        ErrorKind::PermissionDenied => "; give a port from 1024 on, or the right to lower ones",
+        ErrorKind::PermissionDenied => "; give a port from 1024 on, or grant CAP_NET_BIND_SERVICE",
         _ => "",
     };
     anyhow::anyhow!("{key} {address}: {error}{remedy}")

@@ -36,7 +36,7 @@ pub fn load_authority(certificate: &Path, key: &Path, trusted: &Path) -> Result<
         .any(|known| known.is_ok_and(|known| known == own));
     if !is_trusted {
         return Err(at(certificate)(&format!(
-            "this authority is not in {}, so nobody would accept its certificates; add it there",
+            "this CA is not in {}, so nobody would accept its certificates; add it there",
             trusted.display()
         )));
     }

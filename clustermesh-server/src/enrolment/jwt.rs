@@ -323,7 +323,7 @@ pub fn check(
     }
     let now = now_unix_ms / 1_000;
     let skew = i64::from(issuer.clock_skew_seconds);
-    let expires = time(claims, "exp")?.ok_or("the signed token has no end (exp)")?;
+    let expires = time(claims, "exp")?.ok_or("the signed token has no expiry (exp)")?;
     let ends = expires.saturating_add(skew);
     if ends <= now {
         return Err(format!(
@@ -363,7 +363,7 @@ pub fn check(
         let value = claim(name);
         if !value.is_some_and(|value| says(value, wanted)) {
             return Err(format!(
-                "the cluster does not let in signed tokens whose claim {name} is {}",
+                "the cluster does not accept signed tokens whose claim {name} is {}",
                 shown(value)
             ));
         }

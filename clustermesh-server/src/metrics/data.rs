@@ -70,12 +70,12 @@ impl Collector for DataCollector {
             for (name, help, value) in [
                 (
                     "disk_free_bytes",
-                    "Room on the data's disk",
+                    "Free space on the data's disk",
                     room.free_bytes,
                 ),
                 (
                     "disk_needed_bytes",
-                    "Room that log and snapshots may need on the data's disk",
+                    "Space that log and snapshots may need on the data's disk",
                     room.needed_bytes,
                 ),
             ] {

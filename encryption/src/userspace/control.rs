@@ -199,7 +199,7 @@ impl Control {
         self.looked_at = 0;
         // Temporary errors are retried. If the device is gone, its queues report that.
         if let Err(error) = self.follow_mtu() {
-            tracing::debug!(device = %self.name, %error, "the MTU cannot be followed");
+            tracing::debug!(device = %self.name, %error, "cannot watch the MTU");
         }
     }
 

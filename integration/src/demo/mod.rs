@@ -72,7 +72,7 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "failover-killed", "affinity=local fails over: backend's process killed" => services::failover_process_killed;
     "failover-closed", "affinity=local fails over: backend's listener closed" => services::failover_listener_closed;
     "names", "a service by name from pods, answered by both clusters" => shifting::names;
-    "flows", "the server alone says who speaks to whom, and what was dropped" => flows::summed;
+    "flows", "the server aggregates flows into a service map, with drops" => flows::summed;
     "evacuate", "three clusters, one of them evacuated under load: new connections leave it" => shifting::evacuate;
     "wan-cut", "WAN cut: a global service leaves the other cluster, nothing lost inside one" => wan::cut;
     "wan-healed", "WAN healed: converged again" => wan::healed;
@@ -85,7 +85,7 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "spiffe", "a pod and a VM of another cluster get SPIFFE SVIDs and verify each other" => spiffe::mutual_tls;
     "load-balancer", "a LoadBalancer address by ARP and NDP: its node loses power, another one answers" => load_balancer::l2;
     "bgp", "BIRD learns the pod CIDRs and a LoadBalancer address by BGP" => load_balancer::bgp;
-    "machine", "a machine without Kubernetes joins by one pasted line and is a backend" => machines::join;
+    "machine", "a machine without Kubernetes joins with one command and is a backend" => machines::join;
 };
 
 /// Names of all rows.

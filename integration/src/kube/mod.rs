@@ -130,7 +130,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "page",
-        "the page as a Deployment shows who uses that Service, by what the server knows",
+        "the page as a Deployment shows that Service's clients in its service map",
     ),
     (
         "laptop",
@@ -178,11 +178,11 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "server-away",
-        "A's server is away: all backends replaced by a rollout, their ordinary Service answers",
+        "A's server is down: all backends replaced by a rollout, their ordinary Service answers",
     ),
     (
         "machine",
-        "a machine outside Kubernetes joins A with a pasted line, and answers a pod under an ordinary Service",
+        "a machine outside Kubernetes joins A with one command, and answers a pod under an ordinary Service",
     ),
     ("failover", "A's backends scaled to zero: B answers"),
     (

@@ -52,7 +52,7 @@ pub enum Fault {
         cluster: String,
     },
     /// A service without addresses.
-    #[error("service {0} has no virtual address, its name leads to its pods: name one of them")]
+    #[error("service {0} has no ClusterIP; its name leads to its pods: name one of them")]
     Headless(String),
     /// One has IPv4 only, the other IPv6 only.
     #[error("{0} and {1} have no addresses of the same family")]

@@ -160,8 +160,8 @@ fn reason(
             "its cluster is evacuated, but no other has a ready backend"
         }
         _ if backend.is_evacuated => "its cluster is evacuated",
-        Condition::Draining if is_used => "it is ending, but no other is ready",
-        Condition::Draining => "it is ending, and others are ready",
+        Condition::Draining if is_used => "it is terminating, but no other is ready",
+        Condition::Draining => "it is terminating, and others are ready",
         Condition::Ready => return preference(declaration, backend, is_own, used),
     };
     text.to_owned()

@@ -179,7 +179,7 @@ impl View<'_> {
             } else if to.kind == Kind::Outside && to.cluster.is_empty() {
                 return self.travel_outside(from, to);
             } else {
-                "this node knows no way to the address; `clustermesh-node status` there names \
+                "this node has no route to the address; `clustermesh-node status` there names \
                  refused records"
             };
             return step(Verdict::Dropped, text.to_owned());
@@ -343,7 +343,10 @@ fn enter(worlds: &[World], from: &Side, to: &Side, port: Option<u16>, protocol: 
         && (&from.cluster, &from.node) == (&to.cluster, &to.node)
         && !from.node.is_empty();
     if is_own_node && !enforcement.is_for_node {
-        return step(Verdict::Allowed, "a node may always speak to its own pods");
+        return step(
+            Verdict::Allowed,
+            "a node may always connect to its own pods",
+        );
     }
     let Some(world) = world else {
         let text = format!("only the store of cluster {} has its policies", to.cluster);
@@ -371,7 +374,7 @@ fn audited(step: Step, enforcement: Enforcement) -> Step {
     }
     Step {
         verdict: Verdict::Allowed,
-        text: format!("all policies are on trial on this node: {}", step.text),
+        text: format!("all policies are in audit mode on this node: {}", step.text),
         ..step
     }
 }
@@ -386,7 +389,7 @@ fn exemption(own: &Side, other: &Side, protocol: u8) -> Option<&'static str> {
         && is_icmp(protocol)
         && other.identity <= RESERVED_IDENTITY_MAX
     {
-        Some("on machines, network policies judge ICMP of workloads only")
+        Some("on machines, network policies evaluate ICMP of workloads only")
     } else {
         None
     }
@@ -446,7 +449,7 @@ fn evaluated(
         return step(Verdict::Allowed, &[], text);
     }
     if judgement.is_too_large {
-        let text = format!("a node has no room for {}", names(selecting));
+        let text = format!("a node has no capacity for {}", names(selecting));
         return step(Verdict::Dropped, selecting, text);
     }
     let is_allowed = if has_port {

@@ -336,7 +336,7 @@ fn the_node_needs_a_permission_where_policies_are_for_it_and_on_trial_nothing_is
         let found = ask(&[world], "e2", "shop/db-1:5432").unwrap();
         let step = found.ways[0].steps.last().unwrap();
         assert_eq!(step.verdict, expected, "{}", step.text);
-        assert_eq!(step.text.contains("on trial"), is_on_trial);
+        assert_eq!(step.text.contains("in audit mode"), is_on_trial);
     }
 }
 

@@ -27,7 +27,7 @@ const GROUPS: [MulticastGroup; 7] = [
 /// No netlink socket.
 pub fn changes() -> Result<watch::Receiver<()>, NetlinkError> {
     let (connection, _, mut messages) = rtnetlink::new_multicast_connection(&GROUPS)
-        .map_err(|error| NetlinkError::other("open a netlink socket for notices", error))?;
+        .map_err(|error| NetlinkError::other("open a netlink socket for events", error))?;
     tokio::spawn(connection);
     let (sender, receiver) = watch::channel(());
     tokio::spawn(async move {

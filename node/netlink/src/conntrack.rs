@@ -101,7 +101,7 @@ impl Translations {
             socket.set_non_blocking(true)?;
             Ok(Self(socket))
         };
-        open().map_err(|error| NetlinkError::other("follow tracked connections", error))
+        open().map_err(|error| NetlinkError::other("watch conntrack events", error))
     }
 
     /// Returns the events since the last call, and whether the kernel has dropped some.
@@ -136,7 +136,7 @@ impl Translations {
 pub fn translations() -> Result<Vec<Translation>, NetlinkError> {
     let mut found = Vec::new();
     let listed = list(|message| found.extend(translation(message, false)));
-    listed.map_err(|error| NetlinkError::other("list tracked connections", error))?;
+    listed.map_err(|error| NetlinkError::other("list conntrack entries", error))?;
     Ok(found)
 }
 
@@ -161,7 +161,7 @@ pub fn forget_connections(is_over: impl Fn(&Tracked) -> bool) -> Result<(), Netl
         }
         Ok(())
     };
-    forget().map_err(|error| NetlinkError::other("forget tracked connections", error))
+    forget().map_err(|error| NetlinkError::other("delete conntrack entries", error))
 }
 
 /// Gives `note` the connections of all families. Returns the socket for further requests.

@@ -182,7 +182,7 @@ pub async fn take_floating(
     if !link.noarp {
         if let Err(error) = announce(&link, &[ip]) {
             // They ask by themselves once what they know is too old.
-            warn!(%error, %ip, "neighbours not told of an address; packets for it may go to its last holder for a minute");
+            warn!(%error, %ip, "cannot announce an address to the neighbours; packets for it may go to its last holder for a minute");
         }
         tokio::spawn(announce_again(handle.clone(), link, ip));
     }

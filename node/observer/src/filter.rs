@@ -380,7 +380,7 @@ fn service(text: &str) -> Result<PodPattern, &'static str> {
 fn fqdn(text: &str) -> Result<String, &'static str> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     if name.is_empty() {
-        return Err("a name of DNS, in which * stands for any text");
+        return Err("a DNS name, in which * stands for any text");
     }
     Ok(name)
 }

@@ -74,7 +74,7 @@ impl Handles {
             (None, AttachMode::Tcx) => "tcx",
             (None, AttachMode::Clsact) => "clsact",
             (Some(cause), _) => {
-                warn!(cause, missing = ?reduced::MISSING, "this machine works in reduced mode, without kernel programs");
+                warn!(cause, missing = ?reduced::MISSING, "this machine works in reduced mode, without eBPF programs");
                 "no programs"
             }
         };

@@ -224,7 +224,7 @@ impl MainLoop {
                     tokio::task::spawn_blocking(memory::give_back);
                     if self.layout_changed && !*self.node.reconciler.trusted.borrow() {
                         warn!(
-                            "still using the previous version's programs and kernel maps: the server has a new store \
+                            "still using the previous version's programs and eBPF maps: the server has a new store \
                              and does not have all records yet. The switch waits {} s, and until every peer is \
                              synced or removed from the server's configuration",
                             ABSENCE_GRACE_MS / 1000
@@ -236,7 +236,7 @@ impl MainLoop {
                     self.lock_datapath().finish_takeover()?;
                     self.set_layout_changed(false);
                     self.takeover_token = None;
-                    info!("switched to this version's programs and kernel maps");
+                    info!("switched to this version's programs and eBPF maps");
                 }
             }
         }

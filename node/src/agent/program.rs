@@ -29,7 +29,7 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     OfAgent(OfAgent),
-    /// Answer the pods' DNS queries while the agent is away, within their policies. It reads no configuration: the agent tells it all.
+    /// Answer the pods' DNS queries while the agent is down, within their policies. It reads no configuration: the agent supplies it.
     Resolver {
         /// The agent's `state_dir`.
         #[arg(long, value_name = "DIR", default_value = "/var/lib/clustermesh/node")]
@@ -48,14 +48,14 @@ enum OfAgent {
         #[arg(short, long, value_enum, default_value_t)]
         output: command::Output,
     },
-    /// Print what the kernel programs see, one JSON object per packet and line.
+    /// Print what the eBPF programs see, one JSON object per packet and line.
     Flows,
-    /// Make new connections leave by other egress gateways than this node; those that it translates go on.
+    /// Make new connections leave by other egress gateways than this node; established ones continue.
     #[command(after_help = "\
 Example, before this machine is switched off:
   clustermesh-node egress-drain --wait-seconds 600")]
     EgressDrain(command::DrainArgs),
-    /// Detach the kernel programs and remove their maps; pods lose the network.
+    /// Detach the eBPF programs and remove their maps; pods lose the network.
     Uninstall,
     /// Uninstall, and remove pods' interfaces and all state of this node.
     Cleanup,

@@ -223,7 +223,7 @@ impl Reconciler {
                 Ok(()) => model.commit(step),
                 Err(cause) => {
                     let (map, entries) = step.extent();
-                    error!(map, entries, error = %cause, "cannot write all entries of a kernel map; retrying");
+                    error!(map, entries, error = %cause, "cannot write all entries of a eBPF map; retrying");
                     self.metrics
                         .map_failures
                         .get_or_create(&label("map", map))
@@ -239,7 +239,7 @@ impl Reconciler {
         match read_tables(&self.maps) {
             Ok(actual) => model.replace_actual(actual),
             Err(cause) => {
-                error!(error = %cause, "cannot read the kernel maps after a failed write; retrying");
+                error!(error = %cause, "cannot read the eBPF maps after a failed write; retrying");
                 model.compare_all();
             }
         }

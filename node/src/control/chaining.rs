@@ -98,7 +98,7 @@ impl Follower {
             Ok(network) => self.network = Some(network),
             // Without our copy, new pods would start without their policies.
             Err(error) => faults.push(format!(
-                "cannot follow the first CNI plugin's configuration in {}; {CONFLIST} stays as it is: {error:#}",
+                "cannot watch the first CNI plugin's configuration in {}; {CONFLIST} stays as it is: {error:#}",
                 config.chaining.conf_dir.display()
             )),
         }

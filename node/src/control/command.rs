@@ -146,7 +146,7 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
         );
     }
     if !status.reduced.is_empty() {
-        let mode = format!("reduced, without kernel programs: {}", status.reduced);
+        let mode = format!("reduced, without eBPF programs: {}", status.reduced);
         line("Mode:", mode);
     }
     for missing in &status.missing {

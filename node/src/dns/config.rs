@@ -62,10 +62,10 @@ impl Upstream {
 
 impl Section for Dns {
     const NAME: &str = "dns";
-    const HELP: &str = r#"  [dns]                        # names of services in every cluster, for pods and this machine; see docs/guides/dns.md
+    const HELP: &str = r#"  [dns]                        # DNS for services of every cluster, for pods and this machine; see docs/guides/dns.md
   enabled = true
   port = 53                    # UDP and TCP, on the node's router addresses
-  standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is away
+  standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is down
   upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf"#;
 
     fn check(&self) -> anyhow::Result<()> {
@@ -73,7 +73,7 @@ impl Section for Dns {
             bail!("dns.port is 0: pods must know the port, and resolvers in programs know only 53");
         }
         if self.standby_port == 0 {
-            bail!("dns.standby_port is 0: the agent must know where the stand-by resolver listens");
+            bail!("dns.standby_port is 0: the agent must know where the standby resolver listens");
         }
         if self.upstreams.len() > UPSTREAMS_MAX {
             bail!("dns.upstreams has more than {UPSTREAMS_MAX} resolvers");

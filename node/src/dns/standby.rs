@@ -160,7 +160,7 @@ async fn listen(standby: &Arc<Standby>, state_dir: &Path) {
                     info!(state_dir = %state_dir.display(), "waiting for the first start of an agent with this state directory")
                 }
                 None => {
-                    info!(addresses = ?orders.addresses, port = orders.port, "pods get answers here while the agent is away")
+                    info!(addresses = ?orders.addresses, port = orders.port, "pods get answers here while the agent is down")
                 }
             }
             said = state;

@@ -49,7 +49,7 @@ impl Section for Egress {
   log_files = 10               # files put aside that are kept
   hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
   copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
-  fast = true                  # false: netfilter translates all, and the host's firewall sees it; see docs/guides/egress.md#ebpf-and-netfilter-snat"#;
+  fast = true                  # false: netfilter does all SNAT, and the host's firewall sees it; see docs/guides/egress.md#ebpf-and-netfilter-snat"#;
 
     fn check(&self) -> anyhow::Result<()> {
         ensure!(

@@ -129,7 +129,7 @@ impl EgressFeature {
                 .too_large
                 .set(i64::try_from(count).unwrap_or(i64::MAX));
             if count == 0 {
-                info!("all egress policies fit into the kernel map again");
+                info!("all egress policies fit into the eBPF map again");
             } else {
                 error!(
                     identities = ?inner.too_large,

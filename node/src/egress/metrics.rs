@@ -13,7 +13,7 @@ metrics! {
         own_fault: Gauge,
         /// Egress policies of which no gateway answers this node: their pods do not reach the destinations
         policies_without_gateway: Gauge,
-        /// Identities whose egress policies do not fit into the kernel map: their pods reach no outside network
+        /// Identities whose egress policies do not fit into the eBPF map: their pods reach no outside network
         too_large: Gauge,
     }
 }

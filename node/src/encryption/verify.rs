@@ -209,7 +209,7 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
              {address} on both nodes (`ip route get {address}`)"
         )),
         None if !grown.has_handshake => Some(format!(
-            "no handshake with it: let UDP {ports} pass between this node and {endpoint}, both ways, and look whether `clustermesh \
+            "no handshake with it: let UDP {ports} pass between this node and {endpoint}, both ways, and check whether `clustermesh \
              encryption status` on {name} knows this node",
         )),
         None if !enough(grown.sent) => Some(format!(
@@ -218,11 +218,11 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
         )),
         None if grown.received == 0 => Some(format!(
             "requests to {address} left encrypted, and nothing came back: let UDP {ports} pass between this node and {endpoint}, both \
-             ways. If it does, look whether {name} lets echo requests (ping) pass",
+             ways. If it does, check whether {name} lets echo requests (ping) pass",
         )),
         // The other node sends requests, too. These may arrive although ours do not reach it.
         None => Some(format!(
-            "requests to {address} left encrypted, no answer came: let UDP {ports} pass to {endpoint}. If it does, look whether {name} \
+            "requests to {address} left encrypted, no answer came: let UDP {ports} pass to {endpoint}. If it does, check whether {name} \
              lets echo requests (ping) pass, and at drops in `clustermesh-node status` there",
         )),
     }

@@ -86,7 +86,7 @@ pub fn hosts_in_clear(nodes: &[String]) -> Option<String> {
 pub fn unanswered(nodes: &[String], ports: [u16; 2]) -> Option<String> {
     let [first, second] = ports;
     Some(format!(
-        "no handshake with {}: look whether they are up, and let UDP {first} and {second} pass both ways between this node and \
+        "no handshake with {}: check whether they are up, and let UDP {first} and {second} pass both ways between this node and \
          them",
         named(nodes)?
     ))

@@ -49,7 +49,7 @@ impl Prober {
     /// Creates a prober without targets.
     pub fn new(interval_ms: u64) -> Self {
         let visitor = Visitor::start().inspect_err(|error| {
-            warn!(%error, "cannot look at the sockets of pods; programs that hang are not found without a declared check");
+            warn!(%error, "cannot inspect the sockets of pods; programs that hang are not found without a declared check");
         });
         Self {
             probes: Mutex::new(Probes::new(interval_ms)),

@@ -450,7 +450,7 @@ impl Endpoints {
         for ip in &held.addresses {
             if self.maps.endpoints.get(&address(*ip))? != Some(endpoint_value(&held)) {
                 faults.push(format!(
-                    "the kernel map `endpoints` has no valid entry for {ip}"
+                    "the eBPF map `endpoints` has no valid entry for {ip}"
                 ));
             }
         }

@@ -131,7 +131,7 @@ fn publish(reconciler: &Reconciler, pods: &EndedPodProbes) {
     let count = absent.len();
     if reconciler.update(|model| model.set_absent(absent)) {
         if count > 0 {
-            info!(count, absent = ?named, "pods of other nodes have ended while the server is away; they leave the services of this node");
+            info!(count, absent = ?named, "pods of other nodes have ended while the server is down; they leave the services of this node");
         } else {
             info!("services of this node name no ended pods of other nodes any more");
         }

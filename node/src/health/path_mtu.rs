@@ -283,7 +283,7 @@ impl PathProber {
                 from,
                 to,
                 devices_take_bytes = most,
-                "black hole: packets that the devices take vanish on the way between these two nodes, and nobody says so; \
+                "MTU black hole: packets that the devices take vanish on the way between these two nodes, and nobody says so; \
                  smaller ones are sent until larger ones pass. Give the underlay's devices the MTU that the network has, \
                  or set `mtu`; `clustermesh-node status` shows what passes"
             );

@@ -65,7 +65,7 @@ pub struct Liveness {
 pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: Drain) {
     let interval_ms = node.config.node_probe_interval_ms;
     let echo = MeshEcho::open(|v6, error| {
-        warn!(%error, v6, "cannot ask other nodes for echoes over this family; dead ones keep their backends");
+        warn!(%error, v6, "cannot probe other nodes over this family; dead ones keep their backends");
     });
     let known = node.files.read_or_default(KNOWN_NODES_FILE).unwrap_or_else(|error| {
         warn!(

@@ -18,7 +18,7 @@ use crate::netlink;
 
 /// Everything that a machine cannot do in this mode, each with a workaround if there is one.
 pub const MISSING: [&str; 5] = [
-    "virtual addresses of services: use their names, with the ports of the backends",
+    "ClusterIPs: use their names, with the ports of the backends",
     "network policies on this machine: while one selects it, it exchanges nothing with pods",
     "flows of this machine",
     "egress gateways: while a policy selects this machine, it does not reach that policy's destinations",
@@ -118,7 +118,7 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     ] {
         ensure!(
             !is_set,
-            "this machine's kernel takes no programs from the agent, which {setting} needs. Let the agent load programs \
+            "this machine's kernel refuses the agent's eBPF programs, which {setting} needs. Let the agent load programs \
              (it needs CAP_SYS_ADMIN and Linux 5.10), or change that setting of the cluster"
         );
     }

@@ -139,11 +139,11 @@ pub async fn clear(lb: Arc<LbFeature>) {
 
 fn log_left_out(count: usize) {
     if count == 0 {
-        info!("all node ports and external addresses of services fit into the kernel map again");
+        info!("all NodePorts and external IPs of services fit into the eBPF map again");
     } else {
         warn!(
             count,
-            "more than {EXTERNAL_WANTED_MAX} node ports and external addresses, or too many source ranges: the eBPF programs do not serve the rest"
+            "more than {EXTERNAL_WANTED_MAX} NodePorts and external IPs, or too many source ranges: the eBPF programs do not serve the rest"
         );
     }
 }
@@ -184,7 +184,7 @@ fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
 fn reconcile(node: &Node, held: Option<Held>, wanted: Wanted) -> Option<Held> {
     let written = write_all(node, held, wanted);
     if let Err(error) = &written {
-        error!(%error, "cannot write all node ports and external addresses to the kernel; retrying");
+        error!(%error, "cannot write all NodePorts and external IPs to the kernel; retrying");
         let failures = &node.metrics.map_failures;
         failures.get_or_create(&label("map", "outside")).inc();
     }

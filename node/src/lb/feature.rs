@@ -45,7 +45,7 @@ impl Feature for LbFeature {
                 drain.spawn("lb-udp-sockets", task);
             }
             Err(error) => {
-                warn!(%error, "cannot look at sockets; connected UDP sockets keep backends that are gone");
+                warn!(%error, "cannot inspect sockets; connected UDP sockets keep backends that are gone");
             }
         }
         if self.node.config.kube_proxy_replacement {

@@ -50,7 +50,7 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
             if let Err(error) = lb.forget_closed(&visitor, REMEMBERED_MAX).await {
                 debug!(
                     %error,
-                    "cannot find closed sockets to forget them; once the kernel map of sockets is full, TCP programs \
+                    "cannot find closed sockets to forget them; once the eBPF map of sockets is full, TCP programs \
                      are told the backend's address as their peer's; retrying"
                 );
             }

@@ -48,7 +48,7 @@ pub async fn run(policy: Arc<PolicyFeature>, drain: Drain) {
                 Ok(Ok(census)) => before = latest.replace(census.clone()).or(Some(census)),
                 Ok(Err(error)) => warn!(
                     %error,
-                    "cannot remove connections that have ended; when there are too many, new ones are refused; retrying"
+                    "cannot expire conntrack entries; when the table is full, new connections are refused; retrying"
                 ),
                 Err(_) => {}
             }
@@ -92,10 +92,7 @@ impl PolicyFeature {
         let keys: Vec<ConnectionKey> = idle.iter().map(|(key, _)| *key).collect();
         maps.kept_connections.delete(&keys)?;
         if !ended.is_empty() {
-            debug!(
-                count = ended.len(),
-                "removed connections that have ended unnoticed"
-            );
+            debug!(count = ended.len(), "expired stale conntrack entries");
         }
         let moved: HashSet<ConnectionKey> = keys.into_iter().collect();
         open.retain(|(key, _)| !moved.contains(key));

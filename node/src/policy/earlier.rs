@@ -64,7 +64,7 @@ impl PolicyFeature {
         if !selected.is_empty() {
             // Programs of an earlier layout go on with their own maps.
             info!(
-                "the kernel's maps are new; by these, pods that network policies select get and send nothing until the records \
+                "the eBPF maps are new; by these, pods that network policies select get and send nothing until the records \
                  are there"
             );
             let selected = Entries::Upsert(selected);

@@ -17,8 +17,8 @@ use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::netlink;
 
 /// Fault of a machine in reduced mode that network policies select.
-const SELECTED: &str = "network policies select this machine, and its kernel takes no programs to enforce them: it \
-     exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall judge connections and \
+const SELECTED: &str = "network policies select this machine, and its kernel refuses the eBPF programs that enforce them: it \
+     exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall filter connections and \
      set policy_mode = \"audit\" in the agent's configuration";
 
 #[tonic::async_trait(?Send)]

@@ -75,7 +75,7 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
         if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
             warn!(
                 left_out,
-                "network policies for this node name more than {PODS_MAX} pods by their labels; they do not allow the rest; \
+                "host policies name more than {PODS_MAX} pods by their labels; they do not allow the rest; \
                  name the entity cluster instead"
             );
         }
@@ -86,8 +86,8 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
         let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
         keeper.report(
             &outcome,
-            "cannot write the rules of network policies for this node; those of before stay; retrying",
-            "network policies for this node are in force again",
+            "cannot write the rules of host policies; those of before stay; retrying",
+            "host policies are in force again",
         );
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
         if let Some((input, pass)) = input.as_ref().zip(pass)
@@ -189,7 +189,7 @@ fn log_ignored(node: &Node, ignored: &mut Option<Vec<PolicyRef>>) {
         warn!(
             count = found.len(),
             policies = names.join(", "),
-            "network policies for this node itself are not enforced; `host_firewall = true` in its configuration enforces them"
+            "host policies are not enforced; `host_firewall = true` in its configuration enforces them"
         );
     }
     *ignored = Some(found);

@@ -248,7 +248,7 @@ impl PolicyFeature {
         let count = i64::try_from(inner.too_large.len()).unwrap_or(i64::MAX);
         self.metrics.policies_too_large.set(count);
         if inner.too_large.is_empty() {
-            info!("all network policies fit into the kernel maps again");
+            info!("all network policies fit into the eBPF maps again");
         }
         for fault in inner.too_large.iter().map(text) {
             error!(fault, "network policies are too large");

@@ -17,7 +17,7 @@ const FREE_BYTES_MIN: u64 = 16 << 20;
 const NODES_NAMED_MAX: usize = 5;
 /// Advice for a machine that has to join again.
 const ANEW: &str =
-    "run `clustermesh-vm leave` here, then paste a new line of `clustermesh vm token create`";
+    "run `clustermesh-vm leave` here, then paste a new command from `clustermesh vm token create`";
 
 /// How far this machine's `join` came.
 #[derive(Debug, PartialEq, Eq)]
@@ -91,7 +91,7 @@ fn reduced(check: &'static str, found: impl Into<String>) -> Check {
     Check {
         remedy: Some(
             "for everything else, give the agent CAP_SYS_ADMIN and Linux 5.10 or newer, then \
-             `clustermesh-vm leave` and join with a new line"
+             `clustermesh-vm leave` and join with a new token"
                 .to_owned(),
         ),
         ..good(check, found)
@@ -149,7 +149,7 @@ fn machine(facts: &Facts) -> Vec<Check> {
     let mut checks = vec![match &facts.missing_rights {
         None => good("rights", "enough"),
         Some(_) if facts.lacks_programs => {
-            reduced("rights", "enough for reduced mode, without kernel programs")
+            reduced("rights", "enough for reduced mode, without eBPF programs")
         }
         Some(text) => wrong("rights", text, ""),
     }];
@@ -180,14 +180,18 @@ fn machine(facts: &Facts) -> Vec<Check> {
         ),
         // The check of the rights has reported the cause.
         Err(_) if facts.missing_rights.is_some() && !facts.lacks_programs => {
-            good("nft", "not checked without those rights")
+            good("nft", "not checked without those permissions")
         }
         Err(reason) => wrong("nft", reason, ""),
     });
     for (folder, free) in &facts.free_bytes {
         let found = format!("{} MiB free in {}", free >> 20, folder.display());
         checks.push(if *free < FREE_BYTES_MIN {
-            wrong("disk", found, "make room: the agent stores its state there")
+            wrong(
+                "disk",
+                found,
+                "free disk space: the agent stores its state there",
+            )
         } else {
             good("disk", found)
         });

@@ -54,7 +54,7 @@ pub fn issuing_authority(paths: &TlsPaths) -> Result<CertificateDer<'static>, Tl
     });
     issuer.ok_or_else(|| {
         TlsError::NotFit(format!(
-            "certificate {} was issued by no authority in {}, so that new machines could not trust it; add its authority there",
+            "certificate {} was issued by no CA in {}, so that new machines could not trust it; add its CA there",
             paths.cert.display(),
             paths.ca.display()
         ))
@@ -126,7 +126,7 @@ pub fn outside_config(authorities: &Path) -> Result<ClientConfig, TlsError> {
     let (usable, _) = known.add_parsable_certificates(certificates("CA file", authorities)?);
     if usable == 0 {
         return Err(TlsError::NotFit(format!(
-            "{}: no certificate in it is an authority's",
+            "{}: no certificate in it is a CA's",
             authorities.display()
         )));
     }

@@ -100,7 +100,7 @@ impl Collector for CertificateEnds {
         }
         let descriptor = encoder.encode_descriptor(
             "clustermesh_certificate_end_seconds",
-            "When each certificate ends, seconds since 1970",
+            "When each certificate expires, seconds since 1970",
             None,
             MetricType::Gauge,
         )?;

@@ -18,7 +18,7 @@ const MAX_NAME_BYTES: usize = 254;
 
 /// A name that no DNS query can contain.
 const NAME: Fault = Fault::Cilium(
-    "is no name as DNS has them: write one of matchName and matchPattern, with letters, digits, '-', '_', '.', and other \
+    "is no DNS name: write one of matchName and matchPattern, with letters, digits, '-', '_', '.', and other \
      letters in their form for DNS (xn--…); only a pattern may have '*'",
 );
 

@@ -110,7 +110,7 @@ fn check_peer(place: &str, peer: &ClusterPolicyPeer, direction: PolicyType) -> C
     )?;
     if let Some(index) = peer.names().position(|name| !is_name(&name)) {
         let fault = Fault::ClusterPolicy(
-            "is no name as DNS has them: write letters, digits, '-', '_' and '.', with \"*.\" only at the beginning",
+            "is no DNS name: write letters, digits, '-', '_' and '.', with \"*.\" only at the beginning",
         );
         return Err((format!("{place}.domainNames[{index}]"), fault));
     }

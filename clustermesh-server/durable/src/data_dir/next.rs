@@ -63,7 +63,7 @@ impl DataDir {
 }
 
 fn remove(path: &Path) -> Result<(), DurableError> {
-    fs::remove_dir_all(path).map_err(DurableError::io("remove folder", path))
+    fs::remove_dir_all(path).map_err(DurableError::io("remove directory", path))
 }
 
 /// Moves `name` to another folder, durably.

@@ -223,7 +223,7 @@ impl<R: AsyncRuntime, A: Reply> Writer<R, A> {
                 Err(error) => {
                     tracing::error!(
                         %error,
-                        "the log takes no more writes, this replica ends: make room on its disk or replace it, then start the server again"
+                        "the log takes no more writes, this replica ends: free space on its disk or replace it, then start the server again"
                     );
                     let reason = error.to_string();
                     let unwritten = self.queue.fail(reason.clone());

@@ -191,7 +191,7 @@ impl<S: Read> FrameReader<S> {
                     crc32c,
                 } = self.totals;
                 if (trailer.chunks, trailer.bytes, trailer.crc32c) != (chunks, bytes, crc32c) {
-                    return Err(self.damaged("its trailer tells of other chunks"));
+                    return Err(self.damaged("its trailer lists other chunks"));
                 }
                 Ok(Frame::End)
             }

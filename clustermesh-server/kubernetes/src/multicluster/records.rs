@@ -40,7 +40,7 @@ pub async fn follow(mut store: Store, cluster: String, changes: mpsc::Sender<Cha
         {
             warn!(
                 error = error.to_string(),
-                "cannot follow exported services; what is known stays; trying again"
+                "cannot watch exported services; what is known stays; trying again"
             );
         }
         sleep(backoff.pause()).await;

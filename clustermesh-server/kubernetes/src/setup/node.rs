@@ -65,7 +65,7 @@ pub struct NodeArgs {
         default_value = "/etc/clustermesh/node.toml"
     )]
     pub settings: PathBuf,
-    /// State folder of the agent; certificate and settings stay there
+    /// State directory of the agent; certificate and settings stay there
     #[arg(long, value_name = "DIR", default_value = "/var/lib/clustermesh/node")]
     pub state_dir: PathBuf,
     /// CNI plugin to install
@@ -75,10 +75,10 @@ pub struct NodeArgs {
         default_value = "/usr/local/bin/clustermesh-cni"
     )]
     pub plugin: PathBuf,
-    /// Folder of the node's CNI plugins
+    /// Directory of the node's CNI plugins
     #[arg(long, value_name = "DIR", default_value = "/host/opt/cni/bin")]
     pub cni_bin: PathBuf,
-    /// Folder of the node's CNI configuration
+    /// Directory of the node's CNI configuration
     #[arg(long, value_name = "DIR", default_value = "/host/etc/cni/net.d")]
     pub cni_conf: PathBuf,
     /// cgroup hierarchy of the node
@@ -95,7 +95,7 @@ pub struct NodeArgs {
 /// Arguments of `remove-cni`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RemoveArgs {
-    /// Folder of the node's CNI configuration
+    /// Directory of the node's CNI configuration
     #[arg(long, value_name = "DIR", default_value = "/host/etc/cni/net.d")]
     pub cni_conf: PathBuf,
 }

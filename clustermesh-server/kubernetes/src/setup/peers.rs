@@ -64,7 +64,7 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
-                "cannot follow the clusters that this one is connected with; trying again"
+                "cannot watch the clusters that this one is connected with; trying again"
             ),
             Err(_) => {}
         }

@@ -39,7 +39,7 @@ pub(super) async fn tell(client: &Client, args: &NodeArgs) {
         match listen(&path) {
             Ok(socket) => break socket,
             Err(error) if last.raise(&error) => {
-                warn!(path = %path.display(), error = last.current(), "cannot tell the agent of pods; new ones wait while the server is away");
+                warn!(path = %path.display(), error = last.current(), "cannot report pods to the agent; new ones wait while the server is down");
             }
             Err(_) => {}
         }
@@ -51,7 +51,7 @@ pub(super) async fn tell(client: &Client, args: &NodeArgs) {
             let answered = timeout(ANSWER_TIMEOUT, answer(&client, &node, socket)).await;
             if let Err(error) = answered.context("no answer").flatten() {
                 let error = format!("{error:#}");
-                warn!(error, "cannot tell the agent of a pod");
+                warn!(error, "cannot report a pod to the agent");
             }
         }
     };

@@ -41,7 +41,7 @@ async fn keep_servers_named(client: &Client, args: &NodeArgs) {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
-                "cannot look where the servers are; trying again"
+                "cannot find the servers; trying again"
             ),
             Err(_) => {}
         }

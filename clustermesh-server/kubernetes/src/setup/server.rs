@@ -55,17 +55,17 @@ pub struct ServerArgs {
         default_value = "/etc/clustermesh/server.toml"
     )]
     pub settings: PathBuf,
-    /// Folder for what is made here
+    /// Directory for what is made here
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh-server")]
     pub out: PathBuf,
-    /// Data folder of the server
+    /// Data directory of the server
     #[arg(
         long,
         value_name = "DIR",
         default_value = "/var/lib/clustermesh/server"
     )]
     pub data_dir: PathBuf,
-    /// Folder for snapshots of the data, on a volume that outlives the node. A single server whose data is gone begins
+    /// Directory for snapshots of the data, on a volume that outlives the node. A single server whose data is gone begins
     /// with the newest one
     #[arg(long, value_name = "DIR")]
     pub snapshots: Option<PathBuf>,

@@ -18,7 +18,7 @@ pub struct UiArgs {
     /// Namespace of the chart
     #[arg(long, value_name = "NAME", env = "NAMESPACE")]
     pub namespace: String,
-    /// Folder for the certificate
+    /// Directory for the certificate
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh-ui")]
     pub out: PathBuf,
     /// Certificate of the page

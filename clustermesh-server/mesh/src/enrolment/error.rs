@@ -28,7 +28,7 @@ pub enum EnrolmentError {
     },
     /// The token has no uses left.
     #[error(
-        "token {id} has let in {uses} machines, which is its limit: make another one with `clustermesh vm token create`"
+        "token {id} has enrolled {uses} machines, which is its limit: make another one with `clustermesh vm token create`"
     )]
     UsedUp {
         /// The token.
@@ -54,7 +54,7 @@ pub enum EnrolmentError {
     Revoked(String),
     /// The machine's certificate is no longer valid, and its key does not entitle it to a new one.
     #[error(
-        "machine {0} cannot come back by its key. If it was away for too long, let it join with a new line of `clustermesh vm \
+        "machine {0} cannot come back by its key. If it was offline for too long, let it join with a new command from `clustermesh vm \
          token create`. If it was revoked, run `clustermesh-vm leave` on it before"
     )]
     NoWayBack(String),
@@ -68,7 +68,7 @@ pub enum EnrolmentError {
     TooManyTokens,
     /// The operator does not let the machine in.
     #[error(
-        "the operator has refused to let in {0}. If that was a mistake: `clustermesh vm approve {0} --machine-key`, with the key that \
+        "the operator has refused to enrol {0}. If that was a mistake: `clustermesh vm approve {0} --machine-key`, with the key that \
          `clustermesh-vm key` prints on the machine"
     )]
     Denied(String),

@@ -165,7 +165,7 @@ fn remove(folder: PathBuf) -> Result<(), BackupError> {
     match fs::remove_dir_all(&folder) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             Err(BackupError::Folder(StartError::Durable(DurableError::Io {
-                action: "remove folder",
+                action: "remove directory",
                 path: folder,
                 source,
             })))

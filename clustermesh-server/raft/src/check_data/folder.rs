@@ -48,7 +48,7 @@ pub(super) fn snapshots(path: &Path) -> Result<Snapshots, DurableError> {
 
 /// Copies the log's folder, subfolders too.
 pub(super) fn copy(from: &Path, to: &Path) -> Result<(), DurableError> {
-    fs::create_dir(to).map_err(failed("create folder", to))?;
+    fs::create_dir(to).map_err(failed("create directory", to))?;
     for entry in fs::read_dir(from).map_err(failed("list", from))? {
         let file = entry.map_err(failed("list", from))?.path();
         let Some(name) = file.file_name() else {

@@ -115,7 +115,7 @@ async fn files_of_two_folders_are_told() {
         report
             .findings
             .iter()
-            .any(|finding| finding.text.contains("two folders")),
+            .any(|finding| finding.text.contains("two directories")),
         "{report:?}"
     );
 }

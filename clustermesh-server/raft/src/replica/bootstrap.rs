@@ -60,7 +60,7 @@ pub(super) async fn ask_to_join<R: AsyncRuntime>(
                     }
                     Some(Answer::Refusal(refusal)) if refusal.reason() == Reason::MemberExists => {
                         return Err(StartError::Join(format!(
-                            "a replica at {} is a member already, but this data folder is empty: an emptied replica must not come back under its old id; remove that member first (clustermesh member remove)",
+                            "a replica at {} is a member already, but this data directory is empty: an emptied replica must not come back under its old id; remove that member first (clustermesh member remove)",
                             node.replica_url
                         )));
                     }
@@ -167,7 +167,7 @@ impl<R: AsyncRuntime> Replica<R> {
             return Ok(());
         }
         Err(StartError::InitialCluster(format!(
-            "the data folder is that of replica {:?}, and {name:?} is another one of the group: give each replica its own folder, an emptied one is replaced (clustermesh member remove, member add)",
+            "the data directory is that of replica {:?}, and {name:?} is another one of the group: give each replica its own directory, an emptied one is replaced (clustermesh member remove, member add)",
             own.node.name
         )))
     }
@@ -186,7 +186,7 @@ impl<R: AsyncRuntime> Replica<R> {
         }
         let names: Vec<&str> = known.iter().map(|known| known.node.name.as_str()).collect();
         Err(StartError::InitialCluster(format!(
-            "the data folder is of a group whose replicas are {names:?}, and `initial_cluster` names none of them: if all were renamed or moved, list one of them as it was called; if it is another group's folder, give this replica its own, which is an empty one only where the group is new; a group that grows is joined with `join`"
+            "the data directory is of a group whose replicas are {names:?}, and `initial_cluster` names none of them: if all were renamed or moved, list one of them as it was called; if it is another group's directory, give this replica its own, which is an empty one only where the group is new; a group that grows is joined with `join`"
         )))
     }
 

@@ -211,7 +211,7 @@ impl<R: AsyncRuntime> Replica<R> {
             cluster_id = %format_args!("{cluster_id:016x}"),
             before,
             revision,
-            "started a new group from this replica's data; let the others join with empty folders"
+            "started a new group from this replica's data; let the others join with empty directories"
         );
         Ok(())
     }

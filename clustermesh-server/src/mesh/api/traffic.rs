@@ -120,7 +120,7 @@ async fn ask_peers(own: &str, peers: Vec<(String, Client)>, minutes: u32) -> Vec
                 Ok(Err(ClientError::Status { status, .. }))
                     if status.code() == Code::Unimplemented =>
                 {
-                    "its server does not sum up flows".to_owned()
+                    "its server does not aggregate flows".to_owned()
                 }
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "its server does not answer".to_owned(),

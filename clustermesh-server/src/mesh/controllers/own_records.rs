@@ -113,7 +113,7 @@ pub async fn announce(
             metrics.count_failure("canaries");
             warn!(
                 error = status.message(),
-                "cannot tell other clusters that this one's records are complete; retrying"
+                "cannot report to other clusters that this one's records are complete; retrying"
             );
         }
     }

@@ -181,7 +181,7 @@ async fn a_join_that_fails_says_why_and_the_same_line_works_later() {
                  cat /dev/zero > /var/lib/clustermesh/full";
     let _ = machine.paste_in_vain(small).await.unwrap();
     let said = machine.paste_in_vain(&line).await.unwrap();
-    assert!(said.contains("make room"), "{said}");
+    assert!(said.contains("free space"), "{said}");
     machine
         .paste("umount /var/lib/clustermesh && rm -r /run/mount")
         .await

@@ -386,7 +386,7 @@ impl Model {
                     Reason::DuplicateKey,
                     format!("WireGuard keys of the nodes {}", names.join(" and ")),
                     "they have one key, so that nothing is sent to one of them: remove the file \
-                     wireguard.key from the state folder of one and restart its agent"
+                     wireguard.key from the state directory of one and restart its agent"
                         .to_owned(),
                 );
             }

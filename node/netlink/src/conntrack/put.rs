@@ -50,7 +50,7 @@ pub fn put_translations(wanted: &[Translation]) -> Result<u64, NetlinkError> {
             _ => Ok(count),
         }
     };
-    put().map_err(|error| NetlinkError::other("continue tracked connections", error))
+    put().map_err(|error| NetlinkError::other("create conntrack entries", error))
 }
 
 fn message(connection: &Translation) -> Vec<u8> {

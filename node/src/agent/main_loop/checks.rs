@@ -57,7 +57,7 @@ impl MainLoop {
         let texts = bridges.iter().map(|bridge| {
             format!(
                 "{bridge}: this bridge's strict reverse path filter drops packets of other nodes' pods that netfilter \
-                 translates, such as those to node ports. Run `sysctl net/ipv4/conf/{bridge}/rp_filter=2`"
+                 translates, such as those to NodePorts. Run `sysctl net/ipv4/conf/{bridge}/rp_filter=2`"
             )
         });
         self.warn(Topic::Bridges, texts.collect());

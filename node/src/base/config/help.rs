@@ -11,7 +11,7 @@ const OWN: &str = r#"A small configuration:
   endpoints = ["https://s1.example.net:2379"] # read again while the agent runs
 
   [server.tls]
-  ca = "ca.crt"                # names of files are relative to this one's folder
+  ca = "ca.crt"                # names of files are relative to this one's directory
   cert = "w1.crt"              # `clustermesh dev-ca issue node w1 --cluster c1` makes one
   key = "w1.key"
 
@@ -30,12 +30,12 @@ Settings that may stand above [server], with their defaults:
   masquerade = "auto"          # pods leave the mesh with the node's address: "on", "off"; auto: on with a tunnel
   masquerade_except = []       # destinations outside the mesh that have routes to pods
   admin = "127.0.0.1:9964"     # metrics and health
-  kube_proxy_replacement = false # node ports, external addresses, ports for pods; see docs/guides/kube-proxy.md
+  kube_proxy_replacement = false # NodePorts, externalIPs, hostPorts; see docs/guides/kube-proxy.md
   policy_mode = "enforce"      # or "audit": network policies drop nothing, flows say what they would drop
   policies_for_node = false    # true: the node itself, with the kubelet's probes, and its pods reach each other only as policies allow
   host_firewall = false        # true: policies with a nodeSelector are in force for this node
   probe_interval_ms = 1000
-  node_probe_interval_ms = 300 # nodes with backends are asked for an echo; dead ones leave services; 0 = never
+  node_probe_interval_ms = 300 # nodes with backends are probed; dead ones leave services; 0 = never
   path_probe_seconds = 15      # paths to other nodes are probed for their MTU; 0 = never
   remote_pods_max = 16384      # with more pods in other clusters, the agent holds only what it needs of them; 0 = all
   session_ttl_seconds = 15     # the server marks the node as stale after this time without a message
@@ -54,14 +54,14 @@ Settings that may stand above [server], with their defaults:
   strict = false               # drop packets between nodes if they cannot be encrypted
   backend = "auto"             # or "kernel", "userspace"
   port = 51871                 # UDP; key rotation also uses the next port
-  keepalive_seconds = 0        # for nodes behind address translation; 0 = none
-  rotate_hours = 24            # age at which keys are changed; 0 = never
+  keepalive_seconds = 0        # for nodes behind a NAT; 0 = none
+  rotate_hours = 24            # age at which keys are rotated; 0 = never
   program = ""                 # of the device in user space; "" = beside this one
   socket_dir = "/var/run/wireguard" # of that device, for `wg`
   control_ports = [2379, 2380] # of servers: nodes reach them without encryption
   strict_cidrs = []            # ranges with nothing but pods and nodes of the mesh, including unknown ones
 
-  [relay]                      # for nodes without a direct way to each other; see docs/guides/vms.md#relays
+  [relay]                      # for nodes without a direct path to each other; see docs/guides/vms.md#relays
   listen = ""                  # "0.0.0.0:443": this node relays for others, TCP; "" = it does not
 
   [relay.servers]              # relays that this node uses, n1 = "relay.example.net:443" by name of the node; none
@@ -73,6 +73,6 @@ Settings that may stand above [server], with their defaults:
 pub fn help(sections: &[SectionReader]) -> String {
     let mut parts = vec![OWN];
     parts.extend(sections.iter().map(|section| section.help));
-    parts.push("Exit codes: 0 ended in order, 1 failed, 64 bad configuration.");
+    parts.push("Exit codes: 0 success, 1 failed, 64 bad configuration.");
     parts.join("\n\n")
 }

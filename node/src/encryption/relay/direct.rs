@@ -17,7 +17,7 @@ impl Direct {
     /// Opens the socket. Without one, nodes stay with the relay until they hear the other one directly.
     pub fn open() -> Self {
         let socket = open().inspect_err(|error| {
-            warn!(%error, "cannot look for direct paths to nodes that are reached through a relay");
+            warn!(%error, "cannot probe direct paths to nodes that are reached through a relay");
         });
         Self(socket.ok())
     }

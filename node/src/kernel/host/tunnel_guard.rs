@@ -105,7 +105,7 @@ impl TunnelTables {
         }
         if wanted.is_closed && !wanted.senders.is_empty() && !self.is_closed {
             warn!(
-                "network policies select this machine, whose kernel takes no programs to enforce them: it exchanges \
+                "network policies select this machine, whose kernel refuses the eBPF programs that enforce them: it exchanges \
                  nothing with pods"
             );
         } else if self.is_closed && !wanted.is_closed {

@@ -86,7 +86,7 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
     if let Err(error) = tables.keep_sender().await {
         warn!(
             %error,
-            "this machine does not reach other machines whose kernels take no programs; for that, both need Linux 5.16"
+            "this machine does not reach other machines whose kernels refuse eBPF programs; for that, both need Linux 5.16"
         );
     }
     // Containers often cannot write settings, and rarely need this one.

@@ -36,7 +36,7 @@ impl Disk {
         let missing = |what: &str| DurableError::Damaged {
             what: "the log".into(),
             path: path.to_owned(),
-            reason: format!("its folder {what} is missing"),
+            reason: format!("its directory {what} is missing"),
         };
         if !Marks::exist(&marks) {
             if earlier::is_in(path) {

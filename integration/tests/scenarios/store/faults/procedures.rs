@@ -78,7 +78,7 @@ async fn replace_a_replica_that_lives_by_the_operators_command() -> Result<()> {
         logged(
             cluster,
             old,
-            &["removed from its group", "empty its data folder"],
+            &["removed from its group", "empty its data directory"],
         )
         .await?;
         load.goes_on(&others(old)).await?;

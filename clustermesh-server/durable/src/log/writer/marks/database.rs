@@ -75,7 +75,7 @@ fn replay(path: &Path) -> Result<(), DurableError> {
     settle(&path.join(DATA))?;
     let copy = path.with_extension(REPLAYED);
     remove_folder(&copy)?;
-    fs::create_dir(&copy).map_err(DurableError::io("create folder", &copy))?;
+    fs::create_dir(&copy).map_err(DurableError::io("create directory", &copy))?;
     for found in folder::files(path)? {
         if let Some(name) = found.file_name() {
             fs::copy(&found, copy.join(name)).map_err(DurableError::io("copy", &found))?;
@@ -135,7 +135,7 @@ fn snapshots(path: &Path) -> Result<Vec<PathBuf>, DurableError> {
 pub(in crate::log::writer) fn remove_folder(path: &Path) -> Result<(), DurableError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(DurableError::Io {
-            action: "remove folder",
+            action: "remove directory",
             path: path.to_owned(),
             source: error,
         }),
