@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Annotation of a Kubernetes Service with the JSON of a [`ClusterPreference`], because such a Service has no field for
@@ -10,7 +11,7 @@ pub const CLUSTERS_ANNOTATION: &str = "clustermesh.io/clusters";
 
 /// Clusters that new connections of this cluster's clients go to, as an order or as weights. Without both, the affinity
 /// decides.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterPreference {
     /// All go to the first of these clusters that has a ready backend. Clusters that are not named come last.
@@ -72,7 +73,7 @@ impl ClusterPreference {
 }
 
 /// Backends that a node prefers by their location, named as in Kubernetes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum TrafficDistribution {
     /// Those of its own zone, while one is ready.
     PreferSameZone,

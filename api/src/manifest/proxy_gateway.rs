@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -21,7 +22,7 @@ pub type ProxyGatewayManifest = Object<ProxyGatewaySpec>;
 pub type ProxyCertificateManifest = Object<ProxyCertificateSpec>;
 
 /// Listeners, and the nodes whose proxies serve them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProxyGatewaySpec {
     /// Names of the nodes. Only nodes that a gateway names get private keys.
     pub nodes: Vec<String>,
@@ -30,7 +31,7 @@ pub struct ProxyGatewaySpec {
 }
 
 /// One port and hostname of a gateway.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GatewayListener {
     /// Routes attach by this name.
@@ -59,7 +60,7 @@ impl GatewayListener {
 }
 
 /// The protocol of a listener.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ListenerProtocol {
     /// Clear text.
@@ -90,7 +91,7 @@ impl ListenerProtocol {
 }
 
 /// The name of another object.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reference {
     /// Left out: the namespace of the object that has the reference.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,7 +109,7 @@ impl Reference {
 }
 
 /// A certificate chain with its private key.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyCertificateSpec {
     /// PEM, with the server's own certificate first.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -23,7 +24,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Rules for the requests of some listeners.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRouteSpec {
     /// The gateways that serve it.
@@ -42,7 +43,7 @@ pub struct ProxyRouteSpec {
 }
 
 /// Listeners of one gateway.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RouteParent {
     /// The ProxyGateway.
     pub gateway: Reference,
@@ -52,7 +53,7 @@ pub struct RouteParent {
 }
 
 /// A certificate that a route brings.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RouteCertificate {
     /// The server names for which it is used; empty: all that have no other.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -62,7 +63,7 @@ pub struct RouteCertificate {
 }
 
 /// Requests, and what happens to them: `status` goes before `redirect`, and that before `backends`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RouteRule {
     /// DNS names, perhaps with `*.` in front; empty: all.
@@ -98,7 +99,7 @@ pub struct RouteRule {
 }
 
 /// Conditions that a request must all fulfil.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RouteMatch {
     /// Left out: the prefix `/`.
@@ -115,7 +116,7 @@ pub struct RouteMatch {
 }
 
 /// A path, or its beginning.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum RoutePath {
     /// The whole path.
@@ -140,7 +141,7 @@ impl RoutePath {
 }
 
 /// A redirect. Parts that are left out come from the request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RouteRedirect {
     /// Left out: 302.
@@ -161,7 +162,7 @@ pub struct RouteRedirect {
 }
 
 /// Changes to a request's URL.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RouteRewrite {
     /// The new `Host` header.
@@ -173,7 +174,7 @@ pub struct RouteRewrite {
 }
 
 /// Changes to headers, in the order of the fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HeaderChanges {
     /// Names of headers to remove.
@@ -188,7 +189,7 @@ pub struct HeaderChanges {
 }
 
 /// A Service's port, and its share of a rule's requests.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RouteBackend {
     /// Left out for a reference that is invalid: its share gets status 500.
     #[serde(default, skip_serializing_if = "is_default")]

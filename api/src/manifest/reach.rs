@@ -3,12 +3,13 @@
 
 use std::net::IpAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Protocol;
 
 /// Whether a client keeps its backend for further connections.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum SessionAffinity {
     /// Each connection gets any backend.
     #[default]
@@ -27,7 +28,7 @@ impl SessionAffinity {
 }
 
 /// Settings of [`SessionAffinity::ClientIp`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SessionAffinityConfig {
     /// Named as in Kubernetes.
     #[serde(rename = "clientIP")]
@@ -35,7 +36,7 @@ pub struct SessionAffinityConfig {
 }
 
 /// See [`SessionAffinityConfig`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ClientIpConfig {
     /// A client gets a backend anew after so long without a new connection.
@@ -55,7 +56,7 @@ impl SessionAffinityConfig {
 }
 
 /// Backends that clients on a node get.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum TrafficPolicy {
     /// Those of all nodes.
     #[default]
@@ -73,7 +74,7 @@ impl TrafficPolicy {
 }
 
 /// Backends that are not workloads, all with the same ports.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceEndpoints {
     /// Their addresses.
     pub addresses: Vec<IpAddr>,
@@ -88,7 +89,7 @@ pub struct ServiceEndpoints {
 }
 
 /// A port of such backends.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EndpointPort {
     /// Name of the service's port.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -19,7 +20,7 @@ pub type ServiceManifest = Object<ServiceSpec>;
 pub type StoredService = Stored<ServiceSpec, ServiceStatus>;
 
 /// A service: which workloads back it, on which ports.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceSpec {
     /// Labels that a workload of the same namespace must have to back the service.
@@ -30,13 +31,13 @@ pub struct ServiceSpec {
     pub workloads: Option<BTreeSet<String>>,
     /// Ports.
     pub ports: Vec<ServicePort>,
-    /// Families of its virtual addresses; empty = all that the cluster has.
+    /// Families of its ClusterIPs; empty = all that the cluster has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_families: Vec<IpFamily>,
-    /// `None`: the service has no virtual address.
+    /// `None`: the service is headless.
     #[serde(rename = "clusterIP", default, skip_serializing_if = "Option::is_none")]
     pub cluster_ip: Option<NoAddress>,
-    /// Virtual addresses that somebody else has assigned, at most one per family; empty = the server chooses.
+    /// ClusterIPs that somebody else has assigned, at most one per family; empty = the server chooses.
     #[serde(rename = "clusterIPs", default, skip_serializing_if = "Vec::is_empty")]
     pub cluster_ips: Vec<IpAddr>,
     /// More addresses at which outside clients reach the service, on its ports.
@@ -57,6 +58,7 @@ pub struct ServiceSpec {
     pub load_balancer_ingress: Vec<IpAddr>,
     /// Clients that may use the load balancer addresses; empty = all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<String>")]
     pub load_balancer_source_ranges: Vec<IpNetwork>,
     /// Whether a client keeps its backend.
     #[serde(default, skip_serializing_if = "SessionAffinity::is_none")]
@@ -91,7 +93,7 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
-    /// True when the service has no virtual address.
+    /// True when the service is headless.
     #[must_use]
     pub const fn is_headless(&self) -> bool {
         self.cluster_ip.is_some()
@@ -99,21 +101,23 @@ impl ServiceSpec {
 }
 
 /// The types of service that differ from the usual one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ServiceType {
     /// Nodes announce its addresses to outside clients.
     LoadBalancer,
 }
 
 /// The word that takes the place of an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum NoAddress {
     /// `None`, as Kubernetes writes it.
     None,
 }
 
 /// An address family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 pub enum IpFamily {
     /// IPv4.
     IPv4,
@@ -143,7 +147,18 @@ impl IpFamily {
 
 /// A transport protocol.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    JsonSchema,
 )]
 pub enum Protocol {
     /// TCP.
@@ -167,7 +182,7 @@ impl Protocol {
 }
 
 /// A port of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ServicePort {
     /// Name; required when there are several.
@@ -176,7 +191,7 @@ pub struct ServicePort {
     /// Protocol; TCP when left out.
     #[serde(default)]
     pub protocol: Protocol,
-    /// Port of the virtual address.
+    /// Port of the ClusterIP.
     pub port: u16,
     /// Port of the workload; `port` when left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -198,7 +213,7 @@ impl ServicePort {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceStatus {
-    /// Virtual addresses.
+    /// ClusterIPs.
     #[serde(rename = "clusterIPs")]
     pub cluster_ips: Vec<IpAddr>,
     /// Addresses from the pools, for [`ServiceType::LoadBalancer`].

@@ -1,5 +1,6 @@
 //! The kind `Workload`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::check::{Checked, at};
@@ -17,7 +18,7 @@ pub type WorkloadManifest = Object<WorkloadSpec>;
 pub type StoredWorkload = Stored<WorkloadSpec, WorkloadStatus>;
 
 /// A workload: labels (in its metadata) for an endpoint that appears under its namespace and name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadSpec {
     /// Service account, part of the identity.

@@ -197,4 +197,6 @@ fn structural(schema: &Value) -> Value {
 }
 
 #[cfg(test)]
+mod reference_tests;
+#[cfg(test)]
 mod tests;
