@@ -2,21 +2,15 @@
 
 mod data;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
-use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use clustermesh_process::metrics;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use self::data::{DataCollector, ProcessCollector};
+use self::data::{DataCollector, DiskCollector, ProcessCollector, ReplicaCollector};
 use crate::store::Store;
-
-/// Prefix of this server's own metrics.
-const PREFIX: &str = "clustermesh_server";
 
 /// Everything that the server counts; clones share the numbers.
 #[derive(Debug, Clone, Default)]
@@ -41,115 +35,124 @@ pub struct Metrics {
     pub spiffe: SpiffeMetrics,
 }
 
-/// SPIFFE certificates for workloads.
-#[derive(Debug, Clone, Default)]
-pub struct SpiffeMetrics {
-    /// SVIDs signed.
-    pub signed: Counter,
-    /// Requests that were refused, by reason.
-    pub refused: Family<ReasonLabels, Counter>,
+metrics! {
+    /// SPIFFE certificates for workloads.
+    pub struct SpiffeMetrics in "clustermesh_server_spiffe" {
+        /// SVIDs signed
+        signed: Counter,
+        /// Requests that were refused, by reason
+        refused: Family<ReasonLabels, Counter>,
+    }
 }
 
-/// Certificates for machines and nodes, and the port where they ask.
-#[derive(Debug, Clone, Default)]
-pub struct EnrolmentMetrics {
-    /// Certificates issued.
-    pub issued: Counter,
-    /// Proofs that were refused, by gRPC status.
-    pub refused: Family<ReasonLabels, Counter>,
-    /// Connections closed at once because of the limit.
-    pub connections_refused: Counter,
-    /// TLS handshakes that failed or took too long.
-    pub handshakes_failed: Counter,
+metrics! {
+    /// Certificates for machines and nodes, and the port where they ask.
+    pub struct EnrolmentMetrics in "clustermesh_server_enrolment" {
+        /// Certificates issued to VMs and nodes
+        issued as "clustermesh_server_enrolment_certificates_issued": Counter,
+        /// Proofs that were refused, by gRPC status
+        refused: Family<ReasonLabels, Counter>,
+        /// Connections closed at once because of the limit
+        connections_refused: Counter,
+        /// TLS handshakes that failed or took too long
+        handshakes_failed as "clustermesh_server_enrolment_tls_handshakes_failed": Counter,
+    }
 }
 
-/// The client port.
-#[derive(Debug, Clone, Default)]
-pub struct ServeMetrics {
-    /// Open connections.
-    pub connections: Gauge,
-    /// Connections closed at once because of the limit.
-    pub connections_refused: Counter,
-    /// TLS handshakes that failed or took too long, and connections that did not begin with HTTP.
-    pub handshakes_failed: Counter,
-    /// Connections that ended unfinished, to make room for others.
-    pub unfinished_evicted: Counter,
-    /// Connections closed because a frame did not end, or the client took nothing.
-    pub stuck_closed: Counter,
-    /// Requests given up because they did not arrive whole in time.
-    pub requests_late: Counter,
-    /// gRPC calls by method and outcome.
-    pub handled: HandledCounters,
+metrics! {
+    /// The client port.
+    pub struct ServeMetrics in "clustermesh_server_client_port" {
+        /// Open connections
+        connections: Gauge,
+        /// Connections closed at once because of the limit
+        connections_refused: Counter,
+        /// TLS handshakes that failed or took too long, and connections that did not begin with HTTP
+        handshakes_failed as "clustermesh_server_client_port_tls_handshakes_failed": Counter,
+        /// Connections that were closed before their handshake ended, to admit others. Somebody may be flooding the port
+        unfinished_evicted as "clustermesh_server_client_port_unfinished_connections_evicted": Counter,
+        /// Connections closed because a frame did not end, or the client took nothing
+        stuck_closed as "clustermesh_server_client_port_stuck_connections_closed": Counter,
+        /// Requests given up because they did not arrive whole in time
+        requests_late: Counter,
+        /// gRPC calls by method and outcome
+        handled as "grpc_server_handled": Family<HandledLabels, Counter>,
+    }
 }
 
-/// The replicas' port.
-#[derive(Debug, Clone, Default)]
-pub struct ReplicaPortMetrics {
-    /// Connections that failed or took too long to prove whose they are.
-    pub handshakes_failed: Counter,
-    /// Connections that ended unfinished, to make room for others.
-    pub unfinished_evicted: Counter,
-    /// Connections closed because of the limit.
-    pub connections_refused: Counter,
+metrics! {
+    /// The replicas' port.
+    pub struct ReplicaPortMetrics in "clustermesh_server_peer_port" {
+        /// Connections that failed or took too long to prove whose they are
+        handshakes_failed: Counter,
+        /// Connections that were closed before their handshake ended, to admit others. Somebody may be flooding the port
+        unfinished_evicted as "clustermesh_server_peer_port_unfinished_connections_evicted": Counter,
+        /// Connections closed because of the limit
+        connections_refused: Counter,
+    }
 }
 
-/// Answers that clients have not taken yet.
-#[derive(Debug, Clone, Default)]
-pub struct ResponseMetrics {
-    /// Bytes of answers under way.
-    pub bytes: Gauge,
-    /// Answers refused because the budget was used up.
-    pub refused: Counter,
+metrics! {
+    /// Answers that clients have not taken yet.
+    pub struct ResponseMetrics in "clustermesh_server_answers" {
+        /// Bytes of responses that clients have not read yet
+        bytes as "clustermesh_server_answers_under_way_bytes": Gauge,
+        /// Reads that were refused because of too many such bytes
+        refused: Counter,
+    }
 }
 
-/// Watches and agents' streams.
-#[derive(Debug, Clone, Default)]
-pub struct WatchMetrics {
-    /// Open etcd watches.
-    pub watches: Gauge,
-    /// Open agents' streams.
-    pub agent_streams: Gauge,
-    /// Events sent.
-    pub events_sent: Counter,
+metrics! {
+    /// Watches and agents' streams.
+    pub struct WatchMetrics in "clustermesh_server_watch" {
+        /// Open etcd watches
+        watches: Gauge,
+        /// Open agents' streams
+        agent_streams: Gauge,
+        /// Events sent to watchers and agents
+        events_sent: Counter,
+    }
 }
 
-/// Node sessions.
-#[derive(Debug, Clone, Default)]
-pub struct SessionMetrics {
-    /// Open sessions.
-    pub open: Gauge,
-    /// Claims that were refused, by reason.
-    pub refused: Family<ReasonLabels, Counter>,
-    /// Sessions that were lost and left their node stale.
-    pub lost: Counter,
-    /// Reported flows that found no place in the sums.
-    pub flows_left_out: Counter,
+metrics! {
+    /// Node sessions.
+    pub struct SessionMetrics in "clustermesh_server_node_sessions" {
+        /// Open node sessions
+        open: Gauge,
+        /// Claims that were refused, by reason
+        refused as "clustermesh_server_node_sessions_claims_refused": Family<ReasonLabels, Counter>,
+        /// Sessions that were lost and left their node stale
+        lost: Counter,
+        /// Flows that exceeded the capacity of the service map
+        flows_left_out: Counter,
+    }
 }
 
-/// Copies of peers.
-#[derive(Debug, Clone, Default)]
-pub struct PeeringMetrics {
-    /// 1 while the copy of the peer is in step with it.
-    pub synced: Family<ClusterLabels, Gauge>,
-    /// The peer's revision that our copy equals.
-    pub revision: Family<ClusterLabels, Gauge>,
-    /// Connections begun again.
-    pub reconnects: Family<ClusterLabels, Counter>,
-    /// Records that were refused, by reason.
-    pub refused: Family<ClusterReasonLabels, Counter>,
-    /// Records whose values were read in listings.
-    pub values_read: Family<ClusterLabels, Counter>,
-    /// Records written or deleted.
-    pub changes: Family<ClusterLabels, Counter>,
+metrics! {
+    /// Copies of peers.
+    pub struct PeeringMetrics in "clustermesh_server_peer" {
+        /// 1 while the copy of the peer is in step with it
+        synced: Family<ClusterLabels, Gauge>,
+        /// The peer's revision that our copy equals
+        revision: Family<ClusterLabels, Gauge>,
+        /// Reconnects to the peer
+        reconnects: Family<ClusterLabels, Counter>,
+        /// Records of the peer that were refused, by reason
+        refused as "clustermesh_server_peer_records_refused": Family<ClusterReasonLabels, Counter>,
+        /// Records whose values were read in listings
+        values_read as "clustermesh_server_peer_listing_values_read": Family<ClusterLabels, Counter>,
+        /// Records of the copy that were written or deleted
+        changes as "clustermesh_server_peer_records_changed": Family<ClusterLabels, Counter>,
+    }
 }
 
-/// Controllers.
-#[derive(Debug, Clone, Default)]
-pub struct ControllerMetrics {
-    /// Records written by the service join.
-    pub service_writes: Counter,
-    /// Failed runs, by controller.
-    pub failures: Family<ControllerLabels, Counter>,
+metrics! {
+    /// Controllers.
+    pub struct ControllerMetrics in "clustermesh_server_controllers" {
+        /// Records written to merge the services of all clusters
+        service_writes as "clustermesh_server_controllers_service_records_written": Counter,
+        /// Failed runs, by controller
+        failures: Family<ControllerLabels, Counter>,
+    }
 }
 
 /// `grpc_server_handled_total`; clones share the numbers.
@@ -202,286 +205,27 @@ impl Metrics {
     /// Fresh metrics and the registry that shows them.
     #[must_use]
     pub fn registered() -> (Self, Registry) {
-        let metrics = Self::default();
-        let mut all = Registry::default();
-        // Dashboards for any gRPC server know it by this name.
-        all.register(
-            "grpc_server_handled",
-            "gRPC calls by method and outcome",
-            metrics.serve.handled.clone(),
-        );
-        // Prometheus' name for any process: `etcdctl check datascale` reads it.
-        all.register_collector(Box::new(ProcessCollector));
-        let registry = all.sub_registry_with_prefix(PREFIX);
-        metrics
-            .serve
-            .register(registry.sub_registry_with_prefix("client_port"));
-        metrics
-            .replica_port
-            .register(registry.sub_registry_with_prefix("peer_port"));
-        metrics
-            .answers
-            .register(registry.sub_registry_with_prefix("answers"));
-        metrics
-            .watch
-            .register(registry.sub_registry_with_prefix("watch"));
-        metrics
-            .sessions
-            .register(registry.sub_registry_with_prefix("node_sessions"));
-        metrics
-            .peering
-            .register(registry.sub_registry_with_prefix("peer"));
-        metrics
-            .controllers
-            .register(registry.sub_registry_with_prefix("controllers"));
-        metrics
-            .enrolment
-            .register(registry.sub_registry_with_prefix("enrolment"));
-        metrics
-            .spiffe
-            .register(registry.sub_registry_with_prefix("spiffe"));
-        (metrics, all)
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(ProcessCollector));
+        let metrics = Self {
+            serve: ServeMetrics::register(&mut registry),
+            replica_port: ReplicaPortMetrics::register(&mut registry),
+            answers: ResponseMetrics::register(&mut registry),
+            watch: WatchMetrics::register(&mut registry),
+            sessions: SessionMetrics::register(&mut registry),
+            peering: PeeringMetrics::register(&mut registry),
+            controllers: ControllerMetrics::register(&mut registry),
+            enrolment: EnrolmentMetrics::register(&mut registry),
+            spiffe: SpiffeMetrics::register(&mut registry),
+        };
+        (metrics, registry)
     }
-}
 
-impl Metrics {
     /// Also shows what the replica counts and holds.
     pub fn register_store(&self, registry: &mut Registry, store: Store) {
-        let registry = registry.sub_registry_with_prefix(PREFIX);
-        let counted = ReplicaCollector(store.replica().metrics());
-        registry.register_collector(Box::new(counted));
+        registry.register_collector(Box::new(ReplicaCollector(store.clone())));
+        registry.register_collector(Box::new(DiskCollector(store.clone())));
         registry.register_collector(Box::new(DataCollector(store)));
-    }
-}
-
-/// The replica counts in plain atomics.
-#[derive(Debug)]
-struct ReplicaCollector(Arc<clustermesh_raft::Metrics>);
-
-impl Collector for ReplicaCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let metrics = &self.0;
-        let counters: [(&str, &str, &AtomicU64); 14] = [
-            (
-                "raft_proposals",
-                "Proposals taken",
-                &metrics.proposals_total,
-            ),
-            (
-                "raft_proposals_queue_full",
-                "Proposals refused because too many wait",
-                &metrics.proposals_queue_full_total,
-            ),
-            (
-                "raft_proposals_unknown",
-                "Proposals of unknown outcome",
-                &metrics.proposals_unknown_total,
-            ),
-            (
-                "raft_entries_proposed",
-                "Log entries proposed",
-                &metrics.entries_proposed_total,
-            ),
-            (
-                "raft_entries_applied",
-                "Log entries applied",
-                &metrics.entries_applied_total,
-            ),
-            (
-                "raft_entry_applied_bytes",
-                "Bytes of applied commands",
-                &metrics.entry_bytes_applied_total,
-            ),
-            (
-                "linearizable_reads",
-                "Linearizable reads",
-                &metrics.linearizable_reads_total,
-            ),
-            (
-                "read_index_rounds",
-                "ReadIndex rounds that served them",
-                &metrics.read_index_rounds_total,
-            ),
-            (
-                "watch_groups",
-                "Event groups handed to watchers",
-                &metrics.watch_groups_total,
-            ),
-            (
-                "watch_fallbacks",
-                "Times that a watcher was too slow and continued from history",
-                &metrics.watch_fallbacks_total,
-            ),
-            (
-                "leases_expired",
-                "Leases expired",
-                &metrics.leases_expired_total,
-            ),
-            ("snapshots", "Snapshots taken", &metrics.snapshots_total),
-            (
-                "snapshot_failures",
-                "Snapshots that failed",
-                &metrics.snapshot_failures_total,
-            ),
-            (
-                "snapshot_chunks_received",
-                "Chunks of snapshots received of a leader",
-                &metrics.snapshot_chunks_received_total,
-            ),
-        ];
-        for (name, help, value) in counters {
-            let counter = ConstCounter::new(value.load(Ordering::Relaxed));
-            let metric = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
-            counter.encode(metric)?;
-        }
-        let gauges = [
-            (
-                "raft_proposals_waiting",
-                "Proposals waiting",
-                &metrics.proposals_waiting,
-            ),
-            ("watchers", "Watchers", &metrics.watchers),
-        ];
-        for (name, help, value) in gauges {
-            let gauge = ConstGauge::new(value.load(Ordering::Relaxed));
-            let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
-            gauge.encode(metric)?;
-        }
-        Ok(())
-    }
-}
-
-impl ServeMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register("connections", "Open connections", self.connections.clone());
-        registry.register(
-            "connections_refused",
-            "Connections closed at once because of the limit",
-            self.connections_refused.clone(),
-        );
-        registry.register(
-            "tls_handshakes_failed",
-            "Failed TLS handshakes",
-            self.handshakes_failed.clone(),
-        );
-        registry.register(
-            "unfinished_connections_evicted",
-            "Connections that ended before they had begun with HTTP, to admit others",
-            self.unfinished_evicted.clone(),
-        );
-        registry.register(
-            "stuck_connections_closed",
-            "Connections closed because a frame did not end, or the client took nothing",
-            self.stuck_closed.clone(),
-        );
-        registry.register(
-            "requests_late",
-            "Requests given up because they did not arrive whole in time",
-            self.requests_late.clone(),
-        );
-    }
-}
-
-impl ReplicaPortMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "handshakes_failed",
-            "Connections that failed or took too long to prove whose they are",
-            self.handshakes_failed.clone(),
-        );
-        registry.register(
-            "unfinished_connections_evicted",
-            "Connections that ended before they had proved whose they are, to admit others",
-            self.unfinished_evicted.clone(),
-        );
-        registry.register(
-            "connections_refused",
-            "Connections closed because of the limit",
-            self.connections_refused.clone(),
-        );
-    }
-}
-
-impl ResponseMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "under_way_bytes",
-            "Bytes of answers that clients have not taken yet",
-            self.bytes.clone(),
-        );
-        registry.register(
-            "refused",
-            "Answers refused because too many bytes wait for clients",
-            self.refused.clone(),
-        );
-    }
-}
-
-impl WatchMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register("watches", "Open etcd watches", self.watches.clone());
-        registry.register(
-            "agent_streams",
-            "Open streams of agents",
-            self.agent_streams.clone(),
-        );
-        registry.register(
-            "events_sent",
-            "Events sent to watchers and agents",
-            self.events_sent.clone(),
-        );
-    }
-}
-
-impl SessionMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register("open", "Open node sessions", self.open.clone());
-        registry.register(
-            "claims_refused",
-            "Refused claims by reason",
-            self.refused.clone(),
-        );
-        registry.register("lost", "Sessions that were lost", self.lost.clone());
-        registry.register(
-            "flows_left_out",
-            "Flows that agents saw and that `clustermesh flows --summary` only counts, because there are too many pairs",
-            self.flows_left_out.clone(),
-        );
-    }
-}
-
-impl PeeringMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "synced",
-            "1 while the copy is in step with the peer",
-            self.synced.clone(),
-        );
-        registry.register(
-            "revision",
-            "The peer's revision that the copy equals",
-            self.revision.clone(),
-        );
-        registry.register(
-            "reconnects",
-            "Connections begun again",
-            self.reconnects.clone(),
-        );
-        registry.register(
-            "records_refused",
-            "Refused records by reason",
-            self.refused.clone(),
-        );
-        registry.register(
-            "listing_values_read",
-            "Records whose values were read in listings",
-            self.values_read.clone(),
-        );
-        registry.register(
-            "records_changed",
-            "Records written or deleted",
-            self.changes.clone(),
-        );
     }
 }
 
@@ -492,51 +236,5 @@ impl ControllerMetrics {
             controller: controller.to_owned(),
         };
         self.failures.get_or_create(&labels).inc();
-    }
-
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "service_records_written",
-            "Records written to merge the services of all clusters",
-            self.service_writes.clone(),
-        );
-        registry.register(
-            "failures",
-            "Failed runs by controller",
-            self.failures.clone(),
-        );
-    }
-}
-
-impl SpiffeMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register("signed", "SVIDs signed", self.signed.clone());
-        let help = "Requests for SVIDs that were refused, by reason";
-        registry.register("refused", help, self.refused.clone());
-    }
-}
-
-impl EnrolmentMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "certificates_issued",
-            "Certificates given to machines and nodes",
-            self.issued.clone(),
-        );
-        registry.register(
-            "refused",
-            "Proofs that were refused, by gRPC status",
-            self.refused.clone(),
-        );
-        registry.register(
-            "connections_refused",
-            "Connections closed at once because of the limit",
-            self.connections_refused.clone(),
-        );
-        registry.register(
-            "tls_handshakes_failed",
-            "Failed TLS handshakes",
-            self.handshakes_failed.clone(),
-        );
     }
 }

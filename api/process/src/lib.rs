@@ -12,6 +12,7 @@ pub mod identity;
 pub mod listener;
 pub mod logging;
 pub mod memory;
+mod metrics;
 pub mod notify;
 pub mod permits;
 pub mod retry;

@@ -31,7 +31,7 @@ pub use pair::{PairError, certified_key};
 use refusals::Refusals;
 use revoked::Revoked;
 use validity::Validity;
-pub use validity::{CertificateEnds, check_valid_now};
+pub use validity::{CertificateEnds, CertificateMetrics, check_valid_now};
 
 /// Files are looked at for changes at most this often.
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -89,9 +89,8 @@ pub struct ControllerArgs {
 /// # Errors
 /// The CA or the controller's own certificate cannot be used, or a task has failed.
 pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<()> {
-    let metrics = Metrics::default();
     let mut registry = Registry::default();
-    metrics.register(&mut registry);
+    let metrics = Metrics::register(&mut registry);
     let startup = Startup::new();
     let mut found = Some(startup.token("the Lease of the controllers"));
     let pages = AdminPages::new(Arc::new(registry), startup.clone(), Arc::new(|| Ok(())));

@@ -11,11 +11,10 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::records::Node;
 use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
-use clustermesh_process::{Backoff, LastFault, ReadyToken};
+use clustermesh_process::{Backoff, LastFault, ReadyToken, metrics};
 use kube::Client;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
@@ -40,37 +39,19 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// One change on its way from a watch.
 pub type Change = Box<dyn FnOnce(&mut Objects) + Send>;
 
-/// Metrics of the writer.
-#[derive(Clone, Default)]
-pub struct Metrics {
-    applied: Counter,
-    deleted: Counter,
-    refused: Counter,
-    failures: Counter,
-    left_out: Gauge,
-}
-
-impl Metrics {
-    /// Adds them to the page.
-    pub fn register(&self, registry: &mut Registry) {
-        let registry = registry.sub_registry_with_prefix("clustermesh_kubernetes");
-        for (name, help, counter) in [
-            ("applied", "Manifests written to the store", &self.applied),
-            ("deleted", "Objects deleted from the store", &self.deleted),
-            ("refused", "Objects that the server refused", &self.refused),
-            (
-                "failures",
-                "Calls to the server that failed",
-                &self.failures,
-            ),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
-        registry.register(
-            "left_out",
-            "Pods, global services and policies that the mesh cannot have as they are written; the log says why",
-            self.left_out.clone(),
-        );
+metrics! {
+    /// Metrics of the writer.
+    pub struct Metrics in "clustermesh_kubernetes" {
+        /// Manifests written to the store
+        applied: Counter,
+        /// Objects deleted from the store
+        deleted: Counter,
+        /// Objects that the server refused
+        refused: Counter,
+        /// Calls to the server that failed
+        failures: Counter,
+        /// Pods, global services and policies that the mesh cannot have as they are written; the log says why
+        left_out: Gauge,
     }
 }
 

@@ -81,10 +81,7 @@ impl Handles {
         info!(?takeover, attach_mode, underlay = ?underlay.addresses, pod_mtu = underlay.pod_mtu, "kernel state opened");
         let maps = datapath.maps().clone();
         let datapath = Arc::new(Mutex::new(datapath));
-        let counters = Box::new(DatapathCounters(maps.clone()));
-        registry
-            .sub_registry_with_prefix("clustermesh_node")
-            .register_collector(counters);
+        registry.register_collector(Box::new(DatapathCounters(maps.clone())));
         registry.register_collector(Box::new(CertificateEnds::new(config.client().tls)));
         let endpoints = Arc::new(Endpoints::open(
             Arc::clone(&files),

@@ -1,5 +1,6 @@
-//! Declares metrics. This file has those that belong to no feature.
+//! Types and labels of metrics, and the metrics that belong to no feature.
 
+pub(crate) use clustermesh_process::metrics;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -11,38 +12,6 @@ pub type Labels = Vec<(String, String)>;
 pub type Counters = Family<Labels, Counter>;
 /// Gauges by labels.
 pub type Gauges = Family<Labels, Gauge>;
-
-/// Declares a struct of metrics. The prefix and a field's name are the metric's name, and its comment is the help text.
-macro_rules! metrics {
-    (
-        $(#[$meta:meta])*
-        pub struct $name:ident in $prefix:literal {
-            $($(#[doc = $help:literal])+ $field:ident: $kind:ty $(= $value:expr)?,)+
-        }
-    ) => {
-        $(#[$meta])*
-        #[derive(Clone, Debug)]
-        pub struct $name {
-            $($(#[doc = $help])+ pub $field: $kind,)+
-        }
-
-        impl $name {
-            /// Creates the metrics in `registry`. Clones share them.
-            pub fn register(registry: &mut prometheus_client::registry::Registry) -> Self {
-                let registry = registry.sub_registry_with_prefix($prefix);
-                $(
-                    let $field: $kind = $crate::base::metrics::metrics!(@new $($value)?);
-                    registry.register(stringify!($field), concat!($($help),+).trim(), $field.clone());
-                )+
-                Self { $($field),+ }
-            }
-        }
-    };
-    (@new) => { Default::default() };
-    (@new $value:expr) => { $value };
-}
-
-pub(crate) use metrics;
 
 metrics! {
     /// Metrics of the agent itself.

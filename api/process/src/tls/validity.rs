@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
-use prometheus_client::metrics::MetricType;
+use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{TlsError, TlsPaths, chain, file};
+use crate::metrics;
 
 /// Warnings begin at most this long before a certificate ends.
 pub(super) const WARNED_BEFORE: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -74,6 +74,14 @@ pub fn check_valid_now(paths: &TlsPaths) -> Result<(), TlsError> {
     })
 }
 
+metrics! {
+    /// Metrics of the certificates that a process uses.
+    pub struct CertificateMetrics in "clustermesh_certificate" {
+        /// When each certificate expires, in seconds since 1970, by `file`
+        end_seconds: Family<Vec<(String, String)>, Gauge>,
+    }
+}
+
 /// Metric with the end of each certificate file. The files are read at each request for metrics.
 #[derive(Debug)]
 pub struct CertificateEnds(Vec<PathBuf>);
@@ -89,21 +97,18 @@ impl CertificateEnds {
 }
 
 impl Collector for CertificateEnds {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let ends = Family::<Vec<(String, String)>, Gauge>::default();
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let metrics = CertificateMetrics::default();
         for path in &self.0 {
             // An unreadable file is reported where it is used.
             if let Ok(validity) = Validity::of(path) {
                 let label = vec![("file".to_owned(), path.display().to_string())];
-                ends.get_or_create(&label).set(validity.not_after.0);
+                metrics
+                    .end_seconds
+                    .get_or_create(&label)
+                    .set(validity.not_after.0);
             }
         }
-        let descriptor = encoder.encode_descriptor(
-            "clustermesh_certificate_end_seconds",
-            "When each certificate expires, seconds since 1970",
-            None,
-            MetricType::Gauge,
-        )?;
-        ends.encode(descriptor)
+        metrics.encode(encoder)
     }
 }
