@@ -352,4 +352,6 @@ pub struct WorkloadDeclaration {
     pub labels: BTreeMap<String, String>,
     /// Security identity that the server gave it; `None` until then.
     pub identity: Option<u32>,
+    /// It stands for a pod of Kubernetes.
+    pub is_of_kubernetes: bool,
 }

@@ -164,7 +164,7 @@ pub async fn run(prober: Arc<Prober>, drain: Drain) {
         let due = prober.probes().take_due(prober.clock.now_ms());
         for job in due {
             let slots = Arc::clone(match job.look {
-                Look::Port { .. } => &ports,
+                Look::Port { .. } | Look::Listener { .. } => &ports,
                 Look::Declared(_) => &declared,
             });
             let prober = Arc::clone(&prober);

@@ -108,6 +108,7 @@ mod tests {
             declaration: Some(Box::new(WorkloadDeclaration {
                 labels: [("app".to_owned(), "cart".to_owned())].into(),
                 identity: Some(70_000),
+                is_of_kubernetes: false,
             })),
         }
     }

@@ -8,6 +8,7 @@ use clustermesh_api::{
     keys::Origin,
     limits::MAX_PEERS,
     manifest::{ManifestKind, StoredManifest},
+    names::POD_UID_ANNOTATION,
     records::EndpointSlicesExportMode,
 };
 
@@ -115,6 +116,11 @@ impl Decoder {
                 workload: service_name(namespace, name),
                 declaration: match record {
                     Some(StoredManifest::Workload(stored)) => Some(Box::new(WorkloadDeclaration {
+                        is_of_kubernetes: stored
+                            .object
+                            .metadata
+                            .annotations
+                            .contains_key(POD_UID_ANNOTATION),
                         labels: stored.object.metadata.labels,
                         identity: Some(stored.status.identity).filter(|identity| *identity != 0),
                     })),

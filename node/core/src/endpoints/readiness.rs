@@ -61,6 +61,12 @@ pub enum Look {
         /// IP protocol number.
         protocol: u8,
     },
+    /// A TCP port of a Kubernetes pod. Its kubelet decides about readiness, so a listening socket is enough. A probe's resets would
+    /// look like a fault of the network, which Kubernetes' tests watch for.
+    Listener {
+        /// Port.
+        port: u16,
+    },
     /// A check that a service has declared.
     Declared(Arc<DeclaredCheck>),
 }
@@ -232,7 +238,7 @@ impl Probes {
     pub fn outcome(&mut self, job: &Job, outcome: Outcome, now_ms: u64) {
         let interval_ms = match &job.look {
             Look::Declared(check) => check.interval_ms,
-            Look::Port { .. } => None,
+            Look::Port { .. } | Look::Listener { .. } => None,
         };
         let interval_ms = interval_ms.unwrap_or(self.interval_ms);
         let Some(state) = self.jobs.get_mut(job) else {

@@ -47,6 +47,14 @@ pub async fn probe(job: &Job, place: &Place, limit: Duration) -> Outcome {
                 tcp(address, place, limit).await
             }
         }
+        Look::Listener { port } => {
+            let address = SocketAddr::new(job.address, *port);
+            match waiting(PROTOCOL_TCP, address, place).await {
+                Ok(waiting @ Some(_)) => Outcome::Answers { waiting },
+                // Sandboxes such as gVisor hide their sockets, and a sidecar may redirect the port.
+                Ok(None) | Err(_) => tcp(address, place, limit).await,
+            }
+        }
         Look::Declared(check) => {
             let address = SocketAddr::new(job.address, check.port);
             declared(check, address, place).await
@@ -235,6 +243,33 @@ mod tests {
             .shutdown(std::net::Shutdown::Both)
             .unwrap();
         assert!(fails(&tcp(address, &place, LIMIT).await, "refused"));
+    }
+
+    #[tokio::test]
+    async fn a_kubernetes_pod_gets_no_packet_while_its_socket_is_visible() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let job = Job {
+            address: address.ip(),
+            look: Look::Listener {
+                port: address.port(),
+            },
+        };
+        let blind = Place {
+            visitor: None,
+            namespace: String::new(),
+        };
+        let outcome = probe(&job, &blind, LIMIT).await;
+        assert_eq!(outcome, Outcome::Answers { waiting: None });
+        // The socket now ignores every SYN, so a probe that sends one fails.
+        let socket = socket2::SockRef::from(&listener);
+        let return_zero = socket2::SockFilter::new(0x06, 0, 0, 0);
+        socket.attach_filter(&[return_zero]).unwrap();
+        assert!(fails(&probe(&job, &blind, REFUSAL_WAIT).await, "no answer"));
+        let outcome = probe(&job, &place(), LIMIT).await;
+        assert_eq!(outcome, Outcome::Answers { waiting: Some(0) });
+        socket.shutdown(std::net::Shutdown::Both).unwrap();
+        assert!(fails(&probe(&job, &place(), LIMIT).await, "refused"));
     }
 
     #[tokio::test]

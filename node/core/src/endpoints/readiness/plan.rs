@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{Job, Look, TARGETS_MAX, Target};
-use crate::records::{ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName};
+use crate::records::{
+    PROTOCOL_TCP, ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName,
+};
 
 /// The jobs on which each port depends.
 pub type Wanted = BTreeMap<Target, BTreeSet<Job>>;
@@ -39,17 +41,21 @@ pub fn wanted<'a>(
                 looks.extend(declared);
             }
         }
-        for ((port, protocol), looks) in looks {
+        for ((port, protocol), mut looks) in looks {
+            if looks.is_empty() {
+                let is_listener = endpoint.declaration.is_of_kubernetes && protocol == PROTOCOL_TCP;
+                looks.insert(if is_listener {
+                    Look::Listener { port }
+                } else {
+                    Look::Port { port, protocol }
+                });
+            }
             for address in endpoint.addresses {
                 let job = |look| Job {
                     address: *address,
                     look,
                 };
-                let jobs: BTreeSet<Job> = if looks.is_empty() {
-                    BTreeSet::from([job(Look::Port { port, protocol })])
-                } else {
-                    looks.iter().cloned().map(job).collect()
-                };
+                let jobs = looks.iter().cloned().map(job).collect();
                 let target = Target {
                     address: *address,
                     port,
@@ -79,7 +85,6 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::records::PROTOCOL_TCP;
     use crate::records::{DeclaredCheck, Question, ServicePort};
 
     fn name(namespace: &str, name: &str) -> ServiceName {
@@ -103,7 +108,7 @@ mod tests {
         }
     }
 
-    /// Looks at each port of a workload `app: web`.
+    /// Looks at each port of a workload `app: web`. That of the namespace `pods` is a pod of Kubernetes.
     fn looks(
         namespace: &str,
         services: &[(ServiceName, ServiceDeclaration)],
@@ -112,6 +117,7 @@ mod tests {
         let declaration = WorkloadDeclaration {
             labels: BTreeMap::from([("app".to_owned(), "web".to_owned())]),
             identity: Some(70_000),
+            is_of_kubernetes: namespace == "pods",
         };
         let endpoint = LocalEndpoint {
             workload: &workload,
@@ -138,7 +144,12 @@ mod tests {
             (name("shop", "a"), service("web", 8080, vec![])),
             (name("shop2", "a"), service("other", 8080, vec![])),
             (name("shop3", "a"), ServiceDeclaration::default()),
+            (name("pods", "a"), service("web", 8080, vec![])),
         ];
+        assert_eq!(
+            looks("pods", &services),
+            [(8080, vec![Look::Listener { port: 8080 }])]
+        );
         assert_eq!(looks("shop", &services), [(8080, vec![bare(8080)])]);
         for namespace in ["shop2", "shop3", "elsewhere"] {
             assert!(looks(namespace, &services).is_empty());
