@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::stand_in::StandIns;
-use clustermesh_mesh::AgreedRanges;
+use clustermesh_mesh::{AgreedRanges, ClusterSettings};
 use clustermesh_process::TlsPaths;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
@@ -121,6 +121,9 @@ pub struct Config {
     /// Time that running calls get on SIGTERM, in seconds.
     #[serde(default = "default_drain_seconds")]
     pub drain_seconds: u64,
+    /// The file that this was read from. The server follows its `[[peers]]`.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
 }
 
 /// `[tls]`.
@@ -143,6 +146,9 @@ pub struct PeerConfig {
     pub name: String,
     /// `host:port` or `https://host:port`, tried in turn.
     pub endpoints: Vec<String>,
+    /// The peer's server moves between its Kubernetes nodes. If no endpoint answers, it is looked for on those.
+    #[serde(default)]
+    pub search_nodes: bool,
     /// CA of the peer's server; default: `tls.ca`.
     pub ca: Option<PathBuf>,
     /// Client certificate shown to the peer; default: `tls.cert`.
@@ -281,7 +287,10 @@ impl Config {
             )));
         }
         let text = std::fs::read_to_string(path).map_err(|error| read(error.to_string()))?;
-        Self::parse(&text, path)
+        Ok(Self {
+            file: Some(path.to_owned()),
+            ..Self::parse(&text, path)?
+        })
     }
 
     /// Checks `text`, which stands in the file at `path`.
@@ -303,6 +312,24 @@ impl Config {
             })?;
         config.resolve(path.parent().unwrap_or(Path::new("")));
         Ok(config)
+    }
+
+    /// Adds the settings about peers to those of the cluster.
+    #[must_use]
+    pub fn with_peers(&self, settings: ClusterSettings) -> ClusterSettings {
+        let overlapping = self.peers.iter().filter(|peer| peer.allow_overlap);
+        let ranges = |peer: &PeerConfig| (peer.name.clone(), peer.agreed_ranges());
+        ClusterSettings {
+            overlapping_peers: overlapping.map(|peer| peer.name.clone()).collect(),
+            peer_ranges: self.peers.iter().map(ranges).collect(),
+            ..settings
+        }
+    }
+
+    /// Names of the peers.
+    #[must_use]
+    pub fn peer_names(&self) -> Vec<String> {
+        self.peers.iter().map(|peer| peer.name.clone()).collect()
     }
 
     /// TLS files of the client port.

@@ -1,6 +1,7 @@
 //! Puts the process together: replica, services, controllers, ports; and takes it down in order.
 
 mod cluster;
+mod reload;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clustermesh_mesh::ClusterSettings;
-use clustermesh_process::tls::CertificateEnds;
 use clustermesh_process::{
     AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
     Tasks, drain, install_crypto_provider, memory,
@@ -17,6 +17,7 @@ use clustermesh_raft::{
     Data, NoTransport, Node, Replica, ReplicaConfig, ReplicaHandler, Transport,
 };
 use futures_util::future::BoxFuture;
+use tokio::sync::watch;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
@@ -79,22 +80,11 @@ impl Server {
                 .enrolment
                 .as_ref()
                 .map_or_else(Vec::new, |section| section.machine_networks.clone()),
-            overlapping_peers: config
-                .peers
-                .iter()
-                .filter(|peer| peer.allow_overlap)
-                .map(|peer| peer.name.clone())
-                .collect(),
-            peer_ranges: config
-                .peers
-                .iter()
-                .map(|peer| (peer.name.clone(), peer.agreed_ranges()))
-                .collect(),
             ..settings
         });
         let (metrics, mut registry) = Metrics::registered();
-        let ends = CertificateEnds::new(certificates::all(config));
-        registry.register_collector(Box::new(ends));
+        let (reloads, current) = watch::channel(Arc::new(config.clone()));
+        registry.register_collector(Box::new(reload::Certificates(current.clone())));
         let startup = Startup::new();
         let store_token = startup.token("store");
         let records_token = startup.token("records");
@@ -131,6 +121,7 @@ impl Server {
             Some(settings) => {
                 let base = Base {
                     config,
+                    current,
                     store: &store,
                     metrics: &metrics,
                     drain: &drain,
@@ -152,6 +143,11 @@ impl Server {
         };
         let reading_peers = ReadingPeers::default();
         reading_peers.follow(config);
+        let failures = metrics.controllers.clone();
+        tasks.spawn(
+            "reload",
+            reload::follow(reloads, reading_peers.clone(), failures),
+        );
         let port = ClientPort::bind(
             config.listen_client,
             config.listen_client_clear,

@@ -4,6 +4,7 @@ mod batch;
 mod error;
 mod link;
 mod listing;
+mod moved;
 mod own_nodes;
 mod refusals;
 mod status;
@@ -17,17 +18,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::keys::RecordKey;
-use clustermesh_client::ClientConfig;
+use clustermesh_client::{ClientConfig, ClientError};
 use clustermesh_mesh::peering::{CidrOwners, CopyQuota, PeerCopyState, accept_config, forget};
 use clustermesh_mesh::{ClusterSettings, Reader};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, TaskGroup};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::{Config, PeerConfig};
 use crate::mesh::peering::writer::Writer;
 use crate::mesh::reader::StateReader;
-use crate::metrics::PeeringMetrics;
+use crate::metrics::{ClusterLabels, PeeringMetrics};
 use crate::store::Store;
 
 pub use status::PeerStatuses;
@@ -39,8 +41,7 @@ const FORGET_RETRY_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Peering {
     shared: Arc<Shared>,
-    links: Vec<link::Link>,
-    configured: BTreeSet<String>,
+    links: Vec<(PeerConfig, link::Link)>,
 }
 
 /// Shared by the peers' tasks.
@@ -54,12 +55,57 @@ struct Shared {
     ids: Mutex<BTreeMap<u32, String>>,
     /// How much of each peer is copied.
     quota: CopyQuota,
-    /// Peers whose orders about other clusters do not count here.
-    unheeded: BTreeSet<String>,
-    /// Number of configured peers.
-    peers: usize,
+    terms: Mutex<Arc<Terms>>,
     statuses: PeerStatuses,
     metrics: PeeringMetrics,
+}
+
+/// Everything that depends on the list of peers, which changes while the server runs.
+#[derive(Debug)]
+struct Terms {
+    settings: ClusterSettings,
+    configured: BTreeSet<String>,
+    /// Peers whose orders about other clusters do not count here.
+    unheeded: BTreeSet<String>,
+}
+
+impl Terms {
+    fn of(config: &Config, settings: &ClusterSettings) -> Arc<Self> {
+        let unheeded = config.peers.iter().filter(|peer| !peer.follow_evacuations);
+        Arc::new(Self {
+            settings: config.with_peers(settings.clone()),
+            configured: config.peer_names().into_iter().collect(),
+            unheeded: unheeded.map(|peer| peer.name.clone()).collect(),
+        })
+    }
+}
+
+impl Shared {
+    fn terms(&self) -> Arc<Terms> {
+        Arc::clone(&self.terms.lock())
+    }
+
+    fn link(
+        self: &Arc<Self>,
+        config: &Config,
+        peer: &PeerConfig,
+    ) -> Result<link::Link, ClientError> {
+        let client = client_config(config, peer);
+        self.statuses.add(peer, &client)?;
+        link::Link::new(Arc::clone(self), peer, client)
+    }
+
+    /// Frees the id and the ranges of a former peer. Every replica does that, because each may lead later.
+    fn release(&self, name: &str) {
+        self.statuses.remove(name);
+        self.owners.lock().release_cluster(name);
+        self.ids.lock().retain(|_, holder| holder != name);
+        let labels = ClusterLabels {
+            cluster: name.to_owned(),
+        };
+        self.metrics.synced.remove(&labels);
+        self.metrics.revision.remove(&labels);
+    }
 }
 
 impl Peering {
@@ -83,50 +129,80 @@ impl Peering {
                 records_max: config.limits.max_records_per_peer,
                 bytes_max: config.limits.max_bytes_per_peer,
             },
-            unheeded: config
-                .peers
-                .iter()
-                .filter(|peer| !peer.follow_evacuations)
-                .map(|peer| peer.name.clone())
-                .collect(),
-            peers: config.peers.len(),
+            terms: Mutex::new(Terms::of(config, settings)),
             statuses: statuses.clone(),
             metrics: metrics.clone(),
         });
         let mut links = Vec::new();
         for peer in &config.peers {
-            let client = client_config(config, peer);
-            statuses.add(&peer.name, &client)?;
-            links.push(link::Link::new(Arc::clone(&shared), &peer.name, client)?);
+            links.push((peer.clone(), shared.link(config, peer)?));
         }
-        Ok(Self {
-            shared,
-            links,
-            configured: config.peers.iter().map(|peer| peer.name.clone()).collect(),
-        })
+        Ok(Self { shared, links })
     }
 
-    /// Copies until the drain begins.
-    pub async fn run(self, drain: Drain) {
+    /// Copies until the drain begins, and follows the peers of `current`. Links of unchanged peers are not touched.
+    pub async fn run(self, mut current: watch::Receiver<Arc<Config>>, drain: Drain) {
         // Ours come first; what changes while the stored copies are taken up is seen by the follower.
         drop(own_nodes::take_up(&self.shared));
         self.take_up_stored();
-        let mut tasks = drain.group();
-        tasks.spawn("own-nodes", own_nodes::follow(Arc::clone(&self.shared)));
-        let forget = forget_others(Arc::clone(&self.shared), self.configured);
-        tasks.spawn_finite("former-peers", forget);
-        for link in self.links {
-            tasks.spawn("peer-link", link.run());
+        let Self { shared, mut links } = self;
+        let (mut tasks, mut forgetting) = (drain.group(), drain.group());
+        tasks.spawn("own-nodes", own_nodes::follow(Arc::clone(&shared)));
+        // A group for each, so that one link can be awaited when it is replaced.
+        let mut running: Vec<(PeerConfig, TaskGroup)> = Vec::new();
+        loop {
+            let forget = forget_others(Arc::clone(&shared), shared.terms().configured.clone());
+            forgetting.spawn_finite("former-peers", forget);
+            for (peer, link) in links.drain(..) {
+                let mut group = drain.group();
+                group.spawn("peer-link", link.run());
+                running.push((peer, group));
+            }
+            tokio::select! {
+                () = drain.draining() => break,
+                Ok(()) = current.changed() => {}
+            }
+            let config = Arc::clone(&current.borrow_and_update());
+            forgetting.shutdown().await;
+            let terms = Terms::of(&config, &shared.settings);
+            for (peer, mut group) in std::mem::take(&mut running) {
+                if config.peers.contains(&peer) {
+                    running.push((peer, group));
+                    continue;
+                }
+                group.shutdown().await;
+                if !terms.configured.contains(&peer.name) {
+                    shared.release(&peer.name);
+                }
+            }
+            *shared.terms.lock() = terms;
+            for peer in &config.peers {
+                if running.iter().any(|(known, _)| known == peer) {
+                    continue;
+                }
+                match shared.link(&config, peer) {
+                    Ok(link) => links.push((peer.clone(), link)),
+                    Err(error) => warn!(
+                        peer = peer.name,
+                        %error,
+                        "cannot use the peer's new settings; correct them, or restart the server"
+                    ),
+                }
+            }
         }
-        drain.draining().await;
+        for (_, group) in &mut running {
+            group.shutdown().await;
+        }
+        forgetting.shutdown().await;
         tasks.shutdown().await;
     }
 
     /// Peers whose copies stand in the store keep their ids and pod CIDRs against newcomers, whoever connects first.
     fn take_up_stored(&self) {
+        let terms = self.shared.terms();
         let mut owners = self.shared.owners.lock();
         let mut ids = self.shared.ids.lock();
-        for name in &self.configured {
+        for name in &terms.configured {
             let key = RecordKey::ClusterConfig {
                 cluster: name.clone(),
             }
@@ -136,7 +212,7 @@ impl Peering {
                 let Some(stored) = reader.get(&key) else {
                     return;
                 };
-                match accept_config(&self.shared.settings, name, Some(&stored.value), &ids) {
+                match accept_config(&terms.settings, name, Some(&stored.value), &ids) {
                     Ok(peer) => {
                         ids.insert(peer.cluster_id, name.clone());
                         // Only its claims matter here; what has to change is found again when the peer is connected.
@@ -156,7 +232,7 @@ impl Peering {
     }
 }
 
-fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig {
+pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig {
     let url = |endpoint: &String| match endpoint.strip_prefix("https://") {
         Some(_) => endpoint.clone(),
         None => format!("https://{endpoint}"),

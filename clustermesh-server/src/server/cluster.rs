@@ -11,7 +11,8 @@ use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_mesh::ClusterSettings;
-use clustermesh_process::{Drain, ReadyToken, TaskGroup};
+use clustermesh_process::{Drain, LastFault, ReadyToken, TaskGroup};
+use tokio::sync::watch;
 use tonic::service::RoutesBuilder;
 use tracing::{info, warn};
 
@@ -38,7 +39,8 @@ struct ClusterParts {
     settings: Arc<ClusterSettings>,
     planner: Planner,
     gossip: Gossip,
-    peers: Vec<String>,
+    /// The configuration with the present peers. `settings` says nothing about peers.
+    current: watch::Receiver<Arc<Config>>,
     peers_see_all_flows: bool,
     agent_port: u16,
     spiffe: Option<Arc<Issuer>>,
@@ -47,6 +49,7 @@ struct ClusterParts {
 /// Parts of every server.
 pub(super) struct Base<'a> {
     pub config: &'a Config,
+    pub current: watch::Receiver<Arc<Config>>,
     pub store: &'a Store,
     pub metrics: &'a Metrics,
     pub drain: &'a Drain,
@@ -64,6 +67,7 @@ pub(super) async fn start(
 ) -> anyhow::Result<Option<SocketAddr>> {
     let Base {
         config,
+        current,
         store,
         metrics,
         drain,
@@ -72,7 +76,7 @@ pub(super) async fn start(
     let parts = ClusterParts {
         planner: Planner::start(store.clone(), &settings.name, drain),
         gossip,
-        peers: config.peers.iter().map(|peer| peer.name.clone()).collect(),
+        current,
         peers_see_all_flows: config.peers_see_all_flows,
         agent_port: config
             .cluster
@@ -129,7 +133,8 @@ pub(super) async fn start(
         &parts.gossip.peers,
         &metrics.peering,
     )?;
-    tasks.spawn("peering", peering.run(drain.clone()));
+    tasks.spawn("peering", peering.run(parts.current.clone(), drain.clone()));
+    tasks.spawn("own-overlaps", tell_overlaps(store.clone(), parts));
     Ok(enrolment_address)
 }
 
@@ -214,7 +219,27 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
         .spiffe
         .as_ref()
         .map_or(&[][..], |issuer| &issuer.roots);
-    own_records::write(&parts.planner, &parts.settings, roots).await
+    let config = Arc::clone(&parts.current.borrow());
+    let settings = config.with_peers(ClusterSettings::clone(&parts.settings));
+    own_records::write(&parts.planner, &settings, roots).await
+}
+
+/// Writes the own records again when the peers change, because they name those with `allow_overlap`. Never returns.
+async fn tell_overlaps(store: Store, parts: ClusterParts) {
+    let mut current = parts.current.clone();
+    while current.changed().await.is_ok() {
+        let mut last = LastFault::default();
+        while let Err(status) = write_own(&store, &parts).await {
+            if last.raise(status.message()) {
+                warn!(
+                    error = last.current(),
+                    "cannot tell peers of allow_overlap; retrying"
+                );
+            }
+            tokio::time::sleep(OWN_RECORDS_RETRY_PAUSE).await;
+        }
+    }
+    std::future::pending().await
 }
 
 fn add_services(
@@ -228,7 +253,7 @@ fn add_services(
         store.clone(),
         parts.settings.name.clone(),
         parts.settings.id,
-        parts.peers.clone(),
+        parts.current.clone(),
         metrics.watch.clone(),
         drain.clone(),
     );

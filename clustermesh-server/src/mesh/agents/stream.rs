@@ -15,13 +15,14 @@ use clustermesh_process::Drain;
 use clustermesh_raft::{WatchEnd, WatchItem, WatchSpec};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::server::{Grpc, NamedService, ServerStreamingService};
 use tonic::{Request, Response, Status};
 
 use crate::auth::{Caller, Role};
+use crate::config::Config;
 use crate::etcd::status::kv_status;
 use crate::mesh::agents::listing::{ListingPlace, can_resume, visible_ranges};
 use crate::mesh::agents::message::{AgentCodec, AgentMessage, Changes};
@@ -58,7 +59,7 @@ pub struct AgentStreamService {
     store: Store,
     cluster: String,
     cluster_id: u32,
-    peers: Vec<String>,
+    config: watch::Receiver<Arc<Config>>,
     metrics: WatchMetrics,
     drain: Drain,
     permits: Permits,
@@ -66,13 +67,13 @@ pub struct AgentStreamService {
 }
 
 impl AgentStreamService {
-    /// Serves the records of `store` as cluster `cluster` with number `cluster_id`, which copies `peers`.
+    /// Serves the records of `store` as cluster `cluster` with number `cluster_id`, which copies the peers of `config`.
     #[must_use]
     pub fn new(
         store: Store,
         cluster: String,
         cluster_id: u32,
-        peers: Vec<String>,
+        config: watch::Receiver<Arc<Config>>,
         metrics: WatchMetrics,
         drain: Drain,
     ) -> Self {
@@ -80,7 +81,7 @@ impl AgentStreamService {
             store,
             cluster,
             cluster_id,
-            peers,
+            config,
             metrics,
             drain,
             permits: Permits::new(MAX_SESSIONS, MAX_STREAMS_OF_ONE_NODE),
@@ -171,6 +172,8 @@ impl AgentStreamService {
             };
             (listing, node, keys, revision)
         });
+        let mut config = self.config.clone();
+        let peers = config.borrow_and_update().peer_names();
         let start = StreamStart {
             store_id: self.store.cluster_id(),
             replica_id: self.store.member_id(),
@@ -178,7 +181,7 @@ impl AgentStreamService {
             cluster_id: self.cluster_id,
             full_listing: listing.is_some(),
             peers_known: true,
-            peers: self.peers.clone(),
+            peers: peers.clone(),
             lacks_remote_pods: node.as_ref().is_some_and(NodeView::lacks_remote_pods),
         };
         let (messages, stream) = mpsc::channel(AGENT_QUEUE_MESSAGES);
@@ -195,10 +198,16 @@ impl AgentStreamService {
             (self.store.clone(), self.metrics.clone(), self.drain.clone());
         tokio::spawn(async move {
             metrics.agent_streams.inc();
+            // Only the start of a stream names the peers.
+            let other_peers = async {
+                let changed = config.wait_for(|config| config.peer_names() != peers);
+                changed.await.is_ok()
+            };
             let ended = tokio::select! {
                 ended = outgoing.run(&store, start, listing) => ended,
                 refusal = asker.refused(|asker| asker.permit_records(Access::Read)) => Err(refusal),
                 () = messages.closed() => Ok(()),
+                true = other_peers => Err(Status::aborted("the cluster's peers have changed")),
                 () = drain.draining() => Err(Status::unavailable("etcdserver: server stopped")),
             };
             if let Err(status) = ended {

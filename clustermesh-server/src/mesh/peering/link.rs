@@ -12,7 +12,9 @@ use tracing::{debug, info, warn};
 
 use super::Shared;
 use super::error::LinkError;
+use super::moved::Search;
 use super::sync::{CopySession, Limits};
+use crate::config::PeerConfig;
 use crate::metrics::ClusterLabels;
 
 /// First pause after a failure.
@@ -23,6 +25,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 /// A follower looks this often whether it leads now.
 const FOLLOWER_PAUSE: Duration = Duration::from_millis(500);
+/// A follower looks this often where the peer's server is.
+const FOLLOW_MOVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The same error is told again after this.
 const SAME_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,6 +59,8 @@ pub(super) struct Link {
     shared: Arc<Shared>,
     name: String,
     client: ClientConfig,
+    /// `Some` if the peer's server moves between its nodes.
+    search: Option<Search>,
     /// Kept over reconnections; lost with leadership.
     copy: Option<PeerCopyState>,
     /// The term that `copy` is of.
@@ -65,14 +71,15 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn new(
         shared: Arc<Shared>,
-        name: &str,
+        peer: &PeerConfig,
         client: ClientConfig,
     ) -> Result<Self, ClientError> {
         // Made anew for each connection; here only to find mistakes at start.
         Client::new(&client)?;
         Ok(Self {
             shared,
-            name: name.to_owned(),
+            name: peer.name.clone(),
+            search: peer.search_nodes.then(Search::default),
             client,
             copy: None,
             term: 0,
@@ -84,10 +91,17 @@ impl Link {
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut warnings = Warnings::default();
+        let mut followed: Option<Instant> = None;
         loop {
             let Some(term) = self.shared.store.leading_term() else {
                 self.copy = None;
                 self.shared.statuses.not_leading(&self.name);
+                if followed.is_none_or(|at| at.elapsed() >= FOLLOW_MOVE_INTERVAL) {
+                    followed = Some(Instant::now());
+                    self.shared
+                        .statuses
+                        .follow_move(&self.shared.store, &self.name);
+                }
                 tokio::time::sleep(FOLLOWER_PAUSE).await;
                 continue;
             };
@@ -153,7 +167,14 @@ impl Link {
         &mut self,
         synced: &mut bool,
     ) -> Result<std::convert::Infallible, LinkError> {
-        let client = Client::connect(&self.client).await?;
+        let client = match &mut self.search {
+            Some(search) => {
+                search
+                    .connect(&self.shared.store, &self.name, &self.client)
+                    .await?
+            }
+            None => Client::connect(&self.client).await?,
+        };
         self.shared.statuses.connected(&self.name, client.clone());
         let mut sync = CopySession::begin(
             &self.shared,

@@ -12,6 +12,8 @@ use clustermesh_client::{Client, ClientConfig, ClientError};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::moved;
+use crate::config::PeerConfig;
 use crate::mesh::gossip::wire::{Leading, SILENCE_MAX};
 use crate::store::Store;
 
@@ -40,6 +42,8 @@ struct Peer {
     linked: Option<Client>,
     /// For questions of a replica that does not lead; it connects when it is first asked.
     asked: Client,
+    /// The configured way to a server that moves between its nodes.
+    moving: Option<ClientConfig>,
     /// Without what stands in the store: revisions and counts.
     status: PeerStatus,
 }
@@ -84,14 +88,29 @@ impl PeerStatuses {
     ///
     /// # Errors
     /// The configuration cannot be used.
-    pub(super) fn add(&self, name: &str, config: &ClientConfig) -> Result<(), ClientError> {
-        let peer = Peer {
+    pub(super) fn add(&self, peer: &PeerConfig, config: &ClientConfig) -> Result<(), ClientError> {
+        let known = Peer {
             linked: None,
             asked: Client::new(config)?,
-            status: begun(name),
+            moving: peer.search_nodes.then(|| config.clone()),
+            status: begun(&peer.name),
         };
-        self.inner.lock().peers.insert(name.to_owned(), peer);
+        self.inner.lock().peers.insert(peer.name.clone(), known);
         Ok(())
+    }
+
+    pub(super) fn remove(&self, name: &str) {
+        self.inner.lock().peers.remove(name);
+    }
+
+    /// Points the own client of a peer at the nodes that have its server now.
+    pub(super) fn follow_move(&self, store: &Store, name: &str) {
+        let moving = |peer: &Peer| Some((peer.asked.clone(), peer.moving.clone()?));
+        let found = self.inner.lock().peers.get(name).and_then(moving);
+        if let Some((client, config)) = found {
+            // The client keeps its endpoints if no node has the label.
+            _ = client.set_endpoints(moved::homes(store, name, &config));
+        }
     }
 
     /// All peers by name, without revisions and counts, as the replica of `store` knows them.

@@ -182,7 +182,7 @@ impl<'a> CopySession<'a> {
             value: Some(copied_config(
                 self.name,
                 &switch::in_mode(&self.config, self.earlier_mode.as_ref()),
-                !self.shared.unheeded.contains(self.name),
+                !self.shared.terms().unheeded.contains(self.name),
                 self.copy.peer().stand_ins().is_some(),
             )?),
         })
@@ -371,7 +371,7 @@ impl<'a> CopySession<'a> {
         // Its answer comes behind everything that happened before.
         stream.request_progress().await?;
         let mut caught_up = false;
-        let mut timing = Timing::new(Instant::now(), self.shared.peers);
+        let mut timing = Timing::new(Instant::now(), self.shared.terms().configured.len());
         loop {
             let response = tokio::select! {
                 response = stream.next() => response?,
@@ -539,7 +539,7 @@ impl<'a> CopySession<'a> {
 /// Judges the configuration and reserves the peer's id.
 fn accept(shared: &Shared, name: &str, config: Option<&[u8]>) -> Result<Peer, LinkError> {
     let mut ids = shared.ids.lock();
-    let peer = accept_config(&shared.settings, name, config, &ids)?;
+    let peer = accept_config(&shared.terms().settings, name, config, &ids)?;
     ids.retain(|id, holder| holder != name || *id == peer.cluster_id);
     ids.insert(peer.cluster_id, name.to_owned());
     Ok(peer)
