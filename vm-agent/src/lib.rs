@@ -150,7 +150,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             enrolment::keep_renewed(&renewing, &files, &way_back).await
         });
         tasks.spawn("renewal-servers", async move {
-            servers::follow(&of_servers, &client).await
+            servers::follow(&of_servers, &client, None).await
         });
         tasks.spawn("resolved", async move {
             resolver::resolved::keep_told(&of_resolver).await

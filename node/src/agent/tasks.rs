@@ -54,9 +54,9 @@ pub(super) fn start(
         let checks = readiness::run_own_check(prober(), check, drain.clone());
         drain.spawn("machine-check", checks);
     }
-    let (config, client) = (Arc::clone(&node.config), handles.client.clone());
+    let (followed, client) = (node.clone(), handles.client.clone());
     drain.spawn("server-endpoints", async move {
-        servers::follow(&config, &client).await
+        servers::follow(&followed.config, &client, Some(&*followed.signals)).await
     });
     let (endpoints, client) = (Arc::clone(&handles.endpoints), handles.client.clone());
     let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client);

@@ -84,6 +84,9 @@ pub struct Config {
     /// Addresses on the underlay; empty = the first global one of each family on these devices.
     #[serde(default)]
     pub underlay_addresses: Vec<IpAddr>,
+    /// The node's addresses as Kubernetes has them. Without the two keys above, these and their devices are preferred.
+    #[serde(default)]
+    pub node_ips: Vec<IpAddr>,
     /// Pod CIDRs that another system chose for this node, as Kubernetes does. The server grants them if they are free.
     #[serde(default)]
     pub pod_cidrs: Vec<IpNetwork>,

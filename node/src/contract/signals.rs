@@ -1,6 +1,6 @@
 //! Facts about this node that tasks share. Each channel holds the latest value, and only one task writes it.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Instant;
 
 use clustermesh_node_core::endpoints::ipam::Attachment;
@@ -32,6 +32,8 @@ pub struct Signals {
     pub reduced: watch::Sender<Option<String>>,
     /// True while programs of an earlier map layout continue with their maps. The main loop writes it.
     pub is_taking_over: watch::Sender<bool>,
+    /// The labels of the configuration file, once they differ from those at the start.
+    pub labels: watch::Sender<Option<BTreeMap<String, String>>>,
     /// Makes the session reconnect if the features would now send another `Hello`.
     pub hello_changes: watch::Sender<()>,
     /// Warnings about this machine for the operator. The main loop writes them.
@@ -54,6 +56,7 @@ impl Signals {
             registered: watch::Sender::new(HashSet::new()),
             reduced: watch::Sender::new(None),
             is_taking_over: watch::Sender::new(false),
+            labels: watch::Sender::new(None),
             hello_changes: watch::Sender::new(()),
             warnings: watch::Sender::new(Vec::new()),
             chaining_faults: watch::Sender::new(Vec::new()),

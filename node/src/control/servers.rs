@@ -1,5 +1,5 @@
-//! Follows the addresses of the cluster's servers. Servers may move or get replicas, and the agent finds them without a
-//! restart.
+//! Follows the addresses of the cluster's servers and the node's labels in the configuration file. Servers may move or
+//! get replicas, and Kubernetes labels running nodes.
 
 use std::time::Duration;
 
@@ -8,29 +8,46 @@ use clustermesh_process::LastFault;
 use tracing::{info, warn};
 
 use crate::base::config::Config;
+use crate::contract::signals::Signals;
 
 /// Interval at which the configuration is read.
-const READ_EVERY: Duration = Duration::from_secs(10);
+const READ_EVERY: Duration = Duration::from_secs(2);
 
-/// Makes the client use the endpoints that the configuration file names at present. Never returns.
-pub async fn follow(config: &Config, client: &Client) {
+/// Makes the client use the endpoints that the configuration file names at present, and tells `signals` of its labels.
+/// Never returns.
+pub async fn follow(config: &Config, client: &Client, signals: Option<&Signals>) {
+    let mut labels = config.labels.clone();
     let mut known = config.client();
     let mut last = LastFault::default();
     loop {
         tokio::time::sleep(READ_EVERY).await;
         let read = tokio::task::block_in_place(|| read_again(config, client, &mut known));
         match read {
-            Ok(()) => _ = last.clear(),
+            Ok(new) => {
+                last.clear();
+                if let Some(signals) = signals
+                    && new.cluster == config.cluster
+                    && new.labels != labels
+                {
+                    labels = new.labels;
+                    signals.labels.send_replace(Some(labels.clone()));
+                    signals.hello_changes.send_replace(());
+                }
+            }
             Err(error) if last.raise(&error) => warn!(
                 fault = last.current(),
-                "cannot reload server.endpoints from the configuration; keeping the previous ones"
+                "cannot reload server.endpoints and labels from the configuration; keeping the previous ones"
             ),
             Err(_) => {}
         }
     }
 }
 
-fn read_again(config: &Config, client: &Client, known: &mut ClientConfig) -> anyhow::Result<()> {
+fn read_again(
+    config: &Config,
+    client: &Client,
+    known: &mut ClientConfig,
+) -> anyhow::Result<Config> {
     let new = config.reload()?;
     let wanted = new.client();
     // A change of cluster or certificates needs a restart. The new endpoints belong to that change, so they are not
@@ -43,7 +60,7 @@ fn read_again(config: &Config, client: &Client, known: &mut ClientConfig) -> any
         info!(endpoints = ?wanted.endpoints, "server.endpoints has changed; using the new servers");
         *known = wanted;
     }
-    Ok(())
+    Ok(new)
 }
 
 #[cfg(test)]

@@ -76,9 +76,14 @@ impl Sessions {
     }
 }
 
-/// Returns the features' part of the first message.
+/// Returns the part of the first message that can change: the labels, and what the features add.
 fn hello_of_features(node: &Node) -> Hello {
-    let mut hello = Hello::default();
+    let reloaded = node.signals.labels.borrow().clone();
+    let labels = reloaded.unwrap_or_else(|| node.config.labels.clone());
+    let mut hello = Hello {
+        labels: labels.into_iter().collect(),
+        ..Hello::default()
+    };
     for feature in node.features.all() {
         feature.hello(&mut hello);
     }
@@ -153,7 +158,6 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
         node: node.config.node.clone(),
         boot_id: boot_id.trim().to_owned(),
         underlay_addresses,
-        labels: node.config.labels.clone().into_iter().collect(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         map_layout_version: LAYOUT_VERSION,
         session_ttl_seconds: node.config.session_ttl_seconds,
@@ -304,7 +308,7 @@ async fn talk(
             }
             Ok(()) = hello_inputs.hello_changes.changed() => {
                 if hello_of_features(node) != hello_inputs.of_features {
-                    info!("this node's keys or abilities have changed; reconnecting to the server to report them");
+                    info!("this node's labels, keys or abilities have changed; reconnecting to the server to report them");
                     return Ok(());
                 }
             }

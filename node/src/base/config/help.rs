@@ -25,6 +25,7 @@ Settings that may stand above [server], with their defaults:
   tunnel_port = 8472           # UDP; choose another port if the network or another overlay uses this one
   underlay_devices = []        # none: the device of the default route
   underlay_addresses = []      # none: the first global address of each family on underlay_devices
+  node_ips = []                # preferred if an Ethernet device has them, and the two keys above are empty
   pod_cidrs = []               # wanted for this node's pods, at most one of each family; the server decides
   mtu = 0                      # of pods, bytes; 0: the underlay's less the tunnel's headers
   masquerade = "auto"          # pods leave the mesh with the node's address: "on", "off"; auto: on with a tunnel

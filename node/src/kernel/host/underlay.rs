@@ -96,6 +96,25 @@ pub async fn device_to_server(handle: &Handle, config: &Config) -> Option<Link> 
     (link.has_ethernet_header && !link.is_loopback && !link.name.starts_with("cm_")).then_some(link)
 }
 
+/// Returns the devices that have one of the addresses. Loopback, dummy and point-to-point devices cannot carry the tunnel.
+async fn devices_with(handle: &Handle, addresses: &[IpAddr]) -> anyhow::Result<Vec<u32>> {
+    let mut devices = Vec::new();
+    if addresses.is_empty() {
+        return Ok(devices);
+    }
+    let addressed = netlink::addressed(handle).await?;
+    for device in netlink::links(handle).await? {
+        let can_carry = device.has_ethernet_header && !device.is_loopback && !device.noarp;
+        if can_carry && addressed.contains(&device.index) {
+            let own = netlink::link_addresses(handle, device.index).await?;
+            if own.iter().any(|address| addresses.contains(&address.ip)) {
+                devices.push(device.index);
+            }
+        }
+    }
+    Ok(devices)
+}
+
 /// Chooses the first address of each family, IPv4 first, and the devices that have them. `found` are devices with
 /// addresses, the best first. If addresses are `configured`, only these count.
 fn choose(
@@ -160,6 +179,21 @@ impl Underlay {
     pub async fn find(handle: &Handle, config: &Config, held: &[IpAddr]) -> anyhow::Result<Self> {
         let mut devices = configured_devices(handle, config).await?;
         let default = netlink::default_route(handle).await?;
+        if devices.is_empty() && config.underlay_addresses.is_empty() {
+            devices = devices_with(handle, &config.node_ips).await?;
+            if !devices.is_empty() {
+                // Outside clients come by the default route, and pods leave by it.
+                for device in netlink::links(handle).await? {
+                    let is_new = !devices.contains(&device.index);
+                    if is_new
+                        && device.has_ethernet_header
+                        && default.devices.contains(&device.index)
+                    {
+                        devices.push(device.index);
+                    }
+                }
+            }
+        }
         if devices.is_empty() {
             ensure!(
                 !default.devices.is_empty(),
@@ -292,7 +326,7 @@ impl Underlay {
             found.extend(of_device.into_iter().map(|address| (*device, address.ip)));
         }
         // The sort is stable, so otherwise the order of the devices decides.
-        found.sort_by_key(|(_, ip)| !held.contains(ip));
+        found.sort_by_key(|(_, ip)| (!held.contains(ip), !config.node_ips.contains(ip)));
         let (mut addresses, mut egress) = choose(&found, &config.underlay_addresses)?;
         let machine = config.machine.as_ref();
         let mut device_address = None;
