@@ -14,9 +14,10 @@ use crate::explain::ExplainArgs;
 use crate::flows::FlowsArgs;
 use crate::get::GetArgs;
 use crate::global::GlobalArgs;
+use crate::install::{ChartArgs, InstallArgs, UninstallArgs};
 use crate::member::MemberArgs;
 use crate::objects::{ApplyArgs, DeleteArgs};
-use crate::pair::ConnectArgs;
+use crate::pair::{ConnectArgs, DisconnectArgs};
 use crate::policy::PolicyArgs;
 use crate::service::ServiceArgs;
 use crate::snapshot::SnapshotArgs;
@@ -24,6 +25,7 @@ use crate::status::StatusArgs;
 use crate::sysdump::SysdumpArgs;
 use crate::troubleshoot::TroubleshootArgs;
 use crate::ui::UiArgs;
+use crate::version::VersionArgs;
 use crate::vm::VmArgs;
 
 const EXIT_CODES: &str = "\
@@ -201,6 +203,28 @@ Examples:
   clustermesh vm expose db --port 5432
   clustermesh vm revoke db-1")]
     Vm(VmArgs),
+    /// Install the Helm chart in a Kubernetes cluster, with values that fit it, and wait for its pods
+    #[command(after_help = "\
+It finds the pod CIDR, the CNI directories and other CNI plugins, and says what it chose.
+It needs Helm 3.14 or newer in PATH. The result is an ordinary Helm release.
+
+Examples:
+  clustermesh install --context east --image IMAGE
+  clustermesh install --dry-run
+  clustermesh install --cluster-name east --cluster-id 1 -f values.yaml --set ui.enabled=true")]
+    Install(InstallArgs),
+    /// Replace the Helm chart by this command's, keep its values, and wait for its pods
+    #[command(after_help = "\
+Examples:
+  clustermesh upgrade --context east --image IMAGE
+  clustermesh upgrade --set server.replicas=3")]
+    Upgrade(ChartArgs),
+    /// Remove the Helm chart, and what its agents have set up on the nodes
+    #[command(after_help = "\
+Examples:
+  clustermesh uninstall --context east
+  clustermesh uninstall --keep-nodes --yes")]
+    Uninstall(UninstallArgs),
     /// Connect two Kubernetes clusters that have the chart: each gets the other's address, CA and a certificate to read
     /// with
     #[command(after_help = "\
@@ -210,6 +234,18 @@ Examples:
   clustermesh connect --context east --to-context merged --allow-overlap
   clustermesh connect --context east --to-context west --declare manifests")]
     Connect(ConnectArgs),
+    /// Undo `connect`: each cluster forgets the other's records, and refuses its certificate
+    #[command(after_help = "\
+Examples:
+  clustermesh disconnect --context east --to-context west
+  clustermesh disconnect --context east west")]
+    Disconnect(DisconnectArgs),
+    /// Show the versions of this command, and of the cluster's chart, server and agents
+    #[command(after_help = "\
+Examples:
+  clustermesh version --context east
+  clustermesh version --client")]
+    Version(VersionArgs),
     /// Make a certificate authority and certificates for tests and development
     #[command(after_help = "\
 Examples:

@@ -12,6 +12,7 @@ mod explain;
 mod flows;
 mod get;
 mod global;
+mod install;
 mod kind_names;
 mod manifests;
 mod member;
@@ -31,6 +32,7 @@ mod sysdump;
 mod troubleshoot;
 mod ui;
 mod unenforced;
+mod version;
 mod vm;
 
 use std::process::ExitCode;
@@ -86,7 +88,12 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Policy(args) => policy::run(global, &args).await,
         Command::Egress(args) => egress::run(global, &args).await,
         Command::Vm(args) => vm::run(global, &args).await,
-        Command::Connect(args) => pair::run(global, &args).await,
+        Command::Install(args) => install::install(global, &args).await,
+        Command::Upgrade(args) => install::upgrade(global, &args).await,
+        Command::Uninstall(args) => install::uninstall(global, &args).await,
+        Command::Connect(args) => install::interruptible(pair::run(global, &args)).await,
+        Command::Disconnect(args) => install::interruptible(pair::disconnect(global, &args)).await,
+        Command::Version(args) => version::run(global, &args).await,
         Command::DevCa(args) => dev_ca::run(&args, global.output),
         Command::Completion { shell } => shell::completion(shell),
         Command::Man { directory } => shell::man_pages(&directory),

@@ -1,18 +1,31 @@
-//! `connect`: introduces two Kubernetes clusters to each other.
+//! `connect`: introduces two Kubernetes clusters to each other. `disconnect` undoes that.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use clustermesh_api::names::check_cluster_name;
-use clustermesh_kubernetes::access::{Installation, Target, wait_until_ready};
-use clustermesh_kubernetes::connect::{Declaration, check_started, connect, declare};
-use serde_json::{Value, json};
+use clustermesh_api::v1::peer_status::State;
+use clustermesh_client::Client;
+use clustermesh_kubernetes::access::{Access, Installation, NotReady, Target, wait_until_ready};
+use clustermesh_kubernetes::connect::{
+    Declaration, check_started, connect, declare, forget, restart_if_earlier,
+};
+use clustermesh_kubernetes::install::check_rollout;
+use ipnetwork::IpNetwork;
+use serde_json::{Map, Value, json};
+use tokio::time::timeout;
 
+use crate::connect::Way;
 use crate::global::{GlobalArgs, Output, parse_duration};
-use crate::output;
+use crate::policy::admitting::{Admitting, admitting, to_text};
+use crate::{install, output};
+
+/// Time limit for one answer of a server.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub struct ConnectArgs {
@@ -25,9 +38,12 @@ pub struct ConnectArgs {
     /// Namespace of the chart in both clusters [default: wherever it is found]
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
-    /// Longest wait for each server to start: a number with ms, s or m
+    /// Longest wait for each server to start, and to sync: a number with ms, s or m
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     pub timeout: Duration,
+    /// Do not wait until the clusters have synced
+    #[arg(long)]
+    pub no_wait: bool,
     /// Connect them also if their pods have the same IPv4 range. They then reach each other's global services
     #[arg(long)]
     pub allow_overlap: bool,
@@ -40,15 +56,153 @@ pub struct ConnectArgs {
     pub declare: Option<PathBuf>,
 }
 
+#[derive(Debug, Args)]
+pub struct DisconnectArgs {
+    /// Name of the other cluster, if it is gone or not yours. Only the first cluster is changed then
+    #[arg(value_name = "CLUSTER", required_unless_present_any = ["to_context", "to_kubeconfig"], conflicts_with_all = ["to_context", "to_kubeconfig"])]
+    pub peer: Option<String>,
+    /// Context of the other cluster; --context names the first one
+    #[arg(long, value_name = "NAME")]
+    pub to_context: Option<String>,
+    /// kubeconfig of the other cluster [default: the same]
+    #[arg(long, value_name = "FILE")]
+    pub to_kubeconfig: Option<PathBuf>,
+    /// Namespace of the chart in both clusters [default: wherever it is found]
+    #[arg(short, long, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// Longest wait for each server: a number with ms, s or m
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    pub timeout: Duration,
+    /// Do not wait until the servers have followed
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+fn other_target(one: &Target, kubeconfig: Option<&PathBuf>, context: Option<&String>) -> Target {
+    Target {
+        kubeconfig: kubeconfig.or(one.kubeconfig.as_ref()).cloned(),
+        context: context.cloned(),
+        namespace: one.namespace.clone(),
+    }
+}
+
+fn name_of(cluster: &Installation) -> &str {
+    cluster.setting("name").unwrap_or_default()
+}
+
+async fn client_of(cluster: &Installation) -> Result<Client> {
+    let access = Arc::new(Access::open(cluster.clone()).await?);
+    let way = Way {
+        config: access.config(),
+        access: Some(access),
+    };
+    Ok(way.client()?)
+}
+
+/// The policies of `cluster` that admit pods of `peer`.
+async fn admitting_in(cluster: &Installation, peer: &Installation) -> Result<Vec<Admitting>> {
+    let cidrs = peer.setting("podCIDRs").unwrap_or_default().split(',');
+    let cidrs: Vec<IpNetwork> = cidrs.filter_map(|cidr| cidr.trim().parse().ok()).collect();
+    let listed = async { admitting(&client_of(cluster).await?, name_of(peer), &cidrs).await };
+    timeout(ANSWER_TIMEOUT, listed)
+        .await
+        .context("its server does not answer")?
+}
+
+/// Waits until the server of `cluster` has synced with `peer`, or, without `is_wanted`, has dropped it.
+async fn wait_for_peer(
+    cluster: &Installation,
+    peer: &str,
+    is_wanted: bool,
+    limit: Duration,
+) -> Result<()> {
+    if cluster.setting("version").is_none() {
+        output::note(&format!(
+            "{cluster} has an earlier release, whose server restarts when its peers change"
+        ));
+        return wait_until_ready(limit, output::note, || check_rollout(cluster)).await;
+    }
+    let client = match wait_until_ready(limit, output::note, || client_of(cluster)).await {
+        // A user who may write the Secrets need not be allowed to ask the server.
+        Err(error) if !error.is::<NotReady>() => {
+            output::note(&format!("not waiting for {cluster}: {error:#}"));
+            return Ok(());
+        }
+        client => client?,
+    };
+    let check = || async {
+        let reason = match timeout(ANSWER_TIMEOUT, client.mesh_status()).await {
+            Err(_) => "it does not answer".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Ok(Ok(status)) => match (
+                status.peers.iter().find(|known| known.cluster == peer),
+                is_wanted,
+            ) {
+                (None, false) => return Ok(()),
+                (Some(known), true) if known.state() == State::Synced => return Ok(()),
+                (Some(known), true) if known.last_error.is_empty() => {
+                    format!("it syncs with {peer}")
+                }
+                (Some(known), true) => format!("it cannot read {peer} yet: {}", known.last_error),
+                (None, true) => format!("it has not read the settings for {peer} yet"),
+                (Some(_), false) => format!("it still has the peer {peer}"),
+            },
+        };
+        Err(cluster.pending("the server", &reason).into())
+    };
+    wait_until_ready(limit, output::note, check).await
+}
+
+pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()> {
+    let target = install::target(global, args.namespace.as_ref());
+    let one = Installation::find(&target).await?;
+    let mut sides = Vec::new();
+    let peer = match &args.peer {
+        Some(peer) => peer.clone(),
+        None => {
+            let other = other_target(
+                &target,
+                args.to_kubeconfig.as_ref(),
+                args.to_context.as_ref(),
+            );
+            let other = Installation::find(&other).await.context(
+                "nothing was changed; if the other cluster is gone, give its name in place of --to-context",
+            )?;
+            sides.push((other.clone(), name_of(&one).to_owned()));
+            name_of(&other).to_owned()
+        }
+    };
+    let own = name_of(&one).to_owned();
+    ensure!(own != peer, "both clusters are {own}: name the other one");
+    sides.insert(0, (one, peer.clone()));
+    let mut action = "not connected";
+    for (cluster, peer) in &sides {
+        let forgotten = forget(cluster, peer).await?;
+        if forgotten.was_connected {
+            action = "disconnected";
+            restart_if_earlier(cluster).await?;
+        }
+        if forgotten.was_declared {
+            output::note(&format!(
+                "deleted the ClusterConnection {peer} of {cluster}; remove it from your manifests too"
+            ));
+        }
+    }
+    for (cluster, peer) in sides.iter().filter(|_| !args.no_wait) {
+        let waited = wait_for_peer(cluster, peer, false, args.timeout).await;
+        waited
+            .context("the peer is removed from the settings, and the same command waits again")?;
+    }
+    match global.output {
+        Output::Table => output::print(&format!("{own} and {peer}: {action}\n")),
+        Output::Json => output::json(&json!({"clusters": [own, peer], "action": action})),
+    }
+}
+
 pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     let form = global.output;
-    let mut one = global.target();
-    one.namespace = args.namespace.clone().or(one.namespace);
-    let other = Target {
-        kubeconfig: args.to_kubeconfig.clone().or(one.kubeconfig.clone()),
-        context: args.to_context.clone(),
-        namespace: one.namespace.clone(),
-    };
+    let one = install::target(global, args.namespace.as_ref());
+    let other = other_target(&one, args.to_kubeconfig.as_ref(), args.to_context.as_ref());
     let (one, other) = (
         Installation::find(&one).await?,
         Installation::find(&other).await?,
@@ -71,7 +225,31 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         }
         return Ok(());
     }
-    let connected = connect(&one, &other, args.allow_overlap, args.dry_run).await?;
+    let mut connected = connect(&one, &other, args.allow_overlap, true).await?;
+    let sides = [(&one, &other), (&other, &one)];
+    let mut policies = Map::new();
+    for (cluster, peer) in sides.iter().filter(|_| connected.is_changed) {
+        match admitting_in(cluster, peer).await {
+            Ok(found) => {
+                if !found.is_empty() {
+                    output::note(&to_text(name_of(cluster), name_of(peer), &found));
+                }
+                policies.insert(name_of(cluster).to_owned(), json!(found));
+            }
+            Err(error) => output::note(&format!(
+                "cannot list the policies of {cluster} that admit {}: {error:#}",
+                name_of(peer)
+            )),
+        }
+    }
+    if !args.dry_run {
+        connected = connect(&one, &other, args.allow_overlap, false).await?;
+        tokio::try_join!(restart_if_earlier(&one), restart_if_earlier(&other))?;
+        for (cluster, peer) in sides.iter().filter(|_| !args.no_wait) {
+            let waited = wait_for_peer(cluster, name_of(peer), true, args.timeout).await;
+            waited.context("the clusters know each other, and the same command waits again")?;
+        }
+    }
     let [a, b] = &connected.clusters;
     let action = match (connected.is_changed, args.dry_run) {
         (false, _) => "unchanged",
@@ -80,7 +258,9 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     };
     match form {
         Output::Table => output::print(&format!("{a} and {b}: {action}\n")),
-        Output::Json => output::json(&json!({"clusters": connected.clusters, "action": action})),
+        Output::Json => output::json(
+            &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies}),
+        ),
     }
 }
 

@@ -93,6 +93,7 @@ impl Server {
         let (mut tasks, mut replica_tasks) = (drain.group(), drain.group());
 
         let gossip = Gossip::default();
+        let statuses = gossip.peers.clone();
         let port_metrics = metrics.replica_port.clone();
         let replica = start_replica(config, &gossip, port_metrics, &mut replica_tasks).await?;
         let store = Store::new(replica, config.auth_token_ttl_seconds);
@@ -153,7 +154,7 @@ impl Server {
             config.listen_client_clear,
             ClientPortParts {
                 tls,
-                services: Services::new(routes.routes(), store.clone(), reading_peers),
+                services: Services::new(routes.routes(), store.clone(), reading_peers, statuses),
                 gateway: Gateway::new(budget, config.limits.request_timeout())?,
                 pages: Pages::new(store.clone(), pages),
                 cluster: config.cluster.as_ref().map(|cluster| cluster.name.clone()),

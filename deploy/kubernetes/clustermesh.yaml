@@ -6,6 +6,17 @@ metadata:
     pod-security.kubernetes.io/enforce: privileged
 ---
 apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: clustermesh-critical-pods
+  namespace: clustermesh
+spec:
+  hard: {pods: 100k}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-cluster-critical, system-node-critical]}
+---
+apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: clustermesh-server
@@ -54,12 +65,12 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
-    verbs: [delete]
-  # A pod restarts when the clusters change that this one is connected with.
+    verbs: [delete, get]
+  # The data of a single server, while it moves to another node
   - apiGroups: [""]
-    resources: [pods/eviction]
-    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
-    verbs: [create]
+    resources: [secrets]
+    resourceNames: [clustermesh-handover]
+    verbs: [delete, get]
   # Rights to create cannot be limited to names.
   - apiGroups: [""]
     resources: [configmaps, secrets]
@@ -107,6 +118,25 @@ rules:
     verbs: [list, watch]
   - apiGroups: [""]
     resources: [services/status]
+    verbs: [patch]
+  # Helm does not upgrade CRDs, so the controller does.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames:
+      - bgpneighbors.clustermesh.io
+      - clusterconnections.clustermesh.io
+      - clusteregressgatewaypolicies.clustermesh.io
+      - egressgatewaypolicies.clustermesh.io
+      - egressippools.clustermesh.io
+      - evacuations.clustermesh.io
+      - loadbalancerippools.clustermesh.io
+      - peerviews.clustermesh.io
+      - serviceexports.multicluster.x-k8s.io
+      - serviceimports.multicluster.x-k8s.io
+    verbs: [create, get, patch]
+  # It clears the condition NetworkUnavailable, which clouds and former CNI plugins set.
+  - apiGroups: [""]
+    resources: [nodes/status]
     verbs: [patch]
   # What the mesh ignores of an object, it says there.
   - apiGroups: [""]
@@ -172,7 +202,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [get, list]
+    verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [namespaces, pods]
     verbs: [get]
@@ -337,6 +367,9 @@ metadata:
   name: clustermesh-config
   namespace: clustermesh
 data:
+  version: "0.1.0"
+  image: "clustermesh:latest"
+  chaining: "false"
   name: "main"
   id: "1"
   podCIDRs: "10.244.0.0/16"
@@ -376,9 +409,12 @@ spec:
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-cluster-critical
-      terminationGracePeriodSeconds: 20
-      tolerations:
-        - operator: Exists
+      terminationGracePeriodSeconds: 45
+      imagePullSecrets: []
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"key":"CriticalAddonsOnly","operator":"Exists"},{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"},{"key":"node-role.kubernetes.io/etcd","operator":"Exists"},{"key":"node-role.kubernetes.io/master","operator":"Exists"},{"key":"node.cilium.io/agent-not-ready","operator":"Exists"},{"key":"node.cloudprovider.kubernetes.io/uninitialized","operator":"Exists"},{"key":"node.kubernetes.io/disk-pressure","operator":"Exists"},{"key":"node.kubernetes.io/memory-pressure","operator":"Exists"},{"key":"node.kubernetes.io/network-unavailable","operator":"Exists"},{"key":"node.kubernetes.io/not-ready","operator":"Exists"},{"key":"node.kubernetes.io/pid-pressure","operator":"Exists"},{"key":"node.kubernetes.io/unreachable","operator":"Exists"}]
+      securityContext:
+        seLinuxOptions: {"level":"s0","type":"spc_t"}
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -429,6 +465,24 @@ spec:
               value: /run/clustermesh-server/operator.crt
             - name: CLUSTERMESH_KEY
               value: /run/clustermesh-server/operator.key
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          lifecycle:
+            # A single server takes its data along when its node is drained.
+            preStop:
+              exec:
+                command:
+                  - clustermesh-kubernetes
+                  - hand-over
+                  - --cluster=main
+                  - --cluster-id=1
+                  - --pod-cidr=10.244.0.0/16
+                  - --port=12379
+                  - --replicas=1
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9962, path: /readyz}
             periodSeconds: 5
@@ -437,8 +491,7 @@ spec:
             initialDelaySeconds: 60
             periodSeconds: 20
             failureThreshold: 6
-          resources:
-            requests: {cpu: 100m, memory: 128Mi}
+          resources: {"requests":{"cpu":"100m","memory":"128Mi"}}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}
             - {name: data, mountPath: /var/lib/clustermesh/server}
@@ -498,6 +551,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-controller
+      annotations: {}
     spec:
       serviceAccountName: clustermesh-controller
       # No pod gets a network before the controller has told the mesh of it.
@@ -511,11 +565,9 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-controller}}
-      tolerations:
-        - {operator: Exists, effect: NoSchedule}
-        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
-        # New pods wait for the controller: it leaves a lost node soon.
-        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+      imagePullSecrets: []
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"effect":"NoSchedule","operator":"Exists"},{"effect":"NoExecute","key":"node.kubernetes.io/not-ready","operator":"Exists"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":30}]
       containers:
         - name: controller
           image: "clustermesh:latest"
@@ -525,6 +577,9 @@ spec:
             - --cluster=main
             - --port=12379
             - --services=all
+            - --configure-coredns
+            - --update-crds
+            - --clear-network-unavailable
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -536,8 +591,7 @@ spec:
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9966, path: /readyz}
             periodSeconds: 5
-          resources:
-            requests: {cpu: 50m, memory: 64Mi}
+          resources: {"requests":{"cpu":"50m","memory":"64Mi"}}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-controller}
       volumes:
@@ -554,6 +608,66 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-controller
+---
+# One address for names in clusterset.local. The controller keeps its EndpointSlice, which leads to the agents' resolvers.
+apiVersion: v1
+kind: Service
+metadata:
+  name: clustermesh-dns
+  namespace: clustermesh
+spec:
+  ports:
+    - {name: dns, port: 53, protocol: UDP}
+    - {name: dns-tcp, port: 53, protocol: TCP}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: clustermesh-dns
+  namespace: clustermesh
+rules:
+  - apiGroups: [""]
+    resources: [services]
+    resourceNames: [clustermesh-dns]
+    verbs: [get]
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    resourceNames: [clustermesh-dns]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: clustermesh-dns
+  namespace: clustermesh
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: clustermesh-dns}
+subjects:
+  - kind: ServiceAccount
+    name: clustermesh-controller
+    namespace: clustermesh
+---
+# The controller adds a server block for clusterset.local. The patch creates coredns-custom where the Corefile imports it.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: clustermesh-coredns
+  namespace: kube-system
+rules:
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [coredns, coredns-custom]
+    verbs: [create, get, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: clustermesh-coredns
+  namespace: kube-system
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: clustermesh-coredns}
+subjects:
+  - kind: ServiceAccount
+    name: clustermesh-controller
+    namespace: clustermesh
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -579,8 +693,11 @@ spec:
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: []
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"operator":"Exists"}]
+      securityContext:
+        seLinuxOptions: {"level":"s0","type":"spc_t"}
       initContainers:
         - name: setup
           image: "clustermesh:latest"
@@ -627,8 +744,7 @@ spec:
             initialDelaySeconds: 60
             periodSeconds: 20
             failureThreshold: 6
-          resources:
-            requests: {cpu: 50m, memory: 64Mi}
+          resources: {"requests":{"cpu":"50m","memory":"64Mi"}}
           volumeMounts:
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: run, mountPath: /run/clustermesh}
@@ -651,6 +767,7 @@ spec:
           resources:
             requests: {cpu: 1m, memory: 24Mi}
           volumeMounts:
+            - {name: settings, mountPath: /etc/clustermesh}
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
       volumes:
@@ -667,9 +784,9 @@ spec:
         - name: netns
           hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
         - name: cni-bin
-          hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
+          hostPath: {path: "/opt/cni/bin", type: DirectoryOrCreate}
         - name: cni-conf
-          hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
+          hostPath: {path: "/etc/cni/net.d", type: DirectoryOrCreate}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
         - name: bpffs

@@ -73,7 +73,6 @@ pub async fn admitting(
 }
 
 /// The list as `connect` prints it; empty if there is no such policy.
-#[allow(dead_code)]
 pub fn to_text(own: &str, peer: &str, policies: &[Admitting]) -> String {
     if policies.is_empty() {
         return String::new();

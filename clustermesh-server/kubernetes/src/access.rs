@@ -36,8 +36,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::{AUDIENCE, CA, CERTIFICATE, OPERATOR, READER, SERVER};
 pub use exec::Ended;
-pub use installation::{Installation, NotReady, wait_until_ready};
-use kubeconfig::ApiError;
+pub(crate) use installation::USUAL_NAMESPACE;
+pub use installation::{Installation, NotInstalled, NotReady, wait_until_ready};
+pub(crate) use kubeconfig::{ApiError, Context};
 pub use kubeconfig::{NoKubeconfig, Target};
 use pods::ServerPod;
 

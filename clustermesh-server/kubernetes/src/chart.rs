@@ -1,15 +1,20 @@
 //! The Helm chart of `deploy/kubernetes/chart` without Helm, for users of kubectl. This module knows only those means
-//! of Helm that its templates use: values, `quote`, `nindent`, `or`, and `if` with `end` on lines of their own.
+//! of Helm that its templates use: values, a few filters, and `if` (also with `or` or `not`) and `end` on lines of their own.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
+/// All files of the chart, with their paths in it. `clustermesh install` gives them to Helm.
+pub(crate) const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/chart.rs"));
+/// The chart's `appVersion`.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Values of the chart when none are given.
 const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml");
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
 /// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
-const TEMPLATES: [&str; 13] = [
+const TEMPLATES: &[&str] = &[
+    include_str!("../../../deploy/kubernetes/chart/templates/quota.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/rbac.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/users.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
@@ -23,6 +28,7 @@ const TEMPLATES: [&str; 13] = [
     include_str!("../../../deploy/kubernetes/chart/templates/resolver.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/runtime.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/ui.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/metrics.yaml"),
 ];
 
 /// The manifests for `namespace`, which is among them. `given` is YAML as in `values.yaml`, `set` has `KEY=VALUE`.
@@ -31,9 +37,10 @@ const TEMPLATES: [&str; 13] = [
 /// The chart has no such value, or the YAML cannot be read.
 pub fn render(namespace: &str, given: &str, set: &[String]) -> Result<String> {
     let mut values: Value = serde_saphyr::from_str(VALUES).context("values.yaml")?;
+    let schema: Value = serde_json::from_str(SCHEMA)?;
     if !given.trim().is_empty() {
         let given: Value = serde_saphyr::from_str(given).context("the file of values")?;
-        merge(&mut values, given, "")?;
+        merge(&mut values, given, &schema, "")?;
     }
     for pair in set {
         let (key, value) = pair
@@ -51,14 +58,16 @@ pub fn render(namespace: &str, given: &str, set: &[String]) -> Result<String> {
                 .parse::<bool>()
                 .map(Value::from)
                 .with_context(|| format!("--set {pair}: true or false is expected"))?,
+            Value::Array(_) | Value::Object(_) => serde_saphyr::from_str(value)
+                .with_context(|| format!("--set {pair}: YAML is expected"))?,
             _ => Value::from(value),
         };
         let nested = key.rsplit('.').fold(value, |value, part| {
             Value::Object([(part.to_owned(), value)].into_iter().collect())
         });
-        merge(&mut values, nested, "")?;
+        merge(&mut values, nested, &schema, "")?;
     }
-    check(&serde_json::from_str(SCHEMA)?, &values, "")?;
+    check(&schema, &values, "")?;
     // The agents' pods need rights that some clusters give by this label only.
     let mut text = format!(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n  labels:\n    \
@@ -105,19 +114,30 @@ fn check(schema: &Value, value: &Value, path: &str) -> Result<()> {
     Ok(())
 }
 
-/// Replaces values by those of `new`. An unknown key is an error.
-fn merge(into: &mut Value, new: Value, path: &str) -> Result<()> {
+/// Replaces values by those of `new`. An unknown key is an error, unless the schema leaves the keys open.
+fn merge(into: &mut Value, new: Value, schema: &Value, path: &str) -> Result<()> {
     match (into, new) {
         (Value::Object(into), Value::Object(new)) => {
+            let known = schema.get("properties");
             for (key, value) in new {
                 let path = format!("{path}{key}");
-                let old = into
-                    .get_mut(&key)
-                    .with_context(|| format!("the chart has no value {path}"))?;
-                merge(old, value, &format!("{path}."))?;
+                let of_key = known.and_then(|known| known.get(&key));
+                match into.get_mut(&key) {
+                    // As in Helm, null removes a default.
+                    _ if known.is_none() && value.is_null() => _ = into.remove(&key),
+                    Some(old) => {
+                        let of_key = of_key.unwrap_or(&Value::Null);
+                        merge(old, value, of_key, &format!("{path}."))?;
+                    }
+                    None if known.is_none() => _ = into.insert(key, value),
+                    None => bail!("the chart has no value {path}"),
+                }
             }
         }
         (Value::Object(_), _) => bail!("{path} has values below it"),
+        (Value::Array(_), new) if !new.is_array() => {
+            bail!("{} is a list", path.trim_end_matches('.'));
+        }
         (into, new) => *into = new,
     }
     Ok(())
@@ -125,21 +145,27 @@ fn merge(into: &mut Value, new: Value, path: &str) -> Result<()> {
 
 fn fill(template: &str, values: &Value, namespace: &str) -> Result<String> {
     let mut text = String::with_capacity(template.len());
-    let mut is_shown = true;
+    // The conditions around the present line.
+    let mut conditions: Vec<bool> = Vec::new();
     for line in template.lines() {
         let action = line
             .trim()
             .strip_prefix("{{- ")
             .and_then(|rest| rest.strip_suffix(" }}"));
+        let is_shown = !conditions.contains(&false);
         match action {
-            Some("end") => is_shown = true,
+            Some("end") => _ = conditions.pop(),
             Some(action) if action.starts_with("if ") => {
-                ensure!(is_shown, "an if within another");
                 let condition = &action["if ".len()..];
-                is_shown = false;
-                for name in condition.trim_start_matches("or ").split(' ') {
-                    is_shown |= !["", "false"].contains(&value(name, values, namespace)?.as_str());
+                let names = condition
+                    .trim_start_matches("or ")
+                    .trim_start_matches("not ");
+                let mut is_any = false;
+                for name in names.split(' ') {
+                    let text = value(name, values, namespace)?;
+                    is_any |= !["", "false", "[]", "{}"].contains(&text.as_str());
                 }
+                conditions.push(is_any != condition.starts_with("not "));
             }
             _ if !is_shown => {}
             // `{{-` removes the white space before it, line ends included.
@@ -164,37 +190,41 @@ fn fill(template: &str, values: &Value, namespace: &str) -> Result<String> {
     Ok(text)
 }
 
-/// Evaluates an expression: a value, perhaps through a filter.
+/// Evaluates an expression: a value, perhaps through filters.
 fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
-    let (name, filter) = match action.split_once(" | ") {
-        Some((name, filter)) => (name, Some(filter)),
-        None => (action, None),
-    };
-    let text = if name == ".Release.Namespace" {
-        namespace.to_owned()
-    } else {
-        let path = name
-            .strip_prefix(".Values")
-            .with_context(|| format!("{name} is not known"))?;
-        match values.pointer(&path.replace('.', "/")) {
-            Some(Value::String(text)) => text.clone(),
-            Some(other) => other.to_string(),
-            None => bail!("there is no {name}"),
+    // The helper adds only what Helm looks up in the cluster.
+    let action = action.trim_start_matches("include \"clustermesh.serverTolerations\" ");
+    let mut parts = action.split(" | ");
+    let name = parts.next().unwrap_or_default();
+    let found = match name {
+        ".Release.Namespace" => Value::from(namespace),
+        ".Chart.AppVersion" => Value::from(VERSION),
+        _ => {
+            let path = name.strip_prefix(".Values");
+            let found = path.and_then(|path| values.pointer(&path.replace('.', "/")));
+            found
+                .with_context(|| format!("there is no {name}"))?
+                .clone()
         }
     };
-    Ok(
-        match filter.map(|filter| filter.split_once(' ').unwrap_or((filter, ""))) {
-            None => text,
-            Some(("quote", _)) => Value::from(text).to_string(),
-            Some(("nindent", columns)) => {
+    let mut text = found
+        .as_str()
+        .map_or_else(|| found.to_string(), str::to_owned);
+    for filter in parts {
+        text = match filter.split_once(' ').unwrap_or((filter, "")) {
+            ("quote", _) => Value::from(text).to_string(),
+            ("toJson", _) => found.to_string(),
+            ("toYaml", _) => serde_saphyr::to_string(&found)?,
+            ("nindent", columns) => {
                 let margin = " ".repeat(columns.parse::<usize>().context("nindent")?);
                 text.lines()
                     .map(|line| format!("\n{margin}{line}"))
                     .collect()
             }
-            Some((filter, _)) => bail!("{filter} is not known"),
-        },
-    )
+            (filter, _) => bail!("{filter} is not known"),
+        };
+    }
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -393,6 +423,65 @@ mod tests {
     }
 
     #[test]
+    fn every_pod_gets_the_common_values() {
+        let given = "\
+imagePullSecrets: [{name: pull}]
+podAnnotations: {example.net/team: net}
+cni: {binPath: /home/kubernetes/bin}
+prometheus: {serviceMonitor: {enabled: true, labels: {release: mine}}}
+server: {nodeSelector: {pool: system}, resources: {limits: {memory: 1Gi}}}
+node: {standbyResolver: true}";
+        let parts = ["proxy", "bgp", "runtime", "ui"].map(|part| format!("{part}.enabled=true"));
+        let text = render("mesh", given, &parts).unwrap();
+        let mut pods = 0;
+        for document in text.split("\n---\n") {
+            let object: Value = serde_saphyr::from_str(document).expect(document);
+            let (pod, kind) = (&object["spec"]["template"], &object["kind"]);
+            if kind == "ServiceMonitor" {
+                assert_eq!(object["metadata"]["labels"]["release"], "mine");
+            }
+            if pod.is_null() {
+                continue;
+            }
+            pods += 1;
+            assert_eq!(pod["metadata"]["annotations"]["example.net/team"], "net");
+            let spec = &pod["spec"];
+            assert_eq!(spec["imagePullSecrets"][0]["name"], "pull", "{document}");
+            assert_eq!(spec["nodeSelector"]["kubernetes.io/os"], "linux");
+            let first = &spec["containers"][0];
+            if document.contains("hostPath") && first["securityContext"]["privileged"] != true {
+                assert_eq!(spec["securityContext"]["seLinuxOptions"]["type"], "spc_t");
+            }
+            if kind == "StatefulSet" {
+                assert_eq!(spec["nodeSelector"]["pool"], "system");
+                assert_eq!(first["resources"]["limits"]["memory"], "1Gi");
+                assert_eq!(first["resources"]["requests"]["memory"], "128Mi");
+                let mut tolerations = spec["tolerations"].as_array().unwrap().iter();
+                assert!(tolerations.all(|toleration| toleration["key"].is_string()));
+            }
+        }
+        assert!(pods >= 8, "{pods}");
+        assert!(text.contains("kind: ServiceMonitor") && text.contains("/home/kubernetes/bin"));
+        assert_eq!(text.matches("METRICS_IP").count(), 3);
+        assert!(!set(&[]).unwrap().contains("METRICS_IP"));
+    }
+
+    #[test]
+    fn helm_and_kubectl_get_the_same_templates_and_version() {
+        for (path, text) in FILES {
+            if path.starts_with("templates/") && path.ends_with(".yaml") {
+                let is_of_helm = path.ends_with("/renamed.yaml");
+                assert!(is_of_helm || TEMPLATES.contains(text), "{path}");
+            }
+        }
+        let (_, chart) = FILES
+            .iter()
+            .find(|(path, _)| *path == "Chart.yaml")
+            .unwrap();
+        assert!(chart.contains(&format!("appVersion: {VERSION}\n")));
+    }
+
+    #[test]
     fn slips_in_values_are_named() {
         for (pair, expected) in [
             ("cluster.nam=a", "no value cluster.nam"),
@@ -422,7 +511,8 @@ mod tests {
             assert!(known.is_object(), "{key}");
             for below in value.as_object().into_iter().flatten() {
                 assert!(
-                    known["properties"][below.0].is_object(),
+                    known["properties"][below.0].is_object()
+                        || known["additionalProperties"].is_object(),
                     "{key}.{}",
                     below.0
                 );

@@ -50,6 +50,7 @@ const REPLICAS: &str = "replicas";
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP status of an object that is there already, or has changed since it was read.
 pub(crate) const CONFLICT: u16 = 409;
+const NOT_FOUND: u16 = 404;
 
 /// Returns the reason that Kubernetes gives for a failed call, without the whole answer.
 #[must_use]
@@ -69,6 +70,16 @@ pub(crate) trait Said<T> {
 impl<T> Said<T> for Result<T, Error> {
     fn said(self) -> Result<T> {
         self.map_err(|error| anyhow!(reason(&error)))
+    }
+}
+
+/// Makes a call about an object that may not exist, or whose kind may not.
+pub(crate) async fn unless_absent<T>(
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<Option<T>, Error> {
+    match call.await {
+        Err(Error::Api(status)) if status.code == NOT_FOUND => Ok(None),
+        outcome => outcome.map(Some),
     }
 }
 

@@ -1,31 +1,22 @@
 //! `clustermesh connect`: gives each of two clusters the address of the other, its CA, and a certificate to read with.
+//! `clustermesh disconnect` takes them away again.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::stand_in::StandIns;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 
 use crate::access::Installation;
 use crate::certificates::{Pair, connection_key, issue_for_peer};
-use crate::cluster::{self, PEERS, SERVER, Said as _, facts, write_peer};
-use crate::connections::declaration;
+use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
+use crate::connections::{ClusterConnection, declaration};
 use crate::peers::{Clash, Facts, Peer, clashes, clashes_of_peers, earlier_names};
-
-/// Annotation that makes a rollout.
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// Annotation of the server's pods: the version of the Secret of peers when they were last told to restart.
-const PEERS_VERSION: &str = "clustermesh.io/peers-version";
-/// Time limit for the restart of the server's pods.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(180);
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Outcome of [`connect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,8 +34,6 @@ struct Side {
     facts: Facts,
     ca: Pair,
     peers: BTreeMap<String, Peer>,
-    /// The server has restarted since its peers were written. An earlier attempt may have ended before.
-    is_restarted: bool,
 }
 
 /// Connects two clusters in both directions. Nothing is written before all is checked. With `allow_overlap` their pods may
@@ -81,7 +70,6 @@ pub async fn connect(
         // Each side can be done again: what is there already is replaced.
         a.learn(&b, allow_overlap).await?;
         b.learn(&a, allow_overlap).await?;
-        tokio::try_join!(a.restart(), b.restart())?;
     }
     Ok(Connected {
         clusters: [a.facts.name, b.facts.name],
@@ -158,14 +146,12 @@ impl Side {
             return Err(target.not_started().await.into());
         };
         let peers = cluster::peers(&client, &namespace).await?;
-        let is_restarted = is_restarted(&client, &namespace).await?;
         Ok(Self {
             client,
             namespace,
             facts,
             ca,
             peers,
-            is_restarted,
         })
     }
 
@@ -179,8 +165,7 @@ impl Side {
 
     fn knows(&self, other: &Self, allow_overlap: bool) -> bool {
         self.peers.get(&other.facts.name).is_some_and(|peer| {
-            (self.is_restarted || peer.declared)
-                && peer.id == other.facts.id
+            peer.id == other.facts.id
                 && peer.allow_overlap == allow_overlap
                 && peer.pod_cidrs == other.facts.pod_cidrs
                 && peer.endpoints == other.facts.endpoints
@@ -214,83 +199,74 @@ impl Side {
         }
         Ok(())
     }
+}
 
-    /// The server reads its peers when it starts. Traffic does not need it meanwhile. Returns when it runs again.
-    async fn restart(&self) -> Result<()> {
-        let api: Api<StatefulSet> = Api::namespaced(self.client.clone(), &self.namespace);
-        // As `kubectl rollout restart` does it: of several replicas, one after the other.
-        let now = Timestamp::now().to_string();
-        let version = peers_version(&self.client, &self.namespace).await?;
-        let annotations = json!({RESTARTED_AT: now, PEERS_VERSION: version});
-        let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-        api.patch(SERVER, &PatchParams::default(), &Patch::Merge(patch))
-            .await
-            .said()
-            .with_context(|| format!("cannot restart the server of {}", self.facts.name))?;
-        let is_running = async {
-            while !api.get(SERVER).await.is_ok_and(|set| is_rolled_out(&set)) {
-                sleep(LOOK_INTERVAL).await;
-            }
-        };
-        timeout(RESTART_TIMEOUT, is_running).await.with_context(|| {
-            format!(
-                "{} knows the other cluster now, but its server is not ready after {} s; look at `kubectl -n {} get pods`",
-                self.facts.name,
-                RESTART_TIMEOUT.as_secs(),
-                self.namespace
-            )
-        })
+/// Restarts the server of an earlier release, which reads its peers only at its start. It restarts once for each change of them.
+///
+/// # Errors
+/// The API server does not answer or refuses.
+pub async fn restart_if_earlier(cluster: &Installation) -> Result<()> {
+    if cluster.setting("version").is_some() {
+        return Ok(());
     }
+    let (secrets, sets) = (cluster.api::<Secret>(), cluster.api::<StatefulSet>());
+    let peers = cluster
+        .call("get secrets", PEERS, None, secrets.get_opt(PEERS))
+        .await?;
+    let annotations = json!({"clustermesh.io/peers-version": peers.and_then(|peers| peers.metadata.resource_version)});
+    let patch =
+        Patch::Merge(json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}));
+    let params = PatchParams::default();
+    cluster
+        .call(
+            "patch statefulsets",
+            SERVER,
+            None,
+            sets.patch(SERVER, &params, &patch),
+        )
+        .await?;
+    Ok(())
 }
 
-/// Changes whenever the Secret of peers does.
-async fn peers_version(client: &Client, namespace: &str) -> Result<Option<String>> {
-    let secret = Api::<Secret>::namespaced(client.clone(), namespace)
-        .get_opt(PEERS)
-        .await
-        .said()
-        .with_context(|| format!("cannot read Secret {namespace}/{PEERS}"))?;
-    Ok(secret.and_then(|secret| secret.metadata.resource_version))
+/// Outcome of [`forget`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Forgotten {
+    /// The cluster was a peer.
+    pub was_connected: bool,
+    /// A ClusterConnection was deleted, which a GitOps tool may apply again.
+    pub was_declared: bool,
 }
 
-async fn is_restarted(client: &Client, namespace: &str) -> Result<bool> {
-    let set = Api::<StatefulSet>::namespaced(client.clone(), namespace)
-        .get(SERVER)
-        .await
-        .said()
-        .with_context(|| format!("cannot read StatefulSet {namespace}/{SERVER}"))?;
-    let template = set.spec.and_then(|spec| spec.template.metadata);
-    let annotations = template.and_then(|metadata| metadata.annotations);
-    let known = annotations.and_then(|mut annotations| annotations.remove(PEERS_VERSION));
-    Ok(known == peers_version(client, namespace).await?)
-}
-
-fn is_rolled_out(set: &StatefulSet) -> bool {
-    let (spec, status) = (set.spec.as_ref(), set.status.as_ref());
-    let wanted = spec.and_then(|spec| spec.replicas).unwrap_or(1);
-    status.is_some_and(|status| {
-        status.observed_generation >= set.metadata.generation
-            && status.updated_replicas == Some(wanted)
-            && status.ready_replicas == Some(wanted)
+/// Makes `cluster` forget `peer`, which can then read nothing there.
+///
+/// # Errors
+/// The API server does not answer or refuses.
+pub async fn forget(cluster: &Installation, peer: &str) -> Result<Forgotten> {
+    check_cluster_name(peer)?;
+    let connections = cluster.api::<ClusterConnection>();
+    let params = DeleteParams::default();
+    let deleted = connections.delete(peer, &params);
+    let deleted = cluster.call(
+        "delete clusterconnections",
+        peer,
+        None,
+        unless_absent(deleted),
+    );
+    let was_declared = deleted.await?.is_some();
+    let secrets = cluster.api::<Secret>();
+    let known = cluster.call("get secrets", PEERS, None, secrets.get_opt(PEERS));
+    let known = known.await?.and_then(|secret| secret.data);
+    let is_known = known.is_some_and(|peers| peers.contains_key(peer));
+    if is_known {
+        let (params, patch) = (
+            PatchParams::default(),
+            Patch::Merge(json!({"data": {peer: null}})),
+        );
+        let removed = secrets.patch(PEERS, &params, &patch);
+        cluster.call("patch secrets", PEERS, None, removed).await?;
+    }
+    Ok(Forgotten {
+        was_connected: is_known || was_declared,
+        was_declared,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_restart_is_over_when_new_pods_are_ready() {
-        let set = |generation: i64, updated: i32, ready: i32| {
-            let set = json!({
-                "metadata": {"generation": 3},
-                "spec": {"replicas": 3, "selector": {}, "serviceName": "", "template": {}},
-                "status": {"observedGeneration": generation, "replicas": 3,
-                    "updatedReplicas": updated, "readyReplicas": ready}
-            });
-            is_rolled_out(&serde_json::from_value(set).unwrap())
-        };
-        assert!(set(3, 3, 3));
-        assert!(!set(2, 3, 3) && !set(3, 2, 3) && !set(3, 3, 2));
-    }
 }

@@ -4,6 +4,7 @@
 //! It writes what differs by the same call as `clustermesh apply` ([`writer`]). Of several controllers, one works
 //! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
 //! [`access`] lets `clustermesh` reach the server with a kubeconfig.
+//! [`install`] installs, upgrades and removes the chart. [`upkeep`] does what Helm cannot.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
 //! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
 //! [`gateway`] translates Ingress and Gateway API.
@@ -20,6 +21,7 @@ pub mod crds;
 pub mod custom;
 pub mod events;
 pub mod gateway;
+pub mod install;
 pub mod labels;
 pub mod lease;
 pub mod load_balancer;
@@ -29,6 +31,7 @@ pub mod peers;
 pub mod program;
 pub mod setup;
 pub mod translate;
+pub mod upkeep;
 pub mod watch;
 pub mod writer;
 

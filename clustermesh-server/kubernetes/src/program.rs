@@ -1,5 +1,6 @@
 //! `clustermesh-kubernetes`: the controller, and what the chart's pods run before their programs.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -10,7 +11,12 @@ use kube::Client;
 
 use crate::controller::{self, ControllerArgs};
 use crate::setup::{self, NodeArgs, RemoveArgs, ServerArgs, UiArgs};
+use crate::upkeep::{self, UpkeepArgs};
 use crate::{chart, crds};
+
+/// The loopback ports on which the chart's probes expect them, too.
+const SERVER_METRICS_PORT: u16 = 9962;
+const NODE_METRICS_PORT: u16 = 9964;
 
 /// Clustermesh on Kubernetes.
 #[derive(Debug, Parser)]
@@ -28,18 +34,28 @@ current context of a kubeconfig."
 struct Arguments {
     #[command(subcommand)]
     command: Command,
+    /// `controller` and `renew`: serve the pod's metrics at this address too
+    #[arg(long, global = true, value_name = "ADDRESS", env = "METRICS_IP")]
+    metrics_ip: Option<IpAddr>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Keep the mesh's manifests equal to pods, namespaces and services
-    Controller(ControllerArgs),
+    Controller {
+        #[command(flatten)]
+        args: ControllerArgs,
+        #[command(flatten)]
+        upkeep: UpkeepArgs,
+    },
     /// Make the files that a program of the chart needs
     #[command(subcommand)]
     Setup(Setup),
     /// Keep valid what `setup` has made, until SIGTERM: certificates, and the addresses of servers
     #[command(subcommand)]
     Renew(Setup),
+    /// Store a single server's data for its next pod, if this one leaves a drained node
+    HandOver(ServerArgs),
     /// Remove the CNI configuration from this pod's node
     RemoveCni(RemoveArgs),
     /// Print the manifests of the chart, for kubectl
@@ -76,7 +92,7 @@ struct ManifestArgs {
 #[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match start(arguments.command) {
+    match start(arguments.command, arguments.metrics_ip) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("clustermesh-kubernetes: {error:#}");
@@ -86,7 +102,7 @@ pub fn main() -> ExitCode {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn start(command: Command) -> Result<()> {
+async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
     match &command {
         Command::Manifest(args) => return print(args),
         Command::RemoveCni(args) => return setup::remove_cni(args),
@@ -98,8 +114,14 @@ async fn start(command: Command) -> Result<()> {
         .await
         .context("neither in a pod nor with a kubeconfig")?;
     match command {
-        Command::Controller(args) => {
+        Command::HandOver(args) => setup::hand_over(&client, &args).await,
+        Command::Controller { args, upkeep } => {
             let (_trigger, drain) = clustermesh_process::drain();
+            upkeep::start(&client, &upkeep, &drain);
+            drain.spawn(
+                "metrics",
+                upkeep::expose_metrics(metrics_ip, args.admin.port()),
+            );
             controller::run(client, args, &drain).await
         }
         Command::Setup(Setup::Server(args)) => setup::server(&client, &args).await,
@@ -113,8 +135,13 @@ async fn start(command: Command) -> Result<()> {
                     Setup::Ui(args) => setup::renew_ui(&client, args).await,
                 }
             };
+            let port = match whose {
+                Setup::Server(_) => SERVER_METRICS_PORT,
+                _ => NODE_METRICS_PORT,
+            };
             tokio::select! {
                 () = renewals => Ok(()),
+                () = upkeep::expose_metrics(metrics_ip, port) => Ok(()),
                 signal = shutdown_signal() => Ok(signal?),
             }
         }

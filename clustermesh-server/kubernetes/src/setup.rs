@@ -3,6 +3,8 @@
 
 mod chaining;
 mod enrolment;
+mod former_cni;
+mod handover;
 #[cfg(test)]
 mod homes;
 mod machines;
@@ -26,6 +28,7 @@ use toml::{Table, Value};
 use tracing::info;
 
 pub use enrolment::{AskingArgs, GivingArgs};
+pub use handover::hand_over;
 pub use machines::MachineArgs;
 pub use node::{NodeArgs, RemoveArgs, node, remove_cni};
 pub use renewal::{renew_node, renew_server, renew_ui};

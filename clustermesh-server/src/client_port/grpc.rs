@@ -22,6 +22,7 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::auth::{Caller, ReadingPeers};
+use crate::mesh::peering::PeerStatuses;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
 
@@ -34,22 +35,27 @@ pub struct Services {
     routes: Routes,
     store: Store,
     peers: ReadingPeers,
+    statuses: PeerStatuses,
 }
 
 impl Services {
     /// Answers calls of `routes` from `store`.
     #[must_use]
-    pub fn new(routes: Routes, store: Store, peers: ReadingPeers) -> Self {
+    pub fn new(routes: Routes, store: Store, peers: ReadingPeers, statuses: PeerStatuses) -> Self {
         Self {
             routes: routes.prepare(),
             store,
             peers,
+            statuses,
         }
     }
 
-    /// The caller as of now: a cluster that is no peer has no role.
+    /// The caller as of now: a cluster that is no peer has no role. Also notes where a peer calls from.
     #[must_use]
     pub fn admitted(&self, caller: Arc<Caller>) -> Arc<Caller> {
+        if let (Some(peer), Some(address)) = (caller.peer(), caller.address()) {
+            self.statuses.called_from(peer, address);
+        }
         match self.peers.check(&caller) {
             Ok(()) => caller,
             Err(reason) => Arc::new(Caller::nobody(reason)),

@@ -9,6 +9,24 @@ cluster:
 
 image: clustermesh:latest
 imagePullPolicy: IfNotPresent
+# Secrets of the chart's namespace, as in a pod: `[{name: NAME}]`
+imagePullSecrets: []
+
+# For all pods of the chart
+podAnnotations: {}
+# For pods that write to directories of their node. Nodes without SELinux ignore it.
+seLinuxOptions: {type: spc_t, level: s0}
+# A ResourceQuota that admits the critical priority classes in this namespace. GKE demands one.
+resourceQuota: true
+
+prometheus:
+  # Servers, agents and controllers also serve their metrics at their node's address, without authentication
+  enabled: false
+  serviceMonitor:
+    # The same, with a ServiceMonitor. It needs the CRDs of the Prometheus operator.
+    enabled: false
+    # Labels by which your Prometheus selects ServiceMonitors
+    labels: {}
 
 kubernetes:
   # Address of the API server, where pods on the nodes' network do not reach it by its Service; empty: by its Service
@@ -18,6 +36,9 @@ kubernetes:
 cni:
   # The cluster keeps its CNI plugin, and running pods join the mesh without a restart: docs/guides/cni-chaining.md.
   chaining: false
+  # The nodes' directories of CNI plugins and of their configuration. GKE: /home/kubernetes/bin.
+  binPath: /opt/cni/bin
+  confPath: /etc/cni/net.d
 
 # Services that the mesh serves: all, or only global ones. kube-proxy then serves the others, and network policies do not
 # know who talks through them.
@@ -38,6 +59,7 @@ clustermesh:
 proxy:
   # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
   enabled: false
+  resources: {requests: {cpu: 50m, memory: 32Mi}}
 
 # Ingress and Gateway API, with the class `clustermesh`: docs/guides/gateway.md. It also starts the proxy, and lets the
 # controller read Secrets.
@@ -49,6 +71,7 @@ gateway:
 bgp:
   # A pod on each node announces routes to the routers that BGPNeighbors name: docs/guides/load-balancer.md.
   enabled: false
+  resources: {requests: {cpu: 5m, memory: 16Mi}}
 
 server:
   # 1, or 3 or 5 on as many nodes: then the loss of one (of five: two) stops nothing. Never lower it: the rest would have
@@ -68,6 +91,32 @@ server:
     kept: 12
   # Further settings, TOML as in docs/reference/server.md
   config: ""
+  nodeSelector: {kubernetes.io/os: linux}
+  # The server must start before any node is ready. It must not tolerate a cordon, or it would not leave a node that is replaced.
+  # Helm adds the other taints of the nodes that have its data.
+  tolerations:
+    - {key: CriticalAddonsOnly, operator: Exists}
+    - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+    - {key: node-role.kubernetes.io/etcd, operator: Exists}
+    - {key: node-role.kubernetes.io/master, operator: Exists}
+    - {key: node.cilium.io/agent-not-ready, operator: Exists}
+    - {key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists}
+    - {key: node.kubernetes.io/disk-pressure, operator: Exists}
+    - {key: node.kubernetes.io/memory-pressure, operator: Exists}
+    - {key: node.kubernetes.io/network-unavailable, operator: Exists}
+    - {key: node.kubernetes.io/not-ready, operator: Exists}
+    - {key: node.kubernetes.io/pid-pressure, operator: Exists}
+    - {key: node.kubernetes.io/unreachable, operator: Exists}
+  resources: {requests: {cpu: 100m, memory: 128Mi}}
+
+controller:
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations:
+    - {operator: Exists, effect: NoSchedule}
+    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
+    # New pods wait for the controller, so it leaves a lost node soon.
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+  resources: {requests: {cpu: 50m, memory: 64Mi}}
 
 # Machines outside Kubernetes can join with a line that `clustermesh vm token create` prints: docs/guides/vms.md, "On Kubernetes".
 machines:
@@ -86,6 +135,10 @@ node:
   # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
   # ready until there is another one.
   removeCNI: false
+  # These two hold for all DaemonSets of the chart.
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations: [{operator: Exists}]
+  resources: {requests: {cpu: 50m, memory: 64Mi}}
 
 spiffe:
   # Pods and VMs get X.509 SVIDs from their node's SPIFFE Workload API: docs/guides/spiffe.md
@@ -95,6 +148,7 @@ runtime:
   # A privileged pod on each node reports the processes of pods and enforces TracingPolicies. This also installs the CRDs of
   # those: docs/guides/runtime-security.md.
   enabled: false
+  resources: {requests: {cpu: 10m, memory: 64Mi}}
 
 ui:
   # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "Web UI". It listens on its
@@ -103,3 +157,6 @@ ui:
   # Further containers of its pod, a YAML list in a string: your own proxy, which asks for passwords and passes requests on to
   # 127.0.0.1:9968
   containers: ""
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations: []
+  resources: {requests: {cpu: 10m, memory: 32Mi}}

@@ -15,6 +15,7 @@ mod family;
 mod gateway;
 mod http;
 mod images;
+mod install;
 mod laptop;
 mod load_balancer;
 pub mod machine;

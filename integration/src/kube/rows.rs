@@ -195,8 +195,15 @@ async fn install_by_helm(
 pub async fn connect(scene: &mut Scene) -> Result<Measured> {
     let begun = Instant::now();
     let [a, b] = clusters(scene)?;
+    let before = [server_pod(a).await?, server_pod(b).await?];
     run(&mut connect_command(&scene.tools, a, b)).await?;
-    until_all_know_the_other(scene).await?;
+    // The command has waited, so the first look must succeed.
+    tokio::try_join!(knows_the_other(a), knows_the_other(b))?;
+    let after = [server_pod(a).await?, server_pod(b).await?];
+    ensure!(
+        after == before,
+        "a server has restarted: {before:?}, {after:?}"
+    );
     Ok(seconds(
         begun,
         "s until every node has what both clusters have",
@@ -221,8 +228,7 @@ fn connect_command(tools: &Tools, a: &KubeCluster, b: &KubeCluster) -> tokio::pr
     connect
 }
 
-/// The servers restart with a new peer.
-async fn until_all_know_the_other(scene: &Scene) -> Result<()> {
+pub(super) async fn until_all_know_the_other(scene: &Scene) -> Result<()> {
     let limit = Instant::now() + Duration::from_secs(CHANGE_SECONDS_MAX * 2);
     for cluster in &scene.clusters {
         while let Err(error) = knows_the_other(cluster).await {
@@ -233,7 +239,7 @@ async fn until_all_know_the_other(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// Manifests take the place of what `connect` has written. Each server starts again with them.
+/// Manifests take the place of what `connect` has written. Each server reads the other with them.
 pub async fn declare(scene: &mut Scene) -> Result<Measured> {
     let begun = Instant::now();
     let [a, b] = clusters(scene)?;
@@ -243,40 +249,28 @@ pub async fn declare(scene: &mut Scene) -> Result<Measured> {
         .arg(&folder))
     .await?;
     let pairs = [(a, b.name()), (b, a.name())];
-    let mut before = Vec::new();
     for (cluster, other) in pairs {
-        before.push(server_pod(cluster).await?);
         let file = folder.join(cluster.name()).join(format!("{other}.yaml"));
         let manifest = std::fs::read_to_string(file)?;
         cluster.apply("declared", &manifest).await?;
     }
-    for ((cluster, other), before) in pairs.into_iter().zip(before) {
+    for (cluster, other) in pairs {
         let until = |condition: &str| {
             format!(
                 "wait --for=condition={condition} clusterconnection/{other} --namespace={PRODUCT_NAMESPACE}"
             )
         };
         cluster.wait(&until("Accepted")).await?;
-        let limit = Instant::now() + Duration::from_secs(CHANGE_SECONDS_MAX * 2);
-        // There is no pod for a moment.
-        while server_pod(cluster).await.is_ok_and(|pod| pod == before) {
-            ensure!(
-                Instant::now() < limit,
-                "the server of {} has not started again",
-                cluster.name()
-            );
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
         cluster.wait(&until("Ready")).await?;
     }
     until_all_know_the_other(scene).await?;
     Ok(seconds(begun, "s until both connections are ready"))
 }
 
-/// Returns what only this pod of the server has: another one gets its name.
+/// Returns the UID of the server's pod, and how often its containers have restarted.
 async fn server_pod(cluster: &KubeCluster) -> Result<String> {
     let ask = format!(
-        "get pod clustermesh-server-0 --namespace={PRODUCT_NAMESPACE} --output=jsonpath={{.metadata.uid}}"
+        "get pod clustermesh-server-0 --namespace={PRODUCT_NAMESPACE} --output=jsonpath={{.metadata.uid}}{{..restartCount}}"
     );
     cluster.kubectl(&ask).await
 }

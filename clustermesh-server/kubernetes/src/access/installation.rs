@@ -9,7 +9,7 @@ use clustermesh_process::LastFault;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::ListParams;
-use kube::{Api, Client, Resource};
+use kube::{Api, Client, Resource, ResourceExt as _};
 use tokio::time::{Instant, sleep};
 
 use super::kubeconfig::{ApiError, Context, Target};
@@ -17,7 +17,7 @@ use super::pods;
 use crate::cluster::{CONFIG, READER};
 
 /// The namespace of the docs, which is tried first.
-const USUAL_NAMESPACE: &str = "clustermesh";
+pub(crate) const USUAL_NAMESPACE: &str = "clustermesh";
 /// Pause between two looks at a server that is not ready.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A wait without news says this often that it goes on.
@@ -30,14 +30,20 @@ pub struct Installation {
     namespace: String,
     /// The data of the chart's ConfigMap.
     settings: BTreeMap<String, String>,
+    /// Name of its Helm release, if it has one.
+    pub(crate) release: Option<String>,
 }
 
-/// The server does not answer, and waiting may help.
+/// The cluster has no chart.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "the server of context {context} is not ready: {reason}; look at `kubectl {flags} get pods`"
-)]
+#[error("{0}")]
+pub struct NotInstalled(String);
+
+/// The server does not answer, or other work is not finished. Waiting may help.
+#[derive(Debug, thiserror::Error)]
+#[error("{what} of context {context} is not ready: {reason}; look at `kubectl {flags} get pods`")]
 pub struct NotReady {
+    what: &'static str,
     context: String,
     reason: String,
     flags: String,
@@ -58,22 +64,46 @@ impl Installation {
         Self::find_in(Context::load(target).await?, target.namespace.as_deref()).await
     }
 
-    pub(super) async fn find_in(context: Context, namespace: Option<&str>) -> Result<Self> {
+    pub(crate) async fn find_in(context: Context, namespace: Option<&str>) -> Result<Self> {
         let name = &context.name;
         let found = match namespace {
             Some(namespace) => match config_in(&context, namespace).await? {
                 Some(found) => found,
-                None => bail!(
+                None => bail!(NotInstalled(format!(
                     "context {name} has no Clustermesh in namespace {namespace}: the ConfigMap {CONFIG} is not there"
-                ),
+                ))),
             },
             None => search(&context).await?,
         };
         Ok(Self {
             context,
+            release: found
+                .annotations()
+                .get("meta.helm.sh/release-name")
+                .cloned(),
             namespace: found.metadata.namespace.unwrap_or_default(),
             settings: found.data.unwrap_or_default(),
         })
+    }
+
+    /// A place where the chart is about to be, or has been.
+    pub(crate) fn empty(context: Context, namespace: &str) -> Self {
+        Self {
+            context,
+            namespace: namespace.to_owned(),
+            settings: BTreeMap::new(),
+            release: None,
+        }
+    }
+
+    pub(crate) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    /// An entry of the chart's ConfigMap, such as `name`, `version` or `image`. Earlier releases lack the last two.
+    #[must_use]
+    pub fn setting(&self, key: &str) -> Option<&str> {
+        self.settings.get(key).map(String::as_str)
     }
 
     /// Namespace of the chart.
@@ -96,7 +126,7 @@ impl Installation {
         self.settings.get(key)?.parse().ok()
     }
 
-    pub(super) fn api<K>(&self) -> Api<K>
+    pub(crate) fn api<K>(&self) -> Api<K>
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
     {
@@ -104,7 +134,7 @@ impl Installation {
     }
 
     /// Makes a call about an object in the chart's namespace. `action` is a verb and a resource of RBAC.
-    pub(super) async fn call<T>(
+    pub(crate) async fn call<T>(
         &self,
         action: &str,
         object: &str,
@@ -116,7 +146,14 @@ impl Installation {
     }
 
     pub(super) fn not_ready(&self, reason: &str) -> NotReady {
+        self.pending("the server", reason)
+    }
+
+    /// The error by which [`wait_until_ready`] waits for `what`.
+    #[must_use]
+    pub fn pending(&self, what: &'static str, reason: &str) -> NotReady {
         NotReady {
+            what,
             context: self.context.name.clone(),
             reason: reason.to_owned(),
             flags: self.flags(),
@@ -180,10 +217,10 @@ async fn search(context: &Context) -> Result<ConfigMap> {
     }
     match found.pop() {
         Some(found) => Ok(found),
-        None => bail!(
-            "context {name} has no Clustermesh: no namespace has the ConfigMap {CONFIG}. Install the chart, or choose another \
-             cluster with --context"
-        ),
+        None => bail!(NotInstalled(format!(
+            "context {name} has no Clustermesh: no namespace has the ConfigMap {CONFIG}. Install it with `clustermesh install`, or \
+             choose another cluster with --context"
+        ))),
     }
 }
 
@@ -207,7 +244,10 @@ where
             Err(error) => error,
         };
         let Some(NotReady {
-            context, reason, ..
+            what,
+            context,
+            reason,
+            ..
         }) = error.downcast_ref::<NotReady>()
         else {
             return Err(error);
@@ -219,7 +259,7 @@ where
             told = Instant::now();
             let seconds = begun.elapsed().as_secs();
             progress(&format!(
-                "waiting for the server of context {context} ({seconds} s): {reason}"
+                "waiting for {what} of context {context} ({seconds} s): {reason}"
             ));
         }
         sleep(LOOK_INTERVAL).await;

@@ -43,19 +43,19 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    pub(super) fn is_forbidden(&self) -> bool {
+    pub(crate) fn is_forbidden(&self) -> bool {
         self.code == Some(FORBIDDEN)
     }
 
     /// Whether the fault lies with the user's credentials or permissions.
-    pub(super) fn is_refusal(&self) -> bool {
+    pub(crate) fn is_refusal(&self) -> bool {
         matches!(self.code, Some(UNAUTHORIZED | FORBIDDEN))
     }
 }
 
 /// A client of one context.
 #[derive(Clone)]
-pub(super) struct Context {
+pub(crate) struct Context {
     pub name: String,
     pub url: String,
     pub client: Client,

@@ -113,7 +113,7 @@ async fn a_chart_that_is_not_found_comes_with_the_remedy() {
         (
             listed(&[]),
             None,
-            &["context east has no Clustermesh", "Install the chart"][..],
+            &["context east has no Clustermesh", "clustermesh install"][..],
         ),
         (listed(&["a", "b"]), None, &["a, b", "--chart-namespace"]),
         (

@@ -90,7 +90,8 @@ pub fn edit(main: &Data, custom: &Data, resolver: IpAddr) -> Result<Option<Edit>
     }))
 }
 
-fn around_own_block(text: &str) -> (&str, &str) {
+/// The text before the controller's block, and after it.
+pub(crate) fn around_own_block(text: &str) -> (&str, &str) {
     let parts = text.split_once(BEGIN).and_then(|(before, rest)| {
         let (_, after) = rest.split_once(END.trim_end())?;
         Some((before, after.strip_prefix('\n').unwrap_or(after)))

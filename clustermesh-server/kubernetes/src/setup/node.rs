@@ -16,7 +16,7 @@ use toml::{Table, Value};
 use tracing::{info, warn};
 
 use super::enrolment::{AskingArgs, Pod};
-use super::{chaining, path_value, replace, section, settings, wait};
+use super::{chaining, former_cni, path_value, replace, section, settings, wait};
 use crate::cluster::{self, Said as _};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
@@ -220,10 +220,29 @@ fn configuration_path(args: &NodeArgs) -> PathBuf {
     args.state_dir.join("node.toml")
 }
 
-/// Tells the agent where the servers are now: it reads its configuration again.
-pub(super) async fn name_servers(client: &Client, args: &NodeArgs) -> Result<()> {
+/// Tells the agent where the servers are now, and its Node's labels: it reads its configuration again.
+pub(super) async fn refresh(client: &Client, args: &NodeArgs) -> Result<()> {
     let endpoints = cluster::server_endpoints(client, &args.cluster, args.port).await?;
-    replace_endpoints(&configuration_path(args), endpoints)
+    replace_endpoints(&configuration_path(args), endpoints)?;
+    let nodes = Api::<Node>::all(client.clone());
+    let node = timeout(ANSWER_WAIT, nodes.get(&args.node)).await;
+    replace_labels(
+        args,
+        &node.context("the API server does not answer")?.said()?,
+    )
+}
+
+fn replace_labels(args: &NodeArgs, node: &Node) -> Result<()> {
+    let path = configuration_path(args);
+    let (mut table, mut wanted) = (settings(&path)?, settings(&args.settings)?);
+    add_labels(&mut wanted, node)?;
+    let wanted = section(&mut wanted, "labels")?;
+    if table.is_empty() || section(&mut table, "labels")? == wanted {
+        return Ok(());
+    }
+    info!("the node's labels have changed");
+    table.insert("labels".to_owned(), Value::Table(wanted.clone()));
+    replace(&path, table.to_string().as_bytes(), 0o600)
 }
 
 /// Changes nothing without need, and leaves the agent its last addresses where there are no others.
@@ -277,19 +296,10 @@ fn configuration(
     table.insert("bpffs".to_owned(), path_value(&args.bpffs));
     table.insert("pod_cidrs".to_owned(), list(cluster::pod_cidrs(node)));
     chaining::configure(&mut table, &args.cni_conf, &cluster::pod_cidrs(node))?;
-    let labels = section(&mut table, "labels")?;
-    labels.insert(
-        cluster::NODE_MARK.to_owned(),
-        Value::String("true".to_owned()),
-    );
-    let is_common = |key: &str| COMMON.iter().any(|prefix| key.starts_with(prefix));
-    let chosen = node.labels().iter().filter(|(key, _)| !is_common(key));
-    // The server refuses a node with more labels than a record may have.
-    let (places, others): (Vec<_>, Vec<_>) = chosen.partition(|(key, _)| key.starts_with(PLACE));
-    let room = MAX_LABELS_PER_OBJECT.saturating_sub(labels.len());
-    for (key, value) in places.into_iter().chain(others).take(room) {
-        labels.insert(key.clone(), Value::String(value.clone()));
-    }
+    let node_ips = cluster::internal_addresses(node).into_iter();
+    let node_ips = list(node_ips.map(|address| address.to_string()).collect());
+    table.entry("node_ips").or_insert(node_ips);
+    add_labels(&mut table, node)?;
     table
         .entry("cgroup")
         .or_insert_with(|| Value::String(cgroup(&args.cgroup)));
@@ -305,6 +315,24 @@ fn configuration(
     let ports = [args.port, args.peer_port];
     super::enrolment::add_control_port(encryption, &ports, args.asking.enrolment_port)?;
     Ok(table)
+}
+
+/// Adds the Node's labels to those of the settings.
+fn add_labels(table: &mut Table, node: &Node) -> Result<()> {
+    let labels = section(table, "labels")?;
+    labels.insert(
+        cluster::NODE_MARK.to_owned(),
+        Value::String("true".to_owned()),
+    );
+    let is_common = |key: &str| COMMON.iter().any(|prefix| key.starts_with(prefix));
+    let chosen = node.labels().iter().filter(|(key, _)| !is_common(key));
+    // The server refuses a node with more labels than a record may have.
+    let (places, others): (Vec<_>, Vec<_>) = chosen.partition(|(key, _)| key.starts_with(PLACE));
+    let room = MAX_LABELS_PER_OBJECT.saturating_sub(labels.len());
+    for (key, value) in places.into_iter().chain(others).take(room) {
+        labels.insert(key.clone(), Value::String(value.clone()));
+    }
+    Ok(())
 }
 
 /// The second version of the hierarchy, below the first where a machine has both; empty if there is none.
@@ -356,7 +384,8 @@ fn install_plugin(args: &NodeArgs, replaces_kube_proxy: bool) -> Result<()> {
     }
     let has_portmap = args.cni_bin.join("portmap").exists();
     let list = conflist(has_portmap, replaces_kube_proxy).to_string();
-    replace(&args.cni_conf.join(CONFLIST), list.as_bytes(), 0o644)
+    replace(&args.cni_conf.join(CONFLIST), list.as_bytes(), 0o644)?;
+    former_cni::put_aside(&args.cni_conf, CONFLIST)
 }
 
 fn conflist(has_portmap: bool, opens_ports: bool) -> serde_json::Value {
@@ -500,6 +529,26 @@ mod tests {
                 .unwrap()
                 .ends_with("/cgroup/unified")
         );
+    }
+
+    #[test]
+    fn the_configuration_has_the_nodes_address_and_follows_its_labels() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut args = args(dir.path());
+        args.state_dir = dir.path().to_owned();
+        std::fs::write(&args.settings, "labels.own = \"1\"").unwrap();
+        let node = |label: &str| -> Node {
+            let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
+            serde_json::from_value(json!({"metadata": {"labels": {label: "x"}}, "status": status}))
+                .unwrap()
+        };
+        let table = configuration(&args, Table::new(), Vec::new(), &node("old")).unwrap();
+        std::fs::write(configuration_path(&args), table.to_string()).unwrap();
+        replace_labels(&args, &node("gateway")).unwrap();
+        let table = settings(&configuration_path(&args)).unwrap();
+        let labels = Vec::from_iter(table["labels"].as_table().unwrap().keys().cloned());
+        assert_eq!(labels, [cluster::NODE_MARK, "gateway", "own"]);
+        assert_eq!(table["node_ips"][0].as_str(), Some("192.0.2.1"));
     }
 
     #[test]

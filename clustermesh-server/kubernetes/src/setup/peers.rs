@@ -1,66 +1,63 @@
-//! A server reads its peers when it starts. If they change later, its pod starts again.
+//! Keeps the server's `[[peers]]` equal to the Secret of peers. The server reloads them from its configuration file.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clustermesh_process::LastFault;
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::EvictParams;
-use kube::{Api, Client, Error};
+use kube::Client;
 use tokio::time::{sleep, timeout};
+use toml::Table;
 use tracing::{info, warn};
 
+use super::server::add_peers;
 use super::{ServerArgs, replace};
-use crate::cluster::{self, Said as _};
+use crate::cluster;
 use crate::peers::Peer;
 
 /// Interval at which the Secret of peers is read.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of one look.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Looks in a row that must find a change: `clustermesh connect` restarts the server itself.
-const LOOKS: u32 = 2;
-/// HTTP status: another replica is not ready, so this one has to stay.
-const TOO_MANY: u16 = 429;
+/// The configuration before the Secret's peers are added.
+const BASE: &str = "without-peers.toml";
 
-fn path(args: &ServerArgs) -> PathBuf {
-    args.out.join("peers.json")
+/// Writes the first configuration, and keeps `base` for later ones.
+pub(super) fn begin(args: &ServerArgs, base: &Table, peers: &BTreeMap<String, Peer>) -> Result<()> {
+    replace(&args.out.join(BASE), base.to_string().as_bytes(), 0o600)?;
+    write(args, peers)
 }
 
-/// Notes the peers with which the server starts.
-pub(super) fn note(args: &ServerArgs, peers: &BTreeMap<String, Peer>) -> Result<()> {
-    replace(&path(args), &serde_json::to_vec(peers)?, 0o600)
+fn write(args: &ServerArgs, peers: &BTreeMap<String, Peer>) -> Result<()> {
+    let base = args.out.join(BASE);
+    let text = std::fs::read_to_string(&base).with_context(|| base.display().to_string())?;
+    let mut table: Table = text.parse()?;
+    add_peers(args, &mut table, peers)?;
+    for (name, peer) in peers {
+        let file = |suffix: &str| args.out.join(format!("peer-{name}.{suffix}"));
+        replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
+        replace(&file("crt"), peer.certificate.as_bytes(), 0o600)?;
+        replace(&file("key"), peer.key.as_bytes(), 0o600)?;
+    }
+    let path = args.out.join("server.toml");
+    replace(&path, table.to_string().as_bytes(), 0o600)
 }
 
-/// Restarts this pod when the peers have changed since it started. Does not end, unless the pod's name is not known.
+/// Writes the configuration again whenever the Secret changes. Does not end.
 pub(super) async fn follow(client: &Client, args: &ServerArgs) {
-    let Some(pod) = &args.pod else {
-        return;
-    };
-    let mut last = LastFault::default();
-    let mut looks = 0;
+    let (mut written, mut last) = (None, LastFault::default());
     loop {
-        sleep(LOOK_INTERVAL).await;
-        let looked = timeout(LOOK_TIMEOUT, is_changed(client, args)).await;
-        let looked = looked.context("the API server does not answer").flatten();
-        let acted = match looked {
-            Ok(false) => {
-                looks = 0;
-                Ok(())
+        let read = timeout(LOOK_TIMEOUT, cluster::peers(client, &args.namespace)).await;
+        let read = read.context("the API server does not answer").flatten();
+        let followed = read.and_then(|peers| {
+            if written.as_ref() != Some(&peers) {
+                write(args, &peers)?;
+                info!(peers = ?Vec::from_iter(peers.keys()), "wrote the server's peers");
+                written = Some(peers);
             }
-            Ok(true) => {
-                looks += 1;
-                if looks >= LOOKS {
-                    restart(client, args, pod).await
-                } else {
-                    Ok(())
-                }
-            }
-            Err(error) => Err(error),
-        };
-        match acted {
+            Ok(())
+        });
+        match followed {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
@@ -68,39 +65,13 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
             ),
             Err(_) => {}
         }
-    }
-}
-
-async fn is_changed(client: &Client, args: &ServerArgs) -> Result<bool> {
-    let path = path(args);
-    let used = std::fs::read(&path).with_context(|| path.display().to_string())?;
-    let used: BTreeMap<String, Peer> =
-        serde_json::from_slice(&used).with_context(|| path.display().to_string())?;
-    Ok(used != cluster::peers(client, &args.namespace).await?)
-}
-
-/// The disruption budget lets one replica go after the other.
-async fn restart(client: &Client, args: &ServerArgs, pod: &str) -> Result<()> {
-    let pods = Api::<Pod>::namespaced(client.clone(), &args.namespace);
-    match pods.evict(pod, &EvictParams::default()).await {
-        Err(Error::Api(status)) if status.code == TOO_MANY => Ok(()),
-        Err(error) => Err(error).said().with_context(|| {
-            format!("cannot restart pod {pod}, which has to read its peers again")
-        }),
-        Ok(_) => {
-            info!(
-                "the clusters that this one is connected with have changed; the server starts again"
-            );
-            Ok(())
-        }
+        sleep(LOOK_INTERVAL).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU32, Ordering};
 
     use clap::Parser as _;
     use http::{Method, Request, Response};
@@ -116,47 +87,31 @@ mod tests {
         server: ServerArgs,
     }
 
-    /// An API server with one peer. It refuses the first eviction, as if another replica were not ready.
-    fn client(evictions: &Arc<AtomicU32>) -> Client {
+    /// An API server whose only peer is `west`.
+    fn client() -> Client {
         let peer = serde_json::to_vec(&Peer::default()).unwrap();
         let secret = json!({"metadata": {}, "data": {"west": ByteString(peer)}});
-        let evictions = Arc::clone(evictions);
         let service = tower::service_fn(move |request: Request<Body>| {
-            let (status, body) = if request.method() == Method::GET {
-                (200, secret.clone())
-            } else {
-                assert!(request.uri().path().ends_with("/server-0/eviction"));
-                let is_first = evictions.fetch_add(1, Ordering::Relaxed) == 0;
-                let status = if is_first { TOO_MANY } else { 201 };
-                (status, json!({"code": status, "message": "", "reason": ""}))
-            };
-            let response = Response::builder().status(status);
-            let body = Body::from(body.to_string().into_bytes());
-            async move { Ok::<_, Infallible>(response.body(body).unwrap()) }
+            assert_eq!(request.method(), Method::GET);
+            let body = Body::from(secret.to_string().into_bytes());
+            async move { Ok::<_, Infallible>(Response::new(body)) }
         });
         Client::new(service, "default")
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_restarts_only_when_its_peers_have_changed() {
+    async fn the_configuration_follows_the_secret_and_keeps_the_rest() {
         let dir = tempfile::tempdir().unwrap();
-        let flags = "x --cluster east --cluster-id 1 --pod-cidr 10.1.0.0/16 --namespace mesh --node n1 --pod server-0 --out";
+        let flags = "x --cluster east --cluster-id 1 --pod-cidr 10.1.0.0/16 --namespace mesh --node n1 --out";
         let flags = flags.split(' ').map(Into::into);
-        let mut args =
-            Arguments::parse_from(flags.chain([dir.path().as_os_str().to_owned()])).server;
-        let west = BTreeMap::from([("west".to_owned(), Peer::default())]);
-        for (known, looks, expected) in [
-            (west, 9, 0),
-            (BTreeMap::new(), LOOKS - 1, 0),
-            (BTreeMap::new(), LOOKS + 1, 2),
-        ] {
-            note(&args, &known).unwrap();
-            let evictions = Arc::default();
-            let time = LOOK_INTERVAL * looks + LOOK_INTERVAL / 2;
-            let _ = timeout(time, follow(&client(&evictions), &args)).await;
-            assert_eq!(evictions.load(Ordering::Relaxed), expected, "{looks} looks");
-        }
-        args.pod = None;
-        follow(&client(&Arc::default()), &args).await;
+        let args = Arguments::parse_from(flags.chain([dir.path().as_os_str().to_owned()])).server;
+        let north = BTreeMap::from([("north".to_owned(), Peer::default())]);
+        begin(&args, &"quota_bytes = 1".parse().unwrap(), &north).unwrap();
+        let _ = timeout(LOOK_INTERVAL * 3, follow(&client(), &args)).await;
+        let table = crate::setup::settings(&dir.path().join("server.toml")).unwrap();
+        assert_eq!(table["quota_bytes"].as_integer(), Some(1));
+        assert_eq!(table["peers"].as_array().unwrap().len(), 1);
+        assert_eq!(table["peers"][0]["name"].as_str(), Some("west"));
+        assert!(dir.path().join("peer-west.key").exists());
     }
 }

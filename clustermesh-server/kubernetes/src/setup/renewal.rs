@@ -6,13 +6,18 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
 use clustermesh_process::{Backoff, LastFault};
-use kube::Client;
+use futures_util::StreamExt as _;
+use futures_util::stream::select;
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::watcher::{Config, watcher};
+use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::enrolment::RENEWED_AFTER;
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, ui};
 use crate::certificates::POD_RENEWED_AFTER;
+use crate::cluster::SERVER_LABEL;
 
 /// Interval at which the certificate is checked, and the longest pause between two attempts to renew it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -20,28 +25,44 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the servers' addresses are read. All nodes ask the same API server.
 const SERVERS_INTERVAL: Duration = Duration::from_secs(60);
+/// Changes of nodes that one look covers.
+const CHANGES_AT_ONCE: usize = 16;
 
-/// Keeps the agent's certificate valid, and the servers' addresses in its configuration. Also tells the agent of pods
+/// Keeps the agent's certificate valid, and the servers' addresses and its labels up to date. Also tells the agent of pods
 /// that the server does not tell it of. Does not end.
 pub async fn renew_node(client: &Client, args: &NodeArgs) {
     let pod = node::pod(client, args);
     let renewals = keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask());
     tokio::join!(
         renewals,
-        keep_servers_named(client, args),
+        follow_nodes(client, args),
         pods::tell(client, args)
     );
 }
 
-async fn keep_servers_named(client: &Client, args: &NodeArgs) {
-    let mut last = LastFault::default();
+/// Watches only wake this loop, so it also works by its interval alone.
+async fn follow_nodes(client: &Client, args: &NodeArgs) {
+    let nodes = Api::<Node>::all(client.clone());
+    let own = Config::default().fields(&format!("metadata.name={}", args.node));
+    let servers = Config::default().labels(&format!("{SERVER_LABEL}={}", args.cluster));
+    let changes = select(watcher(nodes.clone(), own), watcher(nodes, servers));
+    let mut changes = changes
+        .map(|change| change.is_ok())
+        .ready_chunks(CHANGES_AT_ONCE)
+        .boxed();
+    let (mut backoff, mut last) = (crate::BACKOFF, LastFault::default());
     loop {
-        sleep(SERVERS_INTERVAL).await;
-        match node::name_servers(client, args).await {
+        if let Ok(woken) = timeout(SERVERS_INTERVAL, changes.next()).await {
+            if woken.is_some_and(|all| !all.contains(&false)) {
+                backoff.reset();
+            }
+            sleep(backoff.jittered_pause()).await;
+        }
+        match node::refresh(client, args).await {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
-                "cannot find the servers; trying again"
+                "cannot follow the servers' addresses and this node's labels; trying again"
             ),
             Err(_) => {}
         }
@@ -49,7 +70,7 @@ async fn keep_servers_named(client: &Client, args: &NodeArgs) {
 }
 
 /// Keeps the server's certificate valid, and that of operators in its pod. Also takes snapshots of the data, and
-/// restarts the pod when its peers change. Does not end.
+/// tells the server of changed peers. Does not end.
 pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let path = server::certificate_path(args);
     let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));

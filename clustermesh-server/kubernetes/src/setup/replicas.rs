@@ -69,7 +69,7 @@ pub(super) async fn take_node(client: &Client, args: &ServerArgs) -> Result<Node
     label(client, args, &args.node).await
 }
 
-async fn label(client: &Client, args: &ServerArgs, node: &str) -> Result<Node> {
+pub(super) async fn label(client: &Client, args: &ServerArgs, node: &str) -> Result<Node> {
     let patch = json!({"metadata": {
         "labels": {SERVER_LABEL: args.cluster},
         "annotations": {SERVER_CLUSTER_ID: args.cluster_id.to_string()}
@@ -92,7 +92,7 @@ fn earlier_cluster(node: &Node, args: &ServerArgs) -> Option<String> {
 }
 
 /// Moves data of an earlier name into a folder beside the new data. A move that was cut off goes on.
-fn put_aside(data_dir: &Path, before: &str) -> Result<PathBuf> {
+pub(super) fn put_aside(data_dir: &Path, before: &str) -> Result<PathBuf> {
     let folder = data_dir.join(format!("{ASIDE}{before}"));
     let entries = match std::fs::read_dir(data_dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(folder),
@@ -109,7 +109,7 @@ fn put_aside(data_dir: &Path, before: &str) -> Result<PathBuf> {
     Ok(folder)
 }
 
-fn has_data(data_dir: &Path) -> bool {
+pub(super) fn has_data(data_dir: &Path) -> bool {
     let mut entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
     entries.any(|entry| is_record(&entry.file_name().to_string_lossy()))
 }
@@ -168,18 +168,18 @@ fn is_ready(node: &Node) -> bool {
 /// Deletes this pod: Kubernetes makes it anew and prefers the node with the label. Returns the error to report.
 async fn move_to(client: &Client, args: &ServerArgs, home: &str) -> anyhow::Error {
     let advice = format!(
-        "{home} has the server's data, and this pod is on {}",
+        "{home} has the server's data, and this pod is on {}. It must tolerate that node's taints, or wait until that Node is deleted",
         args.node
     );
     let Some(pod) = &args.pod else {
-        return anyhow!("{advice}; delete this pod, which then starts there");
+        return anyhow!("{advice}. Delete this pod, which then starts there");
     };
     // If that node has no room, the pod comes back here. The pause slows such a loop down.
     sleep(MOVE_PAUSE).await;
     let pods = Api::<Pod>::namespaced(client.clone(), &args.namespace);
     match pods.delete(pod, &DeleteParams::default()).await.said() {
-        Ok(_) => anyhow!("{advice}; it starts there instead"),
-        Err(error) => error.context(format!("{advice}, and cannot be deleted")),
+        Ok(_) => anyhow!("{advice}. If it can, it starts there instead"),
+        Err(error) => error.context(format!("{advice}. It cannot be deleted")),
     }
 }
 
@@ -189,7 +189,7 @@ async fn labelled(client: &Client, args: &ServerArgs) -> Result<Vec<Node>> {
     Ok(nodes.said().context("cannot list nodes")?.items)
 }
 
-fn urls(nodes: &[Node], port: u16) -> Urls {
+pub(super) fn urls(nodes: &[Node], port: u16) -> Urls {
     let url = |node: &Node| {
         let address = cluster::internal_addresses(node).into_iter().next()?;
         Some((node.name_any(), endpoint(address, port)))

@@ -13,7 +13,7 @@ use tracing::info;
 
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
-use super::{path_value, peers, replace, replicas, section, settings};
+use super::{handover, path_value, peers, replace, replicas, section, settings};
 use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
 use crate::peers::Peer;
@@ -94,6 +94,7 @@ pub struct ServerArgs {
 /// # Errors
 /// The API server does not answer, another node has the data, or a file cannot be written.
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
+    handover::take(client, args).await?;
     let node = replicas::take_node(client, args).await?;
     let create = || create_ca(&args.cluster);
     let pair = cluster::shared_authority(client, &args.namespace, cluster::CA, create).await?;
@@ -107,7 +108,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let peers = cluster::peers(client, &args.namespace).await?;
     let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
     let listen = if has_ipv6 { "[::]" } else { "0.0.0.0" };
-    let mut table = configuration(args, settings(&args.settings)?, listen, &peers, is_new)?;
+    let mut table = configuration(args, settings(&args.settings)?, listen, is_new)?;
     let cluster = section(&mut table, "cluster")?;
     if args.policy_default_local_cluster {
         cluster.insert("policy_default_local_cluster".to_owned(), true.into());
@@ -137,16 +138,8 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     enrolment::serve(args, &pair, listen, &mut table)?;
     machines::admit(args, *address, &mut table)?;
     super::spiffe::enable(client, args, &mut table).await?;
-    for (name, peer) in &peers {
-        let file = |suffix: &str| args.out.join(format!("peer-{name}.{suffix}"));
-        replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
-        replace(&file("crt"), peer.certificate.as_bytes(), 0o600)?;
-        replace(&file("key"), peer.key.as_bytes(), 0o600)?;
-    }
-    peers::note(args, &peers)?;
-    let path = args.out.join("server.toml");
-    replace(&path, table.to_string().as_bytes(), 0o600)?;
-    info!(path = %path.display(), peers = peers.len(), "the server may start");
+    peers::begin(args, &table, &peers)?;
+    info!(peers = peers.len(), "the server may start");
     Ok(())
 }
 
@@ -194,14 +187,8 @@ fn write_certificates(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr]) -> Res
     Ok(())
 }
 
-/// The server's configuration file: ours, the operator's and the peers'.
-fn configuration(
-    args: &ServerArgs,
-    mut table: Table,
-    listen: &str,
-    peers: &BTreeMap<String, Peer>,
-    is_new: bool,
-) -> Result<Table> {
+/// The server's configuration file without the peers: ours and the operator's.
+fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool) -> Result<Table> {
     table.insert("data_dir".to_owned(), path_value(&args.data_dir));
     table.insert(
         "listen_client".to_owned(),
@@ -225,6 +212,15 @@ fn configuration(
     }
     // A peer's certificate lives as long as the CA, so forgetting the peer must end its access.
     table.entry("only_listed_peers").or_insert(true.into());
+    Ok(table)
+}
+
+/// Adds the peers to the server's configuration.
+pub(super) fn add_peers(
+    args: &ServerArgs,
+    table: &mut Table,
+    peers: &BTreeMap<String, Peer>,
+) -> Result<()> {
     let list = table
         .entry("peers")
         .or_insert_with(|| Value::Array(Vec::new()))
@@ -238,6 +234,7 @@ fn configuration(
             ("name", Value::String(name.clone())),
             ("endpoints", Value::Array(endpoints)),
             ("pod_cidrs", Value::Array(pod_cidrs.collect())),
+            ("search_nodes", Value::Boolean(true)),
             ("ca", file("ca")),
             ("cert", file("crt")),
             ("key", file("key")),
@@ -253,7 +250,9 @@ fn configuration(
             None => list.push(Value::Table(entry.collect())),
         }
     }
-    Ok(table)
+    // The operator's additions to a cluster that is not connected are no peer.
+    list.retain(|peer| peer.get("endpoints").is_some());
+    Ok(())
 }
 
 #[cfg(test)]
@@ -292,7 +291,11 @@ mod tests {
                      [[peers]]\nname = \"west\"\nfollow_evacuations = true";
         let extra = extra.parse().unwrap();
         let peers = BTreeMap::from([("west".to_owned(), peer)]);
-        let mut table = configuration(&args, extra, "[::]", &peers, true).unwrap();
+        let mut table = configuration(&args, extra, "[::]", true).unwrap();
+        let mut alone = table.clone();
+        add_peers(&args, &mut alone, &BTreeMap::new()).unwrap();
+        assert_eq!(alone["peers"].as_array().unwrap().len(), 0);
+        add_peers(&args, &mut table, &peers).unwrap();
         let first = replicas::Urls::from([("n1".to_owned(), "https://[fd00::1]:12380".to_owned())]);
         let start = replicas::Start::First(first);
         let replica = replicas::section(&args, "[::]", "fd00::1".parse().unwrap(), start);

@@ -239,7 +239,7 @@ async fn take(args: &ServerArgs, now_unix_s: u64) -> Result<Option<PathBuf>> {
     shelf.take_if_due(now_unix_s, |path| save(args, path)).await
 }
 
-async fn save(args: &ServerArgs, path: PathBuf) -> Result<()> {
+pub(super) async fn save(args: &ServerArgs, path: PathBuf) -> Result<()> {
     let mut command = Command::new(PROGRAM);
     command
         .env(

@@ -169,8 +169,9 @@ impl Link {
     ) -> Result<std::convert::Infallible, LinkError> {
         let client = match &mut self.search {
             Some(search) => {
+                let caller = self.shared.statuses.caller(&self.name);
                 search
-                    .connect(&self.shared.store, &self.name, &self.client)
+                    .connect(&self.shared.store, &self.name, &self.client, caller)
                     .await?
             }
             None => Client::connect(&self.client).await?,

@@ -1,7 +1,7 @@
 //! Finds a peer's server after it has moved to another Kubernetes node.
 //!
-//! The copy of the peer names its nodes, and outlives restarts. It only says where to try: the server must still show a
-//! certificate of the peer's CA for that address.
+//! The copy of the peer names its nodes, and outlives restarts. A node that is newer than the copy is known by the source address
+//! of the peer's own calls. Both only say where to try: the server must still show a certificate of the peer's CA for that address.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,12 +32,13 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Connects to the last known place, or else to the first node that answers.
+    /// Connects to the last known place, or else to the first node that answers. `caller` is the source of the peer's last call.
     pub(super) async fn connect(
         &mut self,
         store: &Store,
         peer: &str,
         config: &ClientConfig,
+        caller: Option<IpAddr>,
     ) -> Result<Client, ClientError> {
         let at = |url: String| ClientConfig {
             endpoints: vec![url],
@@ -58,6 +59,9 @@ impl Search {
         let batch = others.iter().cycle().skip(self.next);
         urls.extend(batch.take(OTHERS_PER_ATTEMPT.min(others.len())).cloned());
         self.next += OTHERS_PER_ATTEMPT;
+        let source = caller.and_then(|address| endpoint(config, address));
+        let source = source.filter(|url| !urls.contains(url));
+        urls.extend(source);
         if urls.is_empty() {
             return Err(error);
         }
@@ -84,15 +88,11 @@ pub(super) fn homes(store: &Store, peer: &str, config: &ClientConfig) -> Vec<Str
 /// Endpoints on the peer's Kubernetes nodes with the server's label, and on the others.
 fn nodes(store: &Store, peer: &str, config: &ClientConfig) -> (Vec<String>, Vec<String>) {
     let (mut homes, mut others) = (Vec::new(), Vec::new());
-    let port = |url: &String| url.rsplit_once(':')?.1.parse::<u16>().ok();
-    let Some(port) = config.endpoints.iter().find_map(port) else {
-        return (homes, others);
-    };
-    let url = |address: IpAddr| format!("https://{}", SocketAddr::new(address, port));
     let prefix = Kind::Nodes.cache_prefix(peer);
     let records = store.read(|state| StateReader(state).list(prefix.as_bytes()));
     for node in records.iter().filter_map(|kv| Node::decode(&kv.value).ok()) {
-        let urls = node.addresses_of(&AddressType::InternalIP).map(url);
+        let addresses = node.addresses_of(&AddressType::InternalIP);
+        let urls = addresses.filter_map(|address| endpoint(config, address));
         if node.labels.contains_key(SERVER_LABEL) {
             homes.extend(urls);
         } else if node.labels.contains_key(KUBERNETES_LABEL) {
@@ -100,4 +100,11 @@ fn nodes(store: &Store, peer: &str, config: &ClientConfig) -> (Vec<String>, Vec<
         }
     }
     (homes, others)
+}
+
+/// The server has the same port on every node.
+fn endpoint(config: &ClientConfig, address: IpAddr) -> Option<String> {
+    let port = |url: &String| url.rsplit_once(':')?.1.parse::<u16>().ok();
+    let port = config.endpoints.iter().find_map(port)?;
+    Some(format!("https://{}", SocketAddr::new(address, port)))
 }

@@ -2,6 +2,7 @@
 //! from the leader.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,6 +45,8 @@ struct Peer {
     asked: Client,
     /// The configured way to a server that moves between its nodes.
     moving: Option<ClientConfig>,
+    /// Source address of the peer's last call to this replica.
+    caller: Option<IpAddr>,
     /// Without what stands in the store: revisions and counts.
     status: PeerStatus,
 }
@@ -93,6 +96,7 @@ impl PeerStatuses {
             linked: None,
             asked: Client::new(config)?,
             moving: peer.search_nodes.then(|| config.clone()),
+            caller: None,
             status: begun(&peer.name),
         };
         self.inner.lock().peers.insert(peer.name.clone(), known);
@@ -101,6 +105,17 @@ impl PeerStatuses {
 
     pub(super) fn remove(&self, name: &str) {
         self.inner.lock().peers.remove(name);
+    }
+
+    /// Notes the source address of a call by the peer `name`. Its server may have moved there.
+    pub fn called_from(&self, name: &str, address: IpAddr) {
+        if let Some(peer) = self.inner.lock().peers.get_mut(name) {
+            peer.caller = Some(address);
+        }
+    }
+
+    pub(super) fn caller(&self, name: &str) -> Option<IpAddr> {
+        self.inner.lock().peers.get(name)?.caller
     }
 
     /// Points the own client of a peer at the nodes that have its server now.

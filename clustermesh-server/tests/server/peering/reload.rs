@@ -53,3 +53,19 @@ async fn a_damaged_file_leaves_the_peers_as_they_are() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_server_on_an_unknown_node_is_found_once_it_calls() {
+    let pki = Pki::new();
+    let (mut one, _) = with_a_node(&pki).await;
+    let mut two = Cluster::start(&pki, 2, &[&one]).await;
+    let operator = two.operator(&pki);
+    two.extra_of_peers = "search_nodes = true";
+    let path = two.configure(&pki);
+    let text = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, text.replace("[\"127.0.0.1:", "[\"127.0.0.2:")).unwrap();
+    until_state(&operator, State::Unreachable).await;
+    one.add_peer(&two);
+    one.configure(&pki);
+    until_state(&operator, State::Synced).await;
+}

@@ -14,13 +14,17 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-bgp
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
       containers:
         - name: bgp
           image: {{ .Values.image | quote }}
@@ -30,8 +34,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          resources:
-            requests: {cpu: 5m, memory: 16Mi}
+          resources: {{ .Values.bgp.resources | toJson }}
           volumeMounts:
             - {name: feed, mountPath: /run/clustermesh/bgp}
       volumes:

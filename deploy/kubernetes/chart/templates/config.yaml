@@ -4,6 +4,9 @@ metadata:
   name: clustermesh-config
   namespace: {{ .Release.Namespace }}
 data:
+  version: {{ .Chart.AppVersion | quote }}
+  image: {{ .Values.image | quote }}
+  chaining: {{ .Values.cni.chaining | quote }}
   name: {{ .Values.cluster.name | quote }}
   id: {{ .Values.cluster.id | quote }}
   podCIDRs: {{ .Values.cluster.podCIDR | quote }}

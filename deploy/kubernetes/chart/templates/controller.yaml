@@ -15,6 +15,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-controller
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       serviceAccountName: clustermesh-controller
       # No pod gets a network before the controller has told the mesh of it.
@@ -28,11 +29,9 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-controller}}
-      tolerations:
-        - {operator: Exists, effect: NoSchedule}
-        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
-        # New pods wait for the controller: it leaves a lost node soon.
-        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.controller.nodeSelector | toJson }}
+      tolerations: {{ .Values.controller.tolerations | toJson }}
       containers:
         - name: controller
           image: {{ .Values.image | quote }}
@@ -44,6 +43,10 @@ spec:
             - --services={{ .Values.services }}
             {{- if .Values.configureCoreDNS }}
             - --configure-coredns
+            {{- end }}
+            - --update-crds
+            {{- if not .Values.cni.chaining }}
+            - --clear-network-unavailable
             {{- end }}
             {{- if .Values.gateway.enabled }}
             - --gateways={{ .Values.gateway.exposure }}
@@ -71,11 +74,14 @@ spec:
             - name: KUBERNETES_SERVICE_PORT
               value: {{ .Values.kubernetes.port | quote }}
             {{- end }}
+            {{- if or .Values.prometheus.enabled .Values.prometheus.serviceMonitor.enabled }}
+            - name: METRICS_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- end }}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9966, path: /readyz}
             periodSeconds: 5
-          resources:
-            requests: {cpu: 50m, memory: 64Mi}
+          resources: {{ .Values.controller.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-controller}
       volumes:

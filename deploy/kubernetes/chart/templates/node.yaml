@@ -14,6 +14,9 @@ spec:
       labels:
         app.kubernetes.io/name: clustermesh-node
       annotations:
+        {{- if .Values.podAnnotations }}
+        {{- .Values.podAnnotations | toYaml | nindent 8 }}
+        {{- end }}
         kubectl.kubernetes.io/default-container: agent
         # Changed settings need new pods.
         clustermesh.io/settings: {{ .Values.node.config | quote }}
@@ -28,8 +31,11 @@ spec:
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
       initContainers:
         - name: setup
           image: {{ .Values.image | quote }}
@@ -85,8 +91,7 @@ spec:
             initialDelaySeconds: 60
             periodSeconds: 20
             failureThreshold: 6
-          resources:
-            requests: {cpu: 50m, memory: 64Mi}
+          resources: {{ .Values.node.resources | toJson }}
           {{- if .Values.node.removeCNI }}
           lifecycle:
             preStop: {exec: {command: [clustermesh-kubernetes, remove-cni]}}
@@ -122,9 +127,14 @@ spec:
             - name: KUBERNETES_SERVICE_PORT
               value: {{ .Values.kubernetes.port | quote }}
             {{- end }}
+            {{- if or .Values.prometheus.enabled .Values.prometheus.serviceMonitor.enabled }}
+            - name: METRICS_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- end }}
           resources:
             requests: {cpu: 1m, memory: 24Mi}
           volumeMounts:
+            - {name: settings, mountPath: /etc/clustermesh}
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
       volumes:
@@ -141,9 +151,9 @@ spec:
         - name: netns
           hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
         - name: cni-bin
-          hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
+          hostPath: {path: {{ .Values.cni.binPath | quote }}, type: DirectoryOrCreate}
         - name: cni-conf
-          hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
+          hostPath: {path: {{ .Values.cni.confPath | quote }}, type: DirectoryOrCreate}
         {{- if .Values.cni.chaining }}
         - name: cni-results
           hostPath: {path: /var/lib/cni, type: DirectoryOrCreate}

@@ -14,13 +14,15 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-proxy
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
       containers:
         - name: proxy
           image: {{ .Values.image | quote }}
@@ -33,8 +35,7 @@ spec:
             # It writes the sysctls of its own network namespace. Runtimes mount /proc/sys read-only in other containers.
             privileged: true
             readOnlyRootFilesystem: true
-          resources:
-            requests: {cpu: 50m, memory: 32Mi}
+          resources: {{ .Values.proxy.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh, readOnly: true}
       volumes:

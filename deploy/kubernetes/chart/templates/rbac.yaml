@@ -53,12 +53,12 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
-    verbs: [delete]
-  # A pod restarts when the clusters change that this one is connected with.
+    verbs: [delete, get]
+  # The data of a single server, while it moves to another node
   - apiGroups: [""]
-    resources: [pods/eviction]
-    resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
-    verbs: [create]
+    resources: [secrets]
+    resourceNames: [clustermesh-handover]
+    verbs: [delete, get]
   # Rights to create cannot be limited to names.
   - apiGroups: [""]
     resources: [configmaps, secrets]
@@ -112,6 +112,27 @@ rules:
   - apiGroups: [""]
     resources: [services/status]
     verbs: [patch]
+  # Helm does not upgrade CRDs, so the controller does.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames:
+      - bgpneighbors.clustermesh.io
+      - clusterconnections.clustermesh.io
+      - clusteregressgatewaypolicies.clustermesh.io
+      - egressgatewaypolicies.clustermesh.io
+      - egressippools.clustermesh.io
+      - evacuations.clustermesh.io
+      - loadbalancerippools.clustermesh.io
+      - peerviews.clustermesh.io
+      - serviceexports.multicluster.x-k8s.io
+      - serviceimports.multicluster.x-k8s.io
+    verbs: [create, get, patch]
+  {{- if not .Values.cni.chaining }}
+  # It clears the condition NetworkUnavailable, which clouds and former CNI plugins set.
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
+  {{- end }}
   # What the mesh ignores of an object, it says there.
   - apiGroups: [""]
     resources: [events]
@@ -176,7 +197,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [get, list]
+    verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [namespaces, pods]
     verbs: [get]

@@ -18,13 +18,17 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-resolver
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
       containers:
         - name: resolver
           image: {{ .Values.image | quote }}

@@ -14,14 +14,16 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-runtime
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
       # It uses no network, but must start without CNI ADD, which may wait for it.
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
       containers:
         - name: runtime
           image: {{ .Values.image | quote }}
@@ -30,8 +32,7 @@ spec:
           args: [--cgroup=/host/cgroup, --link=/var/run/tetragon/tetragon.sock]
           securityContext:
             privileged: true
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
+          resources: {{ .Values.runtime.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh}
             - {name: tetragon, mountPath: /var/run/tetragon}

@@ -18,6 +18,9 @@ spec:
       labels:
         app.kubernetes.io/name: clustermesh-server
       annotations:
+        {{- if .Values.podAnnotations }}
+        {{- .Values.podAnnotations | toYaml | nindent 8 }}
+        {{- end }}
         kubectl.kubernetes.io/default-container: server
         # Changed settings need new pods.
         clustermesh.io/settings: {{ .Values.server.config | quote }}
@@ -31,9 +34,12 @@ spec:
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-cluster-critical
-      terminationGracePeriodSeconds: 20
-      tolerations:
-        - operator: Exists
+      terminationGracePeriodSeconds: 45
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.server.nodeSelector | toJson }}
+      tolerations: {{ include "clustermesh.serverTolerations" .Values.server.tolerations }}
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -111,6 +117,30 @@ spec:
               value: /run/clustermesh-server/operator.crt
             - name: CLUSTERMESH_KEY
               value: /run/clustermesh-server/operator.key
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- if .Values.kubernetes.host }}
+            - name: KUBERNETES_SERVICE_HOST
+              value: {{ .Values.kubernetes.host | quote }}
+            - name: KUBERNETES_SERVICE_PORT
+              value: {{ .Values.kubernetes.port | quote }}
+            {{- end }}
+          lifecycle:
+            # A single server takes its data along when its node is drained.
+            preStop:
+              exec:
+                command:
+                  - clustermesh-kubernetes
+                  - hand-over
+                  - --cluster={{ .Values.cluster.name }}
+                  - --cluster-id={{ .Values.cluster.id }}
+                  - --pod-cidr={{ .Values.cluster.podCIDR }}
+                  - --port={{ .Values.server.port }}
+                  - --replicas={{ .Values.server.replicas }}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9962, path: /readyz}
             periodSeconds: 5
@@ -119,8 +149,7 @@ spec:
             initialDelaySeconds: 60
             periodSeconds: 20
             failureThreshold: 6
-          resources:
-            requests: {cpu: 100m, memory: 128Mi}
+          resources: {{ .Values.server.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}
             - {name: data, mountPath: /var/lib/clustermesh/server}
@@ -153,6 +182,10 @@ spec:
               value: {{ .Values.kubernetes.host | quote }}
             - name: KUBERNETES_SERVICE_PORT
               value: {{ .Values.kubernetes.port | quote }}
+            {{- end }}
+            {{- if or .Values.prometheus.enabled .Values.prometheus.serviceMonitor.enabled }}
+            - name: METRICS_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             {{- end }}
           resources:
             requests: {cpu: 1m, memory: 24Mi}

@@ -82,10 +82,16 @@ spec:
       labels:
         app.kubernetes.io/name: clustermesh-ui
       annotations:
+        {{- if .Values.podAnnotations }}
+        {{- .Values.podAnnotations | toYaml | nindent 8 }}
+        {{- end }}
         kubectl.kubernetes.io/default-container: ui
     spec:
       serviceAccountName: clustermesh-ui
       terminationGracePeriodSeconds: 1
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.ui.nodeSelector | toJson }}
+      tolerations: {{ .Values.ui.tolerations | toJson }}
       initContainers:
         - name: setup
           image: {{ .Values.image | quote }}
@@ -118,8 +124,7 @@ spec:
               value: /run/clustermesh-ui/operator.crt
             - name: CLUSTERMESH_KEY
               value: /run/clustermesh-ui/operator.key
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          resources: {{ .Values.ui.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-ui}
         - name: certificates

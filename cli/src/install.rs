@@ -1,0 +1,231 @@
+//! `install`, `upgrade` and `uninstall`: the Helm chart, with values that fit the cluster.
+
+use std::io::{IsTerminal as _, stdin};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use clustermesh_kubernetes::access::Target;
+use clustermesh_kubernetes::install::{self, Applied, Removal, Request};
+use clustermesh_process::shutdown_signal;
+use serde_json::{Value, json};
+
+use crate::global::{GlobalArgs, Output, parse_duration};
+use crate::output;
+
+#[derive(Debug, Args)]
+pub struct InstallArgs {
+    /// Name of the cluster in the mesh [default: from the context's name]
+    #[arg(long, value_name = "NAME", visible_alias = "name")]
+    pub cluster_name: Option<String>,
+    /// Its id, which must differ between connected clusters [default: from the name]
+    #[arg(long, value_name = "1-255", visible_alias = "id", value_parser = clap::value_parser!(u8).range(1..))]
+    pub cluster_id: Option<u8>,
+    /// Its pod CIDR; two families are separated by a comma [default: as the cluster has it]
+    #[arg(long, value_name = "CIDR")]
+    pub pod_cidr: Option<String>,
+    #[command(flatten)]
+    pub chart: ChartArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ChartArgs {
+    /// Image of this release, as the nodes can pull it
+    #[arg(long, value_name = "IMAGE")]
+    pub image: Option<String>,
+    /// A value of the chart, as for Helm; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub set: Vec<String>,
+    /// The same for a value that is text
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub set_string: Vec<String>,
+    /// The same for a value in JSON
+    #[arg(long, value_name = "KEY=JSON")]
+    pub set_json: Vec<String>,
+    /// A file of values; may be repeated
+    #[arg(short = 'f', long, value_name = "FILE")]
+    pub values: Vec<PathBuf>,
+    /// Namespace of the chart [default: wherever it is found, or else clustermesh]
+    #[arg(short, long, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// Check the cluster and the values, change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not wait for the pods
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Longest wait for the pods: a number with ms, s or m
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    pub timeout: Duration,
+}
+
+#[derive(Debug, Args)]
+pub struct UninstallArgs {
+    /// Namespace of the chart [default: wherever it is found]
+    #[arg(short, long, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// Remove only the chart. Nodes keep their eBPF programs, devices and CNI configuration
+    #[arg(long)]
+    pub keep_nodes: bool,
+    /// Do not ask. Without a terminal the command never asks
+    #[arg(short, long)]
+    pub yes: bool,
+    /// Longest wait for the nodes: a number with ms, s or m
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    pub timeout: Duration,
+}
+
+/// The cluster of the global flags. `namespace` is the command's own flag.
+pub fn target(global: &GlobalArgs, namespace: Option<&String>) -> Target {
+    Target {
+        namespace: namespace.or(global.chart_namespace.as_ref()).cloned(),
+        ..global.target()
+    }
+}
+
+impl ChartArgs {
+    /// `own` has values of the command's own flags.
+    fn request(&self, global: &GlobalArgs, own: &[(&str, Value)]) -> Request {
+        let image = [("image", json!(self.image))];
+        let own = own
+            .iter()
+            .chain(&image)
+            .filter(|(_, value)| !value.is_null());
+        // JSON keeps commas, and a name that looks like a number stays text.
+        let own: Vec<String> = own.map(|(key, value)| format!("{key}={value}")).collect();
+        let mut flags = Vec::new();
+        for (flag, pairs) in [
+            ("set", &self.set),
+            ("set-string", &self.set_string),
+            ("set-json", &self.set_json),
+            ("set-json", &own),
+        ] {
+            flags.extend(pairs.iter().map(|pair| format!("--{flag}={pair}")));
+        }
+        Request {
+            target: target(global, self.namespace.as_ref()),
+            files: self.values.clone(),
+            flags,
+            is_dry_run: self.dry_run,
+            wait: (!self.no_wait).then_some(self.timeout),
+        }
+    }
+
+    fn report(&self, global: &GlobalArgs, applied: &Applied, done: &str) -> Result<()> {
+        let action = if self.dry_run { "possible" } else { done };
+        let is_ready = !self.dry_run && !self.no_wait;
+        if global.output == Output::Json {
+            let mut value = serde_json::to_value(applied)?;
+            value["action"] = action.into();
+            value["ready"] = is_ready.into();
+            return output::json(&value);
+        }
+        let Applied {
+            context, version, ..
+        } = applied;
+        let state = match (self.dry_run, is_ready) {
+            (true, _) => "nothing was changed",
+            (_, true) => "all pods are ready",
+            _ => "`clustermesh status --wait` waits for it",
+        };
+        output::print(&format!(
+            "Clustermesh {version} in context {context}: {action}; {state}\n"
+        ))
+    }
+}
+
+/// Ends `work` on Ctrl-C. A Helm that is at work is not interrupted, and the process waits for it.
+pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        biased;
+        Ok(()) = shutdown_signal() => bail!("interrupted; run the same command again to finish"),
+        done = work => done,
+    }
+}
+
+pub async fn install(global: &GlobalArgs, args: &InstallArgs) -> Result<()> {
+    let own = [
+        ("cluster.name", json!(args.cluster_name)),
+        ("cluster.id", json!(args.cluster_id)),
+        ("cluster.podCIDR", json!(args.pod_cidr)),
+    ];
+    let request = args.chart.request(global, &own);
+    let applied = interruptible(install::install(&request, output::note)).await?;
+    args.chart.report(global, &applied, "installed")
+}
+
+pub async fn upgrade(global: &GlobalArgs, args: &ChartArgs) -> Result<()> {
+    let request = args.request(global, &[]);
+    let applied = interruptible(install::upgrade(&request, output::note)).await?;
+    args.report(global, &applied, "upgraded")
+}
+
+pub async fn uninstall(global: &GlobalArgs, args: &UninstallArgs) -> Result<()> {
+    let mut notes = Vec::new();
+    let action = match Removal::find(&target(global, args.namespace.as_ref())).await? {
+        None => "not installed",
+        Some(removal) => {
+            if !args.yes && stdin().is_terminal() {
+                output::note(&format!(
+                    "Remove Clustermesh from {}? {} [y/N]",
+                    removal.cluster(),
+                    removal.effect(!args.keep_nodes)
+                ));
+                let mut answer = String::new();
+                stdin().read_line(&mut answer)?;
+                ensure!(
+                    ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()),
+                    "nothing was changed"
+                );
+            }
+            notes =
+                interruptible(removal.run(!args.keep_nodes, args.timeout, output::note)).await?;
+            "uninstalled"
+        }
+    };
+    match global.output {
+        Output::Json => output::json(&json!({"action": action, "notes": notes})),
+        Output::Table => {
+            notes
+                .iter()
+                .for_each(|note| output::note(&format!("note: {note}")));
+            output::print(&format!("Clustermesh is {action}\n"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::global::parse;
+
+    #[test]
+    fn own_flags_reach_helm_whole_and_the_users_values_unchanged() {
+        let words = [
+            "--set",
+            "a=1,b=2",
+            "--image",
+            "i:1",
+            "-n",
+            "mesh",
+            "--no-wait",
+        ];
+        let (global, args) = parse::<ChartArgs>(&words).unwrap();
+        let own = [
+            ("cluster.podCIDR", json!("10.1.0.0/16,fd00::/48")),
+            ("cluster.id", Value::Null),
+        ];
+        let request = args.request(&global, &own);
+        let expected = [
+            "--set=a=1,b=2",
+            r#"--set-json=cluster.podCIDR="10.1.0.0/16,fd00::/48""#,
+            r#"--set-json=image="i:1""#,
+        ];
+        assert_eq!(request.flags, expected);
+        assert_eq!(
+            (request.target.namespace.as_deref(), request.wait),
+            (Some("mesh"), None)
+        );
+    }
+}

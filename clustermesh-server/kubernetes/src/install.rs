@@ -1,0 +1,264 @@
+//! `clustermesh install`, `upgrade` and `uninstall`. The user's Helm applies the chart that this program carries.
+//!
+//! The result is an ordinary Helm release. Every command can be interrupted and run again.
+
+mod choose;
+mod helm;
+mod remove;
+mod rollout;
+mod survey;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
+use k8s_openapi::api::core::v1::Namespace;
+use kube::Api;
+use kube::api::{Patch, PatchParams, PostParams};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::access::{
+    Context, Installation, NotInstalled, Target, USUAL_NAMESPACE, wait_until_ready,
+};
+use crate::chart::VERSION;
+pub use choose::Choice;
+use helm::Helm;
+pub use remove::Removal;
+pub use rollout::check_rollout;
+
+/// Name of the Helm release that `install` makes.
+const RELEASE: &str = "clustermesh";
+
+/// The user's wishes for `install` and `upgrade`.
+#[derive(Debug)]
+pub struct Request {
+    /// The cluster.
+    pub target: Target,
+    /// Files of values, as Helm's `--values`.
+    pub files: Vec<PathBuf>,
+    /// Further flags of Helm that set values, such as `--set=ui.enabled=true`.
+    pub flags: Vec<String>,
+    /// Change nothing.
+    pub is_dry_run: bool,
+    /// Longest wait for the pods; `None`: no wait.
+    pub wait: Option<Duration>,
+}
+
+/// Outcome of `install` and `upgrade`.
+#[derive(Debug, Serialize)]
+pub struct Applied {
+    /// Context of the cluster.
+    pub context: String,
+    /// Namespace of the chart.
+    pub namespace: String,
+    /// Version of the chart.
+    pub version: &'static str,
+    /// Values that the command has chosen.
+    pub chosen: Vec<Choice>,
+    /// Findings that the user may have to act on.
+    pub notes: Vec<String>,
+}
+
+/// Installs the chart, or finishes an earlier installation. `say` gets lines for the user.
+///
+/// # Errors
+/// The cluster does not fit, the user lacks a permission, Helm fails, or the pods do not get ready.
+pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
+    let context = Context::load(&request.target).await?;
+    let asked = request.target.namespace.as_deref();
+    let cluster = match find(&context, None).await? {
+        Some(found) => {
+            ensure!(
+                asked.is_none_or(|asked| asked == found.namespace()),
+                "{found} has Clustermesh already, in namespace {}",
+                found.namespace()
+            );
+            ensure!(
+                found.setting("version") == Some(VERSION),
+                "{found} has {} of Clustermesh already, and this command is {VERSION}: use `clustermesh upgrade`",
+                version_text(&found)
+            );
+            found
+        }
+        None => Installation::empty(context, asked.unwrap_or(USUAL_NAMESPACE)),
+    };
+    check_may(&cluster, "create").await?;
+    let helm = Helm::new(&request.target, &cluster)?;
+    let given = helm.given_values(request).await?;
+    let mut applied = Applied::nothing(&cluster);
+    let is_there = helm.settle(request.is_dry_run, &say).await?;
+    let mut values = json!({});
+    if is_there {
+        say(&format!(
+            "{cluster} has Clustermesh already; its values stay, unless you name others"
+        ));
+    } else {
+        let plan = choose::choose(&survey::take(&cluster).await?, &given);
+        let plan = plan.with_context(|| format!("{cluster} was not changed"))?;
+        values = plan.values();
+        (applied.chosen, applied.notes) = (plan.chosen, plan.notes);
+    }
+    for Choice { key, value, reason } in &applied.chosen {
+        let shown = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
+        say(&format!("{key}={shown}: {reason}"));
+    }
+    applied
+        .notes
+        .iter()
+        .for_each(|note| say(&format!("note: {note}")));
+    if !is_there {
+        // Wrong values are found before anything is created.
+        helm.check(request, &values).await?;
+        if !request.is_dry_run {
+            prepare_namespace(&cluster).await?;
+        }
+    }
+    if is_there || !request.is_dry_run {
+        apply(request, &helm, &cluster, &values, say).await?;
+    }
+    Ok(applied)
+}
+
+/// Replaces the chart by this program's, and keeps its values.
+///
+/// # Errors
+/// As [`install`]; or the cluster has no Helm release, or a newer one.
+pub async fn upgrade(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
+    let cluster = Installation::find(&request.target).await?;
+    check_may(&cluster, "patch").await?;
+    let helm = Helm::new(&request.target, &cluster)?;
+    let has_image = helm.given_values(request).await?.get("image").is_some();
+    check_versions(cluster.setting("version"), has_image)
+        .with_context(|| format!("{cluster} was not changed"))?;
+    ensure!(
+        helm.settle(request.is_dry_run, &say).await?,
+        "the installation in {cluster} was interrupted: run `clustermesh install` again"
+    );
+    apply(request, &helm, &cluster, &json!({}), say).await?;
+    Ok(Applied::nothing(&cluster))
+}
+
+impl Applied {
+    fn nothing(cluster: &Installation) -> Self {
+        Self {
+            context: cluster.context().name.clone(),
+            namespace: cluster.namespace().to_owned(),
+            version: VERSION,
+            chosen: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+}
+
+async fn apply(
+    request: &Request,
+    helm: &Helm,
+    cluster: &Installation,
+    values: &Value,
+    say: impl Fn(&str),
+) -> Result<()> {
+    if !request.is_dry_run {
+        remove::delete_cleanup_pods(cluster).await?;
+    }
+    say(&format!(
+        "applying chart {VERSION} to {cluster}, namespace {}",
+        cluster.namespace()
+    ));
+    helm.apply(request, values).await?;
+    if let Some(limit) = request.wait.filter(|_| !request.is_dry_run) {
+        let ready = wait_until_ready(limit, say, || rollout::advance(cluster)).await;
+        ready.context("the chart is applied, and the same command waits again")?;
+    }
+    Ok(())
+}
+
+async fn find(context: &Context, namespace: Option<&str>) -> Result<Option<Installation>> {
+    match Installation::find_in(context.clone(), namespace).await {
+        Err(error) if error.is::<NotInstalled>() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn version_text(cluster: &Installation) -> &str {
+    cluster.setting("version").unwrap_or("an earlier release")
+}
+
+/// Chart and image must be of one release, and stored data cannot go back.
+fn check_versions(installed: Option<&str>, has_image: bool) -> Result<()> {
+    let numbers = |version: &str| -> Vec<u64> {
+        let parts = version.split(['.', '-', '+']);
+        parts.map_while(|part| part.parse().ok()).collect()
+    };
+    if let Some(newer) = installed.filter(|installed| numbers(installed) > numbers(VERSION)) {
+        bail!(
+            "it has Clustermesh {newer}, which is newer than this command, {VERSION}. Use the command of that release"
+        );
+    }
+    ensure!(
+        has_image || installed == Some(VERSION),
+        "its image is of an earlier release than this command's chart. Name the image of {VERSION} with --image"
+    );
+    Ok(())
+}
+
+/// Asks first, so that a user with some permissions leaves no half of a release.
+async fn check_may(cluster: &Installation, verb: &str) -> Result<()> {
+    let reviews = Api::<SelfSubjectAccessReview>::all(cluster.client().clone());
+    for (group, resource, namespace) in [
+        ("rbac.authorization.k8s.io", "clusterroles", ""),
+        ("apps", "daemonsets", cluster.namespace()),
+    ] {
+        let asked =
+            json!({"verb": verb, "group": group, "resource": resource, "namespace": namespace});
+        let review = serde_json::from_value(json!({"spec": {"resourceAttributes": asked}}))?;
+        let params = PostParams::default();
+        let answer = reviews.create(&params, &review);
+        let answer = cluster
+            .context()
+            .call("create selfsubjectaccessreviews", None, answer)
+            .await?;
+        ensure!(
+            answer.status.is_some_and(|status| status.allowed),
+            "{cluster} lacks the permission to {verb} {resource}, and was not changed. This command needs a cluster administrator"
+        );
+    }
+    Ok(())
+}
+
+/// Some clusters admit the agents' privileged pods only by this label.
+async fn prepare_namespace(cluster: &Installation) -> Result<()> {
+    let name = cluster.namespace();
+    let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
+    let (params, patch) = (PatchParams::apply(RELEASE), Patch::Apply(namespace));
+    let namespaces = Api::<Namespace>::all(cluster.client().clone());
+    let applied = namespaces.patch(name, &params, &patch);
+    cluster
+        .context()
+        .call(&format!("patch namespaces {name}"), None, applied)
+        .await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_keeps_chart_and_image_together_and_never_goes_back() {
+        check_versions(Some(VERSION), false).unwrap();
+        for earlier in [None, Some("0.0.9")] {
+            check_versions(earlier, true).unwrap();
+            let error = check_versions(earlier, false).unwrap_err().to_string();
+            assert!(error.contains("--image"), "{error}");
+        }
+        let error = check_versions(Some("100.0.0-rc.1"), true)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("newer than this command"), "{error}");
+    }
+}

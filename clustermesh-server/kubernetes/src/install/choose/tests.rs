@@ -1,0 +1,143 @@
+use super::*;
+
+fn survey(nodes: &[Value]) -> Survey {
+    let node = |node: &Value| serde_json::from_value(node.clone()).unwrap();
+    Survey {
+        context: "east".to_owned(),
+        uid: "0123abcd-0".to_owned(),
+        nodes: nodes.iter().map(node).collect(),
+        ..Survey::default()
+    }
+}
+
+fn with_cidrs(cidrs: &[&str]) -> Value {
+    json!({"spec": {"podCIDRs": cidrs}})
+}
+
+fn values(survey: &Survey) -> Value {
+    let values = choose(survey, &json!({})).unwrap().values();
+    crate::chart::render("mesh", &values.to_string(), &[]).unwrap();
+    values
+}
+
+fn refusal(survey: &Survey, given: &Value) -> String {
+    choose(survey, given).unwrap_err().to_string()
+}
+
+#[test]
+fn the_pod_cidr_comes_from_the_clusters_settings_or_else_its_nodes() {
+    let mut found = survey(&[with_cidrs(&["10.8.3.0/24", "fd00:0:0:1::/64"])]);
+    let cidr = |found: &Survey| values(found)["cluster"]["podCIDR"].clone();
+    assert_eq!(cidr(&found), "10.8.0.0/16,fd00::/56");
+    for (text, expected) in [
+        (
+            "--allocate-node-cidrs=true --cluster-cidr=10.8.0.0/14,fd00::/48 --x",
+            "10.8.0.0/14,fd00::/48",
+        ),
+        ("networking:\n  podSubnet: 10.0.0.0/12\n", "10.0.0.0/12"),
+        (
+            r#"["server","--cluster-cidr","10.8.0.0/15","--x"]"#,
+            "10.8.0.0/15",
+        ),
+        ("clusterCIDR: \"\"\nface: 1", "10.8.0.0/16,fd00::/56"),
+        ("clusterCIDR: 10.244.0.0/16", "10.8.0.0/16,fd00::/56"),
+    ] {
+        found.settings = vec![("kube-proxy", text.to_owned())];
+        assert_eq!(cidr(&found), expected, "{text}");
+    }
+    let wide = survey(&[with_cidrs(&["10.8.3.0/24"]), with_cidrs(&["10.11.0.0/24"])]);
+    assert_eq!(cidr(&wide), "10.8.0.0/14");
+    let wrong = refusal(&wide, &json!({"cluster": {"podCIDR": "10.8.0.0/16"}}));
+    assert!(wrong.contains("has given a node 10.11.0.0/24"), "{wrong}");
+}
+
+#[test]
+fn a_chosen_pod_cidr_avoids_nodes_and_services() {
+    let mut found = survey(&[
+        json!({"status": {"addresses": [{"type": "InternalIP", "address": "10.95.0.4"}]}}),
+    ]);
+    found.api_service = "10.96.0.1".parse().ok();
+    let plan = choose(&found, &json!({"cluster": {"id": 95}})).unwrap();
+    assert_eq!(
+        plan.values()["cluster"],
+        json!({"name": "east", "podCIDR": "10.112.0.0/16"})
+    );
+}
+
+#[test]
+fn name_and_id_follow_the_context_or_an_earlier_installation() {
+    let mut found = survey(&[with_cidrs(&["10.1.0.0/24"])]);
+    let mut ids = std::collections::BTreeSet::new();
+    for (context, name) in [
+        ("east", "east"),
+        ("admin@West", "west"),
+        ("arn:aws:eks:eu-west-1:1:cluster/prod_1", "prod-1"),
+        ("gke_shop_europe-west1_north", "north"),
+        ("kubernetes-admin@kubernetes", "cluster-0123abcd"),
+    ] {
+        found.context = context.to_owned();
+        let cluster = values(&found)["cluster"].clone();
+        assert_eq!(cluster["name"], name);
+        assert!(ids.insert(cluster["id"].as_u64()));
+    }
+    let mut home = with_cidrs(&["10.1.0.0/24"]);
+    home["metadata"] =
+        json!({"labels": {SERVER_LABEL: "south"}, "annotations": {SERVER_CLUSTER_ID: "7"}});
+    let chosen = values(&survey(&[home, json!({}), json!({})]));
+    assert_eq!(
+        chosen["cluster"],
+        json!({"name": "south", "id": 7, "podCIDR": "10.1.0.0/16"})
+    );
+    assert_eq!(chosen["server"]["replicas"], 1);
+}
+
+#[test]
+fn three_replicas_need_three_nodes_that_take_the_server() {
+    let tainted = |key: &str| json!({"spec": {"taints": [{"key": key, "effect": "NoSchedule"}]}});
+    for (third, replicas) in [
+        (tainted("node-role.kubernetes.io/control-plane"), 3),
+        (tainted(CILIUM_TAINT), 3),
+        (tainted("gpu"), 1),
+        (
+            json!({"metadata": {"labels": {"kubernetes.io/os": "windows"}}}),
+            1,
+        ),
+    ] {
+        let found = survey(&[
+            with_cidrs(&["10.1.0.0/24"]),
+            tainted("node.kubernetes.io/not-ready"),
+            third,
+        ]);
+        assert_eq!(values(&found)["server"]["replicas"], replicas);
+    }
+}
+
+#[test]
+fn a_living_plugin_is_never_replaced_unasked() {
+    let mut node = with_cidrs(&["10.1.0.0/24"]);
+    node["status"] = json!({"conditions": [{"type": "Ready", "status": "True"}], "nodeInfo": {"kubeletVersion": "v1.33.1-gke.100"}});
+    let mut found = survey(&[node]);
+    let notes = |found: &Survey| {
+        choose(found, &json!({"image": "x"}))
+            .unwrap()
+            .notes
+            .concat()
+    };
+    assert!(notes(&found).contains("a former CNI plugin has left"));
+    assert_eq!(values(&found)["cni"]["binPath"], "/home/kubernetes/bin");
+    found.has_networked_pods = true;
+    assert!(refusal(&found, &json!({})).contains("does not know"));
+    found.nodes[0]
+        .annotations_mut()
+        .insert("projectcalico.org/IPv4Address".to_owned(), String::new());
+    assert!(notes(&found).contains("calico has left"));
+    assert!(!notes(&found).contains(CILIUM_TAINT));
+    let taint = json!({"key": CILIUM_TAINT, "effect": "NoExecute"});
+    found.nodes[0].spec.as_mut().unwrap().taints = serde_json::from_value(json!([taint])).unwrap();
+    assert!(notes(&found).contains(CILIUM_TAINT));
+    found.daemon_sets = vec!["calico-node".to_owned()];
+    assert!(refusal(&found, &json!({})).contains("DaemonSet calico-node"));
+    choose(&found, &json!({"cni": {"chaining": false}})).unwrap();
+    found.daemon_sets = vec!["kube-flannel-ds".to_owned()];
+    assert_eq!(values(&found)["cni"]["chaining"], true);
+}

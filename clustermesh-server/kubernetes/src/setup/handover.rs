@@ -1,0 +1,157 @@
+//! A single server takes its data along when its node is drained.
+//!
+//! The pod that ends puts a last snapshot into a Secret. The next pod restores it on its own node, and deletes the Secret
+//! before the server starts. So the Secret exists only while no server runs, and is never older than the data on a node.
+
+use std::io::{Read as _, Write as _};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, ensure};
+use clustermesh_process::clock::unix_seconds;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Node, Pod, Secret};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
+use tokio::time::timeout;
+use tracing::info;
+
+use super::{ServerArgs, replace, replicas, snapshots};
+use crate::cluster::{self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, unless_absent};
+
+const SECRET: &str = "clustermesh-handover";
+const SNAPSHOT: &str = "snapshot.gz";
+/// Annotations of the Secret: the node that is left, and the cluster's name and id.
+const FROM: &str = "clustermesh.io/from-node";
+const CLUSTER: &str = "clustermesh.io/cluster";
+/// Kubernetes' limit for a Secret.
+const SECRET_BYTES_MAX: usize = 1 << 20;
+/// Time limit for the decision. Every stop of the server waits for it.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Taints by which the cluster autoscaler and Karpenter announce a node's removal.
+const LEAVING_TAINTS: [&str; 3] = [
+    "ToBeDeletedByClusterAutoscaler",
+    "karpenter.sh/disrupted",
+    "karpenter.sh/disruption",
+];
+
+fn is_leaving(node: &Node) -> bool {
+    let spec = node.spec.clone().unwrap_or_default();
+    let mut taints = spec.taints.iter().flatten();
+    spec.unschedulable == Some(true)
+        || node.metadata.deletion_timestamp.is_some()
+        || taints.any(|taint| LEAVING_TAINTS.contains(&taint.key.as_str()))
+}
+
+fn cluster_mark(args: &ServerArgs) -> String {
+    format!("{}-{}", args.cluster, args.cluster_id)
+}
+
+/// Stores a snapshot for the next pod, if this one is a single server that leaves a drained node.
+///
+/// # Errors
+/// The API server or the server does not answer, or the data is too large. It then stays on this node.
+pub async fn hand_over(client: &Client, args: &ServerArgs) -> Result<()> {
+    let Some(pod) = args.pod.as_ref().filter(|_| args.replicas == 1) else {
+        return Ok(());
+    };
+    let pods = Api::<Pod>::namespaced(client.clone(), &args.namespace);
+    let nodes = Api::<Node>::all(client.clone());
+    let looked = async { tokio::try_join!(pods.get(pod), nodes.get_opt(&args.node)) };
+    let looked = timeout(LOOK_TIMEOUT, looked).await;
+    let (pod, node) = looked.context("the API server does not answer")?.said()?;
+    // A container that is only restarted goes on with its data, and the snapshot would get old.
+    if pod.metadata.deletion_timestamp.is_none() || !node.as_ref().is_none_or(is_leaving) {
+        return Ok(());
+    }
+    let path = args.out.join("handover.db");
+    snapshots::save(args, path.clone()).await?;
+    let mut packed = GzEncoder::new(Vec::new(), Compression::default());
+    packed.write_all(&std::fs::read(&path)?)?;
+    let packed = packed.finish()?;
+    ensure!(
+        packed.len() <= SECRET_BYTES_MAX,
+        "the server's data stays on {}: compressed it has {} bytes, and a Secret holds {SECRET_BYTES_MAX}. Uncordon the node, and set \
+         server.replicas=3 before it is removed",
+        args.node,
+        packed.len()
+    );
+    let mut secret = Secret {
+        data: Some([(SNAPSHOT.to_owned(), ByteString(packed))].into()),
+        ..Secret::default()
+    };
+    secret.metadata.name = Some(SECRET.to_owned());
+    let notes = [(FROM, args.node.clone()), (CLUSTER, cluster_mark(args))];
+    secret.metadata.annotations = Some(notes.map(|(key, text)| (key.to_owned(), text)).into());
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let created = secrets.create(&PostParams::default(), &secret).await.said();
+    created.with_context(|| format!("cannot create Secret {}/{SECRET}", args.namespace))?;
+    Ok(())
+}
+
+/// Makes this node the server's home if the last pod has handed its data over. Each step can be repeated after a crash.
+pub(super) async fn take(client: &Client, args: &ServerArgs) -> Result<()> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let shown = || format!("Secret {}/{SECRET}", args.namespace);
+    let Some(secret) = secrets.get_opt(SECRET).await.said().with_context(shown)? else {
+        return Ok(());
+    };
+    let is_ours =
+        args.replicas == 1 && secret.annotations().get(CLUSTER) == Some(&cluster_mark(args));
+    let from = secret.annotations().get(FROM);
+    // A new machine may have the name of the old one.
+    let is_needed = |from: &&String| **from != args.node || !replicas::has_data(&args.data_dir);
+    if let Some(from) = from.filter(is_needed).filter(|_| is_ours) {
+        restore(args, &secret).await.with_context(shown)?;
+        let here = replicas::label(client, args, &args.node).await?;
+        let first = replicas::urls(&[here], args.peer_port);
+        cluster::record_first_replicas(client, &args.namespace, &first).await?;
+        if *from != args.node {
+            let patch = json!({"metadata": {"labels": {SERVER_LABEL: null}, "annotations": {SERVER_CLUSTER_ID: null}}});
+            let (nodes, params) = (Api::<Node>::all(client.clone()), PatchParams::default());
+            let unlabelled = unless_absent(nodes.patch(from, &params, &Patch::Merge(patch))).await;
+            unlabelled
+                .said()
+                .with_context(|| format!("cannot remove the label of node {from}"))?;
+        }
+        info!(from, "the server has moved to this node with its data");
+    }
+    let deleted = unless_absent(secrets.delete(SECRET, &DeleteParams::default())).await;
+    deleted.said().map(drop).with_context(shown)
+}
+
+async fn restore(args: &ServerArgs, secret: &Secret) -> Result<()> {
+    let packed = secret.data.as_ref().and_then(|data| data.get(SNAPSHOT));
+    let packed = packed.context("it has no snapshot; delete it")?;
+    let mut snapshot = Vec::new();
+    let unpacked = GzDecoder::new(packed.0.as_slice()).read_to_end(&mut snapshot);
+    unpacked.context("its snapshot is damaged; delete it")?;
+    let path = args.out.join("handover.db");
+    replace(&path, &snapshot, 0o600)?;
+    snapshots::clear_unfinished(&args.data_dir)?;
+    let now = unix_seconds(SystemTime::now());
+    replicas::put_aside(&args.data_dir, &format!("handover-{now}"))?;
+    snapshots::restore(args, &path).await?;
+    Ok(std::fs::remove_file(&path)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_leaves_by_a_cordon_or_an_autoscalers_taint() {
+        let leaves = |spec| is_leaving(&serde_json::from_value(json!({"spec": spec})).unwrap());
+        let tainted = |key: &str| json!({"taints": [{"key": key, "effect": "NoSchedule"}]});
+        assert!(leaves(json!({"unschedulable": true})));
+        assert!(!leaves(json!({})) && !leaves(tainted("node.kubernetes.io/not-ready")));
+        let helper = include_str!("../../../../deploy/kubernetes/chart/templates/_helpers.tpl");
+        for key in LEAVING_TAINTS {
+            assert!(leaves(tainted(key)));
+            assert!(helper.contains(key), "the server would tolerate {key}");
+        }
+    }
+}

@@ -1,0 +1,19 @@
+{{- /*
+The given tolerations, and those that let the server return to the nodes with its data. Earlier releases tolerated everything,
+so these may have any taint. Taints that announce a node's removal are left out. Only Helm reads this file.
+*/ -}}
+{{- define "clustermesh.serverTolerations" -}}
+{{- $all := default list . -}}
+{{- $leaving := list "node.kubernetes.io/unschedulable" "node.kubernetes.io/out-of-service" "ToBeDeletedByClusterAutoscaler" "DeletionCandidateOfClusterAutoscaler" "karpenter.sh/disrupted" "karpenter.sh/disruption" -}}
+{{- range (lookup "v1" "Node" "" "").items -}}
+{{- if hasKey (default dict .metadata.labels) "clustermesh.io/server" -}}
+{{- range .spec.taints -}}
+{{- $toleration := dict "key" .key "operator" "Exists" -}}
+{{- if not (or (has .key $leaving) (has $toleration $all)) -}}
+{{- $all = append $all $toleration -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $all -}}
+{{- end -}}
