@@ -205,7 +205,7 @@ pub(super) async fn adopted(scene: &mut Scene) -> Result<Measured> {
 pub(super) async fn unchained(scene: &mut Scene) -> Result<Measured> {
     let before = scene.before_chaining.take().context("no first plugin")?;
     let (a, begun) = (&scene.clusters[0], Instant::now());
-    let mut uninstall = a.outside_command(&scene.tools.binaries.join("clustermesh"));
+    let mut uninstall = super::install::cli(&scene.tools, a);
     run(uninstall.args(["uninstall"])).await?;
     let took = begun.elapsed().as_secs_f64();
     let after = states(scene).await?;

@@ -35,6 +35,8 @@ pub struct KubeCluster {
     kubectl: PathBuf,
     control_plane: ControlPlane,
     machines: Vec<Machine>,
+    /// For machines that are added later.
+    images: Vec<PathBuf>,
 }
 
 impl KubeCluster {
@@ -73,7 +75,38 @@ impl KubeCluster {
             kubectl: tools.programs.join("kubectl"),
             control_plane,
             machines,
+            images: images.to_vec(),
         })
+    }
+
+    /// Makes a node of the next machine of `cluster`, as an autoscaler does. Returns when it is ready.
+    ///
+    /// # Errors
+    /// When it does not get ready.
+    pub async fn add_node(&mut self, tools: &Tools, cluster: &Cluster, lab: &str) -> Result<()> {
+        let node = cluster.node(self.machines.len());
+        family::prepare(cluster, self.machines.len() + 1).await?;
+        let cgroup = format!("{lab}/{}-{}", cluster.name(), node.name());
+        let machine = Machine::start(tools, node, &cgroup, self.kubeconfig(), &self.images, None)?;
+        self.machines.push(machine);
+        self.wait(&format!("wait --for=create node/{}", node.name()))
+            .await?;
+        self.wait(&format!("wait --for=condition=Ready node/{}", node.name()))
+            .await
+    }
+
+    /// Drains the oldest node, switches it off and deletes it, as an autoscaler does.
+    ///
+    /// # Errors
+    /// When its pods do not leave.
+    pub async fn remove_node(&mut self) -> Result<()> {
+        let name = self.nodes().next().context("no node")?.to_owned();
+        self.wait(&format!(
+            "drain {name} --ignore-daemonsets --delete-emptydir-data --force"
+        ))
+        .await?;
+        self.machines.remove(0).stop().await;
+        self.kubectl(&format!("delete node {name}")).await.map(drop)
     }
 
     /// Runs `kubectl` with the words of `line` and returns what it printed.

@@ -1,9 +1,23 @@
 //! The commands that install, upgrade and remove the product, and the replacement of all nodes.
 
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::Value;
 use tokio::process::Command;
 
-use super::Tools;
 use super::cluster::KubeCluster;
+use super::manifests::NAMESPACE;
+use super::rows::{self, PRODUCT_NAMESPACE, clusters, connect_command, seconds};
+use super::{Scene, Tools};
+use crate::demo::Measured;
+use crate::lab::host::run;
+use crate::lab::process::Process;
+use crate::scenario::until;
+
+/// Rows that run only if `--only` names them. They take minutes, and later rows need the cluster as it was.
+pub(super) const ROWS: [&str; 3] = ["upgrade", "reinstall", "nodes-replaced"];
 
 /// `clustermesh` for a cluster, with Helm in its PATH.
 pub(super) fn cli(tools: &Tools, cluster: &KubeCluster) -> Command {
@@ -15,4 +29,152 @@ pub(super) fn cli(tools: &Tools, cluster: &KubeCluster) -> Command {
     // Helm's cache is for this lab only.
     command.env("PATH", path).env("HOME", cluster.folder());
     command
+}
+
+async fn json(tools: &Tools, cluster: &KubeCluster, line: &str) -> Result<Value> {
+    let output = run(cli(tools, cluster)
+        .args(line.split(' '))
+        .arg("--output=json"))
+    .await?;
+    serde_json::from_slice(&output.stdout).with_context(|| format!("the output of `{line}`"))
+}
+
+pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
+    let ([a, b], tools, begun) = (clusters(scene)?, &scene.tools, Instant::now());
+    let crd = "crd/peerviews.clustermesh.io";
+    a.kubectl(&format!("delete {crd}")).await?;
+    json(
+        tools,
+        a,
+        "upgrade --set controller.resources.requests.memory=65Mi",
+    )
+    .await?;
+    a.wait(&format!("wait --for=create {crd}")).await?;
+    let controller = a
+        .kubectl(&format!(
+            "get deployment/clustermesh-controller --namespace={PRODUCT_NAMESPACE} --output=json"
+        ))
+        .await?;
+    ensure!(
+        controller.contains("65Mi") && controller.contains("--gateways"),
+        "{controller}"
+    );
+    let versions = json(tools, a, "version").await?;
+    ensure!(
+        versions["chart"] == versions["client"] && versions["server"] == versions["client"],
+        "{versions}"
+    );
+    let disconnect = format!("disconnect --to-kubeconfig {}", b.kubeconfig().display());
+    for expected in ["disconnected", "not connected"] {
+        let done = json(tools, a, &disconnect).await?;
+        ensure!(done["action"] == expected, "{done}");
+    }
+    for (cluster, other) in [(a, b), (b, a)] {
+        until("the other cluster's records are gone", || async {
+            let nodes = json(
+                tools,
+                cluster,
+                &format!("get nodes --cluster {}", other.name()),
+            )
+            .await?;
+            Ok(nodes.as_array().is_some_and(Vec::is_empty).then_some(()))
+        })
+        .await?;
+    }
+    run(&mut connect_command(tools, a, b)).await?;
+    rows::global_service(scene).await?;
+    Ok(seconds(begun, "s until both clusters answer again"))
+}
+
+pub async fn reinstall(scene: &mut Scene) -> Result<Measured> {
+    let ([a, b], tools, begun) = (clusters(scene)?, &scene.tools, Instant::now());
+    for expected in ["uninstalled", "not installed"] {
+        let done = json(tools, a, "uninstall --yes").await?;
+        ensure!(done["action"] == expected, "{done}");
+    }
+    for root in a.roots()? {
+        for path in [
+            "etc/cni/net.d/05-clustermesh.conflist",
+            "sys/class/net/cm_host",
+        ] {
+            ensure!(!root.join(path).exists(), "{path} is left on a node");
+        }
+        let former =
+            r#"{"cniVersion": "0.3.1", "name": "cilium", "plugins": [{"type": "cilium-cni"}]}"#;
+        std::fs::write(root.join("etc/cni/net.d/05-cilium.conflist"), former)?;
+    }
+    let log = a.folder().join("install.log");
+    let first = Process::start("install", cli(tools, a).arg("install"), &log)?;
+    until("`install` applies the chart", || async {
+        Ok(std::fs::read_to_string(&log)?
+            .contains("applying chart")
+            .then_some(()))
+    })
+    .await
+    .with_context(|| first.log_tail())?;
+    first.stop(Signal::SIGINT).await?;
+    let said = std::fs::read_to_string(&log)?;
+    for expected in [
+        "cluster.name=a",
+        "cluster.podCIDR=",
+        "run the same command again",
+    ] {
+        ensure!(said.contains(expected), "{said}");
+    }
+    json(tools, a, "install").await?;
+    run(&mut connect_command(tools, a, b)).await?;
+    a.kubectl(&format!("delete pods --all --now --namespace={NAMESPACE}"))
+        .await?;
+    until_shop_works(scene).await?;
+    Ok(seconds(begun, "s until both clusters answer again"))
+}
+
+pub async fn nodes_replaced(scene: &mut Scene) -> Result<Measured> {
+    let begun = Instant::now();
+    let Scene {
+        lab,
+        tools,
+        clusters,
+        ..
+    } = &mut *scene;
+    let a = clusters.first_mut().context("no cluster")?;
+    // Kubernetes does not know this record, so only the server's own data can keep it.
+    let mut evacuate = cli(tools, a);
+    run(evacuate.args(["evacuate", "b"])).await?;
+    let old = a.nodes().count();
+    a.add_node(tools, lab.cluster(0), lab.prefix()).await?;
+    for _ in 0..old {
+        a.remove_node().await?;
+        a.wait(&format!(
+            "wait --for=condition=Ready pod/clustermesh-server-0 --namespace={PRODUCT_NAMESPACE}"
+        ))
+        .await?;
+    }
+    let status = json(tools, a, "status").await?;
+    ensure!(
+        status["evacuations"]
+            .as_array()
+            .is_some_and(|all| all.len() == 1),
+        "the evacuation is lost: {status}"
+    );
+    run(evacuate.arg("--undo")).await?;
+    until_shop_works(scene).await?;
+    let b = &scene.clusters[1];
+    let address = rows::service_address(b, "web").await?;
+    rows::ask_until(b, rows::CLIENT, &address, |report| {
+        report["by_name"]["a"].as_u64() > Some(0)
+    })
+    .await?;
+    Ok(seconds(
+        begun,
+        "s until B's pods reach those of A's new node",
+    ))
+}
+
+async fn until_shop_works(scene: &mut Scene) -> Result<()> {
+    for app in ["web", "client"] {
+        let ready = format!("rollout status deployment/{app} --namespace={NAMESPACE}");
+        scene.clusters[0].wait(&ready).await?;
+    }
+    rows::global_service(scene).await.map(drop)
 }

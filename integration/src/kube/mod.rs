@@ -185,6 +185,18 @@ const ROWS: &[(&str, &str)] = &[
         "machine",
         "a machine outside Kubernetes joins A with one command, and answers a pod under an ordinary Service",
     ),
+    (
+        "upgrade",
+        "`clustermesh upgrade` in A: a value changes, the others stay, a deleted CRD returns; `disconnect` and `connect`",
+    ),
+    (
+        "reinstall",
+        "`clustermesh uninstall` cleans A's nodes; `install` chooses its values, and goes on after Ctrl-C",
+    ),
+    (
+        "nodes-replaced",
+        "every node of A is drained and deleted: the server keeps its data, and B finds it",
+    ),
     ("failover", "A's backends scaled to zero: B answers"),
     (
         "memory",
@@ -260,7 +272,8 @@ impl Scene {
     ) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::with_capacity(ROWS.len());
         for &(id, text) in ROWS.iter().filter(|(id, _)| chaining::has_row(id)) {
-            if !(only.is_empty() || SET_UP.contains(&id) || only.iter().any(|row| row == id)) {
+            let is_default = only.is_empty() && !install::ROWS.contains(&id);
+            if !(is_default || SET_UP.contains(&id) || only.iter().any(|row| row == id)) {
                 continue;
             }
             let outcome = if rows.iter().all(|row| row.passed) {
@@ -307,6 +320,9 @@ impl Scene {
             "page" => page::page(self).await,
             "server-away" => rows::server_away(self).await,
             "machine" => outside::machine(self).await,
+            "upgrade" => install::upgrade(self).await,
+            "reinstall" => install::reinstall(self).await,
+            "nodes-replaced" => install::nodes_replaced(self).await,
             "failover" => rows::failover(self).await,
             "memory" => memory::memory(self).await,
             "bgp" => load_balancer::bgp(self).await,

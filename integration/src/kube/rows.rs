@@ -211,7 +211,11 @@ pub async fn connect(scene: &mut Scene) -> Result<Measured> {
 }
 
 /// `clustermesh connect` between two clusters.
-fn connect_command(tools: &Tools, a: &KubeCluster, b: &KubeCluster) -> tokio::process::Command {
+pub(super) fn connect_command(
+    tools: &Tools,
+    a: &KubeCluster,
+    b: &KubeCluster,
+) -> tokio::process::Command {
     let mut connect = a.outside_command(&tools.binaries.join("clustermesh"));
     connect.args([
         "connect",
@@ -228,7 +232,7 @@ fn connect_command(tools: &Tools, a: &KubeCluster, b: &KubeCluster) -> tokio::pr
     connect
 }
 
-pub(super) async fn until_all_know_the_other(scene: &Scene) -> Result<()> {
+async fn until_all_know_the_other(scene: &Scene) -> Result<()> {
     let limit = Instant::now() + Duration::from_secs(CHANGE_SECONDS_MAX * 2);
     for cluster in &scene.clusters {
         while let Err(error) = knows_the_other(cluster).await {
@@ -585,7 +589,7 @@ fn share(report: &Value, name: &str) -> f64 {
     answered * 100.0 / report["attempts"].as_f64().unwrap_or(f64::INFINITY)
 }
 
-fn seconds(since: Instant, what: &str) -> Measured {
+pub(super) fn seconds(since: Instant, what: &str) -> Measured {
     let seconds = since.elapsed().as_secs_f64();
     Measured::new(seconds, "s", format!("{seconds:.0} {what}"))
 }
