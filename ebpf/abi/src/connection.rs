@@ -132,7 +132,7 @@ pub struct ConnectionKey {
     pub protocol: u8,
     /// The owner of the entry: [`CONNECTION_OF_POD`] or one of the numbers after it.
     pub kind: u8,
-    /// Zero, except that the first byte is 1 for a connection from the node's proxy to a pod. For fragments of a balanced
+    /// Zero, except that the first byte is 1 for a connection that the node's proxy has begun. For fragments of a balanced
     /// connection, the second byte is the kind of their side.
     pub reserved: [u8; 2],
 }

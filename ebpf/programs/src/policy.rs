@@ -76,7 +76,10 @@ struct BlockWords {
 pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action, DropReason> {
     let flags = policed(config, seen.identity);
     match proxy::reply(frame, flags) {
-        Action::PASS => sent_by(frame, seen, seen.identity, flags).map(|()| Action::PASS),
+        Action::PASS => {
+            let plain = sent_by(frame, seen, seen.identity, flags);
+            proxy::leave(frame, flags, plain)
+        }
         redirected => Ok(redirected),
     }
 }
@@ -110,11 +113,10 @@ pub fn may_enter(
     if is_hosts && flags & (POLICED_HOST | POLICED_TO_HOST) == 0 {
         return Ok(Admitted(()));
     }
-    let plain = sent_to(frame, seen, endpoint.identity, flags);
     if flags & POLICED_PROXIED != 0 {
-        return proxy::enter(frame, endpoint.identity, flags, plain).map(Admitted);
+        return proxy::enter(frame, seen, endpoint.identity, flags).map(Admitted);
     }
-    plain.map(Admitted)
+    sent_to(frame, seen, endpoint.identity, flags).map(Admitted)
 }
 
 /// Evaluates what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.

@@ -15,6 +15,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 
 pub use idle::Watched;
+pub(crate) use pool::dial;
 pub use pool::expire_idle;
 pub use server::serve;
 pub use upstream::{ForwardError, Protocol, Upstream, forward};

@@ -1,12 +1,15 @@
-//! Enforces HTTP rules on the connections that the eBPF programs redirect.
+//! Enforces HTTP rules and `serverNames` on the connections that the eBPF programs redirect.
+
+mod server_name;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clustermesh_ebpf_abi::identity_of_proxy_mark;
+use clustermesh_ebpf_abi::{PROXY_EGRESS_MARK_BIT, identity_of_proxy_mark};
 use clustermesh_process::LastFault;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{Device, Event, Item};
@@ -25,6 +28,8 @@ use crate::{Context, link};
 
 /// Limit of ports that the HTTP rules of a node name. Each has a listener.
 const PORTS_MAX: usize = 1_024;
+/// The kernel gets a new pod, or a new address of a name, before the proxy does. A connection waits so long for its rules.
+const RULES_WITHIN: Duration = Duration::from_secs(2);
 
 /// The rules, and a listener for each of their ports. Dropping it closes the listeners.
 pub struct Enforcer {
@@ -170,10 +175,30 @@ async fn connection(
     let upstreams = [Protocol::Http1, Protocol::H2c].map(|protocol| Upstream {
         address: connection.destination,
         source: Some(source.ip()),
-        mark: 0,
+        // It also keeps the pools apart: a connection for the server's rules has skipped them.
+        mark: if connection.is_egress {
+            PROXY_EGRESS_MARK_BIT
+        } else {
+            0
+        },
         namespace: Some(namespace.clone()),
         protocol,
     });
+    let covered = async {
+        rules
+            .wait_for(|rules| rules.cover(&connection))
+            .await
+            .is_ok()
+    };
+    let _ = tokio::time::timeout(RULES_WITHIN, covered).await;
+    let has_names = rules.borrow().server_names(&connection).next().is_some();
+    if has_names {
+        match server_name::begins_handshake(&io).await {
+            Some(true) => return server_name::relay(io, &connection, &upstreams[0], rules).await,
+            Some(false) => {}
+            None => return,
+        }
+    }
     let client = Arc::new(Client {
         connection,
         upstreams,
@@ -201,9 +226,11 @@ async fn connection(
 
 fn redirected(io: &Watched, source: SocketAddr) -> io::Result<Connection> {
     let local = io.socket().local_addr()?;
+    let mark = SockRef::from(io.socket()).mark()?;
     Ok(Connection {
         source,
-        identity: identity_of_proxy_mark(SockRef::from(io.socket()).mark()?),
+        is_egress: mark & PROXY_EGRESS_MARK_BIT != 0,
+        identity: identity_of_proxy_mark(mark),
         destination: SocketAddr::new(local.ip().to_canonical(), local.port()),
     })
 }
@@ -217,7 +244,9 @@ impl Client {
         let connection = &self.connection;
         let mut pending =
             Pending::begin(&request, "http", connection.source, connection.destination);
-        pending.exchange.source_identity = connection.identity;
+        if !connection.is_egress {
+            pending.exchange.source_identity = connection.identity;
+        }
         pending.exchange.denied = refusal.is_some();
         let upstream = &self.upstreams[usize::from(request.version() == Version::HTTP_2)];
         let response = match refusal {

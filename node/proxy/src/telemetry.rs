@@ -33,12 +33,14 @@ pub enum Fault {
     Retried,
     /// A TLS handshake with the client of a gateway has failed.
     Handshake,
+    /// No rule allows the server name of a TLS client.
+    ServerName,
     /// The agent was down or too slow for an event.
     EventLost,
 }
 
 /// In the order of [`Fault`].
-const REASONS: [&str; 8] = [
+const REASONS: [&str; 9] = [
     "connection_limit",
     "idle",
     "malformed",
@@ -46,6 +48,7 @@ const REASONS: [&str; 8] = [
     "backend_failed",
     "retried",
     "tls_handshake",
+    "server_name_denied",
     "event_lost",
 ];
 

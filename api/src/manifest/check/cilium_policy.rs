@@ -391,7 +391,11 @@ mod tests {
     fn fields_that_nothing_enforces_are_named() {
         let names = json!([{"k8sService": {"serviceName": "db"}}, {"k8sServiceSelector": {"selector": {}}}]);
         let dns = json!([{"ports": [{"port": "53", "protocol": "ANY"}], "rules": {"dns": [{"matchPattern": "*"}]}}]);
-        let http = json!([{"ports": [{"port": "80"}], "rules": {"http": [{"method": "GET"}]}}]);
+        let http = json!([{"ports": [{"port": "80"}], "rules": {"http": [{"method": "GET"}]}},
+            {"ports": [{"port": "9092"}], "rules": {"kafka": [{"topic": "a"}]}},
+            {"ports": [{"port": "443"}], "serverNames": ["*.a.org"]},
+            {"ports": [{"port": "443", "protocol": "UDP"}], "serverNames": ["a.org"]},
+            {"ports": [{"port": "443"}], "serverNames": ["a.org"], "rules": {"http": [{}]}}]);
         let spec = json!({"endpointSelector": {}, "egress": [
             {"toEndpoints": [{}], "toPorts": dns}, {"toServices": names, "toGroups": [{"aws": {}}]}, {"toPorts": http},
             {"toEntities": ["world", "ingress"]}, {"toEndpoints": [{}], "authentication": {"mode": "required"}}
@@ -400,7 +404,9 @@ mod tests {
             read("CiliumNetworkPolicy", &spec).unwrap().dropped(),
             [
                 "spec.egress[1].toGroups",
-                "spec.egress[2].toPorts[0].rules",
+                "spec.egress[2].toPorts[1].rules",
+                "spec.egress[2].toPorts[3].serverNames",
+                "spec.egress[2].toPorts[4].rules",
                 "spec.egress[3].toEntities[1]",
                 "spec.egress[4].authentication"
             ]

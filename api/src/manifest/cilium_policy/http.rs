@@ -1,9 +1,10 @@
-//! `rules.http` of a port: the requests that the node's proxy lets through.
+//! `rules.http` and `serverNames` of a port: what the node's proxy lets through.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{CiliumPortRule, CiliumProtocol, CiliumRule};
+use super::{CiliumEgress, CiliumIngress, CiliumName, CiliumPortRule, CiliumProtocol, CiliumRule};
+use crate::manifest::check::cilium_policy::is_name;
 use crate::records::json::null_is_default;
 
 /// The proxy has a listener for each port, so wider ranges are not enforced.
@@ -91,14 +92,7 @@ impl CiliumPortRule {
     fn enforced_http(&self) -> Option<Vec<CiliumHttpRule>> {
         let mut rules = self.http()?.ok()?;
         let mut kinds = self.rules.as_ref()?.as_object()?.iter();
-        let fits = self.ports.iter().all(|port| {
-            let first = port.port.parse().unwrap_or(0_i32);
-            let count = i64::from(port.end_port.unwrap_or(0)) - i64::from(first) + 1;
-            matches!(port.protocol, CiliumProtocol::Tcp | CiliumProtocol::Any)
-                && count <= RANGE_PORTS_MAX
-                && !port.is_any()
-        });
-        let is_enforced = fits
+        let is_enforced = self.fits_proxy()
             && kinds.all(|(kind, list)| kind == "http" || list.is_null())
             && self.dropped_beside_rules().is_none()
             && rules.iter().all(CiliumHttpRule::is_enforced);
@@ -107,6 +101,59 @@ impl CiliumPortRule {
             rules.push(CiliumHttpRule::default());
         }
         is_enforced.then_some(rules)
+    }
+
+    /// Its `serverNames`, if the proxy can enforce them and nothing else restricts these ports.
+    fn enforced_server_names(&self) -> Option<Vec<CiliumName>> {
+        let names = Vec::<String>::deserialize(self.server_names.as_ref()?).ok()?;
+        let as_pattern = |match_pattern| CiliumName {
+            match_pattern,
+            ..CiliumName::default()
+        };
+        let names: Vec<CiliumName> = names.into_iter().map(as_pattern).collect();
+        let rest = Self {
+            server_names: None,
+            ..self.clone()
+        };
+        let is_alone = rest.dropped().is_none() && self.asked_names().is_empty();
+        let are_valid = !names.is_empty() && names.iter().all(is_name);
+        (is_alone && are_valid && self.fits_proxy()).then_some(names)
+    }
+
+    fn fits_proxy(&self) -> bool {
+        self.ports.iter().all(|port| {
+            let first = port.port.parse().unwrap_or(0_i32);
+            let count = i64::from(port.end_port.unwrap_or(0)) - i64::from(first) + 1;
+            matches!(port.protocol, CiliumProtocol::Tcp | CiliumProtocol::Any)
+                && count <= RANGE_PORTS_MAX
+                && !port.is_any()
+        })
+    }
+
+    /// Its conditions for the proxy, if it has such. `allowing` makes a rule for the same peers with other ports.
+    fn proxied(
+        &self,
+        place: &str,
+        allowing: impl FnOnce(Vec<Self>) -> CiliumRule,
+    ) -> Option<CiliumProxied> {
+        let (field, requests, server_names) = match self.enforced_http() {
+            Some(requests) => ("rules", requests, Vec::new()),
+            None => ("serverNames", Vec::new(), self.enforced_server_names()?),
+        };
+        let mut plain = Self {
+            ports: self.ports.clone(),
+            ..Self::default()
+        };
+        for port in &mut plain.ports {
+            port.protocol = CiliumProtocol::Tcp;
+        }
+        Some(CiliumProxied {
+            place: format!("{place}.{field}"),
+            connections: allowing(vec![plain]),
+            is_optional: requests.iter().any(CiliumHttpRule::is_any),
+            requests,
+            server_names,
+        })
     }
 }
 
@@ -119,41 +166,42 @@ pub struct CiliumProxied {
     pub connections: CiliumRule,
     /// A request must match one of these.
     pub requests: Vec<CiliumHttpRule>,
-    /// Every request does. The proxy only records them, and a node without one lets the connections pass.
+    /// In place of requests: a TLS client must ask for one of these.
+    pub server_names: Vec<CiliumName>,
+    /// Every request matches. The proxy only records them, and a node without one lets the connections pass.
     pub is_optional: bool,
 }
 
 impl CiliumRule {
-    /// The HTTP rules that are enforced: those for the ingress of pods.
+    /// The conditions that the proxy enforces: those in the allow rules of pods.
     #[must_use]
     pub fn proxied(&self) -> Vec<CiliumProxied> {
         let mut proxied = Vec::new();
         if self.endpoint_selector.is_none() {
             return proxied;
         }
-        for (side, ingress) in self.ingress.iter().enumerate() {
-            for (index, ports) in ingress.to_ports.iter().enumerate() {
-                let Some(requests) = ports.enforced_http() else {
-                    continue;
-                };
-                let mut plain = CiliumPortRule {
-                    rules: None,
-                    ..ports.clone()
-                };
-                for port in &mut plain.ports {
-                    port.protocol = CiliumProtocol::Tcp;
-                }
-                let mut alone = ingress.clone();
-                alone.to_ports = vec![plain];
-                proxied.push(CiliumProxied {
-                    place: format!("ingress[{side}].toPorts[{index}].rules"),
-                    connections: Self {
-                        ingress: vec![alone],
-                        ..Self::default()
-                    },
-                    is_optional: requests.iter().any(CiliumHttpRule::is_any),
-                    requests,
-                });
+        for (side, rule) in self.ingress.iter().enumerate() {
+            for (index, ports) in rule.to_ports.iter().enumerate() {
+                let place = format!("ingress[{side}].toPorts[{index}]");
+                proxied.extend(ports.proxied(&place, |to_ports| Self {
+                    ingress: vec![CiliumIngress {
+                        to_ports,
+                        ..rule.clone()
+                    }],
+                    ..Self::default()
+                }));
+            }
+        }
+        for (side, rule) in self.egress.iter().enumerate() {
+            for (index, ports) in rule.to_ports.iter().enumerate() {
+                let place = format!("egress[{side}].toPorts[{index}]");
+                proxied.extend(ports.proxied(&place, |to_ports| Self {
+                    egress: vec![CiliumEgress {
+                        to_ports,
+                        ..rule.clone()
+                    }],
+                    ..Self::default()
+                }));
             }
         }
         proxied

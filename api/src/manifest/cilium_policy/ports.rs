@@ -37,7 +37,7 @@ pub struct CiliumPortRule {
         skip_serializing_if = "Option::is_none"
     )]
     pub originating_tls: Option<Value>,
-    /// Not enforced.
+    /// Names that a TLS client may ask for. They are enforced where [`CiliumRule::proxied`](super::CiliumRule::proxied) has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_names: Option<Value>,
     /// Not enforced.
@@ -60,7 +60,12 @@ impl CiliumPortRule {
         let fields = [
             ("terminatingTLS", self.terminating_tls.is_some()),
             ("originatingTLS", self.originating_tls.is_some()),
-            ("serverNames", self.server_names.is_some()),
+            (
+                "serverNames",
+                self.server_names
+                    .as_ref()
+                    .is_some_and(|names| !names.as_array().is_some_and(Vec::is_empty)),
+            ),
             ("listener", self.listener.is_some()),
         ];
         let mut fields = fields.into_iter();

@@ -29,7 +29,7 @@ const ICMPV6_ECHO: u8 = 128;
 const ICMPV6_ECHO_REPLY: u8 = 129;
 /// In [`Key::protocol`], where a connection has zeros: see `CONNECTION_DATAGRAM`.
 const IS_DATAGRAM: u32 = (CONNECTION_DATAGRAM as u32) << 8;
-/// In [`Key::protocol`], above the kind: the connection is the proxy's own, to the pod.
+/// In [`Key::protocol`], above the kind: the connection is the proxy's own, to the pod or for it.
 const IS_UPSTREAM: u32 = 1 << 16;
 /// In place of the flags of an entry: there is none.
 const UNKNOWN: u32 = 1 << 31;

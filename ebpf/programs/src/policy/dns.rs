@@ -76,7 +76,7 @@ extern "C" fn redirect_dns(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     }
     let what =
         u32::from(DIRECTION_EGRESS) | (u32::from(packet.protocol) << 8) | (u32::from(port) << 16);
-    if has_dns_entry(own, how, what | u32::from(DIRECTION_DNS)) == 0 {
+    if has_egress_entry(own, how, what | u32::from(DIRECTION_DNS)) == 0 {
         return PASSES;
     }
     let router = host::router(config, &packet.destination);
@@ -91,7 +91,7 @@ extern "C" fn redirect_dns(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     if !can_redirect || !listens(frame, &router, config.dns_port_be) {
         if can_redirect && config.flags & CONFIG_DNS_STANDBY != 0 {
             mark = DNS_STANDBY_MARK;
-        } else if has_dns_entry(own, how, what | u32::from(DIRECTION_DNS_ANY_NAME)) != 0 {
+        } else if has_egress_entry(own, how, what | u32::from(DIRECTION_DNS_ANY_NAME)) != 0 {
             // There is nothing to check. The answer allows no address, because no resolver sees it.
             return PASSES;
         } else if !can_redirect {
@@ -105,7 +105,7 @@ extern "C" fn redirect_dns(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
 /// Whether an entry of one kind names the packet in [`Scratch`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn has_dns_entry(own: u32, how: u32, what: u32) -> u32 {
+pub(super) extern "C" fn has_egress_entry(own: u32, how: u32, what: u32) -> u32 {
     let Some(Scratch { seen, keys, .. }) = Scratch::here() else {
         return 0;
     };

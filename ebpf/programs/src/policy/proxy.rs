@@ -8,14 +8,19 @@
 //! The proxy answers from the pod's address, and connects to the pod from the client's. The client's connection has the pod's
 //! usual conntrack entry, with [`CONNECTION_PROXIED`]. The proxy's own has one under [another key](Connection::set_upstream),
 //! so the two may have the same ports. Only pods with [`POLICED_PROXIED`] come here.
+//!
+//! Under [egress rules](outgoing) the pod is the client, and both entries have [`CONNECTION_FROM_POD`].
+
+mod outgoing;
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason,
-    ENDPOINT_HOST, POLICED_DENIES, POLICED_PROXIED, POLICY_PORT_BITS, TrafficPath, proxy_mark,
+    CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_INGRESS,
+    DIRECTION_PROXIED, DropReason, ENDPOINT_HOST, POLICED_DENIES, POLICED_PROXIED,
+    POLICY_PORT_BITS, TrafficPath, proxy_mark,
 };
 
-use super::{Admitted, policed};
+use super::{Admitted, enforce_policy, policed};
 use crate::conntrack::pod::{Connection, Standing};
 use crate::forward::deliver::{to_endpoint, to_proxy};
 use crate::forward::route::endpoint;
@@ -24,6 +29,11 @@ use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::scratch::{Scratch, Seen};
 use crate::verdict::{Action, config};
+
+pub use outgoing::leave;
+
+/// The bits of a conntrack entry that tell on which side of the proxy its pod is.
+const SIDE: u32 = CONNECTION_PROXIED | CONNECTION_FROM_POD;
 
 /// Beside `POLICED_*` bits: the plain entries let the packet pass.
 const HAS_PASSED: u32 = 1 << 31;
@@ -34,6 +44,8 @@ const DENIED: u32 = 1;
 const NO_PROXY: u32 = 2;
 const FULL: u32 = 3;
 const OVER_QUOTA: u32 = 4;
+/// Of [`outgoing::proxy_answer`]: the packet is for the pod itself.
+const IS_PODS: u32 = 5;
 
 /// The host's end of the proxy's veth pair; 0 without a proxy.
 #[inline(always)]
@@ -47,23 +59,23 @@ pub fn is_sender(frame: Frame) -> bool {
     frame.ifindex() == device()
 }
 
-/// Decides about a packet for a pod with HTTP rules, after the `plain` verdict. It may set [`Seen::proxy_ifindex`].
+/// Decides about a packet for a pod with HTTP rules. It may set [`Seen::proxy_ifindex`].
 ///
 /// # Errors
 /// Those of the plain verdict, or `NoProxy`.
 #[inline(always)]
-pub fn enter(
-    frame: Frame,
-    own: u32,
-    flags: u32,
-    plain: Result<(), DropReason>,
-) -> Result<(), DropReason> {
-    let how = match plain {
-        Ok(()) => flags | HAS_PASSED,
-        Err(DropReason::PolicyDenied) => flags,
-        Err(reason) => return Err(reason),
-    };
-    match proxy_ingress(frame.skb, own, how) {
+pub fn enter(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
+    // First, because the plain entries would take a reply to the proxy for a new connection that the pod may answer.
+    let mut outcome = outgoing::proxy_answer(frame.skb);
+    if outcome == IS_PODS {
+        let how = match super::conclude(enforce_policy(frame.skb, own, seen.identity, flags)) {
+            Ok(()) => flags | HAS_PASSED,
+            Err(DropReason::PolicyDenied) => flags,
+            Err(reason) => return Err(reason),
+        };
+        outcome = proxy_ingress(frame.skb, own, how);
+    }
+    match outcome {
         ADMITTED => Ok(()),
         NO_PROXY => Err(DropReason::NoProxy),
         FULL => Err(DropReason::ConnectionsFull),
@@ -97,8 +109,11 @@ extern "C" fn proxy_ingress(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     }
     if packet.protocol != PROTOCOL_TCP {
         // An ICMP error about a TCP connection belongs to the socket that has sent the quoted packet.
-        let is_proxied = connection.known(false).flags & CONNECTION_PROXIED != 0;
-        return if plain == ADMITTED && is_proxied {
+        if plain == ADMITTED && connection.known(false).flags & SIDE == CONNECTION_PROXIED {
+            return redirect(frame, seen);
+        }
+        connection.set_upstream();
+        return if connection.known(true).flags & CONNECTION_FROM_POD != 0 {
             redirect(frame, seen)
         } else {
             plain
@@ -166,7 +181,7 @@ extern "C" fn proxy_egress(skb: *mut __sk_buff) -> u32 {
         let place = connection.find_tcp(frame, &seen.packet, true)?;
         connection.set_upstream();
         let known = connection.known(true);
-        if place.is_first || !known.is_there() {
+        if place.is_first || !known.is_there() || known.flags & CONNECTION_FROM_POD != 0 {
             return Ok(Action::PASS);
         }
         connection.note(place, true, Standing::Reply, known);
@@ -181,17 +196,21 @@ extern "C" fn proxy_egress(skb: *mut __sk_buff) -> u32 {
     })
 }
 
-/// Handles a packet from a device that is no pod's. [`Action::PASS`]: it is the proxy's reply to a client, and leaves as a
-/// packet of the pod with [`Seen::identity`].
+/// Handles a packet from a device that is no pod's. [`Action::PASS`]: it is the proxy's reply to a client, or its request for a
+/// pod. It leaves as a packet of the pod with [`Seen::identity`].
 #[inline(always)]
 pub fn from_proxy(frame: Frame) -> Action {
     if !is_sender(frame) {
         return Action::refuse(DropReason::SourceNotOwn);
     }
-    match Action::of_stage(proxy_downstream(frame.skb)) {
-        Action::TO_STACK => Action::of_stage(proxy_upstream(frame.skb)),
-        action => action,
+    let mut action = Action::of_stage(proxy_downstream(frame.skb));
+    if action == Action::TO_STACK {
+        action = Action::of_stage(outgoing::proxy_request(frame.skb));
     }
+    if action == Action::TO_STACK {
+        action = Action::of_stage(proxy_to_pod(frame.skb));
+    }
+    action
 }
 
 /// [`Action::TO_STACK`] stands for a packet that is no reply to a redirected connection.
@@ -205,7 +224,7 @@ extern "C" fn proxy_downstream(skb: *mut __sk_buff) -> u32 {
         seen.identity = pod.identity;
         let place = connection.find_tcp(Frame { skb }, &seen.packet, true)?;
         let known = connection.known(true);
-        if place.is_first || known.flags & CONNECTION_PROXIED == 0 {
+        if place.is_first || known.flags & SIDE != CONNECTION_PROXIED {
             return Ok(Action::TO_STACK);
         }
         connection.note_with(place, true, Standing::Reply, known, CONNECTION_PROXIED);
@@ -213,10 +232,10 @@ extern "C" fn proxy_downstream(skb: *mut __sk_buff) -> u32 {
     })
 }
 
-/// The proxy may connect to pods with HTTP rules, and to nothing else.
+/// The proxy may connect to pods with HTTP rules, and answer their redirected connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn proxy_upstream(skb: *mut __sk_buff) -> u32 {
+extern "C" fn proxy_to_pod(skb: *mut __sk_buff) -> u32 {
     with_tcp(Action::IGNORE, |seen, connection| {
         let frame = Frame { skb };
         let Some(pod) =
@@ -225,17 +244,22 @@ extern "C" fn proxy_upstream(skb: *mut __sk_buff) -> u32 {
             return Ok(Action::IGNORE);
         };
         let place = connection.find_tcp(frame, &seen.packet, false)?;
-        connection.set_upstream();
-        let known = connection.known(true);
-        let is_allowed = if place.is_first {
-            policed(config()?, pod.identity) & POLICED_PROXIED != 0
-        } else {
-            known.is_there()
-        };
-        if !is_allowed {
-            return Ok(Action::IGNORE);
+        let mut known = connection.known(true);
+        let (mut standing, mut more) = (Standing::Reply, CONNECTION_PROXIED);
+        if place.is_first || known.flags & SIDE != SIDE {
+            connection.set_upstream();
+            known = connection.known(true);
+            let is_allowed = if place.is_first {
+                policed(config()?, pod.identity) & POLICED_PROXIED != 0
+            } else {
+                known.is_there() && known.flags & CONNECTION_FROM_POD == 0
+            };
+            if !is_allowed {
+                return Ok(Action::IGNORE);
+            }
+            (standing, more) = (Standing::Request, 0);
         }
-        connection.note(place, false, Standing::Request, known);
+        connection.note_with(place, false, standing, known, more);
         to_endpoint(frame, pod, seen, TrafficPath::Local, Admitted(()))?;
         Ok(Action::REDIRECTED)
     })

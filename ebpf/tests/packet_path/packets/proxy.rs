@@ -1,8 +1,9 @@
 //! The redirection to the proxy. A redirected packet shows by its mark.
 
 use clustermesh_ebpf_abi::{
-    DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, IDENTITY_ANY,
-    POLICED_DENIES, POLICED_INGRESS, POLICED_PROXIED, proxy_mark,
+    DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason,
+    IDENTITY_ANY, POLICED_DENIES, POLICED_EGRESS, POLICED_INGRESS, POLICED_PROXIED,
+    PROXY_EGRESS_MARK_BIT, proxy_mark,
 };
 
 use crate::support::packet::{ICMP, TCP, UDP, ethernet, packet, tcp, tunnelled, udp};
@@ -100,4 +101,43 @@ fn the_proxy_may_answer_its_clients_and_connect_to_their_pod() {
     for elsewhere in [("10.1.0.1", 80), client] {
         assert_eq!(sent(&segment(pod, elsewhere, SYN)).verdict, DROP);
     }
+}
+
+#[test]
+fn a_pods_connection_goes_to_the_proxy_which_may_answer_it() {
+    const OUTGOING: u8 = DIRECTION_EGRESS | DIRECTION_PROXIED;
+    let datapath = policed(POLICED_EGRESS | POLICED_PROXIED | POLICED_DENIES);
+    for number in [80, 81, 82] {
+        datapath.allow(&port(OUTGOING, IDENTITY_ANY, TCP, number));
+    }
+    datapath.allow(&port(DIRECTION_EGRESS, IDENTITY_ANY, TCP, 81));
+    datapath.allow(&port(OUTGOING | DIRECTION_DENIES, IDENTITY_ANY, TCP, 82));
+    let sent = |inner: &[u8]| datapath.run("from_pod", &ethernet(inner));
+    let (pod, server) = ((V4, 40_000), |number| (CLIENT, number));
+    let syn = |number| sent(&segment(pod, server(number), SYN));
+    assert_eq!(
+        (syn(80).verdict, datapath.drops(DropReason::NoProxy)),
+        (DROP, 1)
+    );
+
+    datapath.set_proxy(PROXY_IFINDEX);
+    let redirected = (REDIRECT, proxy_mark(REMOTE) | PROXY_EGRESS_MARK_BIT);
+    assert_eq!((syn(80).verdict, syn(80).mark), redirected);
+    assert_eq!((syn(81).verdict, syn(81).mark), (REDIRECT, 0));
+    assert_eq!([syn(82).verdict, syn(83).verdict], [DROP; 2]);
+    assert_eq!(datapath.drops(DropReason::PolicyDenied), 2);
+
+    datapath.remove_interface(LOOPBACK);
+    datapath.set_proxy(LOOPBACK);
+    let answer = |number| sent(&segment(server(number), pod, SYN | ACK));
+    assert_eq!(
+        (answer(80).verdict, &answer(80).packet[..6]),
+        (REDIRECT, &POD_MAC[..])
+    );
+    assert_eq!(
+        answer(81).verdict,
+        DROP,
+        "that connection is not the proxy's"
+    );
+    assert_eq!(syn(80).verdict, DROP, "its socket lacks the mark");
 }

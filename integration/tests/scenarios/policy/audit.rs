@@ -272,12 +272,11 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     lab.cluster(0).wait_converged().await.unwrap();
     assert!(reaches(&web, &allowed, WAIT_MS).await, "another agent");
 
-    // Without a proxy, a rule about HTTP closes its port. The status says why.
+    // A rule about Kafka closes its port. The status says why.
     let port = "protocol: TCP}]";
-    let by_http =
-        NAMES_POLICY.replace(port, &format!("{port}, rules: {{http: [{{method: GET}}]}}"));
+    let by_kafka = NAMES_POLICY.replace(port, &format!("{port}, rules: {{kafka: [{{topic: a}}]}}"));
     let cluster = lab.cluster(0);
-    cluster.apply(&by_http).await.unwrap();
+    cluster.apply(&by_kafka).await.unwrap();
     let status = cluster.run_cli(&["status", "--wait"]).await.unwrap();
     let named = "shop/api: spec.egress[0].toPorts[0].rules";
     assert!(status.contains(named), "{status}");

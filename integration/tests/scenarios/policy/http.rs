@@ -4,11 +4,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use clustermesh_integration::lab::host::{command_in, netns_path, run};
+use clustermesh_integration::lab::node::UPSTREAM_DNS_PORT;
 use clustermesh_integration::lab::pod::Pod;
+use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
+use clustermesh_integration::scenario::gateway::{Certificate, HOST};
 use clustermesh_integration::scenario::http::{POLICY, PORT, add_api, flows_of, reads_only, url};
 use clustermesh_integration::scenario::{
-    NAMESPACE, WAIT, WAIT_SECONDS, WAIT_SECONDS_MAX, until, workload,
+    NAMESPACE, WAIT, WAIT_SECONDS, WAIT_SECONDS_MAX, outside, until, workload,
 };
 use clustermesh_netlink::{NetlinkError, inside, open_namespace};
 use nix::sys::signal::Signal;
@@ -281,4 +284,112 @@ async fn http_rules_fail_closed_without_a_proxy_and_hold_without_the_agent() {
     let mut direct = Raw::open(&web, &api).await;
     direct.exchange(DELETE, "DELETE /orders/1").await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+/// Pods with `app=web` may read from pods and from the outside host, and speak TLS with one of its names.
+const EGRESS: &str = "\
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: web, namespace: shop}
+spec:
+  endpointSelector: {matchLabels: {app: web}}
+  ingress: [{}]
+  egress:
+  - toEndpoints: [{matchLabels: {app: api}}]
+    toPorts: [{ports: [{port: '8000'}], rules: {http: [{method: GET}, {method: POST, path: /echo}]}}]
+  - toFQDNs: [{matchName: shop.example}]
+    toPorts:
+    - {ports: [{port: '8000'}], rules: {http: [{path: /public}]}}
+    - {ports: [{port: '443'}], serverNames: ['*.example']}
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn egress_rules_check_requests_and_server_names_before_the_servers_own_rules() {
+    let lab = lab(RoutingMode::Tunnel).await;
+    let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
+    let _proxies = (
+        node.start_proxy().await.unwrap(),
+        cluster.node(1).start_proxy().await.unwrap(),
+    );
+    let (api, _server) = add_api(cluster, 1).await.unwrap();
+    let (far, near) = (
+        pod(&lab, 0, "far", "web").await,
+        pod(&lab, 1, "near", "web").await,
+    );
+    apply(&lab, EGRESS).await;
+    let (upload, body) = (
+        lab.folder().join("upload"),
+        "0123456789abcdef".repeat(1 << 16),
+    );
+    std::fs::write(&upload, &body).unwrap();
+    let (upload, echo) = (
+        format!("@{}", upload.display()),
+        url(&api, false, "/echo").unwrap(),
+    );
+    for client in [&far, &near] {
+        reads_only(client, &api).await.unwrap();
+        let echoed = client
+            .curl(&["--data-binary", &upload, &echo])
+            .await
+            .unwrap();
+        assert!(echoed == (200, body.clone()), "{}", echoed.0);
+    }
+    flows_of(cluster, &far, &api, WAIT_SECONDS_MAX)
+        .await
+        .unwrap();
+
+    // On the server's node, one proxy now checks a request twice.
+    apply(&lab, POLICY).await;
+    for client in [&far, &near] {
+        // The new rule resets the connections that the client's proxy has pooled.
+        let reads = || async { reads_only(client, &api).await.map(Some) };
+        until("the client reads again", reads).await.unwrap();
+        let refused =
+            || async { Ok((client.curl(&["-d", "x", &echo]).await?.0 == 403).then_some(())) };
+        until("the server's rules refuse", refused).await.unwrap();
+        assert_eq!(client.curl(&["-X", "PUT", &echo]).await.unwrap().0, 403);
+    }
+
+    let _host = outside::open(&lab, cluster).await.unwrap();
+    let file = |name: &str| lab.folder().join(name);
+    let on_router = |program: &Path| command_in(cluster.router_netns(), None, program);
+    let mut http = on_router(&node.binaries().join("clustermesh-lab-traffic"));
+    http.args(["http", "--port", &PORT.to_string()]);
+    let _http = Process::start_ready("http", &mut http, &file("http.log"))
+        .await
+        .unwrap();
+    let (certificate, pem) = (Certificate::new("outside").unwrap(), file("outside.pem"));
+    std::fs::write(&pem, certificate.chain + &certificate.key).unwrap();
+    let pem = pem.to_str().unwrap();
+    let mut tls = on_router(Path::new("openssl"));
+    tls.args(["s_server", "-www", "-accept", "443", "-cert", pem]);
+    let _tls = Process::start("tls", &mut tls, &file("tls.log")).unwrap();
+    let mut names = node.traffic_command();
+    names.args(["names", &format!("--listen=127.0.0.1:{UPSTREAM_DNS_PORT}")]);
+    names.args([HOST, "other.test"].map(|name| format!("--name={name}={}", outside::ADDRESSES[0])));
+    let _names = Process::start_ready("names", &mut names, &file("names.log"))
+        .await
+        .unwrap();
+
+    // The first request follows the DNS answer at once.
+    for (path, status) in [("public", 200), ("orders/7", 403)] {
+        let url = format!("http://{HOST}:{PORT}/{path}");
+        assert_eq!(far.curl(&[&url]).await.unwrap().0, status);
+    }
+    let allowed = format!("https://{HOST}/");
+    until("the TLS server answers", || async {
+        Ok((far.curl(&["--cacert", pem, &allowed]).await?.0 == 200).then_some(()))
+    })
+    .await
+    .unwrap();
+    let refusal = far
+        .curl(&["--insecure", "https://other.test/"])
+        .await
+        .unwrap_err();
+    assert!(
+        format!("{refusal:#}").contains("access denied"),
+        "{refusal:#}"
+    );
+    let clear = format!("http://{HOST}:443/public");
+    assert_eq!(far.curl(&[&clear]).await.unwrap().0, 403);
 }

@@ -149,7 +149,7 @@ impl PolicyRecords {
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
         for mut side in rule.sides() {
-            side.has_proxy = self.has_proxy && side.direction == PolicyType::Ingress;
+            side.has_proxy = self.has_proxy;
             let (icmp, protocols) = (side.icmp_types(), side.portless_protocols());
             let ports = side.enforced_ports();
             let has_ports = ports.is_some();

@@ -339,7 +339,7 @@ impl PolicyRecords {
             }
             if !http.is_empty() {
                 flags |= share.add_proxied(subject, &http, &rules, &ranked, &clusters, &mut looks);
-                let grants = http.iter().map(|rule| rule.grant(subject));
+                let grants = http.iter().flat_map(|rule| rule.grants(subject));
                 compiled.grants.insert(*identity, grants.collect());
             }
             if !share.blocks.is_empty() {

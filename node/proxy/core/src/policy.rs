@@ -1,10 +1,10 @@
-//! Decides whether HTTP rules allow a request. The eBPF programs have checked the connection, denials included.
+//! Decides whether the rules allow a request or a TLS server name. The eBPF programs have checked the connection, denials included.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use clustermesh_api::manifest::CiliumHttpRule;
+use clustermesh_api::manifest::{CiliumHttpRule, CiliumName};
 use clustermesh_api::pattern::Pattern;
 use clustermesh_ebpf_abi::{IDENTITY_ANY, IDENTITY_WORLD, all_of_cluster};
 use http::{HeaderName, Method, Request};
@@ -22,27 +22,31 @@ pub struct Workload {
     pub grants: Vec<Grant>,
 }
 
-/// Lets some clients send some requests to some ports.
+/// Allows some requests between the pods and some peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
+    /// The pods are the clients.
+    pub is_egress: bool,
     /// TCP ports.
     pub ports: BTreeSet<u16>,
     /// Identities, whole clusters or everybody, as the policy map names them.
-    pub clients: BTreeSet<u32>,
-    /// Further clients, by address.
+    pub peers: BTreeSet<u32>,
+    /// Further peers, by address.
     pub ranges: Vec<Range>,
     /// A request must match one of these.
     pub requests: Vec<CiliumHttpRule>,
+    /// A TLS client must ask for one of these.
+    pub server_names: Vec<CiliumName>,
 }
 
-/// Addresses of clients.
+/// Addresses of peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     /// The range.
     pub cidr: IpNetwork,
     /// Holes in it.
     pub except: Vec<IpNetwork>,
-    /// It means only clients outside the mesh.
+    /// It means only peers outside the mesh.
     pub is_for_outside: bool,
 }
 
@@ -51,10 +55,12 @@ pub struct Range {
 pub struct Connection {
     /// The client.
     pub source: SocketAddr,
-    /// The identity that the eBPF programs have found for the client.
-    pub identity: u32,
-    /// The pod.
+    /// The server.
     pub destination: SocketAddr,
+    /// The client's rules have redirected it. Otherwise the server's have.
+    pub is_egress: bool,
+    /// The identity that the eBPF programs have found for the other side.
+    pub identity: u32,
 }
 
 /// The rules of all pods of the node, compiled.
@@ -134,26 +140,52 @@ impl Rules {
     /// Whether a request may pass. It must be [canonical](head::canonicalise), with a [normalised](head::normalise_path) path.
     #[must_use]
     pub fn allow<B>(&self, connection: &Connection, request: &Request<B>) -> bool {
-        let grants = self.by_address.get(&connection.destination.ip());
-        grants.is_some_and(|grants| {
-            grants.iter().any(|(grant, matchers)| {
-                grant.covers(connection) && matchers.iter().any(|matcher| matcher.matches(request))
-            })
-        })
+        let mut matchers = self.covering(connection).flat_map(|(_, matchers)| matchers);
+        matchers.any(|matcher| matcher.matches(request))
+    }
+
+    /// Whether any rule is about the connection.
+    #[must_use]
+    pub fn cover(&self, connection: &Connection) -> bool {
+        self.covering(connection).next().is_some()
+    }
+
+    /// The names that a TLS client may ask for.
+    pub fn server_names(&self, connection: &Connection) -> impl Iterator<Item = &CiliumName> {
+        self.covering(connection)
+            .flat_map(|(grant, _)| &grant.server_names)
+    }
+
+    fn covering(&self, connection: &Connection) -> impl Iterator<Item = &(Grant, Vec<Matcher>)> {
+        let grants = self.by_address.get(&connection.pod_and_peer().0);
+        let grants = grants.into_iter().flat_map(|grants| grants.iter());
+        grants.filter(|(grant, _)| grant.covers(connection))
+    }
+}
+
+impl Connection {
+    fn pod_and_peer(&self) -> (IpAddr, IpAddr) {
+        let (client, server) = (self.source.ip(), self.destination.ip());
+        if self.is_egress {
+            (client, server)
+        } else {
+            (server, client)
+        }
     }
 }
 
 impl Grant {
     fn covers(&self, connection: &Connection) -> bool {
-        let (identity, address) = (connection.identity, connection.source.ip());
+        let (identity, address) = (connection.identity, connection.pod_and_peer().1);
         let names = [IDENTITY_ANY, identity, all_of_cluster(identity)];
         let has = |range: &Range| {
             (identity == IDENTITY_WORLD || !range.is_for_outside)
                 && range.cidr.contains(address)
                 && !range.except.iter().any(|hole| hole.contains(address))
         };
-        self.ports.contains(&connection.destination.port())
-            && (names.iter().any(|name| self.clients.contains(name)) || self.ranges.iter().any(has))
+        self.is_egress == connection.is_egress
+            && self.ports.contains(&connection.destination.port())
+            && (names.iter().any(|name| self.peers.contains(name)) || self.ranges.iter().any(has))
     }
 }
 
@@ -197,9 +229,9 @@ mod tests {
     fn grant(client: u32, request: CiliumHttpRule) -> Grant {
         Grant {
             ports: [80].into(),
-            clients: [client].into(),
-            ranges: Vec::new(),
+            peers: [client].into(),
             requests: vec![request],
+            ..Grant::default()
         }
     }
 
@@ -212,6 +244,7 @@ mod tests {
         Connection {
             source: (address, 40_000).into(),
             identity,
+            is_egress: false,
             destination: ([10, 1, 0, 9], 80).into(),
         }
     }
@@ -275,6 +308,43 @@ mod tests {
             |identity, address| rules.allow(&from(identity, address), &request("GET", "/", &[]));
         assert!(allow(IDENTITY_WORLD, [10, 8, 0, 1]));
         assert!(!allow(IDENTITY_WORLD, [10, 9, 0, 1]) && !allow(WEB + 1, [10, 8, 0, 1]));
+    }
+
+    #[test]
+    fn egress_rules_are_the_clients_and_say_nothing_of_its_ingress() {
+        let (rules, _) = compiled(vec![
+            grant(WEB, rule("PUT", "")),
+            Grant {
+                is_egress: true,
+                ..grant(WEB, rule("GET", ""))
+            },
+        ]);
+        let incoming = from(WEB, [10, 2, 0, 4]);
+        let outgoing = Connection {
+            source: ([10, 1, 0, 9], 40_000).into(),
+            destination: ([10, 2, 0, 4], 80).into(),
+            is_egress: true,
+            identity: WEB,
+        };
+        let allowed = |connection| {
+            ["GET", "PUT"].map(|method| rules.allow(&connection, &request(method, "/", &[])))
+        };
+        assert_eq!(allowed(incoming), [false, true]);
+        assert_eq!(allowed(outgoing), [true, false]);
+        assert_eq!(
+            allowed(Connection {
+                is_egress: true,
+                ..incoming
+            }),
+            [false; 2]
+        );
+        assert_eq!(
+            allowed(Connection {
+                identity: WEB + 1,
+                ..outgoing
+            }),
+            [false; 2]
+        );
     }
 
     #[test]

@@ -120,8 +120,7 @@ fn put_when_ready(upstream: &Upstream, mut sender: http1::SendRequest<Body>) {
 }
 
 async fn connect(upstream: &Upstream) -> Result<Sender, ForwardError> {
-    let stream = tokio::time::timeout(CONNECT_WITHIN, dial(upstream)).await;
-    let io = TokioIo::new(stream.map_err(io::Error::from)??);
+    let io = TokioIo::new(dial(upstream).await?);
     // A connection's error reaches its requests, so its task need not report it.
     match upstream.protocol {
         Protocol::Http1 => {
@@ -142,7 +141,8 @@ async fn connect(upstream: &Upstream) -> Result<Sender, ForwardError> {
     }
 }
 
-async fn dial(upstream: &Upstream) -> io::Result<TcpStream> {
+/// Opens a connection that is not pooled.
+pub(crate) async fn dial(upstream: &Upstream) -> io::Result<TcpStream> {
     let open = || {
         Socket::new(
             Domain::for_address(upstream.address),
@@ -165,7 +165,6 @@ async fn dial(upstream: &Upstream) -> io::Result<TcpStream> {
         setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
         socket.bind(&SocketAddr::new(source, 0).into())?;
     }
-    TcpSocket::from_std_stream(socket.into())
-        .connect(upstream.address)
-        .await
+    let stream = TcpSocket::from_std_stream(socket.into()).connect(upstream.address);
+    tokio::time::timeout(CONNECT_WITHIN, stream).await?
 }

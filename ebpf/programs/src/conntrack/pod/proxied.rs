@@ -52,7 +52,7 @@ impl Connection {
         }
     }
 
-    /// Makes the key that of the proxy's connection to the pod, with the same addresses and ports.
+    /// Makes the key that of the proxy's own connection with the same addresses and ports.
     #[inline(always)]
     pub const fn set_upstream(&mut self) {
         self.key.protocol |= IS_UPSTREAM;

@@ -1,26 +1,28 @@
-//! Rules about HTTP requests: the entries that redirect connections to the proxy, and the rules that the proxy gets.
+//! Rules about HTTP requests and TLS server names: the entries that redirect connections to the proxy, and the rules that the proxy gets.
 //!
 //! The entries are a second table beside the plain one ([`DIRECTION_PROXIED`]), which the programs ask only about
 //! connections that the plain one drops. So a plain rule for the same client and port lifts the HTTP rules, as in Cilium.
 //! Programs that do not know the second table drop those connections.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use clustermesh_api::manifest::{CiliumHttpRule, PolicyProtocol, PolicyType};
+use clustermesh_api::manifest::{CiliumHttpRule, CiliumName, PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     DIRECTION_DENIES, DIRECTION_PROXIED, POLICED_DENIES, POLICED_PROXIED, PolicyKey,
 };
 use clustermesh_proxy_core::policy::{Grant, Range};
+use ipnetwork::IpNetwork;
 
 use super::tiers::{Looks, Ranked, Tier};
-use super::{PortSet, Rule, Share, Subjects};
+use super::{PortPrefix, PortSet, Rule, Share, Subjects};
 use crate::policy::cilium::Selecting;
-use crate::policy::{PolicyName, PolicyRecords, Subject};
+use crate::policy::{DIRECTIONS, PolicyName, PolicyRecords, Subject};
 
 /// Connections, and the requests that may be sent on them.
 pub(super) struct HttpRule {
     pub(super) connections: Rule,
     requests: Vec<CiliumHttpRule>,
+    server_names: Vec<CiliumName>,
 }
 
 /// The HTTP rules of each rule of a policy, by its name and place. Many identities share them.
@@ -49,6 +51,7 @@ impl PolicyRecords {
                     all.extend(rules.into_iter().map(|connections| HttpRule {
                         connections,
                         requests: proxied.requests.clone(),
+                        server_names: proxied.server_names.clone(),
                     }));
                 }
                 all
@@ -64,28 +67,51 @@ impl PolicyRecords {
 
 impl HttpRule {
     /// The rule as the proxy gets it, for pods with these labels.
-    pub(super) fn grant(&self, subject: &Subject) -> Grant {
+    pub(super) fn grants(&self, subject: &Subject) -> Vec<Grant> {
         let rule = &self.connections;
-        let single = rule
-            .addresses
-            .iter()
-            .map(|address| ((*address).into(), Vec::new()));
-        let ranges = rule.blocks.iter().cloned().chain(single);
-        let range = |(cidr, except)| Range {
+        let range = |cidr, except| Range {
             cidr,
             except,
             is_for_outside: rule.is_for_outside,
         };
-        let ports = PortSet::of(&rule.ports_for(subject)).ranges_of(PolicyProtocol::Tcp.number());
-        Grant {
-            ports: ports
-                .into_iter()
-                .flat_map(|(first, last)| first..=last)
-                .collect(),
-            clients: rule.others.iter().copied().collect(),
-            ranges: ranges.map(range).collect(),
-            requests: self.requests.clone(),
+        let blocks = rule.blocks.iter().map(|(cidr, holes)| {
+            let hosts = rule.excepted_hosts.keys().copied().map(IpNetwork::from);
+            range(*cidr, holes.iter().copied().chain(hosts).collect())
+        });
+        let single = rule.addresses.iter().chain(rule.hosts.keys());
+        let single = single.map(|address| range((*address).into(), Vec::new()));
+        let grant = |ports: &[PortPrefix], peers, ranges| {
+            let ports = PortSet::of(ports).ranges_of(PolicyProtocol::Tcp.number());
+            Grant {
+                is_egress: rule.direction == PolicyType::Egress,
+                ports: ports
+                    .into_iter()
+                    .flat_map(|(first, last)| first..=last)
+                    .collect(),
+                peers,
+                ranges,
+                requests: self.requests.clone(),
+                server_names: self.server_names.clone(),
+            }
+        };
+        let peers = rule.others.iter().copied().collect();
+        let mut grants = vec![grant(
+            &rule.ports_for(subject),
+            peers,
+            blocks.chain(single).collect(),
+        )];
+        // Each receiver has its own number for a named port.
+        let mut receivers: BTreeMap<PortPrefix, BTreeSet<u32>> = BTreeMap::new();
+        for (receiver, port) in &rule.ports_of_others {
+            receivers.entry(*port).or_default().insert(*receiver);
         }
+        grants.extend(
+            receivers
+                .into_iter()
+                .map(|(port, peers)| grant(&[port], peers, Vec::new())),
+        );
+        grants.retain(|grant| !grant.ports.is_empty());
+        grants
     }
 }
 
@@ -104,23 +130,25 @@ impl Share {
         // Entries that were copied from an identity with the same policies may be for other named ports.
         let mut entries = std::mem::take(&mut self.entries);
         entries.retain(|key| key.direction & DIRECTION_PROXIED == 0);
-        let is_ingress = |rule: &Rule| rule.direction == PolicyType::Ingress;
-        let denials = plain
-            .iter()
-            .copied()
-            .filter(|rule| rule.is_deny && is_ingress(rule));
-        let rules: Vec<&Rule> = denials
-            .chain(http.iter().map(|rule| &rule.connections))
-            .collect();
-        let admin = ranked.iter().copied();
-        let mut admin: Vec<Ranked<'_>> = admin
-            .filter(|ranked| ranked.tier == Tier::Admin && is_ingress(ranked.rule))
-            .collect();
-        if admin.is_empty() {
-            self.add_entries(subject, &rules);
-        } else {
-            admin.extend(rules.iter().copied().map(Ranked::in_middle));
-            self.add_in_tiers(subject, PolicyType::Ingress, &admin, true, clusters, looks);
+        for direction in DIRECTIONS {
+            let is_meant = |rule: &&Rule| rule.direction == direction;
+            let proxied = http.iter().map(|rule| &rule.connections);
+            let mut rules: Vec<&Rule> = proxied.filter(is_meant).collect();
+            if rules.is_empty() {
+                continue;
+            }
+            let denials = plain.iter().copied().filter(|rule| rule.is_deny);
+            rules.extend(denials.filter(is_meant));
+            let admin = ranked.iter().copied();
+            let mut admin: Vec<Ranked<'_>> = admin
+                .filter(|ranked| ranked.tier == Tier::Admin && is_meant(&ranked.rule))
+                .collect();
+            if admin.is_empty() {
+                self.add_entries(subject, &rules);
+            } else {
+                admin.extend(rules.iter().copied().map(Ranked::in_middle));
+                self.add_in_tiers(subject, direction, &admin, true, clusters, looks);
+            }
         }
         let proxied = std::mem::replace(&mut self.entries, entries);
         let denies = proxied

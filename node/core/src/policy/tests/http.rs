@@ -129,8 +129,52 @@ fn the_proxy_gets_identities_and_numbers_of_ports() {
         panic!("{grants:?}")
     };
     assert_eq!(
-        (grants.len(), &grant.ports, &grant.clients),
+        (grants.len(), &grant.ports, &grant.peers),
         (1, &[80].into(), &[WEB].into())
     );
     assert_eq!(grant.requests[0].method, "GET");
+}
+
+#[test]
+fn egress_rules_name_the_receivers_ports_and_denials_beat_them() {
+    let mut records = records_with(json!({
+        "egress": [{"toEndpoints": [{}], "toPorts": with_http("http")},
+            {"toCIDR": ["198.51.100.0/24"], "toPorts": [{"ports": [{"port": "81"}], "serverNames": ["a.org"]}]}],
+        "egressDeny": [{"toEndpoints": from("admin")}]}));
+    let (key, value) = port_name_label("http", PolicyProtocol::Tcp, 81);
+    for (identity, app) in [(WEB, "web"), (ADMIN, "admin")] {
+        let labels = subject("shop", &[("app", app), (&key, &value)]);
+        records.subjects.insert(identity, labels);
+    }
+    let compiled = records.compile(&[API].into(), ROOM, &HashMap::new());
+    let mut plain = compiled.tables.clone();
+    plain
+        .entries
+        .retain(|key, _| key.direction & DIRECTION_PROXIED == 0);
+    for (other, port, passes) in [
+        (WEB, 81, true),
+        (WEB, 80, false),
+        (ADMIN, 81, false),
+        (IDENTITY_WORLD, 81, true),
+    ] {
+        let attempt = Attempt {
+            direction: PolicyType::Egress,
+            own: API,
+            other,
+            protocol: 6,
+            port,
+        };
+        assert_eq!(
+            compiled.tables.passes(&attempt, ELSEWHERE),
+            passes,
+            "{other} {port}"
+        );
+        assert!(!plain.passes(&attempt, ELSEWHERE), "{other} {port}");
+    }
+    let grants = &compiled.grants[&API];
+    let for_web = grants
+        .iter()
+        .find(|grant| grant.peers.contains(&WEB))
+        .unwrap();
+    assert_eq!((for_web.is_egress, &for_web.ports), (true, &[81].into()));
 }

@@ -1,0 +1,136 @@
+//! `serverNames`: reads the name in a ClientHello (SNI), and relays the connection if a rule has it. Nothing is decrypted.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_proxy_core::policy::{Connection, Rules};
+use rustls::server::Acceptor;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::http::{Upstream, Watched, dial};
+use crate::telemetry::Fault;
+
+/// Time for the first byte, and then for the rest of the ClientHello.
+const HELLO_WITHIN: Duration = Duration::from_secs(30);
+/// With post-quantum key shares a ClientHello has about 2 KiB.
+const HELLO_BYTES_MAX: u64 = 32 << 10;
+/// Content type of a TLS record. No HTTP request begins with this byte.
+const HANDSHAKE: u8 = 22;
+/// A record with the fatal alert `access_denied` (RFC 8446, 6).
+const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
+
+/// Whether the client speaks TLS; `None` if it sends nothing.
+pub(super) async fn begins_handshake(io: &Watched) -> Option<bool> {
+    let mut first = [0];
+    let peeked = timeout(HELLO_WITHIN, io.socket().peek(&mut first)).await;
+    let count = peeked.inspect_err(|_| Fault::Idle.count()).ok()?.ok()?;
+    (count != 0).then_some(first == [HANDSHAKE])
+}
+
+/// Relays the connection for as long as the rules allow its name.
+pub(super) async fn relay(
+    mut io: Watched,
+    connection: &Connection,
+    upstream: &Upstream,
+    mut rules: watch::Receiver<Arc<Rules>>,
+) {
+    let mut hello = Vec::new();
+    let name = timeout(HELLO_WITHIN, read_name(&mut io, &mut hello)).await;
+    let name = name.ok().flatten();
+    let allow = |rules: &Arc<Rules>| {
+        let has = |name: &str| rules.server_names(connection).any(|of| of.matches(name));
+        name.as_deref().is_some_and(has)
+    };
+    let is_allowed = allow(&rules.borrow());
+    if !is_allowed {
+        Fault::ServerName.count();
+        debug!(?name, ?connection, "no rule allows this TLS server name");
+        // The client may be gone.
+        let _ = io.write_all(&ACCESS_DENIED).await;
+        return;
+    }
+    let relayed = async {
+        let server = dial(upstream).await;
+        let mut server = server.inspect_err(|_| Fault::BackendUnreachable.count())?;
+        server.write_all(&hello).await?;
+        copy_bidirectional(&mut io, &mut server).await
+    };
+    let withdrawn = async { rules.wait_for(|rules| !allow(rules)).await.is_ok() };
+    let outcome = tokio::select! {
+        outcome = relayed => outcome,
+        true = withdrawn => Err(io::Error::other("no rule allows its server name any more")),
+    };
+    if let Err(error) = outcome {
+        debug!(%error, ?connection, "a TLS connection has ended");
+    }
+}
+
+/// Reads until the ClientHello is complete, and keeps all bytes in `hello`. `None` if it is invalid, too long, or has no name.
+async fn read_name(io: impl AsyncRead + Unpin, hello: &mut Vec<u8>) -> Option<String> {
+    let (mut io, mut acceptor) = (io.take(HELLO_BYTES_MAX), Acceptor::default());
+    let mut parsed = 0;
+    loop {
+        if parsed == hello.len() {
+            hello.reserve(2 << 10);
+            io.read_buf(hello).await.ok()?;
+        }
+        let count = acceptor.read_tls(&mut hello.get(parsed..)?).ok();
+        parsed += count.filter(|count| *count != 0)?;
+        if let Some(accepted) = acceptor.accept().ok()? {
+            let client = accepted.client_hello();
+            return Some(
+                client
+                    .server_name()?
+                    .trim_end_matches('.')
+                    .to_ascii_lowercase(),
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConfig, ClientConnection, RootCertStore};
+
+    use super::*;
+
+    fn client_hello(name: &'static str, record_bytes: Option<usize>) -> Vec<u8> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
+        config.max_fragment_size = record_bytes;
+        let mut client = ClientConnection::new(config.into(), name.try_into().unwrap()).unwrap();
+        let mut bytes = Vec::new();
+        while client.wants_write() {
+            client.write_tls(&mut bytes).unwrap();
+        }
+        bytes
+    }
+
+    #[tokio::test]
+    async fn a_name_is_found_however_records_and_segments_are_cut() {
+        for record_bytes in [None, Some(32)] {
+            let sent = client_hello("Pay.example.org", record_bytes);
+            for at in 0..sent.len() {
+                let (first, rest) = sent.split_at(at);
+                let mut kept = Vec::new();
+                let name = read_name(first.chain(rest), &mut kept).await;
+                assert_eq!((name.as_deref(), &kept), (Some("pay.example.org"), &sent));
+                assert_eq!(read_name(first, &mut Vec::new()).await, None, "{at}");
+            }
+        }
+        let by_address = client_hello("192.0.2.7", None);
+        assert_eq!(read_name(&*by_address, &mut Vec::new()).await, None);
+        assert_eq!(
+            read_name(tokio::io::repeat(HANDSHAKE), &mut Vec::new()).await,
+            None
+        );
+    }
+}
