@@ -13,7 +13,7 @@ export PROPTEST_RNG_SEED ?= 1
 STEP := @deploy/step.sh
 
 .PHONY: help setup setup-demo setup-test references peers older build demo-programs test-programs lint test test-changed test-loaded test-all \
-	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance dist hubble cilium ui image \
+	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance kube-mcs dist hubble cilium ui image \
 	kernels bench bench-store bench-kube bench-encryption bench-mesh bench-vm soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
@@ -55,6 +55,15 @@ kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluste
 		--programs "$$(integration/kube/build.sh)" --tests "$$(integration/kube/conformance/build.sh)" \
 		$(if $(filter 1,$(POLICY)),--policy) $(if $(filter 1,$(SERVICES)),--services) \
 		$(if $(filter 1,$(RESTARTS)),--restart-agents) $(if $(ONLY),--only "$(ONLY)")
+
+kube-mcs: setup-demo ## The Multi-Cluster Services API on two clusters of the lab, with CoreDNS
+	$(STEP) "installing what Kubernetes and the checks need" deploy/setup.sh kube conformance
+	$(STEP) "getting Kubernetes" integration/kube/build.sh prebuilt
+	$(STEP) "getting CoreDNS with all plugins; this needs micromamba" deploy/conda.sh coredns=1.8.4
+	$(STEP) "building the present CoreDNS" integration/kube/conformance/build.sh
+	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-demo-kube)
+	$(STEP) "running the checks" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube --only attach \
+		--programs "$$(integration/kube/build.sh prebuilt)" --mcs "$$(integration/kube/conformance/build.sh)"
 
 setup: setup-test references older ## Install everything that any target needs on a fresh Debian 12 with rustup; root
 	$(STEP) "installing tools for lint" deploy/setup.sh lint
@@ -102,7 +111,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
-TYPED := integration/imports.py integration/links.py integration/spiffe/client.py
+TYPED := integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/kube/gateway-api.sh integration/promises.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing

@@ -149,7 +149,7 @@ for_kube() {
 }
 
 for_conformance() {
-    packages curl netcat-openbsd bind9-dnsutils hostname wget
+    packages curl netcat-openbsd bind9-dnsutils hostname socat wget
 }
 
 for_image() {

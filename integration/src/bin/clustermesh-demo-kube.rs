@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::Parser;
 use clustermesh_integration::demo::{Row, report};
 use clustermesh_integration::kube::conformance::{self, Group, Table};
-use clustermesh_integration::kube::{Scene, Tools, row_ids};
+use clustermesh_integration::kube::{Scene, Tools, mcs, row_ids};
 use clustermesh_integration::lab::{binaries_folder, requirements, teardown};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -27,6 +27,9 @@ struct Arguments {
     /// Folder of Kubernetes' own tests, as conformance/build.sh prints it: a few of them run at the end, on cluster A
     #[arg(long, conflicts_with = "until")]
     tests: Option<PathBuf>,
+    /// Folder of CoreDNS, as conformance/build.sh prints it: mcs.py runs at the end
+    #[arg(long, value_name = "FOLDER", conflicts_with = "until")]
+    mcs: Option<PathBuf>,
     /// Leave the clusters running and say how to enter them
     #[arg(long)]
     keep: bool,
@@ -110,6 +113,13 @@ async fn run(arguments: &Arguments) -> Result<(Scene, ExitCode)> {
         progress("a few of Kubernetes' own tests on cluster A");
         let tell = |what: &str| eprintln!("[{:5.1} s] {what}", begun.elapsed().as_secs_f64());
         rows.extend(few_tests(&scene, &scripts, &arguments.results, tell).await);
+    }
+    if let Some(coredns) = &arguments.mcs
+        && rows.iter().all(|row| row.passed)
+    {
+        let text = "all checks of the Multi-Cluster Services API pass, with CoreDNS";
+        progress(text);
+        rows.push(Row::new("mcs", text, mcs::all(&scene, coredns).await));
     }
     let passed = report::print_table(&rows);
     if !passed {

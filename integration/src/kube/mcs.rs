@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::cluster::KubeCluster;
-use super::family;
 use super::manifests::{BACKENDS, NAMESPACE, PORT};
-use super::rows::{CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask_until};
+use super::rows::{CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask_until, clusters};
+use super::{Scene, family};
+use crate::demo::Measured;
 use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
@@ -109,6 +111,30 @@ pub(super) async fn specification(a: &KubeCluster, b: &KubeCluster) -> Result<()
             .await?;
     }
     Ok(())
+}
+
+/// Runs `mcs.py`, which prints a line for each of its checks. `coredns` is the folder of that program.
+///
+/// # Errors
+/// When a check fails.
+pub async fn all(scene: &Scene, coredns: &Path) -> Result<Measured> {
+    let [a, b] = clusters(scene)?;
+    let mut command = a.outside_command(&scene.tools.scripts.join("mcs.py"));
+    command.arg(scene.tools.programs.join("kubectl"));
+    command.arg(coredns);
+    for cluster in [a, b] {
+        let mut description = cluster.kubeconfig().as_os_str().to_owned();
+        for root in cluster.roots()? {
+            description.push(",");
+            description.push(root.parent().and_then(Path::file_name).context("no pid")?);
+        }
+        command.arg(description);
+    }
+    command.stdout(std::process::Stdio::inherit());
+    command.stderr(std::process::Stdio::inherit());
+    let status = command.kill_on_drop(true).status().await?;
+    ensure!(status.success(), "mcs.py: {status}; its lines are above");
+    Ok(Measured::statement("each in both clusters".to_owned()))
 }
 
 async fn ready_import(cluster: &KubeCluster, name: &str) -> Result<Value> {

@@ -20,7 +20,7 @@ mod laptop;
 mod load_balancer;
 pub mod machine;
 mod manifests;
-mod mcs;
+pub mod mcs;
 mod memory;
 mod outside;
 mod page;
