@@ -1,5 +1,6 @@
 //! The kernel's list of sockets (`sock_diag(7)`), for the namespace in which it was opened.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +12,7 @@ use super::raw::{self, ACK, DUMP, too_short};
 const BY_FAMILY: u16 = 20;
 const DESTROY: u16 = 21;
 // linux/inet_diag.h
-/// State of connected UDP sockets.
+/// State of connected UDP sockets, and of established TCP connections.
 const STATE_ESTABLISHED: u32 = 1;
 /// State of TCP sockets that accept connections.
 const STATE_LISTENS: u32 = 10;
@@ -45,6 +46,30 @@ pub struct ConnectedSocket {
     id: SocketId,
     /// Identifies the socket for as long as it exists.
     pub cookie: u64,
+}
+
+/// An established TCP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TcpConnection {
+    /// The end in this namespace.
+    pub own: SocketAddr,
+    /// The other end.
+    pub other: SocketAddr,
+    /// True if a socket listens on the port of `own`, so that the other end began the connection.
+    pub is_accepted: bool,
+}
+
+impl ConnectedSocket {
+    /// Returns one end. IPv4 connections of IPv6 sockets have mapped addresses.
+    fn end(&self, port_at: usize, address_at: usize) -> Option<SocketAddr> {
+        let port = u16::from_be_bytes(*self.id.get(port_at..)?.first_chunk()?);
+        let bytes = self.id.get(address_at..)?;
+        let ip = match self.family {
+            FAMILY_V4 => IpAddr::from(*bytes.first_chunk::<4>()?),
+            _ => IpAddr::from(*bytes.first_chunk::<16>()?),
+        };
+        Some(SocketAddr::new(ip, port))
+    }
 }
 
 /// The sockets of one namespace.
@@ -146,6 +171,30 @@ impl SocketTable {
     /// The kernel gives no answer.
     pub fn connected_udp(&self) -> io::Result<Vec<ConnectedSocket>> {
         self.list(UDP, 1 << STATE_ESTABLISHED)
+    }
+
+    /// Returns all established TCP connections.
+    ///
+    /// # Errors
+    /// The kernel gives no answer.
+    pub fn tcp_connections(&self) -> io::Result<Vec<TcpConnection>> {
+        let own = |socket: &ConnectedSocket| socket.end(0, OWN_ADDRESS_AT);
+        let listeners = self.list(TCP, 1 << STATE_LISTENS)?;
+        let ports: HashSet<u16> = listeners
+            .iter()
+            .filter_map(own)
+            .map(|end| end.port())
+            .collect();
+        let connection = |socket: &ConnectedSocket| {
+            let own = own(socket)?;
+            Some(TcpConnection {
+                own,
+                other: socket.end(2, PEER_ADDRESS_AT)?,
+                is_accepted: ports.contains(&own.port()),
+            })
+        };
+        let established = self.list(TCP, 1 << STATE_ESTABLISHED)?;
+        Ok(established.iter().filter_map(connection).collect())
     }
 
     fn list(&self, protocol: u8, states: u32) -> io::Result<Vec<ConnectedSocket>> {

@@ -7,13 +7,18 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::v1::CniRequest;
+use clustermesh_ebpf::abi::{
+    CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
+};
 use clustermesh_node_core::endpoints::chain::{CONFLIST, Running, appended, first_file};
 use clustermesh_node_core::endpoints::cni::CONFIG_BYTES_MAX;
 use clustermesh_node_core::endpoints::ipam::Attachment;
+use clustermesh_node_core::kernel::tables::address;
 use clustermesh_node_core::records::WorkloadName;
 use clustermesh_process::Drain;
 use clustermesh_process::files::install;
 use ipnetwork::IpNetwork;
+use nix::time::{ClockId, clock_gettime};
 use prometheus_client::metrics::gauge::Gauge;
 use rtnetlink::Handle;
 use tokio::task::block_in_place;
@@ -24,6 +29,7 @@ use crate::base::channels::send_if_new;
 use crate::base::config::Config;
 use crate::base::ticks;
 use crate::netlink;
+use crate::netlink::sock_diag::{SocketTable, TCP, TcpConnection};
 
 /// Interval at which both directories are read.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -149,7 +155,8 @@ impl Follower {
                 continue;
             }
             match self.adopt(&pod).await {
-                Ok(()) => _ = self.settled.insert(name),
+                Ok(true) => _ = self.settled.insert(name),
+                Ok(false) => {}
                 Err(reason) => faults.push(format!(
                     "pod {}/{} runs without network policies and global Services; retrying: {reason}",
                     pod.namespace, pod.name
@@ -173,20 +180,55 @@ impl Follower {
         pods.iter().any(|held| held.attachment == *attachment)
     }
 
-    async fn adopt(&self, pod: &Running) -> Result<(), String> {
+    /// Records who began the pod's TCP connections. Otherwise its policies would take a server's next packet for a request.
+    async fn note_connections(&self, pod: &Running) -> anyhow::Result<()> {
+        let namespace = netlink::open_namespace(Path::new(&pod.netns))?;
+        let list = || async { Ok(SocketTable::open().and_then(|table| table.tcp_connections())) };
+        let connections = netlink::inside(namespace, list).await??;
+        let seen_seconds = u32::try_from(clock_gettime(ClockId::CLOCK_MONOTONIC)?.tv_sec())?;
+        let entry = |connection: &TcpConnection| {
+            let key = ConnectionKey {
+                source: address(connection.own.ip()),
+                destination: address(connection.other.ip()),
+                source_port_be: connection.own.port().to_be_bytes(),
+                destination_port_be: connection.other.port().to_be_bytes(),
+                protocol: TCP,
+                kind: CONNECTION_OF_POD,
+                reserved: [0; 2],
+            };
+            let value = ConnectionValue {
+                flags: if connection.is_accepted {
+                    0
+                } else {
+                    CONNECTION_FROM_POD
+                },
+                seen_seconds,
+                ..ConnectionValue::default()
+            };
+            (key, value)
+        };
+        let entries: Vec<_> = connections.iter().map(entry).collect();
+        Ok(block_in_place(|| {
+            self.cni.node.maps.begun.upsert(&entries)
+        })?)
+    }
+
+    /// Returns whether the pod needs no further look.
+    async fn adopt(&self, pod: &Running) -> Result<bool, String> {
         let workload = WorkloadName {
             namespace: pod.namespace.as_str().into(),
             name: pod.name.as_str().into(),
         };
         if self.is_endpoint(&pod.attachment) {
-            return Ok(());
+            return Ok(true);
         }
         let is_known = self.cni.workloads.identity_of(&workload).is_some();
         if !Path::new(&pod.netns).exists() {
             // The files outlive a reboot. Then the pod is gone, or has another sandbox.
             let pods = self.cni.node.pods.borrow();
             if !is_known || pods.iter().any(|held| held.workload() == workload) {
-                return Ok(());
+                // During an installation, the server learns of running pods after the first look.
+                return Ok(is_known);
             }
             return Err(format!(
                 "the agent cannot find its network namespace {}",
@@ -196,6 +238,9 @@ impl Follower {
         // ADD would wait for it, and so would all other pods.
         if !is_known {
             return Err("the server does not know it".to_owned());
+        }
+        if let Err(error) = self.note_connections(pod).await {
+            warn!(%workload, "cannot list the pod's connections; policies may drop their replies: {error:#}");
         }
         let request = CniRequest {
             container_id: pod.attachment.container_id.clone(),
@@ -209,7 +254,7 @@ impl Follower {
             ..CniRequest::default()
         };
         let attached = self.cni.attach(&request).await;
-        attached.map(drop).map_err(|error| error.to_string())
+        attached.map(|_| true).map_err(|error| error.to_string())
     }
 }
 

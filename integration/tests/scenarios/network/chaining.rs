@@ -1,12 +1,16 @@
 //! Cluster A runs `ptp` on one node and `bridge` on the other. Clustermesh comes, serves its pods, and goes again.
 
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use clustermesh_integration::lab::host::{ip_batch, run};
+use anyhow::{Context as _, Result, ensure};
+use clustermesh_integration::lab::host::{ip_batch, netns_path, run};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::pod::conflist::{CONF_DIR, RESULTS_DIR};
+use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, all_backends_answer, all_reach_all, serve, until_traffic,
@@ -53,6 +57,18 @@ async fn start_pod(node: &Node, name: &str) -> Result<Pod> {
     let mut pod = node.prepare_pod(NAMESPACE, name).await?;
     pod.attach_by_conflist().await?;
     Ok(pod)
+}
+
+/// Returns the client's and the server's end of a connection on which nobody sends.
+fn idle_connection(client: &Pod, server: &Pod) -> Result<(TcpStream, TcpStream)> {
+    let own = format!("{}:0", server.address(false)?);
+    let listener = in_netns(&netns_path(server.netns()), || Ok(TcpListener::bind(own)?))?;
+    let to = listener.local_addr()?;
+    let near = in_netns(&netns_path(client.netns()), move || {
+        Ok(TcpStream::connect(to)?)
+    })?;
+    near.set_read_timeout(Some(Duration::from_secs(WAIT_SECONDS.parse()?)))?;
+    Ok((near, listener.accept()?.0))
 }
 
 /// All that Clustermesh could leave on a node.
@@ -130,6 +146,14 @@ async fn policies_are_enforced(lab: &Lab, pods: &[Pod], strangers: &[Pod]) -> Re
 async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
     let (a, node) = (lab.cluster(0), lab.cluster(0).node(0));
     let dir = node.folder().join(CONF_DIR);
+    // The agent sees this pod's result before the server knows the pod, and cannot enter its namespace.
+    let hidden = node.folder().join(RESULTS_DIR).join("hidden");
+    let cached = json!({
+        "containerId": "hidden", "ifName": "eth0", "networkName": "first", "netns": node.folder().join("nowhere"),
+        "cniArgs": [["K8S_POD_NAMESPACE", NAMESPACE], ["K8S_POD_NAME", "hidden"]],
+        "result": {"ips": [{"address": "10.1.7.200/24"}]},
+    });
+    std::fs::write(&hidden, cached.to_string())?;
     std::fs::write(dir.join(FIRST_FILE), "{\"cniVer")?;
     until_status(node, "a warning names the file", |status| {
         status["warnings"].to_string().contains(FIRST_FILE)
@@ -142,6 +166,13 @@ async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
         Ok((copy["plugins"][0]["mtu"] == 1_400).then_some(()))
     })
     .await?;
+
+    a.apply(&workload("hidden", "other")).await?;
+    until_status(node, "a warning names the hidden pod", |status| {
+        status["warnings"].to_string().contains("/hidden runs")
+    })
+    .await?;
+    std::fs::remove_file(hidden)?;
 
     a.apply(&workload("mute", "mute")).await?;
     a.wait_converged().await?;
@@ -178,6 +209,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
         servers.push(serve(pod, "serve").await?);
     }
     let streams = Streams::begin(&pods).await?;
+    let (mut watcher, mut watched) = idle_connection(&pods[0], &strangers[1])?;
 
     lab.start().await?;
     let (a, b) = (lab.cluster(0), lab.cluster(1));
@@ -230,6 +262,10 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     let ping = async || pods[0].ping_within(to, seconds).await.map(drop);
     a.node(1).flow_record(is_wanted, ping).await?;
     policies_are_enforced(lab, &pods, &strangers).await?;
+    // The policy admits nothing from that server but replies.
+    watched.write_all(b"!")?;
+    let event = watcher.read_exact(&mut [0]);
+    event.context("the server's first packet after the adoption")?;
     new_pods_are_chained(lab, &pods[2]).await?;
 
     let node = lab.cluster_mut(0).node_mut(1);
