@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs built programs, units and sample configurations for machines without sources.
+# Packs built programs, units and sample configurations for machines without sources, and writes their SBOM beside them.
 # Usage: dist.sh PROGRAMS-FOLDER OUTPUT-FOLDER    prints the path of the package
 set -euo pipefail
 built=$1
@@ -21,4 +21,5 @@ cp -r "$here/systemd" "$here/config" "$here/INSTALL.md" "$here/../LICENSE" "$mad
 tar -C "$made" --owner=0 --group=0 -czf "$out/.$name.tar.gz" "$name"
 mv "$out/.$name.tar.gz" "$out/$name.tar.gz"
 (cd "$out" && sha256sum "$name.tar.gz" >"$name.tar.gz.sha256")
+"$here/sbom.py" "$version" >"$out/$name.cdx.json"
 printf '%s\n' "$out/$name.tar.gz"

@@ -37,8 +37,20 @@ async fn unpacked(folder: &Path) -> PathBuf {
 async fn the_package_runs_a_cluster_and_takes_its_own_sample_configuration() {
     let folder = tempfile::tempdir().unwrap();
     let package = unpacked(folder.path()).await;
+    the_sbom_lists_what_is_linked_and_no_tool_of_tests(&package);
     a_server_and_an_agent_run_from(&package).await;
     the_sample_is_taken_with_certificates_made_as_it_says(&package).await;
+}
+
+fn the_sbom_lists_what_is_linked_and_no_tool_of_tests(package: &Path) {
+    let sbom = std::fs::read(format!("{}.cdx.json", package.display())).unwrap();
+    let sbom: serde_json::Value = serde_json::from_slice(&sbom).unwrap();
+    let components = sbom["components"].as_array().unwrap();
+    let has = |name: &str| components.iter().any(|found| found["name"] == name);
+    for name in ["aya-ebpf", "boringtun", "kube", "openraft", "rustls"] {
+        assert!(has(name), "{name}");
+    }
+    assert!(!has("proptest"));
 }
 
 async fn a_server_and_an_agent_run_from(package: &Path) {
