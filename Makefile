@@ -12,7 +12,7 @@ export PROPTEST_RNG_SEED ?= 1
 # Says what a long step does and how long it took.
 STEP := @deploy/step.sh
 
-.PHONY: help setup setup-demo setup-test references peers older build demo-programs test-programs lint test test-changed test-loaded test-all \
+.PHONY: help setup setup-demo setup-test references peers older build demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance kube-mcs dist hubble cilium ui image \
 	kernels bench bench-store bench-kube bench-encryption bench-mesh bench-vm soak clean
 
@@ -111,7 +111,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
-TYPED := integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py
+TYPED := deploy/sbom.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/kube/gateway-api.sh integration/promises.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
@@ -135,6 +135,9 @@ AREAS := egress encryption kube machines network package policy store upgrade
 GATE := $(WORKSPACE) --exclude clustermesh-bench
 RUN_GATE := env CLUSTERMESH_UNTIMED=1 $(NEXTEST) $(GATE)
 .PHONY: $(AREAS:%=test-%) $(AREAS:%=area-%)
+
+reference: test-programs ## Rewrite the generated pages of docs/reference, and the CRDs
+	@UPDATE=1 $(NEXTEST) $(GATE) -E 'test(the_reference_pages) | test(/^crds::/)'
 
 test-programs: setup-test ## Build the programs and tests of the gate
 	$(call build,the programs and their tests,--exclude clustermesh-bench --bins --tests)
@@ -208,10 +211,11 @@ fuzz: ## Random inputs for everything that reads bytes of others (TARGET=name, o
 	@for target in $(or $(TARGET),$(notdir $(wildcard fuzz/corpus/*))); do fuzz/run.sh $$target $(or $(SECONDS),60); done
 
 RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/deploy/static-cni.sh cargo build --release $(WORKSPACE)
-dist: setup-demo ## Pack programs, units and sample configurations for machines without sources, into dist/
+dist: setup-demo ## Pack programs, units and sample configurations for machines without sources into dist/, with checksums and an SBOM
 	$(STEP) "building optimised programs" $(RELEASE) $(addprefix --bin ,$(PRODUCT))
 	@deploy/dist.sh $(CARGO_TARGET_DIR)/release dist
 	@deploy/deb.sh $(CARGO_TARGET_DIR)/release dist
+	@cd dist && sha256sum -- *.tar.gz *.deb *.cdx.json >SHA256SUMS
 
 # What the image holds of ours.
 IMAGE := $(sort $(filter clustermesh%,$(shell sed 's/.*=//' deploy/image/contents)))

@@ -70,7 +70,7 @@ metrics! {
         handshakes_failed as "clustermesh_server_client_port_tls_handshakes_failed": Counter,
         /// Connections that were closed before their handshake ended, to admit others. Somebody may be flooding the port
         unfinished_evicted as "clustermesh_server_client_port_unfinished_connections_evicted": Counter,
-        /// Connections closed because a frame did not end, or the client took nothing
+        /// Connections that were closed because the client sent a byte now and then, or read nothing
         stuck_closed as "clustermesh_server_client_port_stuck_connections_closed": Counter,
         /// Requests given up because they did not arrive whole in time
         requests_late: Counter,
@@ -96,7 +96,7 @@ metrics! {
     pub struct ResponseMetrics in "clustermesh_server_answers" {
         /// Bytes of responses that clients have not read yet
         bytes as "clustermesh_server_answers_under_way_bytes": Gauge,
-        /// Reads that were refused because of too many such bytes
+        /// Reads that were refused because clients have too many unread responses
         refused: Counter,
     }
 }

@@ -18,15 +18,15 @@ metrics! {
         copies: Gauge,
         /// Connections under shared addresses of this egress gateway that would break with it, because there are too many
         uncopied: Gauge,
-        /// Receivers towards which an address of this egress gateway has four fifths of its ports in use
+        /// Destinations towards which an egress IP of this gateway has four fifths of its SNAT ports in use
         ports_scarce: Gauge,
-        /// Pods that get no new connections to such a receiver, because they have more than their share of its ports
+        /// Pods that get no new connections to a destination whose SNAT ports are scarce, because they have more than their share
         pods_limited: Gauge,
         /// Open connections that this node SNATs as an egress gateway, by policy and address
         connections: Family<Labels, Gauge>,
         /// Connections that this node has SNATed as an egress gateway, by policy and address
         translated: Family<Labels, Counter>,
-        /// Bytes of such connections that have ended; 0 unless `net.netfilter.nf_conntrack_acct` is 1
+        /// Bytes of SNATed connections that have ended, by policy and address; 0 unless `net.netfilter.nf_conntrack_acct` is 1
         bytes: Family<Labels, Counter>,
         /// Connections of other egress gateways that this node cannot continue, because it copies so many already
         copies_left_out: Counter,

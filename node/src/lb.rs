@@ -16,7 +16,7 @@ use crate::health::Liveness;
 metrics! {
     /// Metrics of load balancing.
     pub struct LbMetrics in "clustermesh_node" {
-        /// Backends that refuse connections though they are said to be ready; they get no new ones from this node
+        /// Backends that refuse connections although they are reported as ready; they get no new ones from this node
         refusing_backends: Gauge,
         /// Connected UDP sockets that the agent has ended because their backend was gone
         ended_sockets: Counter,

@@ -43,7 +43,7 @@ metrics! {
     pub struct PolicyMetrics in "clustermesh_node" {
         /// Established TCP connections of pods under network policies, by namespace; counted every minute
         conntrack_established: Gauges,
-        /// Limit of these connections, by namespace
+        /// Conntrack quota of each namespace on this node; see docs/reference/limits.md#quotas-of-namespaces
         conntrack_quota: Gauges,
         /// Conntrack entries that were beyond the rate of their namespace in the last minute, and may be evicted early
         conntrack_overflowed: Gauges,

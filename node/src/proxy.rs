@@ -22,7 +22,7 @@ metrics! {
     pub struct ProxyMetrics in "clustermesh_node_proxy" {
         /// HTTP requests, by verdict and class of the status
         requests: Counters,
-        /// Limits that were hit and other failures, by reason
+        /// Limits that were hit, malformed requests, failed backends and TLS handshakes, retries and lost events, by reason
         faults: Counters,
         /// 1 while this node needs its proxy, and that does not work; see `clustermesh-node status`
         missing: Gauge,

@@ -31,6 +31,7 @@ pub enum CheckType {
     /// A kind of a newer release. Manifests with it are refused; stored records with it can be read.
     #[default]
     #[serde(other)]
+    #[schemars(skip)]
     Unknown,
 }
 
@@ -40,10 +41,10 @@ pub enum CheckType {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceCheck {
-    /// Kind of the check.
+    /// Kind of the check; `GRPC` uses gRPC's standard health service.
     #[serde(rename = "type")]
     pub check_type: CheckType,
-    /// Port of the workload; left out: that of the service's first TCP port.
+    /// Port of the workload, which need not be one of the service; left out: that of the service's first TCP port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// HTTP: path to request; `/` when left out.
@@ -55,10 +56,10 @@ pub struct ServiceCheck {
     /// gRPC: the service that is asked about; the whole server when left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Time between two checks; the agent's `probe_interval_ms` when left out.
+    /// Time between two checks, 1 to 3600; the agent's `probe_interval_ms` when left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_seconds: Option<u32>,
-    /// Longest time to wait for an answer; 1 when left out.
+    /// Longest time to wait for an answer, 1 to 60; 1 when left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u32>,
 }

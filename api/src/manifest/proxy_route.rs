@@ -102,7 +102,7 @@ pub struct RouteRule {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RouteMatch {
-    /// Left out: the prefix `/`.
+    /// `{exact: PATH}` or `{prefix: PATH}`; left out: the prefix `/`.
     pub path: RoutePath,
     /// Such as `GET`.
     #[serde(skip_serializing_if = "is_default")]
@@ -156,7 +156,7 @@ pub struct RouteRedirect {
     /// The new port.
     #[serde(skip_serializing_if = "is_default")]
     pub port: Option<u16>,
-    /// Replaces the whole path, or the prefix that has matched.
+    /// `{exact: PATH}` replaces the whole path, `{prefix: PATH}` the prefix that has matched.
     #[serde(skip_serializing_if = "is_default")]
     pub path: Option<RoutePath>,
 }
@@ -168,7 +168,7 @@ pub struct RouteRewrite {
     /// The new `Host` header.
     #[serde(skip_serializing_if = "is_default")]
     pub hostname: Option<String>,
-    /// Replaces the whole path, or the prefix that has matched.
+    /// `{exact: PATH}` replaces the whole path, `{prefix: PATH}` the prefix that has matched.
     #[serde(skip_serializing_if = "is_default")]
     pub path: Option<RoutePath>,
 }

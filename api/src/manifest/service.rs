@@ -46,7 +46,7 @@ pub struct ServiceSpec {
     /// `LoadBalancer`: the service also gets addresses from the pools.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub service_type: Option<ServiceType>,
-    /// The address that it requests from them.
+    /// The address that it requests from the pools.
     #[serde(
         rename = "loadBalancerIP",
         default,
@@ -63,7 +63,7 @@ pub struct ServiceSpec {
     /// Whether a client keeps its backend.
     #[serde(default, skip_serializing_if = "SessionAffinity::is_none")]
     pub session_affinity: SessionAffinity,
-    /// For how long it keeps it; left out: three hours.
+    /// For how long a client keeps its backend; left out: three hours.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_affinity_config: Option<SessionAffinityConfig>,
     /// Nodes whose backends serve pods and nodes.

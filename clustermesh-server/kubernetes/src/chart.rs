@@ -456,6 +456,8 @@ node: {standbyResolver: true}";
                 assert_eq!(spec["nodeSelector"]["pool"], "system");
                 assert_eq!(first["resources"]["limits"]["memory"], "1Gi");
                 assert_eq!(first["resources"]["requests"]["memory"], "128Mi");
+            }
+            if kind != "DaemonSet" {
                 let mut tolerations = spec["tolerations"].as_array().unwrap().iter();
                 assert!(tolerations.all(|toleration| toleration["key"].is_string()));
             }

@@ -40,7 +40,7 @@ metrics! {
         raft_entry_applied_bytes: Counter,
         /// Linearizable reads
         linearizable_reads: Counter,
-        /// `ReadIndex` rounds to the other replicas that served those reads
+        /// `ReadIndex` rounds to the other replicas for linearizable reads
         read_index_rounds: Counter,
         /// Current watchers
         watchers: Gauge,
@@ -64,7 +64,7 @@ metrics! {
     struct DataMetrics in "clustermesh_server" {
         /// Size of live and historic data
         data_bytes: Gauge,
-        /// Limit of that size; 0 for no limit
+        /// Limit of the data's size; 0 for no limit
         data_quota_bytes: Gauge,
         /// Newest applied revision
         revision: Gauge,
@@ -86,7 +86,7 @@ metrics! {
     struct DiskMetrics in "clustermesh_server_disk" {
         /// Free space on the data's disk
         free_bytes: Gauge,
-        /// Space that log and snapshots may need there
+        /// Space that log and snapshots may need on the data's disk
         needed_bytes: Gauge,
     }
 }

@@ -1,20 +1,22 @@
 cluster:
-  # Unique among the clusters that are connected
+  # Name of the cluster, unique in the mesh
   name: main
-  # Unique too: 1 to 255
+  # Cluster ID, unique in the mesh: 1 to 255
   id: 1
-  # Range of the cluster's pods, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); a second family
+  # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); a second family
   # follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
   podCIDR: 10.244.0.0/16
 
+# The image of all pods, from `make image`
 image: clustermesh:latest
+# When nodes pull it, as in a pod
 imagePullPolicy: IfNotPresent
 # Secrets of the chart's namespace, as in a pod: `[{name: NAME}]`
 imagePullSecrets: []
 
-# For all pods of the chart
+# Annotations of all pods of the chart
 podAnnotations: {}
-# For pods that write to directories of their node. Nodes without SELinux ignore it.
+# SELinux context of pods that write to directories of their node. Nodes without SELinux ignore it.
 seLinuxOptions: {type: spc_t, level: s0}
 # A ResourceQuota that admits the critical priority classes in this namespace. GKE demands one.
 resourceQuota: true
@@ -31,20 +33,23 @@ prometheus:
 kubernetes:
   # Address of the API server, where pods on the nodes' network do not reach it by its Service; empty: by its Service
   host: ""
+  # Port of the API server at that address
   port: 6443
 
 cni:
   # The cluster keeps its CNI plugin, and running pods join the mesh without a restart: docs/guides/cni-chaining.md.
   chaining: false
-  # The nodes' directories of CNI plugins and of their configuration. GKE: /home/kubernetes/bin.
+  # The nodes' directory of CNI plugins. GKE: /home/kubernetes/bin.
   binPath: /opt/cni/bin
+  # The nodes' directory of CNI configurations
   confPath: /etc/cni/net.d
 
-# Services that the mesh serves: all, or only global ones. kube-proxy then serves the others, and network policies do not
-# know who talks through them.
+# Services that the mesh serves: all, or only global ones. kube-proxy then serves the others, and network policies cannot
+# identify their clients and backends.
 services: all
 
-# Agents serve what kube-proxy would, so that nodes can run without it: docs/guides/kube-proxy.md. It needs
+# kube-proxy replacement: agents serve NodePorts and all other Services, so that nodes can run without it:
+# docs/guides/kube-proxy.md. It needs
 # kubernetes.host where there is no kube-proxy.
 kubeProxyReplacement: false
 
@@ -77,9 +82,9 @@ server:
   # 1, or 3 or 5 on as many nodes: then the loss of one (of five: two) stops nothing. Never lower it: the rest would have
   # no majority.
   replicas: 1
-  # Other clusters, agents and operators come here. 2379 is etcd's on kubeadm's machines.
+  # Port for agents, operators and other clusters. 2379 is etcd's on kubeadm's machines.
   port: 12379
-  # The replicas talk to each other here
+  # Port for Raft between the replicas
   peerPort: 12380
   snapshots:
     # Volume for snapshots of the server's data, YAML as in a pod: `nfs: {server: 192.0.2.9, path: /backups}`, or
@@ -111,23 +116,34 @@ server:
 
 controller:
   nodeSelector: {kubernetes.io/os: linux}
+  # As for the server: a controller that tolerates a cordon returns to the node that is being drained.
   tolerations:
-    - {operator: Exists, effect: NoSchedule}
-    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
+    - {key: CriticalAddonsOnly, operator: Exists}
+    - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+    - {key: node-role.kubernetes.io/etcd, operator: Exists}
+    - {key: node-role.kubernetes.io/master, operator: Exists}
+    - {key: node.cilium.io/agent-not-ready, operator: Exists}
+    - {key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists}
+    - {key: node.kubernetes.io/disk-pressure, operator: Exists}
+    - {key: node.kubernetes.io/memory-pressure, operator: Exists}
+    - {key: node.kubernetes.io/network-unavailable, operator: Exists}
+    - {key: node.kubernetes.io/not-ready, operator: Exists}
+    - {key: node.kubernetes.io/pid-pressure, operator: Exists}
     # New pods wait for the controller, so it leaves a lost node soon.
     - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
   resources: {requests: {cpu: 50m, memory: 64Mi}}
 
-# Machines outside Kubernetes can join with a line that `clustermesh vm token create` prints: docs/guides/vms.md, "On Kubernetes".
+# External workloads: VMs can join with the command that `clustermesh vm token create` prints:
+# docs/guides/vms.md, "On Kubernetes".
 machines:
   enabled: false
-  # Machines get their certificates here, and so do the cluster's own nodes, whether machines may join or not
+  # Enrolment port. The cluster's own nodes get their certificates there too, even if VMs may not join
   port: 12381
-  # Name or address by which machines reach the servers' nodes; empty: the address of the node whose server made the line
+  # Name or address by which machines reach the servers' nodes; empty: the address of the node whose server made the token
   host: ""
 
 node:
-  # Further settings of every agent, TOML as `clustermesh-node --help` shows them
+  # Further settings of every agent, TOML as in docs/reference/agent.md
   config: ""
   # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
   # docs/guides/dns.md.
@@ -135,8 +151,9 @@ node:
   # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
   # ready until there is another one.
   removeCNI: false
-  # These two hold for all DaemonSets of the chart.
+  # Node selector of all DaemonSets of the chart
   nodeSelector: {kubernetes.io/os: linux}
+  # Tolerations of all DaemonSets of the chart
   tolerations: [{operator: Exists}]
   resources: {requests: {cpu: 50m, memory: 64Mi}}
 
@@ -151,7 +168,7 @@ runtime:
   resources: {requests: {cpu: 10m, memory: 64Mi}}
 
 ui:
-  # A page that says what is wrong with the mesh and who speaks to whom: docs/guides/observability.md, "Web UI". It listens on its
+  # The web UI, with problems, flows and a service map: docs/guides/observability.md, "Web UI". It listens on its
   # pod's loopback address, which `kubectl port-forward` reaches.
   enabled: false
   # Further containers of its pod, a YAML list in a string: your own proxy, which asks for passwords and passes requests on to

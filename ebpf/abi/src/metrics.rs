@@ -6,66 +6,68 @@
 pub enum DropReason {
     /// Headers end before they should, or lengths contradict each other.
     Malformed = 0,
-    /// A frame with a VLAN tag on a device of ours. On an underlay device: one with two tags, the outer one without a
-    /// VLAN.
+    /// The frame has a VLAN tag on a pod's interface, or two tags on an underlay device, of which the outer one names no VLAN.
     VlanTagged = 1,
-    /// Not IPv4, IPv6 or ARP.
+    /// The frame is not IPv4, IPv6 or ARP.
     UnknownEthertype = 2,
-    /// A pod sent from an address that is not its own.
+    /// A pod sent from an address that is not its own (source spoofing).
     SourceNotOwn = 3,
-    /// A tunnel packet from an address that is no node's.
+    /// A tunnel packet came from an address that belongs to no node. Check for a NAT between the nodes, and for refused
+    /// records in `clustermesh-node status`.
     TunnelFromUnknownNode = 4,
-    /// A tunnel packet whose identity its node's cluster may not use.
+    /// A tunnel packet has an identity that its sender's cluster may not use.
     TunnelForgedIdentity = 5,
-    /// A tunnel packet whose inner source does not live on the sending node.
+    /// A tunnel packet has an inner source address that does not belong to the sending node.
     TunnelForgedSource = 6,
-    /// A tunnel packet for an address that is not here and not in this node's pod CIDR.
+    /// A tunnel packet is for an address that is neither on this node nor in its pod CIDRs.
     TunnelNotHere = 7,
-    /// A tunnel packet with another flag than a valid VNI, or a fragment of one.
+    /// A tunnel packet has invalid VXLAN flags, or is a fragment. For fragments, check the MTU.
     TunnelMalformed = 8,
-    /// The node behind the destination is withdrawn.
+    /// The destination's node has been removed from the mesh.
     NodeWithdrawn = 9,
-    /// The node has no address of a family that we have.
+    /// The destination's node has no underlay address of a family that this node has.
     NoUnderlayFamily = 10,
-    /// The helper that grows or shrinks the packet failed.
+    /// The kernel could not add or remove the tunnel's headers.
     EncapsulationFailed = 11,
-    /// No route to the node.
+    /// The host has no route to the destination's node.
     NoRoute = 12,
-    /// IPv6 extension headers beyond the number that is parsed.
+    /// The packet has more IPv6 extension headers than the datapath parses.
     ExtensionHeaders = 13,
-    /// The program has no configuration yet.
+    /// The agent has not configured the datapath yet. It needs one session with the server.
     NotConfigured = 14,
-    /// A packet for a pod address of this node that no pod has; answered with RST or ICMP.
+    /// No pod has this address of the node's pod CIDR. The sender gets an RST or an ICMP error.
     UnknownPod = 15,
-    /// A direct-routed packet whose source is not known to live on another node of the mesh.
+    /// With native routing, the source address is not known to belong to another node of the mesh.
     DirectForgedSource = 16,
-    /// Larger than the path to the node takes, and the host's route did not say so.
+    /// The packet exceeds the path MTU to the destination's node, and the host's route allowed it.
     TooBig = 17,
-    /// Packets to the destination's node must be encrypted, and its key is not known yet.
+    /// Packets to the destination's node must be encrypted, and its WireGuard key is not known yet. See
+    /// `clustermesh encryption status`.
     AwaitingKey = 18,
-    /// Came in clear from a node that must encrypt.
+    /// The packet came in clear from a node that must encrypt.
     ClearReceived = 19,
-    /// Would have left in clear for a node to which packets must be encrypted.
+    /// The packet would have left in clear for a node whose traffic must be encrypted.
     ClearWouldLeave = 20,
-    /// In clear, to or from an address of the mesh that no record explains.
+    /// In strict mode, an unencrypted packet is to or from an address of the mesh that no record explains.
     MeshUnknown = 21,
-    /// Came out of WireGuard for an address that is not this node's: peers may not use it as a router.
+    /// The packet came out of WireGuard for an address that is not this node's. Peers may not use a node as a router.
     NotForHere = 22,
-    /// No policy that selects the pod allows the connection.
+    /// Network policies deny the connection, or none that selects the pod allows it. `clustermesh explain` names them.
     PolicyDenied = 23,
-    /// A later fragment, which has no ports, and the first one has not passed the pod's policies.
+    /// A later fragment has no ports, and the first one has not passed the pod's policies.
     PolicyFragment = 24,
-    /// A policy names egress gateways for the packet, and none of them lives.
+    /// An egress policy selects the packet, and none of its gateways answers. See `clustermesh egress status`.
     NoEgressGateway = 25,
-    /// From outside for a service that has no backend left, or no port under which a backend would know the client.
+    /// External traffic is for a service that has no backend, or no SNAT port is free for it.
     NoBackend = 26,
-    /// A new TCP connection of a pod under policies, while the open ones take all room.
+    /// The conntrack table is full, so a pod under network policies gets no new TCP connection. See
+    /// docs/reference/limits.md#conntrack-table.
     ConnectionsFull = 27,
-    /// HTTP rules select the connection, and the node's proxy does not run.
+    /// HTTP rules select the connection, and the node's proxy does not run. See docs/guides/http-policy.md.
     NoProxy = 28,
-    /// A new TCP connection of a pod under policies, whose namespace has used up its quota of established ones on this node.
+    /// The pod's namespace has used up its conntrack quota on this node. See docs/reference/limits.md#quotas-of-namespaces.
     ConnectionQuota = 29,
-    /// For a load balancer address, from a client outside the service's source ranges.
+    /// The client of a load balancer address is outside the Service's `loadBalancerSourceRanges`.
     SourceRange = 30,
 }
 

@@ -1,5 +1,6 @@
-//! The package, its systemd units and the demo.
+//! The package, its systemd units, the manual and the demo.
 
 mod demo;
 mod dist;
+mod manual;
 mod units;

@@ -16,13 +16,13 @@ pub type Gauges = Family<Labels, Gauge>;
 metrics! {
     /// Metrics of the agent itself.
     pub struct Metrics in "clustermesh_node" {
-        /// Records that were not taken, by reason
+        /// Records that the agent refused, by `reason`; `duplicate-key` means a WireGuard key that two nodes claim
         refused_records: Counters,
         /// Map calls that failed, by map
         map_failures: Counters,
-        /// Revision that the kernel holds, by source cluster
+        /// Revision that the eBPF maps hold, by source cluster
         applied_revision: Gauges,
-        /// Kernel entries that are kept although the new store of the server does not list them
+        /// eBPF map entries that are kept although the new store of the server does not list them
         kept_entries: Gauge,
         /// 1 while the underlay's devices or addresses cannot be used as they are; see the log
         underlay_unusable: Gauge,
@@ -30,7 +30,7 @@ metrics! {
         underlay_changes: Counter,
         /// Repairs of devices, nftables tables and eBPF attachments that other programs had changed
         host_repairs: Counter,
-        /// Things about this machine to look at in `clustermesh-node status`
+        /// Warnings in `clustermesh-node status`
         warnings: Gauge,
         /// Pods of the first CNI plugin that are not adopted, and faults of its configuration; see `clustermesh-node status`
         chaining_faults: Gauge,
@@ -38,7 +38,7 @@ metrics! {
         takeover_pending: Gauge,
         /// Time of one round of map calls
         apply_seconds: Histogram = Histogram::new(exponential_buckets(0.000_05, 2.0, 16)),
-        /// Connections made again, by stream
+        /// Reconnects to the server, by stream
         reconnects: Counters,
         /// CNI calls, by command and error code (0 = success)
         cni_calls: Counters,

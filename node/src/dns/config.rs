@@ -63,7 +63,7 @@ impl Upstream {
 impl Section for Dns {
     const NAME: &str = "dns";
     const HELP: &str = r#"  [dns]                        # DNS for services of every cluster, for pods and this machine; see docs/guides/dns.md
-  enabled = true
+  enabled = true               # false: the agent runs no resolver
   port = 53                    # UDP and TCP, on the node's router addresses
   standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is down
   upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf"#;

@@ -41,13 +41,13 @@ use crate::policy::PolicyFeature;
 metrics! {
     /// Metrics of the DNS resolver.
     pub struct DnsMetrics in "clustermesh_node_dns" {
-        /// DNS queries, by outcome
+        /// Queries to the node's resolver, intercepted ones included, by outcome
         queries: Counters,
         /// Time until an upstream resolver has answered
         forward_seconds: Histogram = Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
-        /// 1 while this node answers no names, because it cannot listen; see the log
+        /// 1 while the node's resolver cannot listen; see the log
         fault: Gauge,
-        /// Upstream resolvers that are passed over, because they are slow, silent or answer with errors; see the log
+        /// Upstream resolvers that are passed over, because they are slow or silent; see the log
         upstreams_unhealthy: Gauge,
     }
 }
@@ -310,7 +310,7 @@ impl AgentResolver {
         } else if last.raise(&upstreams) {
             warn!(
                 upstreams,
-                "upstream DNS resolvers are slow, silent or answer with errors; the others are asked first; probing each second"
+                "upstream DNS resolvers are slow or silent; the others are asked first; probing each second"
             );
         }
     }

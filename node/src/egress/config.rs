@@ -44,9 +44,9 @@ impl Default for Egress {
 
 impl Section for Egress {
     const NAME: &str = "egress";
-    const HELP: &str = r#"  [egress]                     # where policies name this node as a gateway; see docs/guides/egress.md
+    const HELP: &str = r#"  [egress]                     # this node as an egress gateway, where policies name it; see docs/guides/egress.md
   log_mb = 10                  # log of connections in state_dir/egress-log, rotated at this size; 0 = no log
-  log_files = 10               # files put aside that are kept
+  log_files = 10               # rotated files that are kept
   hook = ""                    # program, called with take or drop and an address that a cloud must assign; "" = none
   copies_port = 4246           # TCP, for the next gateways of a shared address; the same on all nodes; 0 = none
   fast = true                  # false: netfilter does all SNAT, and the host's firewall sees it; see docs/guides/egress.md#ebpf-and-netfilter-snat"#;

@@ -9,7 +9,7 @@ metrics! {
     pub struct FaultMetrics in "clustermesh_node" {
         /// 1 while the WireGuard devices are not as the records want them; see the log
         encryption_fault: Gauge,
-        /// Things to look at in `clustermesh encryption status` though there is no fault
+        /// Warnings in `clustermesh encryption status`
         encryption_warnings: Gauge,
     }
 }
@@ -29,9 +29,9 @@ metrics! {
         peer_errors: Gauges,
         /// Bytes sent to a node, encrypted and in clear, since it is known
         node_sent_bytes: Gauges,
-        /// Other nodes, by how packets to them travel: encrypted, clear or withheld
+        /// Other nodes, by how their `traffic` travels: encrypted, clear or withheld
         nodes: Gauges,
-        /// Packets and handshakes that did not pass, by device and reason
+        /// Dropped packets and handshakes, by device and `event`: replays, wrong keys, forbidden sources
         device_events: Gauges,
     }
 }

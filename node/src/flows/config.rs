@@ -87,15 +87,15 @@ impl Section for Hubble {
     const NAME: &str = "hubble";
     const HELP: &str = r#"  [hubble]                     # flows for `hubble observe`; see docs/guides/observability.md
   enabled = false              # while it is on, the agent records all flows of the node
-  socket = ""                  # "" = hubble.sock in run_dir
+  socket = ""                  # path of the Unix socket; "" = hubble.sock in run_dir
   port = 4244                  # TCP, for hubble-relay and others with a certificate; the same on all nodes; 0 = none
-  flows_kept = 16384           # the latest ones, in memory and in state_dir; some 15 bytes each
+  flows_kept = 16384           # size of the ring buffer of flows, in memory and in state_dir
   repeat_seconds = 5           # time after which an open connection is recorded again; 0 = every packet is
   metric_pairs = 1000          # pairs of namespaces with metrics of their own; all others are counted together
   metric_ports = 256           # the same for ports
   export_file = ""             # flows as lines of JSON; "" = none
   export_mb = 10               # a file of this size is renamed to export_file.1
-  export_files = 5             # files put aside that are kept
+  export_files = 5             # rotated files that are kept
   otlp = ""                    # OpenTelemetry collector that gets flows as logs, "http://127.0.0.1:4317"; "" = none"#;
 
     fn check(&self) -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use crate::base::metrics::{Counters, label, metrics};
 metrics! {
     /// Metrics that the eBPF maps hold.
     struct DatapathMetrics in "clustermesh_node" {
-        /// Packets that the eBPF programs dropped, by `reason`
+        /// Packets that the eBPF programs dropped, by `reason`; see docs/reference/drop-reasons.md
         dropped_packets: Counters,
         /// Packets, by `path`
         packets: Counters,

@@ -40,7 +40,8 @@ const NOT_RUNNING: &str = "clustermesh-runtime is not running, so changes of pod
 metrics! {
     /// Metrics of runtime security.
     pub struct RuntimeMetrics in "clustermesh_node" {
-        /// Process events, by outcome: lost, untracked, skipped, killed, kill-failed
+        /// Process events, by `outcome`: `killed`, `kill-failed`, `lost` (the ring buffer was full), `untracked` (the map of
+        /// processes was full), `skipped` (the kernel did not run an eBPF program)
         runtime_events: Counters,
         /// 1 while pods are not traced, or lack TracingPolicies that select them; see `clustermesh status`
         runtime_fault: Gauge,

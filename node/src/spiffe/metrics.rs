@@ -10,7 +10,7 @@ metrics! {
     pub struct SpiffeMetrics in "clustermesh_node_spiffe" {
         /// Workloads of this node with a valid SVID
         svids: Gauge,
-        /// Workloads of this node without one
+        /// Workloads of this node without a valid SVID
         svids_missing: Gauge,
         /// Requests to the server that brought no SVID
         request_failures: Counter,

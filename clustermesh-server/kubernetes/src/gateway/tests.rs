@@ -512,3 +512,25 @@ fn a_refused_ingress_wins_against_an_older_one_of_its_namespace() {
     assert_eq!(admin["rules"][0]["status"], 403);
     assert!(admin["order"].as_i64().unwrap() < public["order"].as_i64().unwrap());
 }
+
+#[test]
+fn the_examples_of_the_guide_are_served_in_full() {
+    let guide = include_str!("../../../../docs/guides/gateway.md");
+    let mut cluster = Cluster::new("");
+    cluster.1 = Exposure::HostNetwork;
+    let mut own_secret = json!(secret(true));
+    own_secret["metadata"] = json!({"namespace": "shop", "name": "shop-tls"});
+    cluster.0.push(own_secret);
+    for block in guide.split("```yaml\n").skip(1) {
+        let documents = block.split("```").next().unwrap().split("---\n");
+        let ours = documents.filter(|text| text.contains("networking.k8s.io/v1\n"));
+        let objects = ours.map(|text| serde_saphyr::from_str::<Value>(text).unwrap());
+        cluster.0.extend(objects);
+    }
+    let plan = cluster.settle();
+    assert_eq!(notes(&plan), "");
+    assert_eq!(specs(&plan, KIND_PROXY_GATEWAY).len(), 2);
+    assert_eq!(specs(&plan, KIND_PROXY_ROUTE).len(), 2);
+    let parent = &cluster.find("HTTPRoute", "site")["status"]["parents"][0];
+    assert_eq!(reasons(parent), "Accepted ResolvedRefs");
+}

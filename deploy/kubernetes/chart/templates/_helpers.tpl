@@ -1,6 +1,7 @@
 {{- /*
 The given tolerations, and those that let the server return to the nodes with its data. Earlier releases tolerated everything,
-so these may have any taint. Taints that announce a node's removal are left out. Only Helm reads this file.
+so these may have any taint. Taints that announce a node's removal are left out. The controller gets them too,
+so that it has a node wherever the server has one. Only Helm reads this file.
 */ -}}
 {{- define "clustermesh.serverTolerations" -}}
 {{- $all := default list . -}}

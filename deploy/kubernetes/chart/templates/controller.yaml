@@ -31,7 +31,7 @@ spec:
                 labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-controller}}
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.controller.nodeSelector | toJson }}
-      tolerations: {{ .Values.controller.tolerations | toJson }}
+      tolerations: {{ include "clustermesh.serverTolerations" .Values.controller.tolerations }}
       containers:
         - name: controller
           image: {{ .Values.image | quote }}

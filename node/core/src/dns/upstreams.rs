@@ -60,7 +60,7 @@ pub enum Condition {
     Healthy,
     /// It has answered its last probe after more than [`HEDGE_AFTER_MS`].
     Slow,
-    /// It gives no usable answers.
+    /// It does not respond.
     Down,
 }
 
@@ -104,6 +104,11 @@ impl Health {
         };
         for overtaken in exchange.attempts.iter().take(place) {
             let record = self.0.entry(overtaken.address).or_default();
+            // A prompt error costs little, and comes from servers that know only internal zones.
+            if overtaken.outcome == Some(Outcome::Failure) {
+                *record = Record::default();
+                continue;
+            }
             record.strikes = record.strikes.saturating_add(1);
             if record.strikes == STRIKES_MAX {
                 record.condition = Condition::Down;
@@ -128,7 +133,7 @@ impl Health {
             return;
         };
         record.is_confirmed = true;
-        match (outcome.is_usable(), took_ms <= HEDGE_AFTER_MS) {
+        match (outcome != Outcome::Unreachable, took_ms <= HEDGE_AFTER_MS) {
             (true, true) => *record = Record::default(),
             (true, false) => record.condition = Condition::Slow,
             (false, _) => record.condition = Condition::Down,
@@ -276,7 +281,6 @@ mod tests {
         for (bad, delay) in [
             (SILENT, HEDGE_AFTER_MS),
             ((Answer, 2_500), HEDGE_AFTER_MS),
-            ((Failure, 5), 5),
             ((Unreachable, 1), 1),
         ] {
             let mut health = Health::default();
@@ -308,6 +312,16 @@ mod tests {
     fn a_public_upstream_does_not_deny_an_internal_name_that_takes_a_moment() {
         let upstreams = [(Answer, 700), (NoSuchName, 10)];
         assert_eq!(ask(&mut Health::default(), &upstreams, 0), (Some(0), 700));
+    }
+
+    #[test]
+    fn an_upstream_that_refuses_external_names_is_still_asked_for_internal_ones() {
+        let mut health = Health::default();
+        for _ in 0..10 {
+            assert_eq!(ask(&mut health, &[(Failure, 5), QUICK], 0), (Some(1), 15));
+        }
+        let internal = [QUICK, (NoSuchName, 1)];
+        assert_eq!(ask(&mut health, &internal, 0), (Some(0), 10));
     }
 
     #[test]

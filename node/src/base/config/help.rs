@@ -16,53 +16,53 @@ const OWN: &str = r#"A small configuration:
   key = "w1.key"
 
 Settings that may stand above [server], with their defaults:
-  state_dir = "/var/lib/clustermesh/node"
-  run_dir = "/run/clustermesh" # of the socket agent.sock
-  bpffs = "/sys/fs/bpf"
-  cgroup = "/sys/fs/cgroup"    # (or unified below it) whose sockets are balanced; "" = none
-  attach_mode = "auto"         # or "tcx", "clsact"
-  routing = "tunnel"           # or "direct"
-  tunnel_port = 8472           # UDP; choose another port if the network or another overlay uses this one
-  underlay_devices = []        # none: the device of the default route
-  underlay_addresses = []      # none: the first global address of each family on underlay_devices
+  state_dir = "/var/lib/clustermesh/node" # keys, and the last known state for a start without the server
+  run_dir = "/run/clustermesh" # directory of agent.sock and the other local sockets
+  bpffs = "/sys/fs/bpf"        # where eBPF programs and maps are pinned
+  cgroup = "/sys/fs/cgroup"    # cgroup v2 for socket load balancing, or the directory above `unified`; "" = none
+  attach_mode = "auto"         # how eBPF programs attach to devices: "auto", "tcx" or "clsact"
+  routing = "tunnel"           # "tunnel" (VXLAN) or "direct" (native routing); see docs/guides/networking.md
+  tunnel_port = 8472           # UDP port of VXLAN; choose another one if the network or another overlay uses this one
+  underlay_devices = []        # devices that lead to other nodes; none: the device of the default route
+  underlay_addresses = []      # addresses by which other nodes reach this one; none: the first global one of each family on underlay_devices
   node_ips = []                # preferred if an Ethernet device has them, and the two keys above are empty
-  pod_cidrs = []               # wanted for this node's pods, at most one of each family; the server decides
-  mtu = 0                      # of pods, bytes; 0: the underlay's less the tunnel's headers
-  masquerade = "auto"          # pods leave the mesh with the node's address: "on", "off"; auto: on with a tunnel
-  masquerade_except = []       # destinations outside the mesh that have routes to pods
-  admin = "127.0.0.1:9964"     # metrics and health
+  pod_cidrs = []               # pod CIDRs that this node requests, at most one of each family; the server decides
+  mtu = 0                      # MTU of pods, bytes; 0: that of the underlay minus the tunnel's headers
+  masquerade = "auto"          # SNAT to the node's address for traffic that leaves the mesh: "on", "off", or "auto" = on with a tunnel
+  masquerade_except = []       # CIDRs outside the mesh that have routes to pods, and need no SNAT
+  admin = "127.0.0.1:9964"     # address of /metrics, /readyz and /livez; loopback only
   kube_proxy_replacement = false # NodePorts, externalIPs, hostPorts; see docs/guides/kube-proxy.md
-  policy_mode = "enforce"      # or "audit": network policies drop nothing, flows say what they would drop
+  policy_mode = "enforce"      # "enforce", or "audit": network policies drop nothing, and flows show what they would drop
   policies_for_node = false    # true: the node itself, with the kubelet's probes, and its pods reach each other only as policies allow
-  host_firewall = false        # true: policies with a nodeSelector are in force for this node
-  probe_interval_ms = 1000
-  node_probe_interval_ms = 300 # nodes with backends are probed; dead ones leave services; 0 = never
-  path_probe_seconds = 15      # paths to other nodes are probed for their MTU; 0 = never
+  host_firewall = false        # true: enforce host policies, those with a nodeSelector, on this node
+  probe_interval_ms = 1000     # interval of health checks of this node's backends
+  node_probe_interval_ms = 300 # interval of probes of nodes with backends; dead ones leave services; 0 = never
+  path_probe_seconds = 15      # interval of path MTU probes to other nodes; 0 = never
   remote_pods_max = 16384      # with more pods in other clusters, the agent holds only what it needs of them; 0 = all
   session_ttl_seconds = 15     # the server marks the node as stale after this time without a message
-  log_format = "text"          # or "json"
+  log_format = "text"          # "text" or "json"
 
-  [labels]                     # of the node; none
+  [labels]                     # labels of the node, KEY = "VALUE"; none by default
 
-  [chaining]                   # behind another CNI plugin, which keeps addresses and routes; see docs/guides/cni-chaining.md
-  enabled = false
+  [chaining]                   # CNI chaining: another plugin keeps addresses and routes; see docs/guides/cni-chaining.md
+  enabled = false              # true: run behind that plugin
   conf_dir = "/etc/cni/net.d"  # the agent keeps a copy of the first configuration there, with its plugin appended
   results_dir = "/var/lib/cni/results" # the container runtime's; the agent adopts the pods that it names
 
-  [encryption]                 # between nodes, by WireGuard; see docs/guides/encryption.md
-  mode = "off"                 # or "inter-cluster", "all"
+  [encryption]                 # WireGuard encryption between nodes; see docs/guides/encryption.md
+  mode = "off"                 # "off", "inter-cluster" or "all"
   nodes = false                # also encrypt the nodes' own traffic to each other
-  strict = false               # drop packets between nodes if they cannot be encrypted
-  backend = "auto"             # or "kernel", "userspace"
-  port = 51871                 # UDP; key rotation also uses the next port
-  keepalive_seconds = 0        # for nodes behind a NAT; 0 = none
+  strict = false               # strict mode: drop packets between nodes if they cannot be encrypted
+  backend = "auto"             # WireGuard implementation: "auto", "kernel" or "userspace"
+  port = 51871                 # UDP port; key rotation also uses the next one
+  keepalive_seconds = 0        # persistent keepalive, for nodes behind a NAT; 0 = none
   rotate_hours = 24            # age at which keys are rotated; 0 = never
-  program = ""                 # of the device in user space; "" = beside this one
-  socket_dir = "/var/run/wireguard" # of that device, for `wg`
-  control_ports = [2379, 2380] # of servers: nodes reach them without encryption
+  program = ""                 # path of clustermesh-wireguard; "" = beside the agent
+  socket_dir = "/var/run/wireguard" # directory of its control socket, for `wg`
+  control_ports = [2379, 2380] # ports of servers, which nodes reach outside WireGuard
   strict_cidrs = []            # ranges with nothing but pods and nodes of the mesh, including unknown ones
 
-  [relay]                      # for nodes without a direct path to each other; see docs/guides/vms.md#relays
+  [relay]                      # relays, for nodes without a direct path to each other; see docs/guides/vms.md#relays
   listen = ""                  # "0.0.0.0:443": this node relays for others, TCP; "" = it does not
 
   [relay.servers]              # relays that this node uses, n1 = "relay.example.net:443" by name of the node; none

@@ -33,7 +33,7 @@ metrics! {
 
 metrics! {
     pub struct Families in "hubble" {
-        /// Flows
+        /// Flows that the agent has recorded
         flows_processed: Counters,
         /// Dropped packets, by reason
         drop: Counters,
@@ -41,13 +41,13 @@ metrics! {
         tcp_flags: Counters,
         /// ICMP packets, by type
         icmp: Counters,
-        /// Flows to the side that was asked, by its port
+        /// Flows from clients, by destination port
         port_distribution: Counters,
         /// DNS queries to the node's resolver
         dns_queries: Counters,
         /// Answers of the node's resolver
         dns_responses: Counters,
-        /// Records in these answers, by type
+        /// Records in the resolver's answers, by type
         dns_response_types: Counters,
     }
 }
