@@ -253,7 +253,6 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         seen,
         policy_direction,
         connection,
-        keys,
         ..
     }) = Scratch::here()
     else {
@@ -279,14 +278,14 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         // Without ports, the packet needs an entry for all ports, or a first fragment that has passed.
         return if !is_enforced
             || connection.has_passed(packet, is_egress)
-            || keys.allow(packet, own, other, how, 0)
+            || policy_allows(own, other, how, 0) != 0
         {
             PASSES
         } else {
             FRAGMENT
         };
     }
-    let Ok(place) = connection.find(Frame { skb }, packet, is_egress) else {
+    let Ok(place) = pod::find(Frame { skb }, is_egress) else {
         return MALFORMED;
     };
     if how & (POLICED_INGRESS | POLICED_EGRESS) == 0 {
@@ -297,7 +296,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     let standing = pod::standing(known.flags, place, is_egress);
     if is_enforced
         && standing == Standing::Request
-        && !keys.allow(packet, own, other, how, place.port)
+        && policy_allows(own, other, how, place.port.into()) == 0
     {
         return DENIED;
     }
@@ -313,6 +312,17 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         connection.note_datagram(packet, is_egress);
     }
     PASSES
+}
+
+/// Not 0: the entries allow the packet in [`Scratch`]. It is a stage, because many paths through conntrack lead here.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn policy_allows(own: u32, other: u32, how: u32, port: u32) -> u32 {
+    let Some(Scratch { seen, keys, .. }) = Scratch::here() else {
+        return 0;
+    };
+    keys.allow(&seen.packet, own, other, how, port as u16)
+        .into()
 }
 
 impl Keys {

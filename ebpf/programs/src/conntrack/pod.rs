@@ -5,6 +5,7 @@
 mod proxied;
 mod related;
 mod stored;
+mod tc;
 
 use core::marker::PhantomPinned;
 use core::ptr::null_mut;
@@ -22,6 +23,7 @@ use crate::packet::parse::{
     PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words,
 };
 use crate::packet::transport::{TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
+pub use tc::find;
 
 const ICMP_ECHO_REPLY: u8 = 0;
 const ICMP_ECHO: u8 = 8;
@@ -128,12 +130,9 @@ impl Connection {
         self.key.protocol = PROTOCOL_TCP.into();
     }
 
-    /// Finds the place of a packet that is no later fragment.
-    ///
-    /// # Errors
-    /// `Malformed` if the transport header is cut off.
+    /// The body of [`find`].
     #[inline(always)]
-    pub fn find(
+    fn read_place(
         &mut self,
         frame: impl Bytes,
         packet: &Packet,

@@ -7,6 +7,7 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{EGRESS_FROM_OUTSIDE, connection_way, way_gateway, way_group};
 
 use super::egress_entry;
+use crate::conntrack::pod;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, Words};
 use crate::scratch::Scratch;
@@ -43,7 +44,7 @@ pub(super) extern "C" fn egress_gateway(skb: *mut __sk_buff, chosen: u32, group:
     if packet.later_fragment {
         connection.find_datagram(packet, true);
     } else {
-        let Ok(place) = connection.find(Frame { skb }, packet, true) else {
+        let Ok(place) = pod::find(Frame { skb }, true) else {
             return chosen;
         };
         begins = place.is_first;
@@ -89,7 +90,7 @@ pub(super) extern "C" fn egress_arrived(skb: *mut __sk_buff) -> u32 {
     if packet.later_fragment {
         return 0;
     }
-    let Ok(place) = connection.find(Frame { skb }, packet, false) else {
+    let Ok(place) = pod::find(Frame { skb }, false) else {
         return 0;
     };
     if place.is_error {

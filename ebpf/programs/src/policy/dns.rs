@@ -119,13 +119,10 @@ pub(super) extern "C" fn has_egress_entry(own: u32, how: u32, what: u32) -> u32 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_reply_to_dns_port(skb: *mut __sk_buff) -> u32 {
-    let Some(Scratch {
-        seen, connection, ..
-    }) = Scratch::here()
-    else {
+    let Some(Scratch { connection, .. }) = Scratch::here() else {
         return 0;
     };
-    let Ok(place) = connection.find(Frame { skb }, &seen.packet, true) else {
+    let Ok(place) = pod::find(Frame { skb }, true) else {
         return 0;
     };
     let known = connection.known(place.is_first);

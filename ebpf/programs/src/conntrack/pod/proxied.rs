@@ -17,7 +17,7 @@ impl Known {
 }
 
 impl Connection {
-    /// As [`Self::find`] for TCP alone, which spares the verifier the other protocols.
+    /// As [`super::find`] for TCP alone, which spares the verifier the other protocols.
     ///
     /// # Errors
     /// `Malformed` if the header is cut off.
