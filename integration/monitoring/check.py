@@ -50,7 +50,7 @@ def words_of_sources():
     files = (file for folder in SOURCES for file in (ROOT / folder).rglob("*.rs"))
     texts = (file.read_text() for file in files)
     texts = (text for text in texts if "prometheus_client" in text or "metrics! {" in text)
-    word = r'(?<=")[a-z][a-z0-9_]*(?=")|\w+(?=: (?:Counter|Gauge|Histogram))'
+    word = r'(?<=")[a-z][a-z0-9_]*(?=")|\w+(?=: (?:Counter|Family|Gauge|Histogram))'
     return {found for text in texts for found in re.findall(word, text)}
 
 
