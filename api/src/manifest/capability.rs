@@ -35,8 +35,10 @@ impl Capability {
         Self::numbered(4, "host-policy-egress", "egress of policies for nodes");
     pub(super) const API_SERVER_DENIALS: Self =
         Self::new("policy-api-server-denials", "kube-apiserver in deny rules");
-    pub(super) const OWN_NODE_DENIALS: Self =
-        Self::new("policy-own-node-denials", "host in egressDeny");
+    pub(super) const OWN_NODE_DENIALS: Self = Self::new(
+        "policy-own-node-denials",
+        "egress denials that include a pod's own node",
+    );
     pub(super) const RESERVED_PEERS: Self = Self::new(
         "policy-reserved-peers",
         "further entities, reserved labels and protocols in policies",
@@ -105,6 +107,26 @@ mod tests {
     use crate::manifest::Manifest;
 
     #[test]
+    fn each_form_of_denying_the_own_node_needs_newer_agents() {
+        for (rule, is_needed) in [
+            (json!({"toEntities": ["host"]}), true),
+            (json!({"toEntities": ["all"]}), true),
+            (json!({"toEntities": ["cluster"]}), true),
+            (json!({"toNodes": [{}]}), true),
+            (json!({"toPorts": [{"ports": [{"port": "22"}]}]}), true),
+            (json!({"toEntities": ["world", "remote-node"]}), false),
+            (json!({"toCIDR": ["0.0.0.0/0"]}), false),
+            (json!({}), false),
+        ] {
+            let json = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy", "metadata": {"name": "a"},
+                "spec": {"endpointSelector": {}, "egressDeny": [rule]}});
+            let policy = Manifest::from_json(json.to_string().as_bytes()).unwrap();
+            let found = policy.needs().contains(&Capability::OWN_NODE_DENIALS);
+            assert_eq!(found, is_needed, "{rule}");
+        }
+    }
+
+    #[test]
     fn a_policy_needs_agents_that_would_not_let_more_pass() {
         let needs = |kind: &str, mode: &str, spec: &Value| {
             let (of_type, api_kind) = ManifestKind::find(kind).unwrap();
@@ -127,13 +149,23 @@ mod tests {
         };
         let labels = json!({"matchLabels": {"role": "control"}});
         assert_eq!(
-            of_tier("enforce", json!({"nodes": {}})),
+            of_tier("enforce", json!({"namespaces": {}})),
             [Capability::POLICY_TIERS]
         );
+        for peer in [json!({"nodes": {}}), json!({"networks": ["192.0.2.0/24"]})] {
+            assert_eq!(
+                of_tier("enforce", peer),
+                [Capability::OWN_NODE_DENIALS, Capability::POLICY_TIERS]
+            );
+        }
         let by_labels = json!({"nodes": labels});
         assert_eq!(
             of_tier("enforce", by_labels.clone()),
-            [Capability::POLICY_TIERS, Capability::NODE_LABELS]
+            [
+                Capability::OWN_NODE_DENIALS,
+                Capability::POLICY_TIERS,
+                Capability::NODE_LABELS
+            ]
         );
         assert_eq!(of_tier("audit", by_labels), []);
         for (field, expected) in [

@@ -454,12 +454,9 @@ impl Definition for CiliumPolicyManifest {
                 needs.insert(Capability::API_SERVER_DENIALS);
             }
             let denies_host = |side: &CiliumSide<'_>| {
-                side.is_deny
-                    && side
-                        .entities
-                        .is_some_and(|all| all.contains(&CiliumEntity::Host))
+                side.is_deny && side.direction == PolicyType::Egress && side.includes_own_node()
             };
-            if rule.sides().iter().any(denies_host) {
+            if rule.node_selector.is_none() && rule.sides().iter().any(denies_host) {
                 needs.insert(Capability::OWN_NODE_DENIALS);
             }
             needs.extend(rule.is_later().then_some(Capability::RESERVED_PEERS));

@@ -298,6 +298,14 @@ impl ClusterNetworkPolicySpec {
         peers.any(|peer| peer.labels_of_nodes().is_some())
     }
 
+    /// Whether a denial may include a pod's own node. Any network may have one of its addresses.
+    fn denies_own_node(&self) -> bool {
+        let rules = self.egress.iter();
+        let denials = rules.filter(|rule| rule.action == ClusterPolicyAction::Deny);
+        let mut peers = denials.flat_map(|rule| &rule.to);
+        peers.any(|peer| peer.nodes.is_some() || !peer.networks.is_empty())
+    }
+
     /// Whether it has rules for a direction.
     #[must_use]
     pub fn is_for(&self, direction: PolicyType) -> bool {
@@ -325,7 +333,11 @@ impl Definition for ClusterNetworkPolicyManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::POLICY_TIERS, Capability::NODE_LABELS],
+        capabilities: &[
+            Capability::POLICY_TIERS,
+            Capability::NODE_LABELS,
+            Capability::OWN_NODE_DENIALS,
+        ],
         listing: Some(Listing {
             summary: "ClusterNetworkPolicies of this cluster, the strongest first",
             columns: &[
@@ -344,6 +356,9 @@ impl Definition for ClusterNetworkPolicyManifest {
         if !self.metadata.is_audited() {
             needs.insert(Capability::POLICY_TIERS);
             needs.extend(self.spec.names_nodes().then_some(Capability::NODE_LABELS));
+            if self.spec.denies_own_node() {
+                needs.insert(Capability::OWN_NODE_DENIALS);
+            }
         }
         needs
     }

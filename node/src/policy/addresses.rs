@@ -12,6 +12,7 @@ use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::policy::Machine;
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
+use tracing::info;
 
 use super::PolicyFeature;
 use crate::base::ticks;
@@ -45,6 +46,7 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
     let mut checks = ticks::every(keeper.next_check());
     let mut policies = policy.node.inputs.subscribe(&[Topic::Policies]);
     let (mut latest, mut compiled_for) = (None, None);
+    let mut has_told = false;
     loop {
         tokio::select! {
             () = checks.tick() => {}
@@ -58,6 +60,12 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
             policies.mark_unchanged();
             latest = identity.and_then(|identity| policy.machine_table(identity, &ports));
             compiled_for = identity;
+        }
+        if !has_told && matches!(latest, Some(Some(_))) {
+            has_told = true;
+            info!(
+                "ingress policies restrict only senders that the mesh knows by their address; use this machine's firewall for all others"
+            );
         }
         let wanted = latest.as_ref().map(|table| table.as_ref().into());
         let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;

@@ -68,6 +68,17 @@ impl CiliumSide<'_> {
         entities.contains(&CiliumEntity::KubeApiserver)
     }
 
+    /// Whether its peers may include a pod's own node.
+    #[must_use]
+    pub fn includes_own_node(&self) -> bool {
+        use CiliumEntity::{All, Cluster, ClusterMesh, Host};
+        let has_traffic = !self.ports.is_empty() || self.icmps.is_some();
+        let mut entities = self.entities.into_iter().flatten();
+        (has_traffic && !self.names_peers())
+            || self.nodes.is_some()
+            || entities.any(|entity| matches!(entity, All | Cluster | ClusterMesh | Host))
+    }
+
     /// Protocols and types of its ICMP messages; `None` if the rule is not about ICMP, or cannot be enforced.
     #[must_use]
     pub fn icmp_types(&self) -> Option<Vec<(u8, u8)>> {

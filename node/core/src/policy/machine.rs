@@ -4,6 +4,8 @@
 //! network, masqueraded as their node. Nothing tells which pod has sent them, so they get only what the policies allow everybody.
 //! Other VMs also come by the network, and their source address identifies them.
 //!
+//! Senders that the mesh does not know pass, as at the VM's underlay address. Dropping them would lock out its administrators.
+//!
 //! The VM claims nothing for this: it only restricts what it receives itself.
 
 use std::collections::BTreeMap;
@@ -52,10 +54,13 @@ impl PolicyTables {
         let (mut known, mut unidentified) = (Vec::new(), machine.pods.to_vec());
         let mut of_machines: BTreeMap<Vec<PortPrefix>, Vec<IpAddr>> = BTreeMap::new();
         for node in machine.nodes {
-            let addresses = node.own_addresses().map(|of| of.ip);
             if node.is_local() {
-                known.extend(addresses);
-            } else if let Some(other) = node.workload() {
+                known.extend(node.own_addresses().map(|of| of.ip));
+                continue;
+            }
+            // A second claim of an address must not lift the restriction.
+            unidentified.extend(node.all_addresses().map(IpNetwork::from));
+            if let Some(other) = node.workload() {
                 let attempt = Attempt {
                     direction: PolicyType::Ingress,
                     own: machine.identity,
@@ -68,8 +73,6 @@ impl PolicyTables {
                     let open = named(0).minus(&named(DIRECTION_DENIES));
                     of_machines.entry(open.prefixes()).or_default().push(ip);
                 }
-            } else {
-                unidentified.extend(addresses.map(IpNetwork::from));
             }
         }
         // Before DNAT, so that the published ports of containers count as they do in the mesh.

@@ -117,6 +117,11 @@ impl PolicyNode {
         self.workload
     }
 
+    /// All its addresses, also those that somebody else claims.
+    pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().map(|of| of.ip)
+    }
+
     /// All its addresses that nobody else has.
     pub(super) fn own_addresses(&self) -> impl Iterator<Item = &HostAddress> {
         self.addresses.iter().filter(|of| of.is_its_own)

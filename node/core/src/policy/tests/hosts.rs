@@ -201,6 +201,25 @@ fn the_own_node_is_closed_by_a_denial_or_where_policies_are_for_it() {
 }
 
 #[test]
+fn a_vm_restricts_a_node_whose_addresses_somebody_else_claims() {
+    let records = with_policy(r#""policyTypes":["Ingress"]"#);
+    let tables = records.compile(&[POD].into(), ROOM, &HashMap::new()).tables;
+    let table = |other: PolicyNode| {
+        tables.machine_rules(&Machine {
+            table: clustermesh_nftables::TableId::inet("vm"),
+            identity: POD,
+            device: "host",
+            nodes: &[host(1, true).into_local(), other],
+            pods: &[],
+            udp_ports: &[8472],
+            tcp_ports: &[4240],
+        })
+    };
+    assert_ne!(table(host(2, true)), table(host(3, true)));
+    assert_eq!(table(host(2, false)), table(host(2, true)));
+}
+
+#[test]
 fn too_many_hosts_isolate_no_pod_and_are_reported() {
     let block = format!(r#""ingress":[{{"from":[{{"ipBlock":{{"cidr":"{NODES}"}}}}]}}]"#);
     for (blocks_max, is_lacking) in [(10, false), (2, true)] {
