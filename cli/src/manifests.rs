@@ -365,6 +365,17 @@ spec: {type: ExternalName, selector: {app: w}, ports: [{port: 80, targetPort: ht
     }
 
     #[test]
+    fn a_clusterwide_policy_may_name_a_namespace_as_in_kubernetes() {
+        let text = "\
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata: {name: all, namespace: kube-system}
+spec: {endpointSelector: {}, ingress: [{}]}
+";
+        assert_eq!(parse(text).unwrap()[0].namespace(), "");
+    }
+
+    #[test]
     fn words_that_yaml_takes_for_others_are_named_as_they_were_written() {
         let workload = |labels: &str, name: &str| {
             format!(

@@ -125,7 +125,7 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
         let rules = match rules {
             Rules::Cilium(all) => Rules::Cilium(
                 all.iter()
-                    .map(|rule| rule.lowered(&status.cluster))
+                    .map(|rule| rule.lowered(&status.cluster).in_namespace(&name.namespace))
                     .collect(),
             ),
             other => other,

@@ -296,8 +296,8 @@ impl CiliumRule {
         ingress.any(|rule| rule.from_nodes.is_some()) || egress.any(|rule| rule.to_nodes.is_some())
     }
 
-    /// Whether earlier agents cannot read it, or let more pass by it.
-    fn is_later(&self) -> bool {
+    /// Whether earlier agents cannot read it, or let more pass by it. `namespace` is that of its policy.
+    fn is_later(&self, namespace: &str) -> bool {
         let is_later = |side: &CiliumSide<'_>| {
             let entities = side.entities.unwrap_or_default();
             let ports = || side.ports.iter().flat_map(|rule| &rule.ports);
@@ -311,7 +311,7 @@ impl CiliumRule {
                 || icmps.any(CiliumIcmp::has_later_name);
             is_unreadable || (side.is_deny && is_ignored)
         };
-        self.lowered("") != *self || self.sides().iter().any(is_later)
+        self.lowered("").in_namespace(namespace) != *self || self.sides().iter().any(is_later)
     }
 
     /// Whether it has an effect in a direction.
@@ -348,7 +348,7 @@ impl CiliumPolicyManifest {
     /// Its rules as the nodes of `cluster` compile them.
     pub fn lowered(&self, cluster: &str) -> impl Iterator<Item = CiliumRule> {
         let rules = self.spec.iter().chain(&self.specs);
-        rules.map(move |rule| rule.lowered(cluster))
+        rules.map(move |rule| rule.lowered(cluster).in_namespace(self.namespace()))
     }
 
     /// Fields that are not enforced. Traffic that only they would allow is dropped.
@@ -459,7 +459,9 @@ impl Definition for CiliumPolicyManifest {
             if rule.node_selector.is_none() && rule.sides().iter().any(denies_host) {
                 needs.insert(Capability::OWN_NODE_DENIALS);
             }
-            needs.extend(rule.is_later().then_some(Capability::RESERVED_PEERS));
+            if rule.is_later(self.namespace()) {
+                needs.insert(Capability::RESERVED_PEERS);
+            }
             if rule.node_selector.is_some() {
                 needs.insert(Capability::HOST_INGRESS);
                 needs.extend(

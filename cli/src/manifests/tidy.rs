@@ -4,7 +4,7 @@
 use clustermesh_api::manifest::{
     API_VERSION, CILIUM_API_VERSION, CLUSTER_POLICY_API_VERSION, KIND_CILIUM_POLICY,
     KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY, KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD,
-    ManifestKind, NETWORK_POLICY_API_VERSION,
+    ManifestKind, NETWORK_POLICY_API_VERSION, Scope,
 };
 use serde_json::{Map, Value};
 
@@ -88,6 +88,12 @@ pub(super) fn tidy(object: &mut Value, source: &str) -> Result<Vec<String>, Stri
     fields.remove("status");
     let mut faults = Vec::new();
     if let Some(metadata) = fields.get_mut("metadata").and_then(Value::as_object_mut) {
+        // Kubernetes ignores the namespace of such an object, and kustomize often adds one.
+        let is_clusterwide =
+            ManifestKind::find(&kind).is_some_and(|(_, kind)| kind.scope == Scope::Cluster);
+        if is_clusterwide && version != API_VERSION {
+            metadata.remove("namespace");
+        }
         metadata.retain(|name, _| !ADDED_METADATA.contains(&name.as_str()));
         faults.extend(no_texts("metadata", metadata, source));
         for name in ["labels", "annotations"] {

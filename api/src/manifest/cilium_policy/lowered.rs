@@ -8,6 +8,8 @@ use crate::records::{CLUSTER_LABEL, NAMESPACE_LABEL};
 /// Cilium's name for a cluster that has none. No cluster of a mesh can have it, so it means the policy's own.
 pub const UNNAMED_CLUSTER: &str = "default";
 
+/// Cilium overwrites the namespace only under this spelling.
+const NAMESPACE_KEY: &str = "k8s:io.kubernetes.pod.namespace";
 const GATEWAY_LABEL: &str = "reserved:ingress";
 const NODE_LABEL: &str = "reserved:remote-node";
 const API_SERVER_LABEL: &str = "reserved:kube-apiserver";
@@ -150,12 +152,27 @@ impl CiliumRule {
         for of in rule.ingress.iter_mut().chain(&mut rule.ingress_deny) {
             let (pods, nodes) = (&mut of.from_endpoints, &mut of.from_nodes);
             lower_peers(cluster, pods, nodes, &mut of.from_entities);
+            of.icmps.take_if(|all| all.is_empty());
         }
         for of in rule.egress.iter_mut().chain(&mut rule.egress_deny) {
             let (pods, nodes) = (&mut of.to_endpoints, &mut of.to_nodes);
             lower_peers(cluster, pods, nodes, &mut of.to_entities);
+            of.icmps.take_if(|all| all.is_empty());
         }
         rule
+    }
+
+    /// The rule as part of a policy in `namespace`, which is empty for the whole cluster. As in Cilium, that namespace replaces
+    /// another one in `endpointSelector`.
+    #[must_use]
+    pub fn in_namespace(mut self, namespace: &str) -> Self {
+        if let Some(pods) = &mut self.endpoint_selector
+            && let Some(named) = pods.match_labels.get_mut(NAMESPACE_KEY)
+            && !namespace.is_empty()
+        {
+            namespace.clone_into(named);
+        }
+        self
     }
 
     /// Whether it selects the gateways by their label, and keeps a client or a backend from them.

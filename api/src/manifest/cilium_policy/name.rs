@@ -15,7 +15,7 @@ pub struct CiliumName {
         skip_serializing_if = "String::is_empty"
     )]
     pub match_name: String,
-    /// A pattern in which `*` stands for any part of a label. `*` alone matches every name. `**.` at the beginning
+    /// A pattern in which `*` stands for any part of a label. Stars alone match every name. `**.` at the beginning
     /// stands for one or more labels.
     #[serde(
         default,
@@ -35,8 +35,10 @@ impl CiliumName {
         }
         let pattern = plain(&self.match_pattern);
         let mut labels: Vec<&str> = name.split('.').collect();
-        let pattern = match pattern.strip_prefix("**.") {
-            _ if pattern == "*" => return true,
+        let after_stars = pattern.trim_start_matches('*');
+        let has_two_stars = pattern.starts_with("**");
+        let pattern = match after_stars.strip_prefix('.').filter(|_| has_two_stars) {
+            _ if after_stars.is_empty() => return !pattern.is_empty(),
             None => pattern.as_str(),
             Some(rest) => {
                 let more = labels.len().saturating_sub(rest.split('.').count());
@@ -91,6 +93,9 @@ mod tests {
     fn stars_stand_for_parts_of_labels_and_two_for_whole_ones() {
         for (pattern, name, expected) in [
             ("*", "a.example.org", true),
+            ("**", "a.example.org", true),
+            ("**.", "a.example.org", true),
+            ("***.org", "a.example.org", true),
             ("*.example.org", "a.example.org", true),
             ("*.example.org", "a.b.example.org", false),
             ("*.example.org", "example.org", false),

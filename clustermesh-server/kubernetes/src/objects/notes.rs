@@ -3,17 +3,43 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{
-    ApiKind, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_LOAD_BALANCER_IP,
-    KIND_NETWORK_POLICY, KIND_SERVICE, KIND_TRACING_POLICY, KIND_WORKLOAD, Manifest,
+    ApiKind, CiliumPolicyManifest, CiliumService, CiliumSide, KIND_CILIUM_CLUSTERWIDE_POLICY,
+    KIND_CILIUM_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_SERVICE,
+    KIND_TRACING_POLICY, KIND_WORKLOAD, Manifest, PolicyType, cilium_label_key,
 };
+use k8s_openapi::api::core::v1::Service;
 
-use super::{Instead, Key, Objects};
+use super::{Instead, Key, Name, Objects};
 use crate::custom;
 use crate::events::Note;
 use crate::translate;
 
 /// Fields of one policy that a note names.
 const FIELDS_NAMED_MAX: usize = 8;
+const OWN_NODE: &str =
+    "ingressDeny holds for a pod's own node only where the agent has policies_for_node = true";
+
+fn denies_ingress_from_node(policy: &CiliumPolicyManifest) -> bool {
+    let denies = |side: &CiliumSide<'_>| {
+        side.is_deny && side.direction == PolicyType::Ingress && side.includes_own_node()
+    };
+    let mut rules = policy.rules();
+    rules.any(|(_, rule)| rule.node_selector.is_none() && rule.sides().iter().any(denies))
+}
+
+fn is_named(wanted: &CiliumService, name: &Name, service: &Service) -> bool {
+    let is_within = |namespace: &str| namespace.is_empty() || namespace == name.0;
+    if let Some(named) = &wanted.k8s_service {
+        return named.service_name == name.1 && is_within(&named.namespace);
+    }
+    let labels = service.metadata.labels.as_ref();
+    wanted.k8s_service_selector.as_ref().is_some_and(|wanted| {
+        is_within(&wanted.namespace)
+            && wanted
+                .selector
+                .matches(|key| labels?.get(cilium_label_key(key)).map(String::as_str))
+    })
+}
 
 impl Objects {
     /// The mesh has the object now, or has it not.
@@ -61,6 +87,7 @@ impl Objects {
         }
         let mut fields = policy.dropped();
         fields.extend(translate::unmatched_peers(&policy));
+        fields.extend(self.absent_services(&policy));
         for (rule, spec) in policy.rules().filter(|_| self.lacks_proxy) {
             let needed = spec
                 .proxied()
@@ -70,17 +97,43 @@ impl Objects {
             let remedy = "needs the Helm value proxy.enabled";
             fields.extend(places.map(|place| format!("{rule}.{place} ({remedy})")));
         }
+        let of_node = denies_ingress_from_node(&policy).then_some(OWN_NODE);
         if fields.is_empty() {
-            return None;
+            return of_node.map(str::to_owned);
         }
         if fields.len() > FIELDS_NAMED_MAX {
             fields.truncate(FIELDS_NAMED_MAX);
             fields.push("and more".to_owned());
         }
+        let of_node = of_node.map(|note| format!("; {note}")).unwrap_or_default();
         Some(format!(
-            "the mesh does not enforce all of it; traffic that only these fields allow is dropped: {}",
+            "the mesh does not enforce all of it; traffic that only these fields allow is dropped: {}{of_node}",
             fields.join(", ")
         ))
+    }
+
+    /// The `toServices` that name a Service which the mesh lacks, such as a headless one. The periodic comparison notices a
+    /// Service that is newer than the policy.
+    fn absent_services(&self, policy: &CiliumPolicyManifest) -> Vec<String> {
+        let is_absent =
+            |name: &Name| matches!(self.wanted(&Key::new(KIND_SERVICE, name)), Some(Err(_)));
+        let mut found = Vec::new();
+        for (place, rule) in policy.rules() {
+            for (index, egress) in rule.egress.iter().enumerate() {
+                for wanted in egress.to_services.iter().flatten() {
+                    let mut all = self.services.iter();
+                    let absent = all.find(|&(name, service)| {
+                        is_named(wanted, name, service) && is_absent(name)
+                    });
+                    if let Some(((namespace, name), _)) = absent {
+                        found.push(format!(
+                            "{place}.egress[{index}].toServices (the mesh lacks the Service {namespace}/{name}: select its pods by toEndpoints)"
+                        ));
+                    }
+                }
+            }
+        }
+        found
     }
 
     /// All that there is to say now.

@@ -385,6 +385,43 @@ fn people_are_told_which_rules_of_a_policy_allow_nothing() {
 }
 
 #[test]
+fn people_are_told_of_a_headless_service_and_of_a_denial_that_spares_the_node() {
+    let headless: Service = from_value(json!({
+        "metadata": {"name": "db", "namespace": "shop", "labels": {"tier": "data"}},
+        "spec": {"clusterIPs": ["None"], "selector": {"app": "db"}, "ports": [{"port": 5432}]}
+    }))
+    .unwrap();
+    let by_name = |name: &str| json!({"toServices": [{"k8sService": {"serviceName": name}}]});
+    let by_labels = json!({"toServices": [{"k8sServiceSelector": {"selector": {"matchLabels": {"tier": "data"}}}}]});
+    for (field, rule, expected) in [
+        ("egress", by_name("cart"), None),
+        ("egress", by_name("db"), Some("shop/db")),
+        ("egress", by_labels, Some("shop/db")),
+        ("ingressDeny", json!({"fromEntities": ["world"]}), None),
+        (
+            "ingressDeny",
+            json!({"fromEntities": ["all"]}),
+            Some("own node"),
+        ),
+    ] {
+        let mut objects = settled();
+        objects.see(Seen::Changed(headless.clone()));
+        let policy = json!({"metadata": {"name": "web", "namespace": "shop"},
+            "spec": {"endpointSelector": {}, field: [rule]}});
+        let policy: DynamicObject = from_value(policy).unwrap();
+        objects.see_custom(named("CiliumNetworkPolicy"), Seen::Changed(policy));
+        objects.take_difference();
+        let notes = objects.notes();
+        assert_eq!(notes.len(), usize::from(expected.is_some()), "{rule}");
+        let words = expected.unwrap_or_default();
+        assert!(
+            notes.iter().all(|note| note.message.contains(words)),
+            "{notes:?}"
+        );
+    }
+}
+
+#[test]
 fn a_policy_in_a_tier_comes_and_goes_and_is_closed_if_it_cannot_be_enforced() {
     let kind = named("ClusterNetworkPolicy");
     let policy = |peer: Value| -> DynamicObject {

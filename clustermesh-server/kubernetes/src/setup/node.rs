@@ -29,6 +29,8 @@ const CONFLIST: &str = "05-clustermesh.conflist";
 const PLACE: &str = "topology.kubernetes.io/";
 /// Labels that nobody chooses: the node's name and its kind of machine.
 const COMMON: [&str; 2] = ["kubernetes.io/", "beta.kubernetes.io/"];
+/// Of those, selectors of nodes often name these.
+const PLATFORM: [&str; 2] = ["kubernetes.io/arch", "kubernetes.io/os"];
 /// The agent's program, and two of its files: what the server said of this node, and the node's pods.
 const AGENT: &str = "clustermesh-node";
 const FACTS: &str = "node.json";
@@ -324,7 +326,8 @@ fn add_labels(table: &mut Table, node: &Node) -> Result<()> {
         cluster::NODE_MARK.to_owned(),
         Value::String("true".to_owned()),
     );
-    let is_common = |key: &str| COMMON.iter().any(|prefix| key.starts_with(prefix));
+    let is_common =
+        |key: &str| COMMON.iter().any(|prefix| key.starts_with(prefix)) && !PLATFORM.contains(&key);
     let chosen = node.labels().iter().filter(|(key, _)| !is_common(key));
     // The server refuses a node with more labels than a record may have.
     let (places, others): (Vec<_>, Vec<_>) = chosen.partition(|(key, _)| key.starts_with(PLACE));
@@ -515,7 +518,8 @@ mod tests {
         assert_eq!(table["hubble"]["enabled"].as_bool(), Some(false));
         assert_eq!(table["pod_cidrs"][0].as_str(), Some("10.1.2.0/24"));
         let labels = table["labels"].as_table().unwrap();
-        assert_eq!(labels.len(), 3);
+        assert_eq!(labels.len(), 4);
+        assert!(labels.contains_key("kubernetes.io/os"));
         assert!(labels.contains_key("node-role.kubernetes.io/control-plane"));
         assert_eq!(table["cgroup"].as_str(), Some(""), "there is no cgroup v2");
 

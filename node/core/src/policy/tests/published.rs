@@ -136,6 +136,29 @@ fn entities_and_reserved_labels_mean_what_they_do_in_cilium() {
 }
 
 #[test]
+fn a_policy_selects_in_its_own_namespace_whichever_it_names() {
+    let pods = json!({"matchLabels": {"k8s:io.kubernetes.pod.namespace": "bank"}});
+    let spec = json!({"endpointSelector": pods, "ingress": [{"fromEntities": ["world"]}]});
+    for (kind, expected) in [
+        ("CiliumNetworkPolicy", "world"),
+        (
+            "CiliumClusterwideNetworkPolicy",
+            "op bank west gateway node world",
+        ),
+    ] {
+        assert_eq!(admitted(&records(kind, &spec), 6, 80), expected, "{kind}");
+    }
+}
+
+#[test]
+fn an_empty_list_of_icmp_types_counts_as_absent() {
+    let spec = json!({"endpointSelector": {}, "ingress": [{"fromEntities": ["world", "ingress"]}],
+        "ingressDeny": [{"fromEntities": ["world"], "icmps": []}]});
+    let records = records("CiliumNetworkPolicy", &spec);
+    assert_eq!(admitted(&records, 6, 80), "gateway");
+}
+
+#[test]
 fn port_zero_protocols_without_ports_and_any_request_open_just_those() {
     let probes = [(6, 80), (6, 81), (17, 80), (112, 0)];
     let any_get = json!({"http": [{"method": "GET"}, {"path": "/.*"}]});
