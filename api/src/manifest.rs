@@ -2,6 +2,7 @@
 //!
 //! A kind is a file with a [`Definition`], and a line in the list `kinds!` below.
 
+mod admin_policy;
 mod annotations;
 mod bgp_neighbor;
 mod capability;

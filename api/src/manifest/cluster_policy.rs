@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::admin_policy::{self, AdminNetworkPolicy};
 use super::descriptor::rules_cell;
 use super::{
     ApiKind, Capabilities, Capability, CiliumName, Definition, Descriptor, Fault, InKubernetes,
-    IpBlock, KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, Object, PolicyPeer, PolicyPort,
-    PolicyProtocol, PolicyType, PortNumberOrName, Receivers, Scope, check,
+    IpBlock, KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, ManifestError, Object,
+    PolicyPeer, PolicyPort, PolicyProtocol, PolicyType, PortNumberOrName, Receivers, Scope, check,
 };
 
 /// `apiVersion` of a ClusterNetworkPolicy.
@@ -322,16 +323,38 @@ pub type ClusterNetworkPolicyManifest = Object<ClusterNetworkPolicySpec>;
 impl Definition for ClusterNetworkPolicyManifest {
     const DESCRIPTOR: Descriptor = Descriptor {
         prefix: "clustermesh.io/clusterpolicies/v1/",
-        kinds: &[ApiKind {
-            name: KIND_CLUSTER_NETWORK_POLICY,
-            plural: "clusternetworkpolicies",
-            version: CLUSTER_POLICY_API_VERSION,
-            other_versions: &[BETA_VERSION],
-            scope: Scope::Cluster,
-            summary: "A ClusterNetworkPolicy",
-            kubernetes: InKubernetes::ForeignCrd,
-            ..ApiKind::BASE
-        }],
+        kinds: &[
+            ApiKind {
+                name: KIND_CLUSTER_NETWORK_POLICY,
+                plural: "clusternetworkpolicies",
+                version: CLUSTER_POLICY_API_VERSION,
+                other_versions: &[BETA_VERSION],
+                scope: Scope::Cluster,
+                summary: "A ClusterNetworkPolicy",
+                kubernetes: InKubernetes::ForeignCrd,
+                ..ApiKind::BASE
+            },
+            ApiKind {
+                name: admin_policy::KIND_ADMIN,
+                plural: "adminnetworkpolicies",
+                short_names: &["anp"],
+                version: admin_policy::VERSION,
+                scope: Scope::Cluster,
+                kubernetes: InKubernetes::ForeignCrd,
+                translated_to: Some(KIND_CLUSTER_NETWORK_POLICY),
+                ..ApiKind::BASE
+            },
+            ApiKind {
+                name: admin_policy::KIND_BASELINE,
+                plural: "baselineadminnetworkpolicies",
+                short_names: &["banp"],
+                version: admin_policy::VERSION,
+                scope: Scope::Cluster,
+                kubernetes: InKubernetes::ForeignCrd,
+                translated_to: Some(KIND_CLUSTER_NETWORK_POLICY),
+                ..ApiKind::BASE
+            },
+        ],
         receivers: Receivers::AllNodes,
         capabilities: &[
             Capability::POLICY_TIERS,
@@ -349,6 +372,19 @@ impl Definition for ClusterNetworkPolicyManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check::cluster_policy::check(self).err())
+    }
+
+    fn read(json: &[u8], kind: &ApiKind, object: String) -> Result<Self, ManifestError> {
+        if kind.translated_to.is_none() {
+            return check::read_strictly(json, kind, object);
+        }
+        let policy: AdminNetworkPolicy = check::read_strictly(json, kind, object.clone())?;
+        let invalid = |(field, fault)| ManifestError::Invalid {
+            object,
+            field,
+            fault,
+        };
+        policy.translated().map_err(invalid)
     }
 
     fn needs(&self) -> Capabilities {

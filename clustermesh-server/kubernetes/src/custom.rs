@@ -25,7 +25,7 @@ pub fn is_tracing_policy(kind: &ApiKind) -> bool {
     kind.name.starts_with(KIND_TRACING_POLICY)
 }
 
-/// Marks a manifest that was written as its own kind, although another kind is translated to that one.
+/// Names the kind that a manifest was written as, where several are stored as one. Cilium's egress policies lack it.
 pub const SOURCE_ANNOTATION: &str = "clustermesh.io/source-kind";
 
 /// The resource under which the API server has a kind.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{ApiKind, Manifest};
+use clustermesh_api::manifest::{ApiKind, KIND_CLUSTER_NETWORK_POLICY, Manifest};
 use kube::api::DynamicObject;
 
 use super::{Key, Name, Objects, Seen, name_of};
@@ -77,19 +77,17 @@ impl Objects {
     /// keeps it until the first comparison of everything after that. A missing CRD of one kind does not hold up another kind.
     pub(super) fn lacks_kind(&self, key: &Key, stored: Option<&Bytes>) -> bool {
         let sources: Vec<&ApiKind> = custom::sources(key.kind).collect();
-        let is_marked = |json: &Bytes| {
-            let manifest = Manifest::from_json(json);
-            manifest.is_ok_and(|manifest| {
-                manifest
-                    .metadata()
-                    .annotations
-                    .contains_key(custom::SOURCE_ANNOTATION)
-            })
+        let mark = |json: &Bytes| {
+            let manifest = Manifest::from_json(json).ok()?;
+            let annotations = &manifest.metadata().annotations;
+            annotations.get(custom::SOURCE_ANNOTATION).cloned()
         };
-        let source = match stored {
-            None => None,
-            Some(json) if sources.len() > 1 && is_marked(json) => sources.first(),
-            Some(_) => sources.last(),
+        let source = match stored.filter(|_| sources.len() > 1).and_then(mark) {
+            _ if stored.is_none() => None,
+            Some(name) => sources.iter().find(|kind| kind.name == name),
+            // Earlier releases read only that kind, and set no mark.
+            None if key.kind == KIND_CLUSTER_NETWORK_POLICY => sources.first(),
+            None => sources.last(),
         };
         source.is_some_and(|kind| !self.listed.contains(kind.plural))
     }
@@ -169,6 +167,28 @@ mod tests {
                     hidden.name
                 );
             }
+        }
+    }
+
+    #[test]
+    fn an_admin_policy_fails_closed_and_waits_only_for_its_own_kind() {
+        let source = named("AdminNetworkPolicy");
+        let by_hash = json!({"pods": {"podSelector": {"matchLabels": {"pod-template-hash": "1"}}}});
+        let spec = json!({"priority": 5, "subject": {"namespaces": {}},
+            "ingress": [{"action": "Deny", "from": [by_hash]}], "egress": [{"action": "Allow", "to": [by_hash]}]});
+        let mut objects = settled();
+        objects.see_custom(source, Seen::Changed(object("guard", &spec)));
+        let closed = json!({"tier": "Admin", "priority": 5, "subject": {"namespaces": {}},
+            "ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}]});
+        assert_eq!(written(&objects.take_difference()), closed);
+        let stored: BTreeMap<Key, Bytes> = objects.stored.unwrap();
+        for hidden in custom::sources(KIND_CLUSTER_NETWORK_POLICY) {
+            let mut next = settled();
+            next.listed.remove(hidden.plural);
+            next.see_custom(hidden, Seen::Hidden);
+            next.set_stored(stored.clone());
+            let is_kept = next.take_difference().delete.is_empty();
+            assert_eq!(is_kept, hidden.name == source.name, "{}", hidden.name);
         }
     }
 

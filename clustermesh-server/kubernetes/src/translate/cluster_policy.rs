@@ -10,7 +10,14 @@ use super::policy::{has_rules, is_of_identity, keys_of};
 pub(super) fn closed(spec: &Value) -> Option<Value> {
     let mut closed = Map::new();
     for field in ["tier", "priority", "subject"] {
-        closed.insert(field.to_owned(), spec.get(field)?.clone());
+        // The kinds that preceded ClusterNetworkPolicy lack some of these.
+        closed.extend(
+            spec.get(field)
+                .map(|value| (field.to_owned(), value.clone())),
+        );
+    }
+    if !closed.contains_key("subject") {
+        return None;
     }
     let everybody = json!([{"namespaces": {}}, {"nodes": {}}, {"networks": ["0.0.0.0/0", "::/0"]}]);
     for (direction, side, peers) in [
@@ -18,7 +25,7 @@ pub(super) fn closed(spec: &Value) -> Option<Value> {
         ("egress", "to", everybody),
     ] {
         // Without what it accepts, fewer connections pass already.
-        let is_strict = |rule: &Value| rule.get("action") != Some(&json!("Accept"));
+        let is_strict = |rule: &Value| !matches!(rule["action"].as_str(), Some("Accept" | "Allow"));
         let rules = spec.get(direction).and_then(Value::as_array);
         if has_rules(spec, direction) && rules.is_some_and(|all| all.iter().any(is_strict)) {
             let rule = json!([{"action": "Deny", side: peers}]);

@@ -25,7 +25,7 @@ pub fn custom(kind: &ApiKind, object: &DynamicObject) -> Result<Manifest, LeftOu
 /// version stays.
 #[must_use]
 pub fn closed_custom(kind: &ApiKind, object: &DynamicObject) -> Option<Manifest> {
-    let closed = match kind.name {
+    let closed = match kind.stored_name() {
         KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => {
             json!({"specs": policy::closed_cilium_rules(&object.data)?})
         }
@@ -43,7 +43,7 @@ fn read(kind: &ApiKind, from: &ObjectMeta, fields: &Value) -> Result<Manifest, L
     if kind.is_selected_by_labels {
         metadata.labels = from.labels.clone().unwrap_or_default();
     }
-    if sources(kind.name).count() > 1 {
+    if sources(kind.name).count() > 1 || kind.stored_name() == KIND_CLUSTER_NETWORK_POLICY {
         metadata
             .annotations
             .insert(SOURCE_ANNOTATION.to_owned(), kind.name.to_owned());

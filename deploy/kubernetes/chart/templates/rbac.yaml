@@ -103,7 +103,7 @@ rules:
     resources: [egressgatewaypolicies, clusteregressgatewaypolicies, egressippools, evacuations, peerviews]
     verbs: [list, watch]
   - apiGroups: [policy.networking.k8s.io]
-    resources: [clusternetworkpolicies]
+    resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
   # Services of type LoadBalancer get their addresses from the pools.
   - apiGroups: [clustermesh.io]
