@@ -237,6 +237,7 @@ fn reports(status: &MeshStatusResponse) -> BTreeMap<String, NodeReport> {
 fn enforcement(told: &PolicyReport) -> Enforcement {
     Enforcement {
         is_for_node: told.for_node,
+        is_to_node: told.to_node,
         is_on_trial: told.on_trial,
         has_host_firewall: told.host_firewall,
     }

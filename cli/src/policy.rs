@@ -143,7 +143,8 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
         is_enforced_for_node: true,
         ..records.clone()
     };
-    let strict = (!nodes.judged.is_empty()).then(|| (for_node(&now), for_node(&then)));
+    let has_strict = !nodes.judged.is_empty() || !nodes.closed.is_empty();
+    let strict = has_strict.then(|| (for_node(&now), for_node(&then)));
     let strict = strict
         .as_ref()
         .map(|(now, then)| Preview::new(now, then, &own));
@@ -594,6 +595,14 @@ shop/other-1  shop/db-1    5432/TCP  2      allowed  dropped  shop/database
             .map(|(talk, seen)| (seen.source.as_str(), nodes.is_judged(talk)))
             .collect();
         assert_eq!(found, [("10.1.0.4", true), ("west/shop/web-1", false)]);
+        let nodes = Nodes {
+            closed: [address].into(),
+            ..Nodes::default()
+        };
+        let (mut talk, _) = talks(&[message(by_node)]).into_iter().next().unwrap();
+        assert!(!nodes.is_judged(&talk));
+        std::mem::swap(&mut talk.source, &mut talk.destination);
+        assert!(nodes.is_judged(&talk));
     }
 
     #[test]

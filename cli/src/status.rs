@@ -494,6 +494,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             })),
             "policies": node.policies.as_ref().map(|report| json!({
                 "forNode": report.for_node,
+                "toNode": report.for_node || report.to_node,
                 "onTrial": report.on_trial,
                 "hostFirewall": report.host_firewall,
                 "tracingFault": report.tracing_fault,

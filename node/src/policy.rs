@@ -123,6 +123,7 @@ impl PolicyFeature {
             has_proxy: if_nametoindex(DEVICE).is_ok(),
             stored: PolicyRecords {
                 is_enforced_for_node: node.config.policies_for_node,
+                is_enforced_to_node: node.config.egress_policies_for_node,
                 ..state::load(&node.files)?
             },
             ..Inner::default()

@@ -1,6 +1,6 @@
 //! The nodes of the mesh, as policies and flows name them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::Result;
@@ -21,6 +21,8 @@ pub struct Nodes {
     pub labelled: Vec<PolicyNode>,
     /// Addresses of nodes of this cluster that need a permission for their own pods.
     pub judged: BTreeSet<IpAddr>,
+    /// Addresses of those for which only their own pods need a permission.
+    pub closed: BTreeSet<IpAddr>,
 }
 
 impl Nodes {
@@ -32,12 +34,9 @@ impl Nodes {
     ) -> Result<Self> {
         let decoder = Decoder::new(status.cluster.as_str().into(), split);
         let told = status.nodes.iter();
-        let told = told.filter(|node| {
-            node.policies
-                .as_ref()
-                .is_some_and(|policies| policies.for_node)
-        });
-        let judged: BTreeSet<&str> = told.map(|node| node.node.as_str()).collect();
+        let told: BTreeMap<&str, _> = told
+            .filter_map(|node| Some((node.node.as_str(), node.policies.as_ref()?)))
+            .collect();
         let mut nodes = Self::default();
         for prefix in [
             Kind::Nodes.state_prefix(&status.cluster),
@@ -55,9 +54,11 @@ impl Nodes {
                 };
                 let node = PolicyNode::new(&cluster, &name, &record, |_| true);
                 nodes.labelled.push(node);
-                if *cluster == *status.cluster && judged.contains(&*name) {
-                    let addresses = record.underlay.iter().chain(&record.routers);
-                    nodes.judged.extend(addresses);
+                let addresses = record.underlay.iter().chain(&record.routers);
+                match told.get(&*name).filter(|_| *cluster == *status.cluster) {
+                    Some(report) if report.for_node => nodes.judged.extend(addresses),
+                    Some(report) if report.to_node => nodes.closed.extend(addresses),
+                    _ => {}
                 }
             }
         }
@@ -66,6 +67,9 @@ impl Nodes {
 
     /// Whether the connection is between a pod and its own node, and needs a permission there.
     pub fn is_judged(&self, talk: &ObservedConnection) -> bool {
-        talk.own_node().is_some_and(|ip| self.judged.contains(&ip))
+        talk.own_node().is_some_and(|ip| {
+            self.judged.contains(&ip)
+                || (talk.destination.address == ip && self.closed.contains(&ip))
+        })
     }
 }

@@ -145,6 +145,8 @@ machines:
 node:
   # Further settings of every agent, TOML as in docs/reference/agent.md
   config: ""
+  # A default deny of egress includes the pod's own node, as in Cilium: docs/guides/policy.md.
+  egressPoliciesForNode: false
   # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
   # docs/guides/dns.md.
   standbyResolver: false

@@ -266,6 +266,8 @@ pub struct PolicyRecords {
     pub nodes: Arc<[PolicyNode]>,
     /// Packets between a node itself and its pods need a policy's permission, too.
     pub is_enforced_for_node: bool,
+    /// The same for what pods send to their node, whatever `is_enforced_for_node` says.
+    pub is_enforced_to_node: bool,
     /// The cluster that selectors in rules mean if they name none; `None` = all clusters.
     pub local_cluster: Option<Box<str>>,
     /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
@@ -367,11 +369,15 @@ impl PolicyRecords {
             .into_iter()
             .filter(|direction| is_for(*direction));
         let flags = directions.fold(0, |flags, direction| flags | policed_bit(direction));
-        let for_node = |direction: u32, bit: u32| match flags & direction {
-            0 => 0,
-            _ => bit * u32::from(self.is_enforced_for_node),
-        };
-        flags | for_node(POLICED_INGRESS, POLICED_HOST) | for_node(POLICED_EGRESS, POLICED_TO_HOST)
+        let from_node = self.is_enforced_for_node && flags & POLICED_INGRESS != 0;
+        let to_node = self.closes_own_node() && flags & POLICED_EGRESS != 0;
+        flags | (POLICED_HOST * u32::from(from_node)) | (POLICED_TO_HOST * u32::from(to_node))
+    }
+
+    /// Whether a default denial of egress includes the pod's own node.
+    #[must_use]
+    pub const fn closes_own_node(&self) -> bool {
+        self.is_enforced_for_node || self.is_enforced_to_node
     }
 
     /// Says which policies dropped a connection and what is missing in them.

@@ -144,6 +144,7 @@ impl View<'_> {
         let enforcement = self.world.enforcement(&from.node);
         let policies = PolicyRecords {
             is_enforced_for_node: enforcement.is_for_node,
+            is_enforced_to_node: enforcement.is_to_node,
             nodes: self.model.policy_nodes().into(),
             ..self.world.policies.clone()
         };
@@ -155,7 +156,8 @@ impl View<'_> {
             self.protocol,
         );
         let step = evaluated(&policies, from, &attempt, to.address, port);
-        if other == IDENTITY_HOST && !enforcement.is_for_node && step.verdict == Verdict::Allowed {
+        if other == IDENTITY_HOST && !policies.closes_own_node() && step.verdict == Verdict::Allowed
+        {
             return passes("a pod may reach its own node unless a rule denies it");
         }
         audited(step, enforcement)

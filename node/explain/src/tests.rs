@@ -330,7 +330,7 @@ fn the_node_needs_a_permission_where_policies_are_for_it_and_on_trial_nothing_is
             report.enforcement = Enforcement {
                 is_for_node,
                 is_on_trial,
-                has_host_firewall: false,
+                ..Enforcement::default()
             };
         }
         let found = ask(&[world], "e2", "shop/db-1:5432").unwrap();

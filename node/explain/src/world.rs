@@ -33,6 +33,8 @@ pub struct Sending {
 pub struct Enforcement {
     /// Policies are also for what the node itself sends to its pods.
     pub is_for_node: bool,
+    /// A default deny of egress includes the pod's own node. `is_for_node` implies it.
+    pub is_to_node: bool,
     /// All policies are in audit mode there.
     pub is_on_trial: bool,
     /// Policies for the node itself are in force.

@@ -111,6 +111,9 @@ pub struct Config {
     /// Whether policies are also for what the node itself sends to its pods, such as the kubelet's probes.
     #[serde(default)]
     pub policies_for_node: bool,
+    /// Whether a default deny of egress includes the pod's own node. `policies_for_node` implies it.
+    #[serde(default)]
+    pub egress_policies_for_node: bool,
     /// Whether policies for nodes (`nodeSelector`) limit what comes to this node itself, and what it sends.
     #[serde(default)]
     pub host_firewall: bool,

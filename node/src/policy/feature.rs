@@ -103,6 +103,7 @@ impl Feature for PolicyFeature {
         let config = &self.node.config;
         report.policies = Some(PolicyReport {
             for_node: config.policies_for_node,
+            to_node: config.egress_policies_for_node,
             on_trial: self.is_audit(),
             level: Capability::LAST_LEVEL,
             capabilities: Capability::all()

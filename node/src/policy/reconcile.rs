@@ -83,7 +83,8 @@ impl PolicyFeature {
         self.allow_names(model.policies(), model.audited_policies());
         let (names, version) = self.names.known();
         model.set_known_names(&names);
-        model.set_enforced_for_node(self.node.config.policies_for_node);
+        let config = &self.node.config;
+        model.set_enforced_for_node(config.policies_for_node, config.egress_policies_for_node);
         let policies = model.policies();
         // The identities of receivers decide about what a pod sends. Such pods stay as they are until the records have
         // all of these identities.

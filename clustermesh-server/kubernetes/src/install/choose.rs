@@ -138,6 +138,8 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     }
     let reason = "a policy's selectors mean this cluster's pods, unless they name another cluster";
     plan.choose("clustermesh.policyDefaultLocalCluster", true, reason);
+    let reason = "a default deny of egress includes the pod's own node";
+    plan.choose("node.egressPoliciesForNode", true, reason);
     if plan.given("image").is_none() {
         plan.notes
             .push("without --image, every node must have the image clustermesh:latest".to_owned());

@@ -19,6 +19,9 @@ data:
     {{- if .Values.kubeProxyReplacement }}
     kube_proxy_replacement = true
     {{- end }}
+    {{- if .Values.node.egressPoliciesForNode }}
+    egress_policies_for_node = true
+    {{- end }}
     {{- if .Values.cni.chaining }}
     chaining.enabled = true
     {{- end }}

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::host::{command_in, run, run_unchecked};
 use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, one_cluster, outside, workload};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -18,6 +18,16 @@ async fn enforce(lab: &Lab, mut spec: Value) {
     let policy = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy",
         "metadata": {"namespace": NAMESPACE, "name": "api"}, "spec": spec});
     lab.cluster(0).apply(&policy.to_string()).await.unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
+}
+
+/// Writes the Service `kubernetes`, with this address as its backend.
+async fn set_server(lab: &Lab, address: &str) {
+    let service = json!({"apiVersion": "clustermesh.io/v1", "kind": "Service",
+        "metadata": {"namespace": "default", "name": "kubernetes"},
+        "spec": {"podsOnly": true, "clusterIPs": [outside::ADDRESSES[0]], "ports": [{"port": outside::PORT}],
+            "endpoints": [{"addresses": [address], "ports": [{"port": 6443}]}]}});
+    lab.cluster(0).apply(&service.to_string()).await.unwrap();
     lab.cluster(0).wait_converged().await.unwrap();
 }
 
@@ -55,17 +65,9 @@ async fn pods_reach_the_api_server_by_its_port_and_it_reaches_their_webhooks() {
     serve.args(["serve", "--name", "api", "--tcp", "6443"]);
     let log = lab.folder().join("api.log");
     let _api = Process::start_ready("api", &mut serve, &log).await.unwrap();
-    let set_server = async |address: &str| {
-        let service = json!({"apiVersion": "clustermesh.io/v1", "kind": "Service",
-            "metadata": {"namespace": "default", "name": "kubernetes"},
-            "spec": {"podsOnly": true, "clusterIPs": [outside::ADDRESSES[0]], "ports": [{"port": outside::PORT}],
-                "endpoints": [{"addresses": [address], "ports": [{"port": 6443}]}]}});
-        cluster.apply(&service.to_string()).await.unwrap();
-        cluster.wait_converged().await.unwrap();
-    };
     // The server takes such a Service only after all agents have reported.
     cluster.wait_converged().await.unwrap();
-    set_server(&control.underlay_addresses().0).await;
+    set_server(&lab, &control.underlay_addresses().0).await;
     cluster.apply(&workload("op", "op")).await.unwrap();
     let pod = worker.add_pod(NAMESPACE, "op").await.unwrap();
     let serve = ["serve", "--name", "op", "--tcp", "9443"];
@@ -124,13 +126,51 @@ async fn pods_reach_the_api_server_by_its_port_and_it_reaches_their_webhooks() {
     let side = json!([{"fromEntities": ["kube-apiserver"], "toPorts": port(9443)}]);
     let denies = json!({"ingressDeny": side, "enableDefaultDeny": {"ingress": false}});
     for (server, is_on_node) in [(&*control.underlay_addresses().0, true), (apart, false)] {
-        set_server(server).await;
+        set_server(&lab, server).await;
         for (spec, allows) in [(json!({"ingress": side}), true), (denies.clone(), false)] {
             println!("the API server is at {server}: {spec}");
             enforce(&lab, spec).await;
             check(&lab, from_node(), &webhook, allows == is_on_node).await;
             check(&lab, from_apart(), &webhook, allows != is_on_node).await;
         }
+    }
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_default_deny_of_egress_can_include_the_own_node_and_its_api_server() {
+    let mut lab = Lab::build(LabConfig::one_cluster(1).unwrap())
+        .await
+        .unwrap();
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.edit_config(|text| format!("egress_policies_for_node = true\n{text}"));
+    lab.start().await.unwrap();
+    let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
+    let own = node.underlay_addresses().0;
+    let mut serve = node.traffic_command();
+    serve.args(["serve", "--name", "api", "--tcp", "6443"]);
+    let log = lab.folder().join("api.log");
+    let _api = Process::start_ready("api", &mut serve, &log).await.unwrap();
+    cluster.wait_converged().await.unwrap();
+    set_server(&lab, &own).await;
+    cluster.apply(&workload("op", "op")).await.unwrap();
+    let pod = node.add_pod(NAMESPACE, "op").await.unwrap();
+    let serve = ["serve", "--name", "op", "--tcp", "8080"];
+    let _health = pod.start("health", &serve).await.unwrap();
+    let health = format!("{}:8080", pod.address(false).unwrap());
+
+    for (entity, is_allowed) in [
+        ("remote-node", false),
+        ("kube-apiserver", true),
+        ("host", true),
+    ] {
+        println!("egress to {entity}");
+        let spec = json!({"ingress": [{}], "egress": [{"toEntities": [entity]}]});
+        enforce(&lab, spec).await;
+        for to in [outside::server(false), format!("{own}:6443")] {
+            check(&lab, ("shop/op", pod.traffic_command()), &to, is_allowed).await;
+        }
+        check(&lab, (node.name(), node.traffic_command()), &health, true).await;
     }
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -159,6 +159,7 @@ impl Model {
         all.groups = Arc::clone(&records.groups);
         all.nodes = Arc::clone(&records.nodes);
         all.is_enforced_for_node = records.is_enforced_for_node;
+        all.is_enforced_to_node = records.is_enforced_to_node;
         all.local_cluster.clone_from(&records.local_cluster);
         // There may be many, and nobody else looks meanwhile.
         std::mem::swap(&mut all.subjects, &mut records.subjects);
@@ -220,9 +221,10 @@ impl Model {
         }
     }
 
-    /// Says whether policies are also for what the node itself sends to its pods.
-    pub fn set_enforced_for_node(&mut self, is_enforced_for_node: bool) {
+    /// See [`PolicyRecords::is_enforced_for_node`] and [`PolicyRecords::is_enforced_to_node`].
+    pub fn set_enforced_for_node(&mut self, is_enforced_for_node: bool, is_enforced_to_node: bool) {
         self.policies.records.is_enforced_for_node = is_enforced_for_node;
+        self.policies.records.is_enforced_to_node = is_enforced_to_node;
     }
 
     /// See [`PolicyRecords::has_proxy`].

@@ -224,6 +224,7 @@ impl PolicyRecords {
             groups: Arc::clone(&self.groups),
             nodes: Arc::clone(&self.nodes),
             is_enforced_for_node: self.is_enforced_for_node,
+            is_enforced_to_node: self.is_enforced_to_node,
             local_cluster: self.local_cluster.clone(),
             ..Self::default()
         }

@@ -137,7 +137,7 @@ impl PolicyRecords {
             others: vec![IDENTITY_HOST],
             ..Rule::open(PolicyType::Egress)
         };
-        if self.is_enforced_for_node || !is_closed {
+        if self.closes_own_node() || !is_closed {
             rule.ports.clear();
         }
         // Beside the ranges of tiers, only addresses of hosts get exact entries.

@@ -1,7 +1,7 @@
 //! A host is the same at each of its addresses.
 
 use clustermesh_api::manifest::CiliumRule;
-use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST};
+use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, POLICED_HOST};
 
 use super::*;
 use crate::records::NodeRecord;
@@ -187,6 +187,14 @@ fn the_own_node_is_closed_by_a_denial_or_where_policies_are_for_it() {
     add_denial(&mut records, r#"{"networks":["169.254.0.0/16"]}"#);
     own(&records, true);
     records.is_enforced_for_node = true;
+    own(&records, false);
+    add_cilium(&mut records, r#""egress":[{"toEntities":["host"]}]"#);
+    own(&records, true);
+    let mut records = with_policy(r#""policyTypes":["Ingress","Egress"]"#);
+    records.is_enforced_to_node = true;
+    own(&records, false);
+    assert_eq!(records.policed(&records.subjects[&POD]) & POLICED_HOST, 0);
+    add_denial(&mut records, r#"{"networks":["169.254.0.0/16"]}"#);
     own(&records, false);
     add_cilium(&mut records, r#""egress":[{"toEntities":["host"]}]"#);
     own(&records, true);
