@@ -54,7 +54,7 @@ async fn remove_records(config: &Config) {
              other way round. To cut off both: clustermesh vm revoke {node}"
         ),
         Err(error) => eprintln!(
-            "clustermesh-vm: {error}\nThe cluster still lists this machine; remove it with: clustermesh vm revoke {node}"
+            "clustermesh-vm: {error}\nIf the cluster still lists this machine, remove it with: clustermesh vm revoke {node}"
         ),
     }
 }
