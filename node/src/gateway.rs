@@ -107,7 +107,8 @@ impl GatewayFeature {
                     published.clear();
                 }
                 published.extend(served.entries(backends));
-                self.source.publish(published.clone()).await;
+                let (entries, run_dir) = (published.clone(), &self.node.config.run_dir);
+                self.source.publish_to_running(entries, run_dir).await;
                 last = Some(read);
             }
             input.finish(pass);

@@ -6,10 +6,13 @@ mod feature;
 mod rules;
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use clustermesh_process::feed::{Entries, Feed};
-use clustermesh_proxy_core::feed::{Event, Item};
+use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, LOCK_NAME};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
@@ -28,6 +31,8 @@ metrics! {
         missing: Gauge,
     }
 }
+
+const RUNNING_POLLED_EVERY: Duration = Duration::from_millis(200);
 
 type Subscriber = Box<dyn Fn(&Event) + Send + Sync>;
 
@@ -93,6 +98,15 @@ impl Source {
             union.extend(entries.map(|(key, entry)| (format!("{name}/{key}"), entry.clone())));
         }
         feed.publish(union).await
+    }
+
+    /// Like [`Self::publish`], but it also waits for a proxy that runs and has not connected. That one serves older entries.
+    pub async fn publish_to_running(&self, entries: Entries<Item>, run_dir: &Path) {
+        let lock = run_dir.join(DIRECTORY_NAME).join(LOCK_NAME);
+        let is_running = || File::open(&lock).is_ok_and(|lock| lock.try_lock_shared().is_err());
+        while !self.publish(entries.clone()).await && is_running() {
+            tokio::time::sleep(RUNNING_POLLED_EVERY).await;
+        }
     }
 }
 

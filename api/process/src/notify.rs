@@ -43,6 +43,17 @@ pub fn notify_stopping() -> std::io::Result<()> {
     }
 }
 
+/// Tells the service manager that another process now is the service's main one; without a manager it does nothing.
+///
+/// # Errors
+/// When the socket that the environment names cannot be reached.
+pub fn notify_main_process(pid: u32) -> std::io::Result<()> {
+    match std::env::var(NOTIFY_SOCKET_VARIABLE) {
+        Ok(socket) if !socket.is_empty() => send(&socket, format!("MAINPID={pid}\n").as_bytes()),
+        _ => Ok(()),
+    }
+}
+
 fn send(socket: &str, message: &[u8]) -> std::io::Result<()> {
     let address = match socket.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name)?,

@@ -64,6 +64,16 @@ clustermesh:
 proxy:
   # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
   enabled: false
+  # Time that open connections get when the proxy is replaced. WebSockets and streams that last longer are closed.
+  drainSeconds: 90
+  # Keep it 15 seconds above drainSeconds.
+  terminationGracePeriodSeconds: 105
+  # Limit of a node's connections, and of its concurrent requests
+  connectionsMax: 16384
+  # The same for one client address
+  clientConnectionsMax: 2048
+  # The same for the pods of one identity
+  workloadConnectionsMax: 4096
   resources: {requests: {cpu: 50m, memory: 32Mi}}
 
 # Ingress and Gateway API, with the class `clustermesh`: docs/guides/gateway.md. It also starts the proxy, and lets the

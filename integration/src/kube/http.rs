@@ -1,12 +1,13 @@
 //! The chart's proxy enforces the HTTP rules of a `CiliumNetworkPolicy`.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use super::images::TRAFFIC;
 use super::manifests::NAMESPACE;
-use super::rows::clusters;
+use super::rows::{PRODUCT_NAMESPACE, clusters};
 use super::{Scene, family};
 use crate::demo::Measured;
 use crate::lab::host::run;
@@ -35,7 +36,8 @@ spec:
     )
 }
 
-pub async fn http(scene: &Scene) -> Result<Measured> {
+/// Starts the pod, and returns a URL that its policy allows.
+async fn enforce(scene: &Scene) -> Result<String> {
     let [_, b] = clusters(scene)?;
     let client = scene.lab.cluster(1).node(1);
     let first = b.nodes().next().context("no node")?;
@@ -57,13 +59,57 @@ pub async fn http(scene: &Scene) -> Result<Measured> {
         })
         .await?;
     }
+    Ok(url)
+}
+
+async fn remove(scene: &Scene) -> Result<()> {
+    let [_, b] = clusters(scene)?;
     let path = b.folder().join("orders.yaml");
-    b.kubectl(&format!(
-        "delete --wait=false --filename {}",
-        path.display()
-    ))
-    .await?;
+    let delete = format!("delete --wait=false --filename {}", path.display());
+    b.kubectl(&delete).await.map(drop)
+}
+
+pub async fn http(scene: &Scene) -> Result<Measured> {
+    let url = enforce(scene).await?;
+    remove(scene).await?;
     Ok(Measured::statement(format!(
         "GET {url} passes, and DELETE is refused"
+    )))
+}
+
+pub async fn proxy_replaced(scene: &Scene) -> Result<Measured> {
+    const BATCH: usize = 20;
+    let [_, b] = clusters(scene)?;
+    let url = format!("{}?[1-{BATCH}]", enforce(scene).await?);
+    let is_done = AtomicBool::new(false);
+    let load = async {
+        let mut asked = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            let mut curl = scene.lab.cluster(1).node(1).command(Path::new("curl"));
+            curl.args(["--silent", "--show-error", "--fail-early", "--noproxy", "*"]);
+            curl.args(["--max-time", "20", "--rate", "100/s", &url]);
+            let got = String::from_utf8(run(&mut curl).await?.stdout)?;
+            ensure!(got.matches("GET /orders/7").count() == BATCH, "{got}");
+            asked += BATCH;
+        }
+        Ok(asked)
+    };
+    let replace = async {
+        let proxies = format!("daemonset/clustermesh-proxy --namespace={PRODUCT_NAMESPACE}");
+        let pods = format!(
+            "pods --selector=app.kubernetes.io/name=clustermesh-proxy --namespace={PRODUCT_NAMESPACE}"
+        );
+        b.kubectl(&format!("rollout restart {proxies}")).await?;
+        b.wait(&format!("rollout status {proxies}")).await?;
+        // This returns when the pods are gone, also those of before the rollout.
+        b.kubectl(&format!("delete {pods}")).await?;
+        b.wait(&format!("rollout status {proxies}")).await?;
+        is_done.store(true, Ordering::Relaxed);
+        anyhow::Ok(())
+    };
+    let (asked, ()) = tokio::try_join!(load, replace)?;
+    remove(scene).await?;
+    Ok(Measured::statement(format!(
+        "{asked} requests, none failed"
     )))
 }

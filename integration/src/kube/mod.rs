@@ -158,6 +158,10 @@ const ROWS: &[(&str, &str)] = &[
         "the chart's proxy enforces a policy's HTTP rules",
     ),
     (
+        "proxy-replaced",
+        "B's proxies replaced by a rollout, and then deleted, under load: no request fails",
+    ),
+    (
         "spiffe",
         "a pod gets the SVID of its service account from the Workload API, and a hostNetwork pod gets none",
     ),
@@ -310,6 +314,7 @@ impl Scene {
             "api-server" => api_server::api_server(self).await,
             "dns" => dns::dns(self).await,
             "http-policy" => http::http(self).await,
+            "proxy-replaced" => http::proxy_replaced(self).await,
             "spiffe" => spiffe::spiffe(self).await,
             "runtime" => runtime::runtime(self).await,
             "egress" => egress::egress(self).await,

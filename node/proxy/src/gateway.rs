@@ -5,9 +5,10 @@
 mod forward;
 mod tls;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
@@ -17,19 +18,17 @@ use clustermesh_proxy_core::feed::{Event, Item};
 use clustermesh_proxy_core::route::{self, Arrival, Router};
 use rustls::sign::CertifiedKey;
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
-use tokio::task::AbortHandle;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
 use crate::Context;
+use crate::handover::{Ports, Sockets};
 use crate::http::{self, Watched};
 use crate::telemetry::{Events, Fault};
 
 /// The agent puts this in front of the keys of its feature `gateway`.
 const KEY_PREFIX: &str = "gateway/";
 const BACKLOG: i32 = 4096;
-const BIND_EVERY: Duration = Duration::from_secs(1);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 /// Limit of the warnings in the agent's status.
 const WARNINGS_MAX: usize = 16;
@@ -55,6 +54,7 @@ impl Shared {
 struct Warnings {
     all: Arc<Mutex<BTreeMap<String, String>>>,
     events: Events,
+    sockets: Sockets,
 }
 
 impl Warnings {
@@ -73,18 +73,13 @@ impl Warnings {
     }
 
     fn report(&self) {
+        // The agent keeps the last report, and only the owner of the listeners knows their faults.
+        if !self.sockets.is_owner() {
+            return;
+        }
         let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         let first = all.values().take(WARNINGS_MAX).cloned().collect();
         self.events.send(Event::GatewayWarnings(first));
-    }
-}
-
-/// Closes its listener when it is dropped. Open connections go on.
-struct Accepting(AbortHandle);
-
-impl Drop for Accepting {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 
@@ -92,7 +87,9 @@ impl Drop for Accepting {
 pub struct Gateways {
     context: Context,
     state: Shared,
-    ports: BTreeMap<u16, Accepting>,
+    ports: BTreeSet<u16>,
+    listeners: Ports,
+    was_owner: bool,
     warnings: Warnings,
 }
 
@@ -103,14 +100,17 @@ impl Gateways {
             warnings: Warnings {
                 all: Arc::default(),
                 events: context.events.clone(),
+                sockets: context.sockets.clone(),
             },
+            listeners: Ports::new(KEY_PREFIX, context.sockets.clone()),
+            was_owner: false,
             context,
             state: Shared::default(),
-            ports: BTreeMap::new(),
+            ports: BTreeSet::new(),
         }
     }
 
-    /// Applies a change of the feed. Afterwards each port listens, or has a warning.
+    /// Applies a change of the feed.
     pub fn apply(&mut self, change: &Change<Item>) {
         let changed = change.changed.iter().filter_map(|key| {
             let item = match change.entries.get(key).map(|entry| &entry.value) {
@@ -133,21 +133,34 @@ impl Gateways {
                 _ => {}
             }
         }
-        let wanted: Vec<u16> = state.router.ports().collect();
+        let wanted: BTreeSet<u16> = state.router.ports().collect();
         let conflict = state.router.conflicts().first().cloned();
         drop(state);
         self.warnings.set("conflict", conflict);
-        for (port, _) in self.ports.extract_if(.., |port, _| !wanted.contains(port)) {
+        for port in self.ports.difference(&wanted) {
             self.warnings.set(&port.to_string(), None);
         }
-        for port in wanted {
-            if !self.ports.contains_key(&port) {
-                self.ports.insert(port, self.open(port));
-            }
-        }
+        self.ports = wanted;
         if change.first {
             self.warnings.report();
         }
+    }
+
+    /// Afterwards each port listens, or has a warning. Returns false if one has a warning.
+    pub fn repair(&mut self) -> bool {
+        self.listeners.keep_only(&self.ports);
+        let mut is_complete = true;
+        for port in self.ports.clone() {
+            let text =
+                |error| format!("cannot listen on port {port} for a gateway: {error}; retrying");
+            let warning = self.open(port).err().map(text);
+            is_complete &= warning.is_none();
+            self.warnings.set(&port.to_string(), warning);
+        }
+        if !std::mem::replace(&mut self.was_owner, self.context.sockets.is_owner()) {
+            self.warnings.report();
+        }
+        is_complete
     }
 
     fn certificate(&self, key: &str, item: Option<&route::Item>) -> Option<Arc<CertifiedKey>> {
@@ -168,36 +181,19 @@ impl Gateways {
         loaded?.ok().map(Arc::new)
     }
 
-    fn open(&self, port: u16) -> Accepting {
-        let (context, state, warnings) = (
-            self.context.clone(),
-            self.state.clone(),
-            self.warnings.clone(),
-        );
-        let mut bound = listen(port, &state);
-        let task = tokio::spawn(async move {
-            let (listener, acceptor) = loop {
-                let text = |error| {
-                    format!("cannot listen on port {port} for a gateway: {error}; retrying")
-                };
-                warnings.set(&port.to_string(), bound.as_ref().err().map(text));
-                if let Ok(both) = bound {
-                    break both;
-                }
-                tokio::time::sleep(BIND_EVERY).await;
-                bound = listen(port, &state);
-            };
-            let workers = context.workers.clone();
-            let connection = move |io, client| {
+    fn open(&mut self, port: u16) -> io::Result<()> {
+        let accept = |listener| {
+            let (context, state) = (self.context.clone(), self.state.clone());
+            let acceptor = tls::acceptor(port, state.clone()).map_err(io::Error::other)?;
+            Ok(context.workers.clone().accept(listener, move |io, client| {
                 serve(io, client, acceptor.clone(), state.clone(), context.clone())
-            };
-            workers.accept(listener, connection).await;
-        });
-        Accepting(task.abort_handle())
+            }))
+        };
+        self.listeners.serve(port, || listen(port), accept)
     }
 }
 
-fn listen(port: u16, state: &Shared) -> io::Result<(TcpListener, TlsAcceptor)> {
+fn listen(port: u16) -> io::Result<OwnedFd> {
     let (socket, address) = match Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None) {
         Ok(socket) => {
             socket.set_only_v6(false)?;
@@ -212,8 +208,7 @@ fn listen(port: u16, state: &Shared) -> io::Result<(TcpListener, TlsAcceptor)> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    let acceptor = tls::acceptor(port, state.clone()).map_err(io::Error::other)?;
-    Ok((TcpListener::from_std(socket.into())?, acceptor))
+    Ok(socket.into())
 }
 
 async fn serve(
@@ -226,6 +221,9 @@ async fn serve(
     let Ok(local) = io.socket().local_addr() else {
         return;
     };
+    let port = local.port().to_string();
+    let admitted = context.limits.connection(io, &port, &context.ending);
+    let Some(io) = admitted.await else { return };
     let protocol = state.read().router.protocol(local.port());
     let handler = |server_name| {
         let connection = Arc::new(forward::Connection {
@@ -238,18 +236,19 @@ async fn serve(
             local: SocketAddr::new(local.ip().to_canonical(), local.port()),
             state,
             events: context.events.clone(),
+            limits: context.limits.clone(),
         });
         move |request| connection.clone().handle(request)
     };
     match protocol {
         None => {}
-        Some(ListenerProtocol::Http) => http::serve(io, &context.drain, handler(None)).await,
+        Some(ListenerProtocol::Http) => http::serve(io, &context.ending, handler(None)).await,
         Some(ListenerProtocol::Https) => {
             let handshake = tokio::time::timeout(HANDSHAKE_WITHIN, acceptor.accept(io)).await;
             match handshake.map_err(io::Error::from).flatten() {
                 Ok(io) => {
                     let name = io.get_ref().1.server_name().unwrap_or_default().to_owned();
-                    http::serve(io, &context.drain, handler(Some(name))).await;
+                    http::serve(io, &context.ending, handler(Some(name))).await;
                 }
                 // Load balancers check a port by connecting and closing.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}

@@ -4,6 +4,8 @@ mod idle;
 mod linger;
 mod pool;
 mod server;
+mod stall;
+mod tap;
 mod upstream;
 
 use std::io;
@@ -17,11 +19,14 @@ use http_body_util::{BodyExt as _, Full};
 pub use idle::Watched;
 pub(crate) use pool::dial;
 pub use pool::expire_idle;
-pub use server::serve;
+pub use server::{Ending, serve};
 pub use upstream::{ForwardError, Protocol, Upstream, forward};
 
 /// Limit of the head of a request or response, as Envoy's.
 const HEAD_BYTES_MAX: u32 = 60 << 10;
+
+/// Content type of a TLS record. No HTTP request begins with this byte.
+pub(crate) const TLS_HANDSHAKE: u8 = 22;
 
 /// A streamed body, with its trailers.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;

@@ -4,15 +4,16 @@
 //! The main thread applies changes and accepts connections. [`workers`] serve them.
 
 mod gateway;
+pub mod handover;
 pub mod http;
+pub mod limits;
 mod link;
 pub mod namespace;
 mod policy;
 pub mod program;
+mod service;
 pub mod telemetry;
 pub mod workers;
-
-use clustermesh_process::Drain;
 
 /// The shared parts that policies and gateways get. Clones share it.
 #[derive(Clone)]
@@ -21,6 +22,10 @@ pub struct Context {
     pub workers: workers::Workers,
     /// The queue to the agent.
     pub events: telemetry::Events,
-    /// The process waits at its end until all clones are dropped. Close listeners when it is draining.
-    pub drain: Drain,
+    /// The shares of clients and workloads.
+    pub limits: limits::Limits,
+    /// The listeners, which all proxies of the node share.
+    pub sockets: handover::Sockets,
+    /// The end of the process.
+    pub ending: http::Ending,
 }

@@ -1,17 +1,16 @@
 //! The network namespace to which the eBPF programs redirect connections. It has no address, no firewall and one veth pair.
 //!
-//! It ends with the process, and the pair with it. So nothing can be redirected to a proxy that is gone.
+//! It ends with the last proxy that shares it, and the pair with it. So nothing can be redirected to a proxy that is gone.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 
 use anyhow::Context as _;
 use clustermesh_netlink::{self as netlink, VethPair};
 use clustermesh_proxy_core::feed::{DEVICE, Device};
 use rtnetlink::Handle;
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
 
 use crate::namespace::Namespace;
 
@@ -82,7 +81,7 @@ async fn set_up(handle: &Handle, name: &str, device: Device) -> anyhow::Result<n
 }
 
 /// Listens on one port of all addresses, of both families.
-pub fn listen(namespace: &Namespace, port: u16) -> io::Result<TcpListener> {
+pub fn listen(namespace: &Namespace, port: u16) -> io::Result<OwnedFd> {
     let any = match netlink::has_ipv6() {
         true => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         false => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -99,5 +98,5 @@ pub fn listen(namespace: &Namespace, port: u16) -> io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket.into())
 }

@@ -2,9 +2,9 @@
 
 mod server_name;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +18,11 @@ use clustermesh_proxy_core::policy::{Connection, Rules};
 use http::{Request, Response, StatusCode, Version};
 use socket2::SockRef;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
 use tracing::{debug, info, warn};
 
+use crate::handover::Ports;
 use crate::http::{Body, ForwardError, Protocol, Upstream, Watched, answer, forward, serve};
+use crate::limits::Limits;
 use crate::namespace::Namespace;
 use crate::telemetry::{Events, Fault, Pending};
 use crate::{Context, link};
@@ -30,41 +31,47 @@ use crate::{Context, link};
 const PORTS_MAX: usize = 1_024;
 /// The kernel gets a new pod, or a new address of a name, before the proxy does. A connection waits so long for its rules.
 const RULES_WITHIN: Duration = Duration::from_secs(2);
+/// Key of the namespace among the shared sockets.
+const NAMESPACE_KEY: &str = "namespace";
 
-/// The rules, and a listener for each of their ports. Dropping it closes the listeners.
+/// The workload of each local pod's address. The limits count by it.
+type Workloads = HashMap<IpAddr, Arc<str>>;
+
+/// The rules, and a listener for each of their ports.
 pub struct Enforcer {
     context: Context,
     rules: watch::Sender<Arc<Rules>>,
     device: Option<Device>,
     ports: BTreeSet<u16>,
-    namespace: Option<Namespace>,
-    listeners: BTreeMap<u16, AbortHandle>,
-    tasks: JoinSet<()>,
+    workloads: watch::Sender<Workloads>,
+    listeners: Ports,
     fault: LastFault,
 }
 
 impl Enforcer {
     pub fn new(context: Context) -> Self {
         Self {
+            listeners: Ports::new("policy/", context.sockets.clone()),
             context,
             rules: watch::Sender::default(),
             device: None,
             ports: BTreeSet::new(),
-            namespace: None,
-            listeners: BTreeMap::new(),
-            tasks: JoinSet::new(),
+            workloads: watch::Sender::default(),
             fault: LastFault::default(),
         }
     }
 
     /// Puts the rules in force. They count from the next request on, also on open connections.
-    pub async fn apply(&mut self, entries: &Entries<Item>) {
+    pub fn apply(&mut self, entries: &Entries<Item>) {
         let mut workloads = Vec::new();
-        for entry in entries.values() {
+        let mut by_address = Workloads::new();
+        for (key, entry) in entries {
             if let Item::Device(device) = &entry.value {
                 self.device = Some(*device);
             } else if let Item::Policy(workload) = &entry.value {
                 workloads.push(workload);
+                let (key, addresses) = (Arc::<str>::from(&**key), workload.addresses.iter());
+                by_address.extend(addresses.map(|address| (*address, Arc::clone(&key))));
             }
         }
         let grants = workloads.iter().flat_map(|workload| &workload.grants);
@@ -77,8 +84,8 @@ impl Enforcer {
                 "invalid HTTP rules allow nothing; apply their policy again to see the field"
             );
         }
+        self.workloads.send_replace(by_address);
         self.rules.send_replace(Arc::new(rules));
-        self.repair().await;
     }
 
     /// Creates what is missing of namespace and listeners, and tells the agent whether that has worked.
@@ -94,36 +101,22 @@ impl Enforcer {
             Ok(()) if self.fault.clear() => info!("HTTP rules are enforced again"),
             _ => {}
         }
-        let fault = self.fault.current().map(str::to_owned);
-        self.context.events.send(Event::Enforcing { fault });
+        if self.context.sockets.is_owner() {
+            let fault = self.fault.current().map(str::to_owned);
+            self.context.events.send(Event::Enforcing { fault });
+        }
     }
 
     async fn listen(&mut self) -> anyhow::Result<()> {
-        let Some(device) = self.device else {
+        self.listeners.keep_only(&self.ports);
+        let Some(namespace) = self.namespace().await? else {
+            self.listeners.keep_only(&BTreeSet::new());
             return Ok(());
         };
-        let namespace = match &self.namespace {
-            Some(known) if link::update(known, device).await? => known.clone(),
-            _ => {
-                self.listeners.clear();
-                self.tasks.abort_all();
-                self.namespace.insert(link::create(device).await?).clone()
-            }
-        };
-        self.listeners.retain(|port, listener| {
-            if !self.ports.contains(port) {
-                listener.abort();
-            }
-            self.ports.contains(port)
-        });
-        while self.tasks.try_join_next().is_some() {}
         let mut outcome = Ok(());
         for port in self.ports.clone().into_iter().take(PORTS_MAX) {
-            if !self.listeners.contains_key(&port) {
-                let opened = self.open(&namespace, port);
-                outcome =
-                    outcome.and(opened.with_context(|| format!("cannot listen on port {port}")));
-            }
+            let opened = self.open(&namespace, port);
+            outcome = outcome.and(opened.with_context(|| format!("cannot listen on port {port}")));
         }
         ensure!(
             self.ports.len() <= PORTS_MAX,
@@ -132,24 +125,41 @@ impl Enforcer {
         outcome
     }
 
+    /// The shared namespace. Its owner creates and repairs it.
+    async fn namespace(&mut self) -> anyhow::Result<Option<Namespace>> {
+        let sockets = &self.context.sockets;
+        let shared = sockets.get(NAMESPACE_KEY).map(Namespace);
+        let Some(device) = self.device.filter(|_| sockets.is_owner()) else {
+            return Ok(shared);
+        };
+        if let Some(known) = &shared
+            && link::update(known, device).await?
+        {
+            return Ok(shared);
+        }
+        self.listeners.keep_only(&BTreeSet::new());
+        let created = link::create(device).await?;
+        sockets.insert(NAMESPACE_KEY, Arc::clone(&created.0));
+        Ok(Some(created))
+    }
+
     fn open(&mut self, namespace: &Namespace, port: u16) -> io::Result<()> {
-        let socket = link::listen(namespace, port)?;
-        let (context, rules, namespace) = (
-            self.context.clone(),
-            self.rules.subscribe(),
-            namespace.clone(),
-        );
-        let accept = context.workers.clone().accept(socket, move |io, client| {
-            connection(
-                io,
-                client,
-                context.clone(),
-                rules.clone(),
-                namespace.clone(),
-            )
-        });
-        self.listeners.insert(port, self.tasks.spawn(accept));
-        Ok(())
+        let accept = |socket| {
+            let (context, namespace) = (self.context.clone(), namespace.clone());
+            let (rules, workloads) = (self.rules.subscribe(), self.workloads.subscribe());
+            Ok(context.workers.clone().accept(socket, move |io, client| {
+                connection(
+                    io,
+                    client,
+                    context.clone(),
+                    rules.clone(),
+                    workloads.clone(),
+                    namespace.clone(),
+                )
+            }))
+        };
+        self.listeners
+            .serve(port, || link::listen(namespace, port), accept)
     }
 }
 
@@ -159,6 +169,8 @@ struct Client {
     /// For HTTP/1.1 and HTTP/2. The pod gets the version that the client speaks, as it would without a proxy.
     upstreams: [Upstream; 2],
     events: Events,
+    limits: Limits,
+    workload: Arc<str>,
 }
 
 async fn connection(
@@ -166,6 +178,7 @@ async fn connection(
     source: SocketAddr,
     context: Context,
     mut rules: watch::Receiver<Arc<Rules>>,
+    workloads: watch::Receiver<Workloads>,
     namespace: Namespace,
 ) {
     let connection = match redirected(&io, source) {
@@ -191,6 +204,10 @@ async fn connection(
             .is_ok()
     };
     let _ = tokio::time::timeout(RULES_WITHIN, covered).await;
+    let pod = connection.pod_and_peer().0;
+    let workload = workloads.borrow().get(&pod).cloned().unwrap_or_default();
+    let admitted = context.limits.connection(io, &workload, &context.ending);
+    let Some(io) = admitted.await else { return };
     let has_names = rules.borrow().server_names(&connection).next().is_some();
     if has_names {
         match server_name::begins_handshake(&io).await {
@@ -203,6 +220,8 @@ async fn connection(
         connection,
         upstreams,
         events: context.events,
+        limits: context.limits,
+        workload,
     });
     let mut current = Arc::clone(&rules.borrow_and_update());
     let handle = move |mut request: Request<Body>| {
@@ -221,7 +240,7 @@ async fn connection(
         };
         Arc::clone(&client).respond(request, refusal)
     };
-    serve(io, &context.drain, handle).await;
+    serve(io, &context.ending, handle).await;
 }
 
 fn redirected(io: &Watched, source: SocketAddr) -> io::Result<Connection> {
@@ -251,9 +270,14 @@ impl Client {
         let upstream = &self.upstreams[usize::from(request.version() == Version::HTTP_2)];
         let response = match refusal {
             Some(refusal) => refusal,
-            None => forward(request, upstream)
-                .await
-                .unwrap_or_else(ForwardError::into_response),
+            None => {
+                let send = || async {
+                    let sent = forward(request, upstream).await;
+                    sent.unwrap_or_else(ForwardError::into_response)
+                };
+                let client = connection.source.ip();
+                self.limits.request(client, &self.workload, send).await
+            }
         };
         self.events.finish(pending, response.status());
         response

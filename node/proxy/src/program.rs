@@ -1,10 +1,10 @@
 //! The command line of `clustermesh-proxy`, and its main loop.
 
-use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -12,21 +12,31 @@ use clap::Parser;
 use clustermesh_process::feed::{self, Change};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
-    AdminPages, AdminServer, DrainEnd, LogFormat, ReadyToken, Startup, drain, logging,
-    notify_ready, raise_file_limit, shutdown_signal,
+    DrainTrigger, LogFormat, ReadyToken, Startup, Tasks, drain, logging, notify_ready,
+    raise_file_limit, shutdown_signal,
 };
 use clustermesh_proxy_core::feed::{Item, SOCKET_NAME};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::Context;
 use crate::gateway::Gateways;
+use crate::handover::Sockets;
+use crate::http::Ending;
+use crate::limits::{Limits, Shares};
 use crate::policy::Enforcer;
-use crate::telemetry::Events;
+use crate::telemetry::{Events, Fault};
 use crate::workers::Workers;
+use crate::{Context, service};
 
-/// Time that open requests get after SIGTERM. New connections wait meanwhile, so it is short.
-const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
+/// Time that open requests get without a successor. New connections fail meanwhile, so it is short.
+const ALONE_DRAIN_DEADLINE: Duration = Duration::from_secs(5);
+const OPEN_POLLED_EVERY: Duration = Duration::from_millis(50);
+/// Time for the last events to reach the agent.
+const LAST_EVENTS_WITHIN: Duration = Duration::from_millis(100);
+/// Another program may hold the port of a gateway.
+const BIND_EVERY: Duration = Duration::from_secs(1);
 const REPAIR_EVERY: Duration = Duration::from_secs(5);
 /// Limit of worker threads, unless `--threads` is given.
 const THREADS_BY_DEFAULT_MAX: usize = 8;
@@ -41,15 +51,28 @@ struct Arguments {
     /// Worker threads [default: one for each processor, at most 8]
     #[arg(long, value_name = "NUMBER")]
     threads: Option<NonZeroUsize>,
-    /// Limit of client connections, for HTTP rules and for gateways each. Further ones are closed at once.
+    /// Limit of client connections, for HTTP rules and for gateways each. Further ones are closed at once. Concurrent
+    /// requests have the same limit.
     #[arg(long, value_name = "NUMBER", default_value_t = 16_384)]
     connections_max: usize,
-    /// The same limit for one client address.
+    /// The same limits for one client address.
     #[arg(long, value_name = "NUMBER", default_value_t = 2_048)]
     client_connections_max: usize,
-    /// Serve `/readyz` here. The proxy is ready when it has the agent's configuration. Its metrics are among the agent's.
-    #[arg(long, value_name = "ADDRESS:PORT")]
-    admin: Option<SocketAddr>,
+    /// The same limits for the pods of one identity. Behind gateways, the limit of concurrent requests for one Service.
+    #[arg(long, value_name = "NUMBER", default_value_t = 4_096)]
+    workload_connections_max: usize,
+    /// Time that open connections get after another proxy has taken over. Unused HTTP/1.1 connections end within 60 seconds.
+    #[arg(long, value_name = "SECONDS", default_value_t = 90)]
+    drain_seconds: u32,
+    /// After SIGTERM, go on serving for at most this time, until another proxy has taken over.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    await_successor_seconds: u32,
+    /// Listen on this Unix socket once the proxy has its configuration and its listeners. Its metrics are among the agent's.
+    #[arg(long, value_name = "PATH")]
+    ready_socket: Option<PathBuf>,
+    /// Only check that a proxy listens on this `--ready-socket`.
+    #[arg(long, value_name = "PATH", exclusive = true)]
+    check_ready: Option<PathBuf>,
     /// `text` or `json`.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: String,
@@ -69,33 +92,38 @@ pub fn main() -> ExitCode {
 
 #[tokio::main(flavor = "current_thread")]
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
+    if let Some(path) = &arguments.check_ready {
+        let connected = std::os::unix::net::UnixStream::connect(path).map(drop);
+        return connected.context("the proxy is not ready; check its log, and that the agent runs");
+    }
     logging::init(arguments.log_format.parse::<LogFormat>()?)?;
     raise_file_limit()?;
     let processors = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let threads = arguments
         .threads
         .or(NonZeroUsize::new(processors.min(THREADS_BY_DEFAULT_MAX)));
-    let permits = || Permits::new(arguments.connections_max, arguments.client_connections_max);
+    let shares = Shares {
+        all: arguments.connections_max,
+        client: arguments.client_connections_max,
+        workload: arguments.workload_connections_max,
+    };
+    // Anybody can fill the limits of a gateway. That must not stop the connections between pods.
+    let permits = [(); 2].map(|()| Permits::new(shares.all, shares.client));
     let (trigger, ending) = drain();
     let startup = Startup::new();
-    let unconfigured = startup.token("configuration from the agent");
-    if let Some(address) = arguments.admin {
-        let pages = AdminPages::new(Arc::default(), startup, Arc::new(|| Ok(())));
-        let admin = AdminServer::bind(address, pages).await;
-        let admin = admin.with_context(|| format!("--admin {address}"))?;
-        ending.spawn("admin", admin.serve(DrainEnd::of(&ending)));
+    let unready = startup.token("configuration and listeners");
+    if let Some(path) = arguments.ready_socket.clone() {
+        ending.spawn("ready", service::show_ready(path, startup));
     }
     let (events, queued) = Events::new();
     ending.spawn("faults", events.clone().report_faults());
     let (changes, changed) = mpsc::channel(1);
     let socket = arguments.run_dir.join(SOCKET_NAME);
-    // It outlasts the main loop, so that the agent hears of the last requests.
     ending.spawn("feed", async move {
         let apply = |change| {
             let changes = changes.clone();
             async move {
                 let (confirm, confirmed) = oneshot::channel();
-                // A proxy that is ending confirms nothing.
                 if changes.send((change, confirm)).await.is_err() || confirmed.await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -104,48 +132,125 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         feed::follow(&socket, queued, apply).await;
     });
     let context = Context {
-        workers: Workers::start(threads.unwrap_or(NonZeroUsize::MIN), permits())?,
+        workers: Workers::start(threads.unwrap_or(NonZeroUsize::MIN), permits[0].clone())?,
         events,
-        drain: ending,
+        limits: Limits::new(shares, shares.workload),
+        sockets: Sockets::share(&arguments.run_dir, &ending)?,
+        ending: Ending {
+            tasks: Tasks::clone(&ending),
+            has_successor: Arc::default(),
+        },
     };
+    let gateways = Gateways::new(Context {
+        workers: context.workers.clone().with_permits(permits[1].clone()),
+        // One port often serves all Ingresses, so its share is larger than a workload's.
+        limits: Limits::new(shares, shares.all.div_ceil(2)),
+        ..context.clone()
+    });
+    let open = move || permits.iter().map(Permits::taken).sum::<usize>();
+    let (still_open, sockets) = (open.clone(), context.sockets.clone());
+    context.ending.tasks.spawn("connections", async move {
+        let _holds_the_drain = ending;
+        sockets.until_ended().await;
+        while still_open() > 0 {
+            sleep(OPEN_POLLED_EVERY).await;
+        }
+    });
+    let hangups = signal(SignalKind::hangup())?;
     if let Err(error) = notify_ready() {
         warn!(%error, "cannot notify the service manager (systemd) that the proxy is ready");
     }
+    let life = async {
+        tokio::select! {
+            failed = trigger.failed() => return Err(failed.into()),
+            signal = shutdown_signal() => signal?,
+            () = service::until_replaced(hangups, &context.sockets) => {}
+        }
+        end(&arguments, &context, trigger, open).await;
+        Ok(())
+    };
+    // Changes are applied during the drain too, because open connections must follow the rules.
     tokio::select! {
-        () = apply_changes(context, permits(), changed, unconfigured) => {}
-        failed = trigger.failed() => return Err(failed.into()),
-        signal = shutdown_signal() => signal?,
+        () = apply_changes(context.clone(), gateways, changed, unready) => {
+            anyhow::bail!("the task that follows the agent has ended; this is a bug, please report it")
+        }
+        ended = life => ended,
     }
-    trigger.drain(DRAIN_DEADLINE).await;
-    info!("stopped; connections under HTTP rules are dropped until a proxy runs again");
-    Ok(())
 }
 
-/// Gives each change to the users of the proxy. Dropping the future closes their listeners.
+/// Leaves new connections to a successor, and waits for the open ones.
+async fn end(
+    arguments: &Arguments,
+    context: &Context,
+    trigger: DrainTrigger,
+    open: impl Fn() -> usize,
+) {
+    let patience = Duration::from_secs(arguments.await_successor_seconds.into());
+    let shared = timeout(patience, context.sockets.until_shared()).await;
+    let has_successor = &context.ending.has_successor;
+    has_successor.store(shared.is_ok(), Ordering::Relaxed);
+    let deadline = if shared.is_ok() {
+        info!(open = open(), "another proxy takes the new connections");
+        Duration::from_secs(arguments.drain_seconds.into())
+    } else {
+        warn!("no other proxy takes over; new connections fail until one runs");
+        ALONE_DRAIN_DEADLINE
+    };
+    if !trigger.drain(deadline).await {
+        warn!(
+            count = open(),
+            "closing the connections that are still open"
+        );
+        (0..open()).for_each(|_| Fault::CutByDrain.count());
+    }
+    let report = async {
+        context.events.send_faults().await;
+        std::future::pending::<()>().await;
+    };
+    let _ = timeout(LAST_EVENTS_WITHIN, report).await;
+    info!("stopped");
+}
+
+/// Gives each change to the users of the proxy, and keeps their listeners.
 async fn apply_changes(
     context: Context,
-    gateway_permits: Permits,
+    mut gateways: Gateways,
     mut changes: mpsc::Receiver<(Change<Item>, oneshot::Sender<()>)>,
-    unconfigured: ReadyToken,
+    unready: ReadyToken,
 ) {
-    let mut unconfigured = Some(unconfigured);
-    // Anybody can fill the limit of a gateway. That must not stop the connections between pods.
-    let mut gateways = Gateways::new(Context {
-        workers: context.workers.clone().with_permits(gateway_permits),
-        ..context.clone()
-    });
+    let (mut unready, mut is_configured, mut pause) = (Some(unready), false, REPAIR_EVERY);
+    let sockets = context.sockets.clone();
+    let mut sockets_changed = sockets.changes();
     let mut enforcer = Enforcer::new(context);
     loop {
-        match tokio::time::timeout(REPAIR_EVERY, changes.recv()).await {
-            Ok(Some((change, confirm))) => {
-                gateways.apply(&change);
-                enforcer.apply(&change.entries).await;
-                drop(unconfigured.take());
-                // The agent may have gone meanwhile.
-                let _ = confirm.send(());
+        let change = tokio::select! {
+            change = changes.recv() => match change {
+                None => return,
+                change => change,
+            },
+            () = sockets_changed() => None,
+            () = sleep(pause) => None,
+        };
+        if let Some((change, _)) = &change {
+            gateways.apply(change);
+            enforcer.apply(&change.entries);
+            is_configured = true;
+        }
+        // Before that, it would close the listeners that it has inherited.
+        if is_configured {
+            pause = match gateways.repair() {
+                true => REPAIR_EVERY,
+                false => BIND_EVERY,
+            };
+            let has_sockets = sockets.has_role();
+            enforcer.repair().await;
+            if has_sockets && unready.take().is_some() {
+                sockets.note_serving();
             }
-            Ok(None) => return,
-            Err(_) => enforcer.repair().await,
+        }
+        if let Some((_, confirm)) = change {
+            // The agent may have gone meanwhile.
+            let _ = confirm.send(());
         }
     }
 }

@@ -23,7 +23,7 @@ pub enum Fault {
     ConnectionLimit,
     /// A client was silent for too long.
     Idle,
-    /// A request was ambiguous, too large, or no HTTP.
+    /// A request was ambiguous, or no HTTP.
     Malformed,
     /// No connection to a backend.
     BackendUnreachable,
@@ -37,10 +37,24 @@ pub enum Fault {
     ServerName,
     /// The agent was down or too slow for an event.
     EventLost,
+    /// A workload, or a port of a gateway, has its share of connections.
+    WorkloadConnectionLimit,
+    /// A workload or the node has its share of concurrent requests.
+    RequestLimit,
+    /// A client has its share of them.
+    ClientRequestLimit,
+    /// The head of a request was too large.
+    HeadTooLarge,
+    /// The body of a request has stalled.
+    SlowBody,
+    /// An HTTP/2 client has sent a flood of resets or of other frames.
+    Flood,
+    /// A connection was still open at the end of the drain.
+    CutByDrain,
 }
 
 /// In the order of [`Fault`].
-const REASONS: [&str; 9] = [
+const REASONS: [&str; 16] = [
     "connection_limit",
     "idle",
     "malformed",
@@ -50,6 +64,13 @@ const REASONS: [&str; 9] = [
     "tls_handshake",
     "server_name_denied",
     "event_lost",
+    "workload_connection_limit",
+    "request_limit",
+    "client_request_limit",
+    "head_too_large",
+    "slow_body",
+    "flood",
+    "cut_by_drain",
 ];
 
 static FAULTS: [AtomicU64; REASONS.len()] = [const { AtomicU64::new(0) }; REASONS.len()];
@@ -58,6 +79,11 @@ impl Fault {
     /// Counts it in the agent's metrics.
     pub fn count(self) {
         FAULTS[self as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn counted(self) -> u64 {
+        FAULTS[self as usize].load(Ordering::Relaxed)
     }
 }
 
@@ -98,15 +124,20 @@ impl Events {
     pub async fn report_faults(self) {
         loop {
             tokio::time::sleep(FAULTS_EVERY).await;
-            for (reason, counter) in REASONS.iter().zip(&FAULTS) {
-                if counter.load(Ordering::Relaxed) > 0
-                    && let Ok(place) = self.0.reserve().await
-                {
-                    place.send(Event::Faults {
-                        reason: (*reason).to_owned(),
-                        count: counter.swap(0, Ordering::Relaxed),
-                    });
-                }
+            self.send_faults().await;
+        }
+    }
+
+    /// Reports the faults since the last report.
+    pub async fn send_faults(&self) {
+        for (reason, counter) in REASONS.iter().zip(&FAULTS) {
+            if counter.load(Ordering::Relaxed) > 0
+                && let Ok(place) = self.0.reserve().await
+            {
+                place.send(Event::Faults {
+                    reason: (*reason).to_owned(),
+                    count: counter.swap(0, Ordering::Relaxed),
+                });
             }
         }
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 
 use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_process::Drain;
-use clustermesh_proxy_core::feed::{Event, SOCKET_NAME};
+use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, SOCKET_NAME};
 
 use super::{ProxyFeature, ProxyMetrics, Source, rules};
 use crate::base::config::Config;
@@ -39,7 +39,9 @@ impl Lifecycle for ProxyFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        vec![config.run_dir.join(SOCKET_NAME)]
+        [SOCKET_NAME, DIRECTORY_NAME]
+            .map(|name| config.run_dir.join(name))
+            .into()
     }
 }
 

@@ -10,6 +10,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-proxy
+  # The new pod shares the listeners of the old one, which ends only when the new one serves.
+  updateStrategy:
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -20,6 +23,7 @@ spec:
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
+      terminationGracePeriodSeconds: {{ .Values.proxy.terminationGracePeriodSeconds | toJson }}
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
       tolerations: {{ .Values.node.tolerations | toJson }}
@@ -27,18 +31,29 @@ spec:
         - name: proxy
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [clustermesh-proxy, --admin, "127.0.0.1:9969"]
-          readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9969, path: /readyz}
-            periodSeconds: 2
+          command: [clustermesh-proxy, --ready-socket=/run/pod/ready.sock, --await-successor-seconds=10]
+          args:
+            - --drain-seconds={{ .Values.proxy.drainSeconds | toJson }}
+            - --connections-max={{ .Values.proxy.connectionsMax | toJson }}
+            - --client-connections-max={{ .Values.proxy.clientConnectionsMax | toJson }}
+            - --workload-connections-max={{ .Values.proxy.workloadConnectionsMax | toJson }}
+          # A proxy that has become ready stays so.
+          startupProbe:
+            exec: {command: [clustermesh-proxy, --check-ready=/run/pod/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 3600
           securityContext:
             # It writes the sysctls of its own network namespace. Runtimes mount /proc/sys read-only in other containers.
             privileged: true
             readOnlyRootFilesystem: true
           resources: {{ .Values.proxy.resources | toJson }}
           volumeMounts:
-            - {name: run, mountPath: /run/clustermesh, readOnly: true}
+            - {name: run, mountPath: /run/clustermesh}
+            - {name: pod, mountPath: /run/pod}
       volumes:
         - name: run
           hostPath: {path: /run/clustermesh, type: DirectoryOrCreate}
+        - name: pod
+          emptyDir: {medium: Memory}
 {{- end }}

@@ -1,5 +1,7 @@
 //! HTTP rules, enforced by the node's proxy.
 
+mod handover;
+
 use std::net::SocketAddr;
 use std::path::Path;
 

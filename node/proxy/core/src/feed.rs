@@ -9,6 +9,12 @@ use crate::policy::Workload;
 /// Name of the agent's socket for the proxy, beside its other sockets.
 pub const SOCKET_NAME: &str = "proxy.sock";
 
+/// Name of the proxies' own directory, beside that socket.
+pub const DIRECTORY_NAME: &str = "proxy";
+
+/// A file in that directory. It is locked while a proxy runs.
+pub const LOCK_NAME: &str = "owner.lock";
+
 /// The host's end of the veth pair into the proxy's network namespace.
 pub const DEVICE: &str = "cm_proxy";
 

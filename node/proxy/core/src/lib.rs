@@ -1,6 +1,7 @@
 //! The decisions of the node's HTTP proxy, and the messages between it and the agent. No I/O.
 
 pub mod feed;
+pub mod framing;
 pub mod head;
 pub mod path;
 pub mod policy;

@@ -164,7 +164,9 @@ impl Rules {
 }
 
 impl Connection {
-    fn pod_and_peer(&self) -> (IpAddr, IpAddr) {
+    /// The address of the pod whose rules have redirected it, and that of the other side.
+    #[must_use]
+    pub fn pod_and_peer(&self) -> (IpAddr, IpAddr) {
         let (client, server) = (self.source.ip(), self.destination.ip());
         if self.is_egress {
             (client, server)

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Shared;
 use crate::http::{Body, ForwardError, Protocol, Upstream, answer, forward};
+use crate::limits::Limits;
 use crate::telemetry::{Events, Fault, Pending};
 
 /// Limit of failed connects for one request.
@@ -34,6 +35,7 @@ pub(super) struct Connection {
     pub local: SocketAddr,
     pub state: Shared,
     pub events: Events,
+    pub limits: Limits,
 }
 
 impl Connection {
@@ -56,7 +58,9 @@ impl Connection {
                 response
             }
             Decision::Forward { rule, backends } => {
-                let sent = self.send(request, &backends, &mut pending.exchange.destination);
+                let chosen = &mut pending.exchange.destination;
+                let send = || self.send(request, &backends, chosen);
+                let sent = self.limits.request(self.client.ip(), &backends, send);
                 let sent = timeout(rule.timeout.unwrap_or(Duration::MAX), sent).await;
                 let mut response = sent.unwrap_or_else(|_| {
                     Fault::BackendFailed.count();

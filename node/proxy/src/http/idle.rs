@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use clustermesh_process::listener::Slot;
+use clustermesh_process::permits::Permit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
@@ -21,6 +22,7 @@ pub struct Watched {
     period: Pin<Box<Sleep>>,
     has_moved: bool,
     _slot: Slot,
+    _share: Option<Permit>,
 }
 
 impl Watched {
@@ -30,7 +32,13 @@ impl Watched {
             period: Box::pin(tokio::time::sleep(IDLE_PERIOD)),
             has_moved: false,
             _slot: slot,
+            _share: None,
         }
+    }
+
+    /// Keeps its workload's permit for as long as the connection lasts.
+    pub(crate) fn hold(&mut self, share: Permit) {
+        self._share = Some(share);
     }
 
     /// The socket, for its addresses and options.

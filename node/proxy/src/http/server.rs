@@ -1,61 +1,130 @@
 //! Serves the requests of one client connection.
 
+#[cfg(test)]
+mod tests;
+
 use std::convert::Infallible;
+use std::error::Error;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use clustermesh_process::Drain;
-use clustermesh_proxy_core::head;
-use http::header::CONNECTION;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use clustermesh_process::{DrainPhase, Tasks};
+use clustermesh_proxy_core::head::{self, Malformed};
+use http::header::{CONNECTION, TRANSFER_ENCODING};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::linger::Lingering;
-use super::{Body, HEAD_BYTES_MAX, answer, streamed};
+use super::tap::{Findings, Tap};
+use super::{Body, HEAD_BYTES_MAX, answer, stall, streamed};
 use crate::telemetry::Fault;
 
 /// Time for the head of a request. It is also how long an HTTP/1 connection may stay unused.
 const HEAD_WITHIN: Duration = Duration::from_secs(60);
 /// Limit of concurrent HTTP/2 requests on one connection.
 const STREAMS_MAX: u32 = 256;
+/// Limit of a response's bytes that wait for a slow HTTP/2 client.
+const STREAM_BUFFER_BYTES_MAX: usize = 64 << 10;
+/// A connection floods if its client has cancelled more requests than this before their response, and most of all.
+const CANCELLED_MAX: u64 = 2 * STREAMS_MAX as u64;
+/// Time that such a connection gets for its other requests.
+const FLOOD_ENDS_WITHIN: Duration = Duration::from_secs(5);
+
+/// Tells connections that the process ends. Clones share it.
+#[derive(Clone)]
+pub struct Ending {
+    /// The drain.
+    pub tasks: Tasks,
+    /// Another proxy takes the new connections. It is set before the drain begins.
+    pub has_successor: Arc<AtomicBool>,
+}
+
+/// The requests of one connection share this.
+struct Client {
+    tasks: Tasks,
+    findings: Arc<Findings>,
+    asked: AtomicU64,
+    cancelled: AtomicU64,
+    speaks_http2: Notify,
+    is_flooding: AtomicBool,
+    floods: Notify,
+}
+
+/// Counts a request as cancelled if it is dropped with its client.
+struct Unanswered(Option<Arc<Client>>);
+
+impl Drop for Unanswered {
+    fn drop(&mut self) {
+        let Some(client) = &self.0 else { return };
+        let cancelled = client.cancelled.fetch_add(1, Ordering::Relaxed) + 1;
+        if cancelled > CANCELLED_MAX.max(client.asked.load(Ordering::Relaxed) / 2) {
+            client.is_flooding.store(true, Ordering::Relaxed);
+            client.floods.notify_one();
+        }
+    }
+}
 
 /// Serves HTTP/1.1, or HTTP/2 if the client begins with its preface, until the connection ends or the drain has closed it.
 ///
 /// `handle` gets each request in its [canonical form](head::canonicalise). Requests without one get status 400 here.
-pub async fn serve<I, F>(io: I, drain: &Drain, handle: impl FnMut(Request<Body>) -> F + Send)
+pub async fn serve<I, F>(io: I, ending: &Ending, handle: impl FnMut(Request<Body>) -> F + Send)
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
+    let client = Arc::new(Client {
+        tasks: ending.tasks.clone(),
+        findings: Arc::default(),
+        asked: AtomicU64::new(0),
+        cancelled: AtomicU64::new(0),
+        speaks_http2: Notify::new(),
+        is_flooding: AtomicBool::new(false),
+        floods: Notify::new(),
+    });
     // Only this connection's task takes the lock.
-    let (handle, has_asked) = (Mutex::new(handle), AtomicBool::new(false));
+    let handle = Mutex::new(handle);
     let service = service_fn(|request: Request<Incoming>| {
-        has_asked.store(true, Ordering::Relaxed);
-        let mut request = match request.version() {
-            Version::HTTP_2 => request.map(|body| Lingering(Some(body)).boxed_unsync()),
-            _ => request.map(streamed),
+        let is_http2 = request.version() == Version::HTTP_2;
+        let is_connect = request.method() == Method::CONNECT;
+        if client.asked.fetch_add(1, Ordering::Relaxed) == 0 && is_http2 {
+            client.findings.is_off.store(true, Ordering::Relaxed);
+            client.speaks_http2.notify_one();
+        }
+        let mut request = match is_http2 {
+            true => request.map(|body| Lingering(Some(body)).boxed_unsync()),
+            false => request.map(streamed),
         };
-        let handled = head::canonicalise(&mut request)
-            .map(|()| (handle.lock().unwrap_or_else(PoisonError::into_inner))(request));
+        let stalled = stall::watch(&mut request);
+        let handled = match client.refusal(&mut request) {
+            None => Ok((handle.lock().unwrap_or_else(PoisonError::into_inner))(
+                request,
+            )),
+            Some(refusal) => Err(refusal),
+        };
+        let mut unanswered = Unanswered(Some(Arc::clone(&client)));
         async move {
-            Ok::<_, Infallible>(match handled {
-                Ok(response) => response.await,
-                Err(malformed) => {
-                    Fault::Malformed.count();
-                    let mut response = answer(StatusCode::BAD_REQUEST, format!("{malformed}\n"));
-                    let close = HeaderValue::from_static("close");
-                    response.headers_mut().insert(CONNECTION, close);
-                    response
-                }
-            })
+            let mut response = match handled {
+                Err(refusal) => refusal,
+                Ok(response) => tokio::select! {
+                    biased;
+                    () = stalled => refuse(StatusCode::REQUEST_TIMEOUT, "the rest of the body has not come"),
+                    response = response => response,
+                },
+            };
+            if let Some(client) = unanswered.0.take().filter(|_| !is_http2) {
+                client.finish_http1(&mut response, is_connect);
+            }
+            Ok::<_, Infallible>(response)
         }
     });
     let mut builder = Builder::new(TokioExecutor::new());
@@ -67,28 +136,109 @@ where
     builder
         .http2()
         .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX);
-    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
+        .max_send_buf_size(STREAM_BUFFER_BYTES_MAX)
+        // The library tells nobody of the heads that it refuses, so its limit is only the second one.
+        .max_header_list_size(2 * HEAD_BYTES_MAX);
+    let io = TokioIo::new(Tap::new(io, Arc::clone(&client.findings)));
+    let mut connection = pin!(builder.serve_connection_with_upgrades(io, service));
     // hyper's own timeout begins only when it knows the HTTP version.
     let silent = async {
-        tokio::time::sleep(HEAD_WITHIN).await;
-        if has_asked.load(Ordering::Relaxed) {
+        sleep(HEAD_WITHIN).await;
+        if client.asked.load(Ordering::Relaxed) > 0 {
             std::future::pending::<()>().await;
+        }
+    };
+    let must_end = async {
+        ending.tasks.draining().await;
+        // Closing an unused HTTP/1 connection would race with its next request. It ends with the next response instead.
+        if ending.has_successor.load(Ordering::Relaxed) {
+            client.speaks_http2.notified().await;
         }
     };
     let ended = tokio::select! {
         biased;
+        () = client.floods.notified() => {
+            Fault::Flood.count();
+            connection.as_mut().graceful_shutdown();
+            let _ = timeout(FLOOD_ENDS_WITHIN, connection).await;
+            return;
+        }
         ended = connection.as_mut() => ended,
         () = silent => return Fault::Idle.count(),
-        () = drain.draining() => {
+        () = must_end => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
     if let Err(error) = ended {
         debug!(%error, "a client's connection has failed");
-        if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
-            Fault::Malformed.count();
+        if let Some(fault) = error.downcast_ref().and_then(fault_of) {
+            fault.count();
         }
+    }
+}
+
+impl Client {
+    fn refusal(&self, request: &mut Request<Body>) -> Option<Response<Body>> {
+        if self.is_flooding.load(Ordering::Relaxed) {
+            let text = "this connection has cancelled too many requests";
+            return Some(refuse(StatusCode::TOO_MANY_REQUESTS, text));
+        }
+        if request.version() == Version::HTTP_2 && head_bytes(request) > HEAD_BYTES_MAX as usize {
+            Fault::HeadTooLarge.count();
+            let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            return Some(refuse(status, "the request's head is too large"));
+        }
+        let conflicts = self.findings.conflicts.load(Ordering::Relaxed)
+            && request.headers().contains_key(TRANSFER_ENCODING);
+        let malformed = match conflicts {
+            true => Malformed::Length,
+            false => head::canonicalise(request).err()?,
+        };
+        Fault::Malformed.count();
+        Some(refuse(StatusCode::BAD_REQUEST, &malformed.to_string()))
+    }
+
+    fn finish_http1(&self, response: &mut Response<Body>, is_connect: bool) {
+        let status = response.status();
+        if status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && status.is_success()) {
+            self.findings.is_off.store(true, Ordering::Relaxed);
+        } else if self.tasks.phase() != DrainPhase::Running {
+            close_after(response);
+        }
+    }
+}
+
+fn head_bytes(request: &Request<Body>) -> usize {
+    let headers = request.headers().iter();
+    let fields = headers.map(|(name, value)| name.as_str().len() + value.len());
+    let target = request.uri().path_and_query();
+    fields.sum::<usize>() + target.map_or(0, |target| target.as_str().len())
+}
+
+fn refuse(status: StatusCode, text: &str) -> Response<Body> {
+    let mut response = answer(status, format!("{text}\n"));
+    close_after(&mut response);
+    response
+}
+
+/// hyper removes the header in HTTP/2.
+fn close_after(response: &mut Response<Body>) {
+    let close = HeaderValue::from_static("close");
+    response.headers_mut().insert(CONNECTION, close);
+}
+
+fn fault_of(error: &hyper::Error) -> Option<Fault> {
+    // The library has sent GOAWAY with ENHANCE_YOUR_CALM. hyper shows that code only as text.
+    let is_flood = |cause: &dyn Error| cause.to_string().contains("excessive load");
+    if error.is_parse_too_large() {
+        Some(Fault::HeadTooLarge)
+    } else if error.is_parse() {
+        Some(Fault::Malformed)
+    } else if error.is_timeout() {
+        Some(Fault::Idle)
+    } else {
+        error.source().filter(|cause| is_flood(*cause))?;
+        Some(Fault::Flood)
     }
 }

@@ -11,15 +11,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::http::{Upstream, Watched, dial};
+use crate::http::{TLS_HANDSHAKE, Upstream, Watched, dial};
 use crate::telemetry::Fault;
 
 /// Time for the first byte, and then for the rest of the ClientHello.
 const HELLO_WITHIN: Duration = Duration::from_secs(30);
 /// With post-quantum key shares a ClientHello has about 2 KiB.
 const HELLO_BYTES_MAX: u64 = 32 << 10;
-/// Content type of a TLS record. No HTTP request begins with this byte.
-const HANDSHAKE: u8 = 22;
 /// A record with the fatal alert `access_denied` (RFC 8446, 6).
 const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
 
@@ -28,7 +26,7 @@ pub(super) async fn begins_handshake(io: &Watched) -> Option<bool> {
     let mut first = [0];
     let peeked = timeout(HELLO_WITHIN, io.socket().peek(&mut first)).await;
     let count = peeked.inspect_err(|_| Fault::Idle.count()).ok()?.ok()?;
-    (count != 0).then_some(first == [HANDSHAKE])
+    (count != 0).then_some(first == [TLS_HANDSHAKE])
 }
 
 /// Relays the connection for as long as the rules allow its name.
@@ -129,7 +127,7 @@ mod tests {
         let by_address = client_hello("192.0.2.7", None);
         assert_eq!(read_name(&*by_address, &mut Vec::new()).await, None);
         assert_eq!(
-            read_name(tokio::io::repeat(HANDSHAKE), &mut Vec::new()).await,
+            read_name(tokio::io::repeat(TLS_HANDSHAKE), &mut Vec::new()).await,
             None
         );
     }
