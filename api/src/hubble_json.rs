@@ -184,6 +184,22 @@ fn layer7(l7: &Layer7) -> Value {
         set(&mut record, "protocol", http.protocol.as_str().into());
         set(&mut members, "http", record.into());
     }
+    if let Some(layer7::Record::Dns(dns)) = &l7.record {
+        let mut record = Map::new();
+        for (name, value) in [
+            ("query", json!(dns.query)),
+            ("ips", json!(dns.ips)),
+            ("ttl", json!(dns.ttl)),
+            ("cnames", json!(dns.cnames)),
+            ("observation_source", json!(dns.observation_source)),
+            ("rcode", json!(dns.rcode)),
+            ("qtypes", json!(dns.qtypes)),
+            ("rrtypes", json!(dns.rrtypes)),
+        ] {
+            set(&mut record, name, value);
+        }
+        set(&mut members, "dns", record.into());
+    }
     Value::Object(members)
 }
 

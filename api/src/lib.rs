@@ -29,6 +29,7 @@ pub mod names;
 pub mod pattern;
 pub mod record;
 pub mod records;
+mod requests;
 pub mod runtime;
 pub mod stand_in;
 pub mod validate;

@@ -29,6 +29,7 @@ mod proxy_route;
 mod reach;
 mod service;
 mod tracing_policy;
+mod visibility;
 mod workload;
 
 use std::{borrow::Borrow, collections::BTreeMap};
@@ -105,6 +106,7 @@ pub use tracing_policy::{
     MAX_EXEC_CONDITIONS, MAX_EXEC_SELECTORS, MAX_EXEC_VALUE_BYTES, TextMatch,
     TracingPolicyManifest, TracingPolicySpec,
 };
+pub use visibility::{VISIBILITY_ANNOTATION, VISIBILITY_PORTS_MAX, Visibility};
 pub use workload::{StoredWorkload, WorkloadManifest, WorkloadSpec, WorkloadStatus};
 
 use crate::records::{error::DecodeError, json};

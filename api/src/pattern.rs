@@ -38,7 +38,18 @@ impl Pattern {
         compile(&format!("^(?:{text})$")).map(Self)
     }
 
-    /// Whether it matches all of `value`.
+    /// Compiles an expression that may match any part of a value, as Hubble's filters do.
+    ///
+    /// # Errors
+    /// It is invalid or too large.
+    pub fn anywhere(text: &str) -> Result<Self, PatternError> {
+        if text.len() > PATTERN_BYTES_MAX {
+            return Err(PatternError::TooLarge);
+        }
+        compile(text).map(Self)
+    }
+
+    /// Whether it matches `value`.
     #[must_use]
     pub fn matches(&self, value: &[u8]) -> bool {
         self.0.is_match(value)

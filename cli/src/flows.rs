@@ -40,7 +40,7 @@ pub const AGENT_PORT: u16 = 4_244;
 pub struct FlowsArgs {
     /// Aggregates in place of single flows: the service map; the server answers for all
     /// nodes and for the peers, for the last minute or --since up to 10m
-    #[arg(long, conflicts_with_all = ["follow", "last", "pod", "to_service", "to_fqdn", "protocol", "node"])]
+    #[arg(long, conflicts_with_all = ["follow", "last", "pod", "to_service", "to_fqdn", "protocol", "node", "http_method", "http_path", "http_url", "http_status", "dns_query"])]
     pub summary: bool,
     /// New flows as they come, until interrupted
     #[arg(short, long, conflicts_with_all = ["last", "since"])]
@@ -72,9 +72,24 @@ pub struct FlowsArgs {
     /// Flows to this port
     #[arg(long)]
     pub port: Vec<u16>,
-    /// tcp, udp, sctp, icmp, or http for the requests that a proxy saw
+    /// tcp, udp, sctp, icmp, or http and dns for requests and queries
     #[arg(long)]
     pub protocol: Vec<String>,
+    /// HTTP requests with this method, and their responses
+    #[arg(long, value_name = "METHOD")]
+    pub http_method: Vec<String>,
+    /// The same by a regular expression that matches a part of the path
+    #[arg(long, value_name = "REGEX")]
+    pub http_path: Vec<String>,
+    /// The same for the whole URL
+    #[arg(long, value_name = "REGEX")]
+    pub http_url: Vec<String>,
+    /// HTTP responses with this status, such as 404, or 5+ for all from 500 on
+    #[arg(long, value_name = "STATUS")]
+    pub http_status: Vec<String>,
+    /// DNS queries and answers, by a regular expression that matches a part of the name
+    #[arg(long, value_name = "REGEX")]
+    pub dns_query: Vec<String>,
     /// Only packets that were dropped
     #[arg(long)]
     pub dropped: bool,
@@ -100,6 +115,11 @@ impl FlowsArgs {
             destination_fqdn: self.to_fqdn.clone(),
             destination_port: self.port.iter().map(u16::to_string).collect(),
             protocol: self.protocol.clone(),
+            http_method: self.http_method.clone(),
+            http_path: self.http_path.clone(),
+            http_url: self.http_url.clone(),
+            http_status_code: self.http_status.clone(),
+            dns_query: self.dns_query.clone(),
             verdict: match (self.dropped, self.audited) {
                 (true, _) => vec![Verdict::Dropped.into()],
                 (_, true) => vec![Verdict::Audit.into()],
@@ -346,6 +366,11 @@ mod tests {
             to_fqdn: Vec::new(),
             port: vec![80],
             protocol: Vec::new(),
+            http_method: Vec::new(),
+            http_path: Vec::new(),
+            http_url: Vec::new(),
+            http_status: Vec::new(),
+            dns_query: Vec::new(),
             dropped: true,
             audited: false,
             node: Vec::new(),

@@ -106,7 +106,7 @@ pub(crate) fn history(bytes: &[u8]) -> bool {
 
 pub(crate) fn history_seeds() -> Vec<Vec<u8>> {
     let seen = |number: u8| Seen {
-        http: None,
+        l7: None,
         time_unix_ns: 1_700_000_000_000_000_000 + u64::from(number),
         lost_before: number.into(),
         record: FlowRecord {

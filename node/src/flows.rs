@@ -15,6 +15,8 @@ use clustermesh_client::Client;
 use crate::contract::node::Node;
 use crate::runtime::RuntimeFeature;
 
+pub(crate) use http::Answered;
+
 /// Flow records, and Hubble's API on them.
 pub(crate) struct FlowsFeature {
     node: Node,

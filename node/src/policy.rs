@@ -81,6 +81,10 @@ struct Inner {
     held: HashMap<u32, usize>,
     /// True while the node has a proxy.
     has_proxy: bool,
+    /// Ports that L7 visibility needs of the proxy.
+    wanted_ports: BTreeSet<u16>,
+    /// Those of them on which it listens.
+    observed_ports: BTreeSet<u16>,
     /// True if a map call has failed.
     has_missed: bool,
     /// True if policies need pods of other clusters that the records leave out.
@@ -188,6 +192,20 @@ impl PolicyFeature {
     pub fn set_has_proxy(&self, has_proxy: bool) {
         let before = std::mem::replace(&mut self.lock().has_proxy, has_proxy);
         if before != has_proxy {
+            self.node.reconciler.round();
+        }
+    }
+
+    /// Returns the ports on which the proxy should listen for L7 visibility.
+    #[must_use]
+    pub fn wanted_ports(&self) -> BTreeSet<u16> {
+        self.lock().wanted_ports.clone()
+    }
+
+    /// Says on which of those it listens, and runs a round if that has changed. This blocks.
+    pub fn set_observed_ports(&self, ports: &BTreeSet<u16>) {
+        let before = std::mem::replace(&mut self.lock().observed_ports, ports.clone());
+        if before != *ports {
             self.node.reconciler.round();
         }
     }

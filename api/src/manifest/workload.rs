@@ -5,10 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use super::check::{Checked, at};
 use super::{
-    ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_WORKLOAD, Object, Receivers, Stored,
+    AnnotationError, ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_WORKLOAD, Object,
+    Receivers, Stored, VISIBILITY_ANNOTATION, Visibility,
 };
 use crate::{
     names::check_dns_subdomain,
+    records::error::IdentityError,
     records::identity::{CLUSTER_LABEL, Identity, NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL},
 };
 
@@ -64,6 +66,27 @@ impl Definition for WorkloadManifest {
     }
 }
 
+impl WorkloadManifest {
+    /// The labels of its identity in that cluster. Nodes learn of [`VISIBILITY_ANNOTATION`] by one of them.
+    ///
+    /// # Errors
+    /// As [`Identity::of_workload`].
+    pub fn identity(&self, cluster: &str) -> Result<Identity, IdentityError> {
+        let mut labels = self.metadata.labels.clone();
+        let visibility = self.visibility().unwrap_or_default();
+        if visibility != Visibility::default() {
+            labels.insert(VISIBILITY_ANNOTATION.to_owned(), visibility.to_string());
+        }
+        let account = self.spec.service_account.as_deref();
+        Identity::of_workload(cluster, &self.metadata.namespace, account, &labels)
+    }
+
+    fn visibility(&self) -> Result<Visibility, AnnotationError> {
+        let value = self.metadata.annotations.get(VISIBILITY_ANNOTATION);
+        Visibility::parse(value.map_or("", String::as_str))
+    }
+}
+
 fn check(workload: &Object<WorkloadSpec>) -> Checked {
     let metadata = &workload.metadata;
     if let Some(account) = &workload.spec.service_account {
@@ -82,8 +105,9 @@ fn check(workload: &Object<WorkloadSpec>) -> Checked {
     }
     // Only the server knows the cluster's name. A name of maximum length shows whether the labels always fit.
     let cluster = "c".repeat(crate::limits::MAX_CLUSTER_NAME_BYTES);
-    let account = workload.spec.service_account.as_deref();
-    Identity::of_workload(&cluster, &metadata.namespace, account, &metadata.labels)
+    workload.visibility().map_err(at("metadata.annotations"))?;
+    workload
+        .identity(&cluster)
         .map(|_| ())
         .map_err(at("metadata.labels"))
 }

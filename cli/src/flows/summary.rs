@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, anyhow, bail};
 use clustermesh_api::limits::MAX_TRAFFIC_MINUTES;
-use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair};
+use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, Requests};
 use clustermesh_client::{Client, ClientError};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -20,6 +20,9 @@ use crate::output::{self, Table};
 /// Minutes before the present one, if the command names none.
 const MINUTES: u32 = 1;
 const MINUTE: Duration = Duration::from_secs(60);
+
+/// The table has these if any pair has HTTP requests.
+const REQUEST_COLUMNS: [&str; 4] = ["REQ/S", "5XX", "MEAN-MS", "MAX-MS"];
 
 /// The joined answers of all clusters.
 #[derive(Debug, Default)]
@@ -104,6 +107,8 @@ fn join(clusters: Vec<ClusterTraffic>) -> Summary {
                     held.flows = held.flows.max(pair.flows);
                     held.dropped = held.dropped.saturating_add(pair.dropped);
                     held.audited = held.audited.saturating_add(pair.audited);
+                    Requests::add(&mut held.client_requests, pair.client_requests);
+                    Requests::add(&mut held.server_requests, pair.server_requests);
                     if held.reason.is_empty() {
                         held.reason = pair.reason;
                     }
@@ -124,6 +129,36 @@ fn join(clusters: Vec<ClusterTraffic>) -> Summary {
 /// Number of flows. A node that reports none may have sent those that another one dropped.
 pub fn flows(pair: &FlowPair) -> u64 {
     pair.flows.max(pair.dropped)
+}
+
+/// Rate, errors and latency of HTTP requests.
+pub fn requests_json(requests: Requests) -> Value {
+    // Two decimals. The precision of 32 bits is enough for display.
+    let ratio = |above: u64, below: u64| {
+        let hundredths = above.saturating_mul(100).div_ceil(below.max(1));
+        f64::from(u32::try_from(hundredths).unwrap_or(u32::MAX)) / 100.0
+    };
+    json!({
+        "requests": requests.count,
+        "requests_per_second": ratio(requests.count, requests.seconds),
+        "errors": requests.errors,
+        "latency_mean_ms": ratio(requests.latency_sum_us, requests.count.saturating_mul(1_000)),
+        "latency_max_ms": ratio(requests.latency_max_us, 1_000),
+    })
+}
+
+/// The cells for [`REQUEST_COLUMNS`].
+fn request_cells(pair: &FlowPair) -> [String; 4] {
+    let Some(http) = pair.requests().map(requests_json) else {
+        return Default::default();
+    };
+    let fields = [
+        "requests_per_second",
+        "errors",
+        "latency_mean_ms",
+        "latency_max_ms",
+    ];
+    fields.map(|field| http[field].to_string())
 }
 
 /// Cluster and name of an end; the name has its namespace before it.
@@ -225,7 +260,11 @@ fn is_wanted(args: &FlowsArgs, pair: &FlowPair) -> bool {
 }
 
 fn table(summary: &Summary) -> String {
-    let mut table = Table::new(&["FROM", "TO", "PORT", "FLOWS", "DROPPED", "WHY"]);
+    let has_requests = summary.pairs.iter().any(|pair| pair.requests().is_some());
+    let mut columns = vec!["FROM", "TO", "PORT", "FLOWS", "DROPPED"];
+    columns.extend(REQUEST_COLUMNS.into_iter().filter(|_| has_requests));
+    columns.push("WHY");
+    let mut table = Table::new(&columns);
     let name = |end: &Option<FlowEnd>| {
         let (cluster, name) = place(end);
         match cluster.is_empty() || cluster == summary.cluster {
@@ -238,14 +277,16 @@ fn table(summary: &Summary) -> String {
             ("", 1..) => "policies in audit mode would drop them",
             (reason, _) => reason,
         };
-        table.row(vec![
+        let mut row = vec![
             name(&pair.source),
             name(&pair.destination),
             port(pair),
             flows(pair).to_string(),
             pair.dropped.to_string(),
-            why.to_owned(),
-        ]);
+        ];
+        row.extend(request_cells(pair).into_iter().filter(|_| has_requests));
+        row.push(why.to_owned());
+        table.row(row);
     }
     table.render()
 }
@@ -255,7 +296,7 @@ fn to_json(pair: &FlowPair) -> Value {
         let end = end.clone().unwrap_or_default();
         json!({ "cluster": end.cluster, "namespace": end.namespace, "name": end.name })
     };
-    json!({
+    let mut row = json!({
         "source": end(&pair.source),
         "destination": end(&pair.destination),
         "protocol": protocol(pair.protocol),
@@ -264,7 +305,11 @@ fn to_json(pair: &FlowPair) -> Value {
         "dropped": pair.dropped,
         "audited": pair.audited,
         "reason": pair.reason,
-    })
+    });
+    if let Some(requests) = pair.requests() {
+        row["http"] = requests_json(requests);
+    }
+    row
 }
 
 #[cfg(test)]
@@ -287,8 +332,8 @@ mod tests {
             port: 5_432,
             flows,
             dropped,
-            audited: 0,
             reason: if dropped > 0 { "policy-denied" } else { "" }.to_owned(),
+            ..FlowPair::default()
         }
     }
 
@@ -325,6 +370,31 @@ mod tests {
         );
         assert_eq!(summary.silent.len(), 1);
         assert_eq!(to_json(&summary.pairs[0])["destination"]["cluster"], "b");
+    }
+
+    #[test]
+    fn a_request_that_both_sides_saw_counts_once() {
+        let requests = Some(Requests {
+            count: 30,
+            errors: 3,
+            latency_sum_us: 60_000,
+            latency_max_us: 9_500,
+            seconds: 60,
+        });
+        let of_client = FlowPair {
+            client_requests: requests,
+            ..pair(7, 0)
+        };
+        let of_server = FlowPair {
+            server_requests: requests,
+            ..pair(7, 0)
+        };
+        let summary = join(vec![told("a", vec![of_client]), told("b", vec![of_server])]);
+        assert_eq!(
+            table(&summary),
+            "FROM      TO           PORT      FLOWS  DROPPED  REQ/S  5XX  MEAN-MS  MAX-MS  WHY\n\
+             shop/web  shop/db (b)  5432/TCP  7      0        0.5    3    2.0      9.5     -\n"
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use clustermesh_api::hubble::flow::{Endpoint, Flow, Verdict};
 use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_api::manifest::StoredService;
-use clustermesh_api::v1::FlowPair;
+use clustermesh_api::v1::{FlowPair, Requests};
 use serde_json::{Value, json};
 
 use crate::flows::{ports, summary};
@@ -59,6 +59,7 @@ pub fn summed(pairs: &[FlowPair]) -> Vec<Value> {
         let edge = edges.entry(ends).or_default();
         edge.flows += summary::flows(pair);
         edge.dropped += pair.dropped;
+        Requests::add(&mut edge.requests, pair.requests());
         if edge.reason.is_empty() {
             edge.reason.clone_from(&pair.reason);
         }
@@ -115,18 +116,24 @@ struct Edge {
     ports: BTreeSet<String>,
     /// Of the latest dropped packet.
     reason: String,
+    /// Only the servers know these.
+    requests: Option<Requests>,
 }
 
 impl Edge {
     fn to_json(&self, (from, to): &Ends) -> Value {
-        json!({
+        let mut edge = json!({
             "from": { "cluster": from.0, "name": from.1 },
             "to": { "cluster": to.0, "name": to.1 },
             "flows": self.flows,
             "dropped": self.dropped,
             "ports": self.ports,
             "reason": self.reason,
-        })
+        });
+        if let Some(requests) = self.requests {
+            edge["http"] = summary::requests_json(requests);
+        }
+        edge
     }
 }
 

@@ -120,6 +120,8 @@ pub struct Objects {
     namespaces: BTreeMap<String, Labels>,
     /// Of the same namespaces.
     egress_grants: BTreeMap<String, EgressGrant>,
+    /// Their annotations for L7 visibility.
+    visibilities: BTreeMap<String, Option<String>>,
     services: BTreeMap<Name, Service>,
     policies: BTreeMap<Name, NetworkPolicy>,
     /// Custom resources, by the kinds that they have in Kubernetes.
@@ -285,6 +287,10 @@ impl Objects {
         difference
     }
 
+    fn visibility(&self, namespace: &str) -> Option<&str> {
+        self.visibilities.get(namespace)?.as_deref()
+    }
+
     /// Whether the namespace of a pod or an egress policy is not known yet. The watches run apart, so the object may be known first.
     /// Until then the store keeps what it has of it. The object is looked at again with its namespace.
     fn lacks_namespace(&self, key: &Key) -> bool {
@@ -315,7 +321,11 @@ impl Objects {
             KIND_NODE => return self.nodes.contains(&name).then(|| Ok(Bytes::new())),
             KIND_WORKLOAD => {
                 let labels = self.namespaces.get(&key.namespace)?;
-                translate::in_namespace(self.pods.get(&name)?.clone(), labels)
+                translate::in_namespace(
+                    self.pods.get(&name)?.clone(),
+                    labels,
+                    self.visibility(&key.namespace),
+                )
             }
             KIND_SERVICE => translate::service(self.services.get(&name)?, &self.backends(&name)),
             KIND_LOAD_BALANCER_IP => self.claim(&name)?,

@@ -10,6 +10,7 @@ pub mod multicluster;
 mod options;
 mod pods_only;
 mod policy;
+pub mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -129,6 +130,7 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
     let mut labels = labels::of_pod(pod.metadata.labels.clone().unwrap_or_default());
     labels.extend(policy::port_names(&spec));
     let hostname = multicluster::hostname(&spec);
+    let visibility = visibility::of_pod(&pod.metadata, &spec);
     let node = spec.node_name.filter(|node| !node.is_empty())?;
     let is_ready = status
         .conditions
@@ -152,20 +154,23 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
                 .iter()
                 .map(|uid| (POD_UID_ANNOTATION.to_owned(), uid.clone()))
                 .chain(hostname)
+                .chain(visibility)
                 .collect(),
             ..metadata(&pod.metadata)
         },
     })
 }
 
-/// The pod with the labels of its namespace.
+/// The pod with the labels of its namespace. `visibility` is the namespace's annotation for that.
 ///
 /// # Errors
 /// The server would refuse it.
 pub fn in_namespace(
     mut workload: WorkloadManifest,
     namespace: &Labels,
+    visibility: Option<&str>,
 ) -> Result<Manifest, LeftOut> {
+    visibility::resolve(&mut workload.metadata.annotations, visibility);
     workload
         .metadata
         .labels

@@ -10,7 +10,7 @@ use clustermesh_api::manifest::{
     ManifestKind, POLICY_MODE_ANNOTATION, ServiceManifest, ServiceStatus, StoredService,
     StoredWorkload, WorkloadManifest, WorkloadStatus,
 };
-use clustermesh_api::records::{Identity, IdentityError, IpIdentityPair};
+use clustermesh_api::records::{IdentityError, IpIdentityPair};
 use clustermesh_api::v1::object_outcome::Action;
 use clustermesh_api::v1::{ObjectOutcome, ObjectRef};
 
@@ -331,17 +331,12 @@ pub(crate) fn apply_workload(
         manifest.metadata.name.clone(),
     );
     let object = || object_name(KIND_WORKLOAD, &namespace, &name);
-    let account = manifest.spec.service_account.clone();
-    let labels = Identity::of_workload(
-        &settings.name,
-        &namespace,
-        account.as_deref(),
-        &manifest.metadata.labels,
-    )
-    .map_err(|source| ApplyError::Identity {
-        object: object(),
-        source,
-    })?;
+    let labels = manifest
+        .identity(&settings.name)
+        .map_err(|source| ApplyError::Identity {
+            object: object(),
+            source,
+        })?;
     let number =
         identity(draft, settings, &labels, now_unix_ms).map_err(|source| ApplyError::Allocate {
             object: object(),

@@ -38,6 +38,8 @@ pub const CONNECTION_STACKS: u32 = 1 << 5;
 pub const CONNECTION_UNCONFIRMED: u32 = 1 << 6;
 /// [`ConnectionValue::flags`]: the client's connection ends at the node's proxy.
 pub const CONNECTION_PROXIED: u32 = 1 << 7;
+/// [`ConnectionValue::flags`]: the proxy only observes the connection. This bit and [`CONNECTION_PROXIED`] then last as long as it does.
+pub const CONNECTION_OBSERVED: u32 = 1 << 8;
 
 /// [`ConnectionKey::kind`]: a connection of a pod of this node, as the pod sends.
 pub const CONNECTION_OF_POD: u8 = 0;

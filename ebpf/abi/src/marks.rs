@@ -79,15 +79,18 @@ pub const fn proxy_mark(identity: u32) -> u32 {
 /// The inverse of [`proxy_mark`].
 #[must_use]
 pub const fn identity_of_proxy_mark(mark: u32) -> u32 {
-    (mark & !PROXY_EGRESS_MARK_BIT).rotate_right(PROXY_MARK_SHIFT)
+    (mark & !PROXY_MARK_BITS).rotate_right(PROXY_MARK_SHIFT)
 }
 
 /// Beside [`proxy_mark`]: egress rules have redirected the connection, and the identity is the receiver's. It is also the
 /// `SO_MARK` with which the proxy connects to that receiver.
 pub const PROXY_EGRESS_MARK_BIT: u32 = 1 << 5;
+/// Beside [`proxy_mark`]: the policies allow the connection, and the proxy only observes it.
+pub const PROXY_OBSERVED_MARK_BIT: u32 = 1 << 6;
+const PROXY_MARK_BITS: u32 = PROXY_EGRESS_MARK_BIT | PROXY_OBSERVED_MARK_BIT;
 
 const PROXY_MARK_SHIFT: u32 = 13;
-const _: () = assert!(proxy_mark((1 << 24) - 1) & (EGRESS_MARK_BIT | PROXY_EGRESS_MARK_BIT) == 0);
+const _: () = assert!(proxy_mark((1 << 24) - 1) & (EGRESS_MARK_BIT | PROXY_MARK_BITS) == 0);
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range).
 pub const ROUTE_PROTOCOL: u8 = 88;

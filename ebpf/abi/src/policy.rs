@@ -29,6 +29,8 @@ pub const POLICED_HOST: u32 = 1 << 4;
 pub const POLICED_PROXIED: u32 = 1 << 5;
 /// [`PolicedValue::flags`]: what the pods send to this node itself needs an entry, unless it is for the node's resolver.
 pub const POLICED_TO_HOST: u32 = 1 << 6;
+/// [`PolicedValue::flags`]: the pods have L7 visibility. Their connections are tracked, also if no direction needs entries.
+pub const POLICED_OBSERVED: u32 = 1 << 7;
 
 /// [`PolicedValue::flags`]: some entries of these pods have [`DIRECTION_DNS`].
 pub const POLICED_DNS: u32 = 1 << 8;
@@ -44,6 +46,8 @@ pub const DIRECTION_EGRESS: u8 = 2;
 /// Bit of [`PolicyKey::direction`]: the entry is about connections that the other entries drop. If it allows them, they go to
 /// the node's proxy.
 pub const DIRECTION_PROXIED: u8 = 1 << 3;
+/// Bit of [`PolicyKey::direction`]: a new connection that is allowed passes the node's proxy, which only observes it.
+pub const DIRECTION_OBSERVED: u8 = 1 << 2;
 /// Bit of [`PolicyKey::direction`]: the entry drops the packet, whatever another one allows.
 pub const DIRECTION_DENIES: u8 = 1 << 7;
 /// Bit of [`PolicyKey::direction`]: the entry is about a range, and only about addresses in it that are outside the mesh.

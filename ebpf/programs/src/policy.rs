@@ -16,8 +16,9 @@ use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
     DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH,
     IDENTITY_HOST, IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES,
-    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_PROXIED, POLICED_TO_HOST, POLICY_ALLOW,
-    POLICY_PORT_BITS, PROBE_MARK, RESERVED_IDENTITY_MAX, all_of_cluster,
+    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED, POLICED_PROXIED,
+    POLICED_TO_HOST, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, RESERVED_IDENTITY_MAX,
+    all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
@@ -288,7 +289,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     let Ok(place) = pod::find(Frame { skb }, is_egress) else {
         return MALFORMED;
     };
-    if how & (POLICED_INGRESS | POLICED_EGRESS) == 0 {
+    if how & (POLICED_INGRESS | POLICED_EGRESS | POLICED_OBSERVED) == 0 {
         connection.note_begin(is_egress);
         return PASSES;
     }

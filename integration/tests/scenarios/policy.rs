@@ -9,3 +9,4 @@ mod http;
 mod published;
 mod runtime;
 mod truth;
+mod visibility;

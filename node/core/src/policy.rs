@@ -23,14 +23,14 @@ mod quota;
 mod tables;
 mod verdict;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
     CidrGroupManifest, ClusterPolicyAction, ClusterPolicyTier, KIND_CILIUM_CLUSTERWIDE_POLICY,
     KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY, LabelSelector,
-    NetworkPolicySpec, PolicyPeer, PolicyProtocol, PolicyType, named_port,
+    NetworkPolicySpec, PolicyPeer, PolicyProtocol, PolicyType, VISIBILITY_ANNOTATION, named_port,
 };
 use clustermesh_api::records::{
     CLUSTER_LABEL, Identity, NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, SERVICE_ACCOUNT_LABEL,
@@ -146,6 +146,9 @@ pub struct Subject {
     namespace_labels: Box<[(Box<str>, Box<str>)]>,
     /// Ports that rules may name.
     named_ports: Box<[(Box<str>, PolicyProtocol, u16)]>,
+    /// Value of [`VISIBILITY_ANNOTATION`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    visibility: Option<Box<str>>,
 }
 
 impl Subject {
@@ -163,8 +166,12 @@ impl Subject {
     #[must_use]
     pub fn new(namespace: &str, all: impl IntoIterator<Item = (String, String)>) -> Self {
         let (mut labels, mut namespace_labels) = (BTreeMap::new(), BTreeMap::new());
-        let mut named_ports = Vec::new();
+        let (mut named_ports, mut visibility) = (Vec::new(), None);
         for (key, value) in all {
+            if key == VISIBILITY_ANNOTATION {
+                visibility = Some(value.into());
+                continue;
+            }
             if let Some((name, protocol, port)) = named_port(&key, &value) {
                 named_ports.push((name.into(), protocol, port));
                 continue;
@@ -182,6 +189,7 @@ impl Subject {
             labels: labels.into_iter().collect(),
             namespace_labels: namespace_labels.into_iter().collect(),
             named_ports: named_ports.into(),
+            visibility,
         }
     }
 
@@ -272,6 +280,8 @@ pub struct PolicyRecords {
     pub local_cluster: Option<Box<str>>,
     /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
     pub has_proxy: bool,
+    /// Ports of L7 visibility on which that proxy listens. It would refuse connections to others.
+    pub observed_ports: BTreeSet<u16>,
 }
 
 impl PolicyRecords {

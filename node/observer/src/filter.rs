@@ -1,8 +1,11 @@
 //! Requests of clients: which flows, how many, from when to when.
 
+mod l7;
+
 use std::net::IpAddr;
 
 use clustermesh_api::hubble::flow::layer4::Protocol;
+use clustermesh_api::hubble::flow::layer7::Record;
 use clustermesh_api::hubble::flow::{EventTypeFilter, Flow, FlowFilter, TcpFlags};
 use clustermesh_api::hubble::observer::GetFlowsRequest;
 use ipnetwork::IpNetwork;
@@ -15,8 +18,9 @@ pub const FILTER_VALUES_MAX: usize = 1_024;
 /// A text counts as one more value for each so many bytes, because long patterns take long to compare.
 const VALUE_BYTES: usize = 32;
 
-/// Stands for requests and responses among IP protocols, where the number is reserved.
+/// These stand for requests and responses among IP protocols, where the numbers are reserved.
 const HTTP: u8 = u8::MAX;
+const DNS: u8 = u8::MAX - 1;
 
 /// Why a request cannot be answered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +69,10 @@ impl Query {
     pub fn parse(request: &GetFlowsRequest) -> Result<Self, QueryError> {
         if request.first && request.follow {
             return Err(QueryError::FirstAndFollow);
+        }
+        let asked = request.whitelist.iter().chain(&request.blacklist);
+        if asked.map(l7::values).sum::<usize>() > FILTER_VALUES_MAX {
+            return Err(QueryError::TooMany);
         }
         let filters = |list: &[FlowFilter]| -> Result<Vec<Filter>, QueryError> {
             list.iter().map(Filter::parse).collect()
@@ -136,8 +144,9 @@ fn is_among(values: &[i32], value: i32) -> bool {
 struct Filter {
     source: Side,
     destination: Side,
-    /// IP protocol numbers, or [`HTTP`].
+    /// IP protocol numbers, [`HTTP`] or [`DNS`].
     protocols: Vec<u8>,
+    l7: l7::Conditions,
     nodes: Vec<NodePattern>,
     /// For the values that need no parsing.
     request: FlowFilter,
@@ -196,6 +205,7 @@ impl Filter {
         ];
         let texts_bytes: usize = texts.into_iter().flatten().map(String::len).sum();
         let values = texts_bytes / VALUE_BYTES
+            + l7::values(filter)
             + source.values()
             + destination.values()
             + filter.verdict.len()
@@ -211,6 +221,7 @@ impl Filter {
             source,
             destination,
             protocols,
+            l7: l7::Conditions::parse(filter)?,
             nodes,
             request: filter.clone(),
             values,
@@ -221,12 +232,16 @@ impl Filter {
         let (protocol, source, destination) = sides(flow);
         let version = flow.ip.as_ref().map_or(0, |ip| ip.ip_version);
         let request = &self.request;
+        let above = l7::record(flow).map(|record| match record {
+            Record::Http(_) => HTTP,
+            Record::Dns(_) => DNS,
+        });
         is_among(&request.verdict, flow.verdict)
             && is_among(&request.drop_reason_desc, flow.drop_reason_desc)
             && is_among(&request.ip_version, version)
             && is_among(&request.traffic_direction, flow.traffic_direction)
             && any(&self.protocols, |wanted| {
-                Some(*wanted) == protocol || (*wanted == HTTP && flow.l7.is_some())
+                Some(*wanted) == protocol || Some(*wanted) == above
             })
             && any(&self.nodes, |node| node.fits(&flow.node_name))
             && any(&request.event_type, |wanted| is_event(wanted, flow))
@@ -234,6 +249,7 @@ impl Filter {
             && any(&request.tcp_flags, |wanted| has_flags(wanted, flow))
             && self.source.matches(source)
             && self.destination.matches(destination)
+            && self.l7.matches(flow)
     }
 }
 
@@ -300,15 +316,10 @@ fn has_flags(wanted: &TcpFlags, flow: &Flow) -> bool {
 /// The first filter that is set and that we do not have: to ignore it would give the client flows that it excluded.
 fn unsupported(filter: &FlowFilter) -> Option<&'static str> {
     let fields = [
-        ("http_status_code", filter.http_status_code.len()),
-        ("dns_query", filter.dns_query.len()),
-        ("http_method", filter.http_method.len()),
-        ("http_path", filter.http_path.len()),
         ("source_workload", filter.source_workload.len()),
         ("destination_workload", filter.destination_workload.len()),
         ("trace_id", filter.trace_id.len()),
         ("uuid", filter.uuid.len()),
-        ("http_url", filter.http_url.len()),
         ("http_header", filter.http_header.len()),
         ("source_ip_xlated", filter.source_ip_xlated.len()),
         ("interface", filter.interface.len()),
@@ -357,7 +368,8 @@ fn protocols(text: &str) -> Result<&'static [u8], &'static str> {
         "icmpv4" => Ok(&[1]),
         "icmpv6" => Ok(&[58]),
         "http" => Ok(&[HTTP]),
-        _ => Err("tcp, udp, sctp, icmp, icmpv4, icmpv6 or http"),
+        "dns" => Ok(&[DNS]),
+        _ => Err("tcp, udp, sctp, icmp, icmpv4, icmpv6, http or dns"),
     }
 }
 

@@ -1,9 +1,10 @@
 //! Flow records as Hubble's clients see them: with names, chosen by the clients' filters, the latest ones kept.
 
 mod connections;
+mod dns;
 mod filter;
 mod history;
-mod http;
+mod l7;
 mod members;
 mod otlp;
 mod outside;
@@ -36,12 +37,13 @@ use clustermesh_node_core::policy::{Attempt, Denial, Subject};
 use clustermesh_node_core::records::{PodName, ServiceName};
 
 pub use connections::{CONNECTIONS_MAX, Connections};
+pub use dns::DnsQuery;
 pub use filter::{FILTER_VALUES_MAX, Query, QueryError};
 pub use history::{Answer, FLOWS_KEPT_MAX, History, LookBack, Part, Piece, Selection, Unsaved};
-pub use http::{HttpRequest, http_flows};
+pub use l7::{HttpRequest, L7, L7Ends, L7Request, http_flows};
 pub use members::Members;
 pub use otlp::{log_record, log_resource};
-pub use outside::{DnsLabels, EXTERNAL_DNS_NAMES_MAX, ExternalDnsNames, dns_labels};
+pub use outside::{EXTERNAL_DNS_NAMES_MAX, ExternalDnsNames};
 pub use packed::{FLOWS_PACKED_MAX, PACKED_BYTES_MAX, Packed, PackedError};
 pub use services::ServicePorts;
 pub use tally::{FlowAggregates, FlowNames};
@@ -79,7 +81,7 @@ pub struct Seen {
     /// Whether it goes to the side that began the connection; `None` = nobody knows.
     pub is_reply: Option<bool>,
     /// Set if it is no packet, but this request or its response.
-    pub http: Option<Arc<HttpRequest>>,
+    pub l7: Option<Arc<L7>>,
 }
 
 /// The verdict on a packet, in Hubble's terms and in ours.
@@ -146,8 +148,8 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
             None => transport::summary(record),
         },
     };
-    if let Some(http) = &seen.http {
-        http.describe(&mut flow);
+    if let Some(l7) = &seen.l7 {
+        l7.describe(&mut flow);
     }
     flow
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use clustermesh_node_core::dns::addresses_in;
-use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::op::Message;
 
 use crate::connections::Recent;
 
@@ -49,43 +49,6 @@ impl ExternalDnsNames {
     }
 }
 
-/// An answer in the words of Hubble's metrics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DnsLabels {
-    /// Type of the records that were asked for.
-    pub asked: &'static str,
-    /// Result of the query.
-    pub code: &'static str,
-    /// How many addresses it has.
-    pub addresses: usize,
-    /// Types of its records.
-    pub types: Vec<&'static str>,
-}
-
-/// Describes a DNS answer in the words of Hubble's metrics; `None` if it cannot be read.
-#[must_use]
-pub fn dns_labels(answer: &[u8]) -> Option<DnsLabels> {
-    let message = Message::from_vec(answer).ok()?;
-    let asked = message.queries.first()?.query_type.into();
-    let records = || message.answers.iter().take(OF_ONE_ANSWER_MAX);
-    Some(DnsLabels {
-        asked,
-        code: match message.metadata.response_code {
-            ResponseCode::NoError => "No Error",
-            ResponseCode::FormErr => "Format Error",
-            ResponseCode::ServFail => "Server Failure",
-            ResponseCode::NXDomain => "Non-Existent Domain",
-            ResponseCode::NotImp => "Not Implemented",
-            ResponseCode::Refused => "Query Refused",
-            _ => "Unknown",
-        },
-        addresses: records().filter_map(|of| of.data.ip_addr()).count(),
-        types: records()
-            .map(|record| record.record_type().into())
-            .collect(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::str::FromStr as _;
@@ -108,13 +71,14 @@ mod tests {
             Record::from_rdata(name("edge-7.example.net."), 5, address),
         ];
         let answer = answer.to_vec().unwrap();
-        let words = DnsLabels {
-            asked: "A",
-            code: "No Error",
-            addresses: 1,
-            types: vec!["CNAME", "A"],
-        };
-        assert_eq!(dns_labels(&answer), Some(words));
+        let query = crate::DnsQuery::of_answer(&answer).unwrap();
+        assert_eq!((query.asked_name(), query.code_name()), ("A", "No Error"));
+        assert_eq!(query.type_names().collect::<Vec<_>>(), ["CNAME", "A"]);
+        assert_eq!(&*query.aliases[0], "edge-7.example.net.");
+        assert_eq!(
+            query.describe(true).1,
+            "DNS Answer \"203.0.113.7\" TTL: 5 (Proxy api.example.com. A)"
+        );
         let mut names = ExternalDnsNames::default();
         names.learn(&answer);
         names.learn(b"no message");

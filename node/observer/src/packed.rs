@@ -3,6 +3,8 @@
 //! Repeated values are written once and have a number from then on: texts, ends of connections, kinds of packets. Each
 //! part can be read by itself. It begins with a checksum, because the machine may stop while a file is written.
 
+mod l7;
+
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -10,7 +12,7 @@ use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{Address, FlowRecord, v4_mapped};
 
-use crate::{End, HttpRequest, Seen};
+use crate::{End, Seen};
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::{ClusterName, PodName, ServiceName};
 
@@ -179,7 +181,6 @@ const REPLY_BITS: u64 = 0b11;
 const HAS_LOSS: u64 = 1 << 2;
 const HAS_SOURCE_SERVICE: u64 = 1 << 3;
 const HAS_DESTINATION_SERVICE: u64 = 1 << 4;
-const HAS_HTTP: u64 = 1 << 5;
 
 /// Numbers of values, in the order in which they came.
 type Numbers<T> = HashMap<T, u64>;
@@ -269,7 +270,7 @@ impl<'a> Writer<'a> {
         self.number(
             seen.is_reply.map_or(0, |is_reply| 1 + u64::from(is_reply))
                 | bit(seen.lost_before > 0, HAS_LOSS)
-                | bit(seen.http.is_some(), HAS_HTTP)
+                | seen.l7.as_deref().map_or(0, l7::head)
                 | bit(seen.source.service.is_some(), HAS_SOURCE_SERVICE)
                 | bit(seen.destination.service.is_some(), HAS_DESTINATION_SERVICE),
         );
@@ -295,12 +296,8 @@ impl<'a> Writer<'a> {
         for service in services.into_iter().flatten() {
             self.service(service);
         }
-        if let Some(http) = &seen.http {
-            self.text(&http.method);
-            self.text(&http.url);
-            self.text(&http.protocol);
-            self.number(http.status.into());
-            self.number(http.latency_ns);
+        if let Some(l7) = &seen.l7 {
+            self.l7(l7);
         }
     }
 }
@@ -453,18 +450,12 @@ impl Reader<'_> {
                 end.service = Some(self.numbered(|own| &mut own.services, Self::new_service)?);
             }
         }
-        let http = match head & HAS_HTTP {
+        let l7 = match head & l7::HAS_L7 {
             0 => None,
-            _ => Some(Arc::new(HttpRequest {
-                method: self.text()?,
-                url: self.text()?,
-                protocol: self.text()?,
-                status: u16::try_from(self.number()?).ok()?,
-                latency_ns: self.number()?,
-            })),
+            _ => Some(Arc::new(self.l7(head)?)),
         };
         Some(Seen {
-            http,
+            l7,
             time_unix_ns,
             lost_before,
             record: FlowRecord {

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use clustermesh_api::limits::MAX_FLOW_PAIRS_PER_REPORT;
-use clustermesh_api::v1::{FlowEnd, FlowPair, ReportFlows};
+use clustermesh_api::v1::{FlowEnd, FlowPair, ReportFlows, Requests};
 use clustermesh_ebpf_abi::{
     Address, DropReason, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 
-use crate::{End, Seen, ServicePorts, is_forged};
+use crate::{End, L7, L7Request, Seen, ServicePorts, is_forged};
 use clustermesh_node_core::policy::Subject;
 
 /// Labels that name the workload of a pod, the best first.
@@ -61,6 +61,9 @@ impl FlowAggregates {
 
     /// Counts a flow.
     pub fn add(&mut self, seen: &Seen, names: &FlowNames<'_>) {
+        if let Some(l7) = &seen.l7 {
+            return self.add_request(seen, l7, names);
+        }
         let record = &seen.record;
         let is_dropped = record.verdict == VERDICT_DROPPED;
         let is_audited = record.verdict == VERDICT_AUDITED;
@@ -110,6 +113,36 @@ impl FlowAggregates {
             let reason = reason.copied().map_or("unknown reason", DropReason::name);
             reason.clone_into(&mut counts.reason);
         }
+    }
+
+    /// Counts an HTTP request by its response. Its packets are flows of their own.
+    fn add_request(&mut self, seen: &Seen, l7: &L7, names: &FlowNames<'_>) {
+        let (L7Request::Http(http), Some(true)) = (&l7.request, seen.is_reply) else {
+            return;
+        };
+        let record = &seen.record;
+        let identity = record.destination_identity;
+        let client = self.end(&seen.destination, &record.destination, identity, names);
+        let server = self.end(&seen.source, &record.source, record.source_identity, names);
+        let port = (record.protocol, u16::from_be_bytes(record.source_port_be));
+        let Some(counts) = self.counts((client, server), port) else {
+            self.others += 1;
+            return;
+        };
+        let latency_us = l7.latency_ns / 1_000;
+        let one = Requests {
+            count: 1,
+            errors: (http.status >= 500).into(),
+            latency_sum_us: latency_us,
+            latency_max_us: latency_us,
+            seconds: 0,
+        };
+        let side = if l7.is_egress {
+            &mut counts.client_requests
+        } else {
+            &mut counts.server_requests
+        };
+        Requests::add(side, Some(one));
     }
 
     /// Counts of a pair. `None`: the report is full.
@@ -181,7 +214,7 @@ impl FlowAggregates {
         let service = service.filter(|service| service.namespace == pod.namespace);
         let name = match service {
             Some(service) => &*service.name,
-            None => workload(identity, names).unwrap_or(&pod.name),
+            None => names.workload(identity).unwrap_or(&pod.name),
         };
         FlowEnd {
             cluster: pod.cluster.to_string(),
@@ -191,13 +224,17 @@ impl FlowAggregates {
     }
 }
 
-fn workload<'a>(identity: u32, names: &FlowNames<'a>) -> Option<&'a str> {
-    let subject = names.subjects?.get(&identity)?;
-    NAME_LABELS.iter().find_map(|wanted| {
-        let mut labels = subject.labels();
-        let (_, value) = labels.find(|(key, value)| key == wanted && !value.is_empty())?;
-        Some(value)
-    })
+impl<'a> FlowNames<'a> {
+    /// The name of a workload, by the labels of its identity.
+    #[must_use]
+    pub fn workload(&self, identity: u32) -> Option<&'a str> {
+        let subject = self.subjects?.get(&identity)?;
+        NAME_LABELS.iter().find_map(|wanted| {
+            let mut labels = subject.labels();
+            let (_, value) = labels.find(|(key, value)| key == wanted && !value.is_empty())?;
+            Some(value)
+        })
+    }
 }
 
 /// An end without a cluster.
@@ -236,7 +273,7 @@ mod tests {
     /// From `web-1` to port 5432 of `db-1`.
     fn seen(hook: u8, verdict: u8) -> Seen {
         Seen {
-            http: None,
+            l7: None,
             time_unix_ns: 1,
             lost_before: 0,
             record: FlowRecord {

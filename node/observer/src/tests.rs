@@ -30,7 +30,7 @@ fn pod(name: &str) -> End {
 fn seen(time_unix_ns: u64) -> Seen {
     let ip = |text: &str| address(text.parse().unwrap());
     Seen {
-        http: None,
+        l7: None,
         time_unix_ns,
         lost_before: 0,
         record: FlowRecord {

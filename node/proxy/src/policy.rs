@@ -1,6 +1,7 @@
 //! Enforces HTTP rules and `serverNames` on the connections that the eBPF programs redirect.
 
 mod server_name;
+mod visibility;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -197,6 +198,30 @@ async fn connection(
         namespace: Some(namespace.clone()),
         protocol,
     });
+    if visibility::is_observed(io.socket()) {
+        // Such pods have no entry in `workloads`, so each has a share of its own.
+        let workload: Arc<str> = connection.pod_and_peer().0.to_string().into();
+        let admitted = context.limits.connection(io, &workload, &context.ending);
+        let Some(io) = admitted.await else { return };
+        let observed = async {
+            if visibility::relay_unless_http(io.socket(), &upstreams[0]).await {
+                let client = Arc::new(Client {
+                    connection,
+                    upstreams,
+                    events: context.events.clone(),
+                    limits: context.limits.clone(),
+                    workload,
+                });
+                let handle = move |request| Arc::clone(&client).respond(request, None);
+                serve(io, &context.ending, handle).await;
+            }
+        };
+        // Boxed, so that connections under rules do not have its size.
+        return tokio::select! {
+            () = Box::pin(observed) => {}
+            () = visibility::overruled(&connection, rules) => {}
+        };
+    }
     let covered = async {
         rules
             .wait_for(|rules| rules.cover(&connection))
@@ -266,6 +291,7 @@ impl Client {
         if !connection.is_egress {
             pending.exchange.source_identity = connection.identity;
         }
+        pending.exchange.is_egress = connection.is_egress;
         pending.exchange.denied = refusal.is_some();
         let upstream = &self.upstreams[usize::from(request.version() == Version::HTTP_2)];
         let response = match refusal {

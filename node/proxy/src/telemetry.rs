@@ -171,6 +171,7 @@ impl Pending {
             protocol: protocol.to_owned(),
             status: 0,
             denied: false,
+            is_egress: false,
         });
         Self {
             exchange,

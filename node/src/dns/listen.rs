@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clustermesh_node_core::dns::{QUERY_BYTES_MAX, failure, refused};
 use clustermesh_process::Listener;
@@ -37,6 +37,9 @@ const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
     pub address: IpAddr,
+    pub port: u16,
+    /// The socket that has got the query.
+    pub local: SocketAddr,
     pub by_udp: bool,
     /// `None` if it has asked this resolver itself.
     pub redirected: Option<Redirected>,
@@ -54,6 +57,8 @@ impl Client {
         let failed = |error: &anyhow::Error| debug!(%error, "query not answered");
         Some(Self {
             address: remote.ip(),
+            port: remote.port(),
+            local,
             by_udp,
             redirected: redirected.inspect_err(failed).ok()?,
         })
@@ -101,7 +106,7 @@ pub(super) trait Resolver: Send + Sync + 'static {
     ) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
     /// Learns of an answer that is on its way to a client.
-    fn observe(&self, _client: IpAddr, _answer: &[u8]) {}
+    fn observe(&self, _client: &Client, _query: &[u8], _answer: &[u8], _took: Duration) {}
 }
 
 /// The sockets for each address. Those whose port is taken are missing.
@@ -233,7 +238,9 @@ fn begin(
     query: &[u8],
 ) -> Result<Option<Vec<u8>>, Ticket> {
     match resolver.answer(client, query) {
-        Ok(answer) => Ok(answer.inspect(|answer| resolver.observe(client.address, answer))),
+        Ok(answer) => {
+            Ok(answer.inspect(|answer| resolver.observe(client, query, answer, Duration::ZERO)))
+        }
         Err(()) => Err(resolver.pending().admit(client.address, query)),
     }
 }
@@ -244,6 +251,7 @@ async fn forward(
     query: Vec<u8>,
     ticket: Ticket,
 ) -> Option<Vec<u8>> {
+    let began = Instant::now();
     let answer = tokio::select! {
         biased;
         () = ticket.displaced() => {
@@ -252,7 +260,7 @@ async fn forward(
         }
         answer = resolver.forward(&client, &query) => answer,
     };
-    answer.inspect(|answer| resolver.observe(client.address, answer))
+    answer.inspect(|answer| resolver.observe(&client, &query, answer, began.elapsed()))
 }
 
 async fn serve_tcp(socket: TcpListener, resolver: Arc<impl Resolver>) {

@@ -7,8 +7,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use anyhow::Context as _;
+use clustermesh_ebpf::abi::IDENTITY_WORLD;
 use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
-use clustermesh_node_core::records::{ServiceDeclaration, ServiceName};
+use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServiceName};
 use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_process::{Drain, LastFault, Stopwatch};
 use ipnetwork::IpNetwork;
@@ -32,8 +33,7 @@ use crate::base::metrics::{Counters, label, metrics};
 use crate::base::ticks;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
-use crate::flows::FlowsFeature;
-use crate::flows::hubble::Outside;
+use crate::flows::{Answered, FlowsFeature};
 use crate::kernel::host::HOST_DEVICE;
 use crate::netlink::Originals;
 use crate::policy::PolicyFeature;
@@ -63,8 +63,8 @@ pub struct AgentResolver {
     pub warning: watch::Sender<Option<String>>,
     /// Networks of this VM's containers.
     pub containers: watch::Sender<Vec<IpNetwork>>,
-    /// Learns the names of addresses outside the mesh from the answers.
-    outside: Option<Outside>,
+    /// Gets the answers; `None` while Hubble is off.
+    flows: Option<Arc<FlowsFeature>>,
     names: RwLock<Option<Arc<Names>>>,
     permits: Permits,
     pending: Queries,
@@ -165,7 +165,7 @@ impl AgentResolver {
         };
         Ok(Self {
             policy: node.features.get()?,
-            outside: node.features.get::<FlowsFeature>()?.outside.clone(),
+            flows: Some(node.features.get::<FlowsFeature>()?).filter(|of| of.outside.is_some()),
             node,
             metrics,
             resolvers: watch::Sender::new(None),
@@ -337,10 +337,39 @@ impl Resolver for AgentResolver {
         is_served
     }
 
-    fn observe(&self, client: IpAddr, answer: &[u8]) {
-        if let Some(outside) = &self.outside {
-            outside.count(&self.node.reconciler, self.workload_of(client), answer);
-        }
+    fn observe(&self, client: &Client, query: &[u8], answer: &[u8], latency: std::time::Duration) {
+        let Some(flows) = &self.flows else {
+            return;
+        };
+        let address = self.workload_of(client.address);
+        let (server, is_denied) = match &client.redirected {
+            Some(Redirected { server, asker }) => {
+                let reply = redirect::check(self.policy.dns_rules().get(asker), server, query);
+                let is_denied = matches!(
+                    reply,
+                    Reply::Answer {
+                        outcome: "policy_denied",
+                        ..
+                    }
+                );
+                (server.address, is_denied)
+            }
+            None => (client.local, !self.policy.may_ask(address, query)),
+        };
+        let identity = |ip| self.policy.identity_at(ip).unwrap_or(IDENTITY_WORLD);
+        flows.record_query(&Answered {
+            client: SocketAddr::new(address, client.port),
+            server,
+            identities: [address, server.ip()].map(identity),
+            protocol: if client.by_udp {
+                PROTOCOL_UDP
+            } else {
+                PROTOCOL_TCP
+            },
+            is_denied,
+            latency,
+            answer,
+        });
     }
 
     fn permit(&self, client: IpAddr) -> Option<Permit> {
@@ -424,7 +453,7 @@ impl Resolver for AgentResolver {
                     Some(_) => "redirected",
                     None => "forwarded",
                 });
-                if let Some(outside) = &self.outside {
+                if let Some(outside) = self.flows.as_ref().and_then(|of| of.outside.as_ref()) {
                     outside.learn(&answer);
                 }
                 if let Some(version) = self.policy.hear(client.asker(), &answer) {

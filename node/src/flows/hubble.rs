@@ -29,6 +29,6 @@ pub(super) use summary::Summary;
 /// Directory of the history, in the state directory.
 pub(super) const HISTORY_DIR: &str = "flows";
 
-fn now_unix_ns() -> u64 {
+pub(super) fn now_unix_ns() -> u64 {
     u64::try_from(since_epoch(SystemTime::now()).as_nanos()).unwrap_or(u64::MAX)
 }

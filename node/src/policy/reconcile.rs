@@ -68,6 +68,7 @@ impl PolicyFeature {
         let mut inner = self.lock();
         let own = self.own_identities(model, &inner);
         model.set_has_proxy(inner.has_proxy);
+        model.set_observed_ports(&inner.observed_ports);
         let has_changed = model.take_policies_changed();
         // A new store that lacks policies was not told to delete them.
         let keeps_all = model.is_distrusted() && !self.is_audit();
@@ -119,6 +120,7 @@ impl PolicyFeature {
         inner.own = own;
         inner.keeps_all = keeps_all;
         keep_grants(&mut inner, &mut compiled);
+        inner.wanted_ports = std::mem::take(&mut compiled.observed_ports);
         let written = self.write(&mut inner, compiled, keeps_all);
         inner.has_missed = written.is_err();
         if let Err(cause) = written {

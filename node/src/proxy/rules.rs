@@ -1,12 +1,13 @@
 //! Gives the proxy the HTTP rules of this node's pods, and tells the eBPF programs where the proxy is.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use clustermesh_process::feed::Entries;
 use clustermesh_process::{Drain, LastFault};
 use clustermesh_proxy_core::feed::{DEVICE, Device, Item};
-use clustermesh_proxy_core::policy::Workload;
+use clustermesh_proxy_core::policy::{Grant, Workload};
 use nix::net::if_::if_nametoindex;
 use tracing::{info, warn};
 
@@ -18,6 +19,11 @@ use crate::policy::PolicyFeature;
 
 /// The kernel removes the proxy's device a moment after the proxy has ended, and says nothing on the feed.
 const DEVICE_POLLED_EVERY: Duration = Duration::from_secs(1);
+
+/// Limit of a node's ports for L7 visibility. The proxy's other listeners are left to HTTP rules.
+const OBSERVED_PORTS_MAX: usize = 256;
+/// Key of the entry that has those ports.
+const VISIBILITY: &str = "visibility";
 
 /// Follows the rules until the drain.
 pub(super) async fn run(
@@ -35,6 +41,7 @@ pub(super) async fn run(
     let mut polls = ticks::every(DEVICE_POLLED_EVERY);
     let (mut attached, mut fault) = (None, LastFault::default());
     let (mut is_behind, mut reported, mut had_proxy) = (false, None, None);
+    let (mut listening, mut ports_left_out) = (BTreeSet::new(), 0);
     loop {
         let is_watched = attached != Some(None) || reported.is_some() || *serving.borrow();
         let has_changed = tokio::select! {
@@ -53,11 +60,14 @@ pub(super) async fn run(
                 mtu_bytes: underlay.borrow().pod_mtu,
                 segments_max: encryption.segments_max(),
             };
-            if let Some(entries) = entries(&proxy, &policy, device) {
+            let ports = observed_ports(&policy, &mut ports_left_out);
+            if let Some(entries) = entries(&proxy, &policy, device, &ports) {
                 tokio::select! {
                     is_confirmed = proxy.rules.publish(entries) => published = Some((pass, is_confirmed)),
                     () = drain.draining() => return Ok(()),
                 }
+                let is_confirmed = matches!(published, Some((_, true)));
+                listening = if is_confirmed { ports } else { BTreeSet::new() };
             }
         }
         // The first plugin's conntrack would see only half of a proxied connection.
@@ -79,6 +89,19 @@ pub(super) async fn run(
             }
             attached = outcome.ok().map(|()| device);
         }
+        // A port without a listener would refuse connections, so the kernel gets it only after the proxy.
+        let is_faulty = proxy
+            .fault
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some();
+        let observed = if is_faulty {
+            BTreeSet::new()
+        } else {
+            listening.clone()
+        };
+        let observer = Arc::clone(&policy);
+        tokio::task::spawn_blocking(move || observer.set_observed_ports(&observed)).await?;
         if let Some((pass, is_confirmed)) = published {
             // A proxy that has not connected again yet still enforces older rules.
             is_behind = attached.is_none() || (device.is_some() && !is_confirmed);
@@ -95,8 +118,26 @@ pub(super) async fn run(
     }
 }
 
+/// The ports of L7 visibility, within their limit. It logs when the number of ports that are `left_out` changes.
+fn observed_ports(policy: &PolicyFeature, left_out: &mut usize) -> BTreeSet<u16> {
+    let wanted = policy.wanted_ports();
+    let count = wanted.len().saturating_sub(OBSERVED_PORTS_MAX);
+    if std::mem::replace(left_out, count) != count && count != 0 {
+        warn!(
+            count,
+            "L7 visibility names more than {OBSERVED_PORTS_MAX} ports on this node; the highest ones bypass the proxy"
+        );
+    }
+    wanted.into_iter().take(OBSERVED_PORTS_MAX).collect()
+}
+
 /// `None` until the policies have been compiled.
-fn entries(proxy: &ProxyFeature, policy: &PolicyFeature, device: Device) -> Option<Entries<Item>> {
+fn entries(
+    proxy: &ProxyFeature,
+    policy: &PolicyFeature,
+    device: Device,
+    observed_ports: &BTreeSet<u16>,
+) -> Option<Entries<Item>> {
     let pods = proxy.node.pods.borrow().clone();
     let mut entries = Entries::new();
     for (identity, grants) in policy.http_grants()? {
@@ -104,6 +145,18 @@ fn entries(proxy: &ProxyFeature, policy: &PolicyFeature, device: Device) -> Opti
         let addresses = own.flat_map(|pod| &pod.addresses).copied().collect();
         let workload = Item::Policy(Workload { addresses, grants });
         entries.insert(identity.to_string(), workload.into());
+    }
+    if !observed_ports.is_empty() {
+        // This grant allows nothing. It only opens the listeners.
+        let grants = vec![Grant {
+            ports: observed_ports.clone(),
+            ..Grant::default()
+        }];
+        let listeners = Item::Policy(Workload {
+            grants,
+            ..Workload::default()
+        });
+        entries.insert(VISIBILITY.to_owned(), listeners.into());
     }
     if !entries.is_empty() {
         entries.insert("device".to_owned(), Item::Device(device).into());

@@ -4,6 +4,7 @@ const BOX_WIDTH = 190;
 const BOX_HEIGHT = 38;
 /** Columns stand as far apart as there is room, within these bounds. */
 const GAP_X_MIN = 70;
+const GAP_X_LABELLED = 170;
 const GAP_X_MAX = 260;
 const GAP_Y = 10;
 /** What a line takes that passes a column. */
@@ -25,6 +26,10 @@ function shape(tag, attributes, ...children) {
 }
 
 export const keyOf = (end) => JSON.stringify([end.cluster, end.name]);
+
+/** Rate, errors and mean latency of an edge's HTTP requests; empty without any. */
+export const requestsText = ({ http }) =>
+  http ? `${http.requests_per_second}/s, ${http.errors} 5xx, ${http.latency_mean_ms} ms` : '';
 
 /** The edges between the first so many names. Dropped ones and busy ones come first. */
 function chosen(edges) {
@@ -154,7 +159,8 @@ export function draw(svg, edges, own) {
   const routes = ways(boxes, kept);
   const columns = Math.max(1, ...[...boxes.values()].map((box) => box.column + 1));
   const room = svg.parentElement.clientWidth - 2 * MARGIN - columns * BOX_WIDTH;
-  const gap = Math.min(GAP_X_MAX, Math.max(GAP_X_MIN, room / Math.max(1, columns - 1)));
+  const gapMin = kept.some((edge) => edge.http) ? GAP_X_LABELLED : GAP_X_MIN;
+  const gap = Math.min(GAP_X_MAX, Math.max(gapMin, room / Math.max(1, columns - 1)));
   const x = (place) => MARGIN + place.column * (BOX_WIDTH + gap);
   const y = (place) => MARGIN + place.y;
   const width = 2 * MARGIN + columns * BOX_WIDTH + (columns - 1) * gap;
@@ -175,11 +181,15 @@ export function draw(svg, edges, own) {
       shape('path', { class: isDropped ? 'edge dropped' : 'edge', d: line }, title),
       shape('path', { class: isDropped ? 'tip dropped' : 'tip', d: tip }),
     ];
+    const isBack = way[1].column < way[0].column;
+    const middle = x(way[0]) + (isBack ? -gap / 2 : BOX_WIDTH + gap / 2);
+    const level = (y(way[0]) + y(way[1])) / 2;
     if (isDropped) {
       // A cross, for those who do not see the colour.
-      const isBack = way[1].column < way[0].column;
-      const middle = x(way[0]) + (isBack ? -gap / 2 : BOX_WIDTH + gap / 2);
-      drawn.push(shape('text', { class: 'dropped', x: middle, y: (y(way[0]) + y(way[1])) / 2 + 5 }, '✕'));
+      drawn.push(shape('text', { class: 'dropped', x: middle, y: level + 5 }, '✕'));
+    }
+    if (edge.http) {
+      drawn.push(shape('text', { class: 'quiet', 'text-anchor': 'middle', x: middle, y: level - 8 }, requestsText(edge)));
     }
     return drawn;
   });

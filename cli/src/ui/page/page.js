@@ -1,6 +1,6 @@
 // Asks the command again and again, and shows the answers. Names come from users: they become text, never markup.
 
-import { draw, keyOf } from './map.js';
+import { draw, keyOf, requestsText } from './map.js';
 
 const MESH_EVERY_MS = 5_000;
 const FLOWS_EVERY_MS = 3_000;
@@ -350,7 +350,7 @@ function showMap(edges, minutes) {
   }
   const all = [...remembered.values()].map(({ edge }) => edge);
   all.sort((a, b) => (b.dropped > 0) - (a.dropped > 0) || b.flows - a.flows);
-  const lines = all.map((edge) => [keyOf(edge.from), keyOf(edge.to), edge.ports, edge.dropped > 0]).sort();
+  const lines = all.map((edge) => [keyOf(edge.from), keyOf(edge.to), edge.ports, edge.dropped > 0, edge.http]).sort();
   show('drawing', lines, () => {
     const left = draw(byId('drawing'), all, mesh?.status.cluster);
     const more = left ? ` ${left} more connections are in the table below.` : '';
@@ -365,6 +365,7 @@ function showMap(edges, minutes) {
         'tr',
         null,
         ...cells(endText(edge.from), endText(edge.to), edge.ports.join(', '), edge.flows, edge.dropped, edge.reason),
+        ...cells(requestsText(edge)),
       ),
     ),
   );

@@ -88,6 +88,11 @@ impl Watched for Namespace {
             objects.egress_grants.insert(name.clone(), grant);
             objects.touch_egress_policies(&name);
         }
+        let visibility = crate::translate::visibility::value(&self.metadata);
+        if objects.visibility(&name) != visibility.as_deref() {
+            objects.visibilities.insert(name.clone(), visibility);
+            objects.touch_pods(&name);
+        }
         let labels = self.metadata.labels.unwrap_or_default();
         if objects.namespaces.get(&name) != Some(&labels) {
             objects.namespaces.insert(name.clone(), labels);
@@ -97,6 +102,7 @@ impl Watched for Namespace {
 
     fn remove(name: &Name, objects: &mut Objects) {
         objects.egress_grants.remove(&name.1);
+        objects.visibilities.remove(&name.1);
         if objects.namespaces.remove(&name.1).is_some() {
             objects.touch_pods(&name.1);
         }

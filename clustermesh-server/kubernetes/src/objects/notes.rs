@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use clustermesh_api::manifest::{
     ApiKind, CiliumPolicyManifest, CiliumService, CiliumSide, KIND_CILIUM_CLUSTERWIDE_POLICY,
     KIND_CILIUM_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_SERVICE,
-    KIND_TRACING_POLICY, KIND_WORKLOAD, Manifest, PolicyType, cilium_label_key,
+    KIND_TRACING_POLICY, KIND_WORKLOAD, Manifest, PolicyType, VISIBILITY_ANNOTATION, Visibility,
+    cilium_label_key,
 };
 use k8s_openapi::api::core::v1::Service;
 
@@ -54,6 +55,7 @@ impl Objects {
                 })
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => self.unenforced(key),
+            KIND_WORKLOAD => self.ignored_visibility(key),
             KIND_TRACING_POLICY => {
                 let policy = self.source(key).map(|(_, policy)| &policy.data["spec"]);
                 let note = "it applies to pods only: not to processes of the host, and not to pods with hostNetwork";
@@ -66,6 +68,17 @@ impl Objects {
         match ignored {
             None => drop(self.ignoring.remove(key)),
             Some(ignored) => drop(self.ignoring.insert(key.clone(), ignored)),
+        }
+    }
+
+    /// Says why the annotation for L7 visibility does nothing for a pod.
+    fn ignored_visibility(&self, key: &Key) -> Option<String> {
+        let own = &self.pods.get(&key.name())?.metadata.annotations;
+        match translate::visibility::chosen(own, self.visibility(&key.namespace)) {
+            Err(error) => Some(format!("{error}; correct it on the pod or its namespace")),
+            Ok(found) => (self.lacks_proxy && found != Visibility::default()).then(|| {
+                format!("annotation {VISIBILITY_ANNOTATION} needs the Helm value proxy.enabled")
+            }),
         }
     }
 

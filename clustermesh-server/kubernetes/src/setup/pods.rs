@@ -92,8 +92,9 @@ fn manifest(pod: Pod, namespace: Namespace, node: &str) -> Option<Bytes> {
     if workload.spec.node.as_deref() != Some(node) {
         return None;
     }
+    let visibility = translate::visibility::value(&namespace.metadata);
     let labels = namespace.metadata.labels.unwrap_or_default();
-    let manifest = translate::in_namespace(workload, &labels).ok()?;
+    let manifest = translate::in_namespace(workload, &labels, visibility.as_deref()).ok()?;
     Some(manifest.to_json())
 }
 

@@ -67,7 +67,7 @@ fn a_pod_is_a_workload_of_its_node_with_the_labels_of_its_namespace() {
         }
     );
     let namespace = Labels::from([("kubernetes.io/metadata.name".to_owned(), "shop".to_owned())]);
-    let Manifest::Workload(workload) = in_namespace(workload, &namespace).unwrap() else {
+    let Manifest::Workload(workload) = in_namespace(workload, &namespace, None).unwrap() else {
         panic!("not a Workload")
     };
     assert_eq!(workload.metadata.owner.as_deref(), Some(OWNER));

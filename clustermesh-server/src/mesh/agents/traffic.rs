@@ -11,7 +11,7 @@ use clustermesh_api::limits::{
     MAX_CLUSTER_NAME_BYTES, MAX_DNS_LABEL_BYTES, MAX_DNS_SUBDOMAIN_BYTES,
     MAX_FLOW_PAIRS_PER_REPORT, MAX_PROBLEM_BYTES, MAX_TRAFFIC_MINUTES,
 };
-use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, ReportFlows};
+use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, ReportFlows, Requests};
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 
@@ -74,6 +74,8 @@ struct Counts {
     dropped: u64,
     audited: u64,
     reason: String,
+    client_requests: Option<Requests>,
+    server_requests: Option<Requests>,
 }
 
 impl Counts {
@@ -81,6 +83,8 @@ impl Counts {
         self.flows = self.flows.saturating_add(later.flows);
         self.dropped = self.dropped.saturating_add(later.dropped);
         self.audited = self.audited.saturating_add(later.audited);
+        Requests::add(&mut self.client_requests, later.client_requests);
+        Requests::add(&mut self.server_requests, later.server_requests);
         if !later.reason.is_empty() {
             self.reason.clone_from(&later.reason);
         }
@@ -108,6 +112,8 @@ impl Sums {
                 dropped,
                 audited,
                 mut reason,
+                client_requests,
+                server_requests,
             } = pair;
             let (Some(source), Some(destination)) = (end(source), end(destination)) else {
                 continue;
@@ -124,6 +130,8 @@ impl Sums {
                 dropped,
                 audited,
                 reason,
+                client_requests,
+                server_requests,
             };
             self.count(&pair, &counts);
         }
@@ -160,6 +168,8 @@ impl Sums {
             dropped: counts.dropped,
             audited: counts.audited,
             reason: counts.reason.clone(),
+            client_requests: counts.client_requests,
+            server_requests: counts.server_requests,
         })
     }
 
@@ -224,9 +234,19 @@ impl Traffic {
     /// cluster take no room.
     #[must_use]
     pub(crate) fn last(&self, minutes: u32, only: Option<&str>) -> Sums {
-        let minutes = minutes.min(MAX_TRAFFIC_MINUTES).into();
-        let parts = self.inner.lock().last(minutes, self.now_s());
-        sum(&parts, only)
+        let minutes = u64::from(minutes.min(MAX_TRAFFIC_MINUTES));
+        let now_s = self.now_s();
+        let parts = self.inner.lock().last(minutes, now_s);
+        let mut all = sum(&parts, only);
+        // Minutes of other replicas begin at other times, so their rates are estimates.
+        let seconds = now_s.min(minutes * MINUTE_SECONDS + now_s % MINUTE_SECONDS);
+        for counts in all.pairs.values_mut() {
+            let sides = [&mut counts.client_requests, &mut counts.server_requests];
+            for side in sides.into_iter().flatten() {
+                side.seconds = seconds;
+            }
+        }
+        all
     }
 
     /// The message for other replicas; `None` if there is nothing to tell.

@@ -12,8 +12,8 @@ use core::ptr::null_mut;
 
 use clustermesh_ebpf_abi::{
     CONNECTION_ASKED, CONNECTION_DATAGRAM, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_KEPT,
-    ConnectionKey, ConnectionValue, DropReason, EGRESS_FROM_OUTSIDE,
-    EGRESS_FROM_OUTSIDE_IDLE_SECONDS, connection_idle_seconds, way_gateway,
+    CONNECTION_OBSERVED, CONNECTION_PROXIED, ConnectionKey, ConnectionValue, DropReason,
+    EGRESS_FROM_OUTSIDE, EGRESS_FROM_OUTSIDE_IDLE_SECONDS, connection_idle_seconds, way_gateway,
 };
 
 use crate::conntrack::{self, seconds};
@@ -35,6 +35,9 @@ const IS_DATAGRAM: u32 = (CONNECTION_DATAGRAM as u32) << 8;
 const IS_UPSTREAM: u32 = 1 << 16;
 /// In place of the flags of an entry: there is none.
 const UNKNOWN: u32 = 1 << 31;
+const _: () = assert!(
+    CONNECTION_ASKED << 7 == CONNECTION_OBSERVED && CONNECTION_OBSERVED >> 1 == CONNECTION_PROXIED
+);
 
 /// A `ConnectionKey`, written by words.
 #[repr(C)]
@@ -238,11 +241,13 @@ impl Connection {
         }
         let asks = standing == Standing::Request;
         let before = if place.is_first || known.flags & UNKNOWN != 0 {
-            CONNECTION_ASKED
+            // A SYN keeps the bit only of an attempt that nobody has answered. Shifts spare the verifier a branch.
+            CONNECTION_ASKED | (known.flags & CONNECTION_OBSERVED & (known.flags << 7))
         } else {
             known.flags
         };
-        let mut flags = (before & CONNECTION_ENDED) | more;
+        let observed = before & CONNECTION_OBSERVED;
+        let mut flags = (before & CONNECTION_ENDED) | more | observed | (observed >> 1);
         if is_egress == asks {
             flags |= CONNECTION_FROM_POD;
         }

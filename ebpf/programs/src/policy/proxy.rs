@@ -11,17 +11,19 @@
 //!
 //! Under [egress rules](outgoing) the pod is the client, and both entries have [`CONNECTION_FROM_POD`].
 
+mod observed;
 mod outgoing;
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_INGRESS,
-    DIRECTION_PROXIED, DropReason, ENDPOINT_HOST, POLICED_DENIES, POLICED_PROXIED,
-    POLICY_PORT_BITS, TrafficPath, proxy_mark,
+    CONNECTION_FROM_POD, CONNECTION_OBSERVED, CONNECTION_PROXIED, DIRECTION_DENIES,
+    DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, ENDPOINT_HOST, POLICED_DENIES,
+    POLICED_OBSERVED, POLICED_PROXIED, POLICY_PORT_BITS, PROXY_OBSERVED_MARK_BIT, TrafficPath,
+    proxy_mark,
 };
 
 use super::{Admitted, enforce_policy, policed};
-use crate::conntrack::pod::{Connection, Standing};
+use crate::conntrack::pod::{Connection, Known, Place, Standing};
 use crate::forward::deliver::{to_endpoint, to_proxy};
 use crate::forward::route::endpoint;
 use crate::maps::PROXY;
@@ -121,6 +123,13 @@ extern "C" fn proxy_ingress(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     }
     let place = connection.tcp_place();
     if plain == ADMITTED {
+        if how & POLICED_OBSERVED != 0
+            && observed::proxy_observes(own, seen.identity, DIRECTION_INGRESS.into(), 0) != 0
+        {
+            seen.proxy_ifindex = device();
+            frame.set_mark(proxy_mark(seen.identity) | PROXY_OBSERVED_MARK_BIT);
+            return ADMITTED;
+        }
         if place.is_first {
             // A proxy that has crashed may have left an entry with these ports, which would take the pod's replies.
             connection.forget_upstream();
@@ -149,9 +158,20 @@ extern "C" fn proxy_ingress(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
         Err(_) => return OVER_QUOTA,
     }
     // A connection from before the rule gets a reset from the proxy's kernel, which does not know it.
-    let known = connection.known(place.is_first);
+    let Some(known) = under_rules(connection, place) else {
+        return DENIED;
+    };
     connection.note_with(place, false, Standing::Request, known, CONNECTION_PROXIED);
     redirect(frame, seen)
+}
+
+/// Looks up a connection that HTTP rules select. `None` if it began as an observed one, whose requests the proxy does not check.
+#[inline(always)]
+fn under_rules(connection: &mut Connection, place: Place) -> Option<Known> {
+    let mut known = connection.known(place.is_first);
+    let was_observed = known.flags & CONNECTION_OBSERVED != 0;
+    known.flags &= !CONNECTION_OBSERVED;
+    (place.is_first || !was_observed).then_some(known)
 }
 
 #[inline(always)]

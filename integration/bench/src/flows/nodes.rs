@@ -133,7 +133,7 @@ fn history() -> Result<History> {
         let (client, server) = (low % PODS, high % PODS);
         let age_ns = u64::from(FLOWS_KEPT - number) * FLOW_EVERY_NS;
         history.push(Seen {
-            http: None,
+            l7: None,
             time_unix_ns: now_unix_ns - age_ns,
             lost_before: 0,
             record: FlowRecord {

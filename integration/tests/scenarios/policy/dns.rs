@@ -233,7 +233,12 @@ impl Scene {
     }
 }
 
-async fn lookup(pod: &Pod, servers: &[SocketAddr], name: &str, by: &str) -> Result<Vec<Found>> {
+pub(super) async fn lookup(
+    pod: &Pod,
+    servers: &[SocketAddr],
+    name: &str,
+    by: &str,
+) -> Result<Vec<Found>> {
     let servers: Vec<String> = servers.iter().map(|at| format!("--to={at}")).collect();
     let mut arguments = vec!["lookup", "--name", name, "--by", by];
     arguments.extend(servers.iter().map(String::as_str));

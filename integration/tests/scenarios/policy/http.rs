@@ -22,10 +22,10 @@ use tokio::net::TcpStream;
 
 use crate::verdict::Drops;
 
-const GET: &str = "GET /orders/1 HTTP/1.1\r\nHost: api\r\n\r\n";
-const DELETE: &str = "DELETE /orders/1 HTTP/1.1\r\nHost: api\r\n\r\n";
+pub(super) const GET: &str = "GET /orders/1 HTTP/1.1\r\nHost: api\r\n\r\n";
+pub(super) const DELETE: &str = "DELETE /orders/1 HTTP/1.1\r\nHost: api\r\n\r\n";
 /// The end of the answer to [`GET`].
-const GOT: &str = "GET /orders/1 HTTP/1.1";
+pub(super) const GOT: &str = "GET /orders/1 HTTP/1.1";
 
 /// Goes on after [`POLICY`].
 const MORE_RULES: &str = "        - {method: POST, path: /echo, headers: ['X-Key: 7']}
@@ -57,11 +57,15 @@ async fn apply(lab: &Lab, policy: &str) {
 }
 
 /// A connection on which the test writes the bytes itself.
-struct Raw(TcpStream);
+pub(super) struct Raw(TcpStream);
 
 impl Raw {
-    async fn open(client: &Pod, api: &Pod) -> Self {
-        let to = SocketAddr::new(api.address(false).unwrap().parse().unwrap(), PORT);
+    pub(super) async fn open(client: &Pod, api: &Pod) -> Self {
+        Self::open_port(client, api, PORT).await
+    }
+
+    pub(super) async fn open_port(client: &Pod, api: &Pod, port: u16) -> Self {
+        let to = SocketAddr::new(api.address(false).unwrap().parse().unwrap(), port);
         let namespace = open_namespace(netns_path(client.netns()).as_ref()).unwrap();
         let stream = inside(namespace, move || async move {
             std::net::TcpStream::connect_timeout(&to, WAIT)
@@ -73,7 +77,7 @@ impl Raw {
     }
 
     /// Sends, and reads until `awaited` has come. The error has what came before the connection ended.
-    async fn exchange(&mut self, sent: &str, awaited: &str) -> Result<(), String> {
+    pub(super) async fn exchange(&mut self, sent: &str, awaited: &str) -> Result<(), String> {
         let mut got = Vec::new();
         let talk = async {
             // A refusal may come before all is written.

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
-use clustermesh_api::records::Identity;
 use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
 use ipnetwork::IpNetwork;
 
@@ -233,13 +232,16 @@ impl Model {
         self.policies.records.has_proxy = has_proxy;
     }
 
+    /// See [`PolicyRecords::observed_ports`].
+    pub fn set_observed_ports(&mut self, ports: &std::collections::BTreeSet<u16>) {
+        self.policies.has_changed |= self.policies.records.observed_ports != *ports;
+        self.policies.records.observed_ports.clone_from(ports);
+    }
+
     /// The labels that a workload's identity has.
     #[must_use]
     pub fn subject_of(&self, workload: &WorkloadManifest) -> Option<Subject> {
-        let metadata = &workload.metadata;
-        let account = workload.spec.service_account.as_deref();
-        let (cluster, namespace) = (&self.settings.cluster, &metadata.namespace);
-        let labels = Identity::of_workload(cluster, namespace, account, &metadata.labels);
+        let labels = workload.identity(&self.settings.cluster);
         Some(Subject::of_identity(&labels.ok()?))
     }
 

@@ -10,6 +10,7 @@ mod ports;
 mod prefixes;
 mod subjects;
 mod tiers;
+mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,8 +19,8 @@ use crate::kernel::tables;
 use clustermesh_api::manifest::{IpBlock, NetworkPolicySpec, PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BLOCKS_MAX, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_OUTSIDE,
-    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_TO_HOST,
-    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, V4_MAPPED_BITS,
+    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_OBSERVED,
+    POLICED_TO_HOST, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
 use clustermesh_proxy_core::policy::Grant;
 use ipnetwork::IpNetwork;
@@ -88,6 +89,8 @@ pub struct Compiled {
     pub unknown: BTreeSet<u32>,
     /// The HTTP rules of own identities, for the proxy.
     pub grants: BTreeMap<u32, Vec<Grant>>,
+    /// Ports on which the proxy should listen for L7 visibility.
+    pub observed_ports: BTreeSet<u16>,
 }
 
 /// A rule without selectors.
@@ -211,7 +214,8 @@ impl PolicyRecords {
                 continue;
             };
             let mut flags = self.policed(subject);
-            if flags == 0 {
+            let visibility = self.visibility(subject);
+            if flags == 0 && visibility.is_none() {
                 continue;
             }
             let policies: Vec<_> = self.selecting(subject).collect();
@@ -236,7 +240,10 @@ impl PolicyRecords {
                 |direction: PolicyType| in_tiers.iter().any(|(_, spec)| spec.is_for(direction));
             let of_kubernetes = policies.iter().filter_map(|(name, _)| rules.get(name));
             let plain = of_kubernetes.clone().flatten();
-            let (dns, to_cache) = self.dns_rules(&subjects, subject, &selecting, plain);
+            let (mut dns, to_cache) = self.dns_rules(&subjects, subject, &selecting, plain);
+            if visibility.as_ref().is_some_and(|of| of.dns) {
+                dns.observe(*identity, &selecting);
+            }
             let with_cilium = selecting
                 .iter()
                 .filter_map(|(name, place, _)| of_cilium.get(&(*name, *place)));
@@ -341,6 +348,11 @@ impl PolicyRecords {
                 flags |= share.add_proxied(subject, &http, &rules, &ranked, &clusters, &mut looks);
                 let grants = http.iter().flat_map(|rule| rule.grants(subject));
                 compiled.grants.insert(*identity, grants.collect());
+            }
+            flags |= share.add_observed(visibility.as_ref(), &self.observed_ports);
+            if let Some(visibility) = &visibility {
+                flags |= POLICED_OBSERVED;
+                compiled.observed_ports.extend(visibility.ports());
             }
             if !share.blocks.is_empty() {
                 flags |= POLICED_BLOCKS;

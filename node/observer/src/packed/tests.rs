@@ -42,7 +42,7 @@ fn seen() -> impl Strategy<Value = Seen> {
             let (source, destination, bytes, path_or_reason) = packet;
             let (time_unix_ns, identity, length_bytes, lost_before) = numbers;
             Seen {
-                http: None,
+                l7: None,
                 time_unix_ns,
                 lost_before,
                 record: FlowRecord {
@@ -120,7 +120,7 @@ fn the_stored_bytes_are_those_of_the_releases() {
         outside: Some("o".into()),
     };
     let first = Seen {
-        http: None,
+        l7: None,
         time_unix_ns: 100,
         lost_before: 3,
         record: FlowRecord {

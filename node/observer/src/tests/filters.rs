@@ -142,11 +142,11 @@ fn flows_are_found_by_flags_direction_and_kind_of_event() {
 #[test]
 fn what_cannot_be_filtered_is_refused_by_name() {
     let error = |filter| query(vec![filter], vec![]).unwrap_err().to_string();
-    let dns = FlowFilter {
-        dns_query: texts(&["x"]),
+    let trace = FlowFilter {
+        trace_id: texts(&["x"]),
         ..FlowFilter::default()
     };
-    assert!(error(dns).contains("dns_query"));
+    assert!(error(trace).contains("trace_id"));
     let cel = FlowFilter {
         experimental: Some(Unread {}),
         ..FlowFilter::default()

@@ -17,6 +17,7 @@ fn a_request_and_its_response_are_kept_filtered_and_told_as_hubble_does() {
         protocol: "HTTP/1.1".to_owned(),
         status: 403,
         denied: true,
+        is_egress: false,
     };
     let flows = http_flows(exchange, DB);
     assert_eq!(Packed::new(0, &flows).unpack(), flows);
@@ -36,4 +37,80 @@ fn a_request_and_its_response_are_kept_filtered_and_told_as_hubble_does() {
     };
     let http = query(vec![http], Vec::new()).unwrap();
     assert!(http.admits(&request) && http.admits(&response) && !http.admits(&told(&seen(1))));
+}
+
+#[test]
+fn requests_and_queries_are_chosen_by_hubbles_filters() {
+    let ends = L7Ends {
+        time_unix_ns: 1,
+        client: ("10.1.0.4:40000".parse().unwrap(), WEB),
+        server: ("10.1.0.5:80".parse().unwrap(), DB),
+        protocol: 6,
+        is_denied: false,
+    };
+    let http = L7Request::Http(HttpRequest {
+        method: "GET".into(),
+        url: "http://db/orders/7?page=*".into(),
+        protocol: "HTTP/2".into(),
+        status: 503,
+    });
+    let dns = L7Request::Dns(DnsQuery {
+        name: "db.example.org.".into(),
+        asked: 1,
+        code: 0,
+        ttl_seconds: 5,
+        types: vec![5, 1],
+        addresses: vec![[192, 0, 2, 1].into()],
+        aliases: vec!["edge.example.net.".into()],
+    });
+    let flows = |request| {
+        let l7 = L7 {
+            is_egress: true,
+            latency_ns: 9,
+            request,
+        };
+        l7.flows(ends)
+    };
+    let all = [flows(http), flows(dns)].concat();
+    assert_eq!(Packed::new(0, &all).unpack(), all);
+    let parse = |field: &str, value: &str| {
+        let mut filter = FlowFilter::default();
+        let values = match field {
+            "method" => &mut filter.http_method,
+            "status" => &mut filter.http_status_code,
+            "path" => &mut filter.http_path,
+            "url" => &mut filter.http_url,
+            "query" => &mut filter.dns_query,
+            _ => &mut filter.protocol,
+        };
+        values.extend(value.split(' ').map(str::to_owned));
+        query(vec![filter], Vec::new())
+    };
+    for (field, value, expected) in [
+        ("method", "get", &[0, 1][..]),
+        ("method", "PUT", &[]),
+        ("status", "503", &[1]),
+        ("status", "404 5+", &[1]),
+        ("status", "51+", &[]),
+        ("path", "^/orders/7$", &[0, 1]),
+        ("path", "db page", &[]),
+        ("url", "//db/.*page", &[0, 1]),
+        ("query", "example", &[2, 3]),
+        ("protocol", "dns", &[2, 3]),
+        ("protocol", "http", &[0, 1]),
+    ] {
+        let query = parse(field, value).unwrap();
+        let places = 0..all.len();
+        let found: Vec<usize> = places.filter(|at| query.admits(&told(&all[*at]))).collect();
+        assert_eq!(found, expected, "{field} {value}");
+    }
+    let many = ["a"; 40].join(" ");
+    for (field, value) in [
+        ("status", "6+"),
+        ("status", "50"),
+        ("path", "("),
+        ("url", &many),
+    ] {
+        assert!(parse(field, value).is_err(), "{field} {value}");
+    }
 }

@@ -82,4 +82,7 @@ pub struct Exchange {
     pub status: u16,
     /// The proxy has refused the request.
     pub denied: bool,
+    /// The proxy has seen it on its way out of a pod.
+    #[serde(default)]
+    pub is_egress: bool,
 }

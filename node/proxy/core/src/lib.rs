@@ -7,3 +7,4 @@ pub mod path;
 pub mod policy;
 pub mod redact;
 pub mod route;
+pub mod sniff;

@@ -186,7 +186,7 @@ mod tests {
 
     fn seen(time_unix_ns: u64) -> Seen {
         Seen {
-            http: None,
+            l7: None,
             time_unix_ns,
             lost_before: 0,
             record: FlowRecord {

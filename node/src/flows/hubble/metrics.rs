@@ -1,5 +1,7 @@
 //! Metrics with Hubble's names and labels, so that its dashboards show them.
 
+mod l7;
+
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
 
@@ -9,15 +11,21 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
-use clustermesh_observer::{DnsLabels, Seen, TcpFlag, metric_labels, protocol_name};
+use clustermesh_observer::{Seen, TcpFlag, metric_labels, protocol_name};
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::base::metrics::{Counters, Labels, labels, metrics};
 use crate::flows::config::Hubble;
 
-/// Answers with more addresses are counted as if they had this many.
-const ADDRESSES_MAX: usize = 16;
+/// Kinds of HTTP requests, and DNS names, that have time series of their own: so many for each of `metric_pairs`.
+const L7_SERIES_PER_PAIR: usize = 2;
+/// The default buckets of Prometheus, which Hubble has.
+const DURATION_BUCKETS: [f64; 11] = [
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 /// Label of everything without a time series of its own.
 const OTHER: &str = "other";
 
@@ -49,8 +57,16 @@ metrics! {
         dns_responses: Counters,
         /// Records in the resolver's answers, by type
         dns_response_types: Counters,
+        /// HTTP requests that the node's proxy has seen, by workloads, `method`, `status` and `reporter`
+        http_requests: Counters,
+        /// Time from such a request to the head of its response
+        http_request_duration_seconds: Histograms = Histograms::new_with_constructor(|| Histogram::new(DURATION_BUCKETS)),
     }
 }
+
+type Histograms = Family<Labels, Histogram, fn() -> Histogram>;
+/// Namespace, workload, and the label `source` or `destination`.
+type Workload = [String; 3];
 
 /// Counters of flows, with a limit on their cardinality.
 pub struct HubbleMetrics {
@@ -60,6 +76,10 @@ pub struct HubbleMetrics {
     pairs: Series<(String, String)>,
     /// Protocols and ports.
     ports: Series<(u8, u16)>,
+    /// Client, server, method and status.
+    requests: Series<(Workload, Workload, &'static str, u16)>,
+    /// Both ends, and a DNS name.
+    queries: Series<(Labels, String)>,
 }
 
 /// Values with a time series of their own: the first ones that were seen. All others count as [`OTHER`].
@@ -97,6 +117,8 @@ impl HubbleMetrics {
             cluster: cluster.to_owned(),
             pairs: Series::new(settings.metric_pairs),
             ports: Series::new(settings.metric_ports),
+            requests: Series::new(settings.metric_pairs * L7_SERIES_PER_PAIR),
+            queries: Series::new(settings.metric_pairs * L7_SERIES_PER_PAIR),
         }
     }
 
@@ -147,31 +169,6 @@ impl HubbleMetrics {
                 &all.port_distribution,
                 &[("protocol", protocol), ("port", &port)],
             );
-        }
-    }
-
-    /// Counts an answer of the node's resolver and its question. `client` is the pod, or `None` for the machine itself.
-    pub(super) fn count_dns(&self, client: Option<&PodName>, words: &DnsLabels) {
-        let (client, resolver) = ((client, IDENTITY_HOST), (None, IDENTITY_HOST));
-        let addresses = words.addresses.min(ADDRESSES_MAX).to_string();
-        let own = [
-            ("rcode", words.code),
-            ("qtypes", words.asked),
-            ("ips_returned", &addresses),
-        ];
-        let all = &self.families;
-        // A query has no result code yet.
-        let asked = [
-            ("rcode", ""),
-            ("qtypes", words.asked),
-            ("ips_returned", "0"),
-        ];
-        increment(&all.dns_queries, &asked, &self.context(client, resolver));
-        let context = self.context(resolver, client);
-        increment(&all.dns_responses, &own, &context);
-        for kind in &words.types {
-            let own = [("type", *kind), ("qtypes", words.asked)];
-            increment(&all.dns_response_types, &own, &context);
         }
     }
 
@@ -245,7 +242,9 @@ mod tests {
     use std::sync::Arc;
 
     use clustermesh_ebpf::abi::{HOOK_FROM_POD, TrafficPath, VERDICT_FORWARDED, v4_mapped};
-    use clustermesh_observer::End;
+    use clustermesh_observer::{
+        DnsQuery, End, FlowNames, HttpRequest, L7, L7Request, ServicePorts,
+    };
     use prometheus_client::encoding::text::encode;
 
     use super::*;
@@ -260,7 +259,7 @@ mod tests {
             ..End::default()
         };
         Seen {
-            http: None,
+            l7: None,
             time_unix_ns: 1,
             lost_before: 0,
             record: FlowRecord {
@@ -314,23 +313,66 @@ mod tests {
         }
         assert!(line("hubble_tcp_flags_total").contains("flag=\"SYN\""));
         assert!(line("hubble_port_distribution_total").contains("port=\"5432\""));
-        let pod = seen("shop", 0).source.pod;
-        let words = DnsLabels {
-            asked: "A",
-            code: "No Error",
-            addresses: 2,
-            types: vec!["A", "A"],
+    }
+
+    #[test]
+    fn requests_and_queries_have_the_labels_that_dashboards_ask_for_within_a_limit() {
+        let mut registry = Registry::default();
+        let settings = Hubble {
+            metric_pairs: 1,
+            ..Hubble::default()
         };
-        metrics.count_dns(pod.as_deref(), &words);
+        let metrics = HubbleMetrics::new(&mut registry, "east", &settings);
+        let names = FlowNames {
+            services: &ServicePorts::default(),
+            subjects: None,
+        };
+        let count = |request: L7Request| {
+            let l7 = L7 {
+                is_egress: false,
+                latency_ns: 20_000_000,
+                request,
+            };
+            for is_reply in [Some(false), Some(true)] {
+                let seen = Seen {
+                    is_reply,
+                    ..seen("shop", 0)
+                };
+                metrics.count_l7(&seen, &l7, &names);
+            }
+        };
+        for (method, status) in [("GET", 200), ("INVENTED", 404), ("GET", 503)] {
+            count(L7Request::Http(HttpRequest {
+                method: method.into(),
+                url: "http://db/".into(),
+                protocol: "HTTP/1.1".into(),
+                status,
+            }));
+        }
+        for name in ["db.example.", "a\"b.example.", "third.example."] {
+            count(L7Request::Dns(DnsQuery {
+                name: name.into(),
+                asked: 1,
+                code: 0,
+                ttl_seconds: 5,
+                types: vec![1],
+                addresses: vec![[192, 0, 2, 1].into()],
+                aliases: Vec::new(),
+            }));
+        }
         let page = text(&registry);
         for part in [
-            "hubble_dns_queries_total{rcode=\"\",qtypes=\"A\"",
-            "hubble_dns_responses_total{rcode=\"No Error\",qtypes=\"A\",ips_returned=\"2\"",
-            "hubble_dns_response_types_total{type=\"A\"",
-            "destination_namespace=\"shop\",source=\"host\"",
+            r#"hubble_dns_queries_total{rcode="",qtypes="A",ips_returned="0",query="db.example.""#,
+            r#"hubble_dns_responses_total{rcode="No Error",qtypes="A",ips_returned="1",query="other""#,
+            r#"hubble_dns_response_types_total{type="A""#,
+            r#"hubble_http_requests_total{protocol="HTTP/1.1",status="200",cluster="east",source_namespace="shop",source_workload="db-1""#,
+            r#"destination_workload="web-1",destination="shop",method="other",reporter="server"} 1"#,
+            r#"status="5xx",cluster="east",source_namespace="other""#,
+            r#"hubble_http_request_duration_seconds_bucket{le="0.025""#,
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
+        assert!(!page.contains("a\"b") && !page.contains("third"), "{page}");
     }
 
     #[test]

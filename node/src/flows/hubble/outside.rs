@@ -1,14 +1,12 @@
 //! DNS names of addresses outside the mesh.
 
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clustermesh_ebpf::abi::IDENTITY_WORLD;
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_observer::{ExternalDnsNames, Seen, dns_labels};
+use clustermesh_observer::{ExternalDnsNames, Seen};
 
 use super::metrics::HubbleMetrics;
-use crate::contract::reconciler::Reconciler;
 
 /// Information from the node's resolver: names of addresses outside the mesh for flows, and counters. Clones share it.
 #[derive(Clone)]
@@ -30,15 +28,6 @@ impl Outside {
     pub fn learn(&self, answer: &[u8]) {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         names.learn(answer);
-    }
-
-    /// Counts an answer to that client.
-    pub fn count(&self, reconciler: &Reconciler, client: IpAddr, answer: &[u8]) {
-        if let Some(words) = dns_labels(answer) {
-            let model = reconciler.model();
-            let pod = model.as_ref().and_then(|model| model.pod_at(client));
-            self.metrics.count_dns(pod.map(Arc::as_ref), &words);
-        }
     }
 
     pub(super) fn name(&self, flows: &mut [Seen]) {

@@ -167,7 +167,7 @@ impl Recorder {
                 source: End::default(),
                 destination: End::default(),
                 is_reply,
-                http: None,
+                l7: None,
             });
         }
     }
@@ -218,8 +218,13 @@ impl Recorder {
                 subjects: model.as_ref().map(|model| &model.policies().subjects),
             };
             self.summary.add(&kept, &names);
+            for seen in &kept {
+                if let Some(l7) = &seen.l7 {
+                    self.outside.metrics.count_l7(seen, l7, &names);
+                }
+            }
         }
-        for seen in kept.iter().filter(|seen| seen.http.is_none()) {
+        for seen in kept.iter().filter(|seen| seen.l7.is_none()) {
             self.outside.metrics.count(seen);
         }
         let mut history = self.observer.history();

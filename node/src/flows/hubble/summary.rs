@@ -18,8 +18,7 @@ impl Summary {
     /// Adds flows.
     pub(super) fn add(&self, flows: &[Seen], names: &FlowNames<'_>) {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // The packets of requests have been counted.
-        for seen in flows.iter().filter(|seen| seen.http.is_none()) {
+        for seen in flows {
             tally.add(seen, names);
         }
     }

@@ -12,16 +12,18 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use clustermesh_ebpf_abi::{
     CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_PROXIED,
-    DropReason, POLICED_DENIES, POLICED_PROXIED, PROXY_EGRESS_MARK_BIT, proxy_mark,
+    DropReason, POLICED_DENIES, POLICED_OBSERVED, POLICED_PROXIED, PROXY_EGRESS_MARK_BIT,
+    PROXY_OBSERVED_MARK_BIT, proxy_mark,
 };
 
-use super::{HAS_PASSED, IS_PODS, device, redirect, with_tcp};
+use super::observed::proxy_observes;
+use super::{HAS_PASSED, IS_PODS, device, redirect, under_rules, with_tcp};
 use crate::conntrack::pod::Standing;
 use crate::forward::deliver::to_proxy;
 use crate::forward::route::endpoint;
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
-use crate::policy::dns::has_egress_entry;
+use crate::policy::dns::{has_egress_entry, is_redirected};
 use crate::policy::{IS_EGRESS, policed};
 use crate::scratch::Scratch;
 use crate::verdict::{Action, config};
@@ -58,6 +60,9 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
         let frame = Frame { skb };
         let place = connection.find_tcp(frame, &seen.packet, true)?;
         if has_passed {
+            if how & POLICED_OBSERVED != 0 && proxy_observe_egress(skb, seen.identity) != 0 {
+                return Ok(Action::REDIRECTED);
+            }
             if place.is_first {
                 // An earlier connection of the proxy with these ports would take the replies.
                 connection.forget_upstream();
@@ -78,13 +83,36 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
             return Err(DropReason::NoProxy);
         }
         connection.admit(place)?;
-        let known = connection.known(place.is_first);
+        let known = under_rules(connection, place).ok_or(DropReason::PolicyDenied)?;
         connection.note_with(place, true, Standing::Request, known, CONNECTION_PROXIED);
         frame.set_mark(proxy_mark(proxy_receiver()) | PROXY_EGRESS_MARK_BIT);
         to_proxy(frame, ifindex);
         // Counters and flows get the proxy's connection.
         Ok(Action::REDIRECTED)
     })
+}
+
+/// Not 0: it has redirected an allowed packet of the pod, for L7 visibility.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
+    let frame = Frame { skb };
+    // The proxy would take a query past `rules.dns`.
+    if is_redirected(frame) {
+        return 0;
+    }
+    let Some(Scratch { connection, .. }) = Scratch::here() else {
+        return 0;
+    };
+    // The proxy reads only the mark of the SYN.
+    let is_first = connection.tcp_place().is_first;
+    let other = if is_first { proxy_receiver() } else { 0 };
+    if proxy_observes(own, other, DIRECTION_EGRESS.into(), CONNECTION_FROM_POD) == 0 {
+        return 0;
+    }
+    frame.set_mark(proxy_mark(other) | PROXY_EGRESS_MARK_BIT | PROXY_OBSERVED_MARK_BIT);
+    to_proxy(frame, device());
+    1
 }
 
 /// The identity at the destination of the packet in [`Scratch`].

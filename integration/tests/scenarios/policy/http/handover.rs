@@ -277,7 +277,7 @@ async fn a_workload_at_its_limits_is_refused_and_others_are_served() {
     let serve = ["http", "--port", "8000"];
     let _other = other.start("http", &serve).await.unwrap();
     let policy = format!("{POLICY}        - {{method: POST, path: /echo}}\n");
-    let both = format!("{policy}---\n{}", policy.replace("api", "other"));
+    let both = format!("{policy}---\n{}", policy.replace(": api", ": other"));
     apply(&lab, &both).await;
     let other_is_served = async || {
         let order = url(&other, false, "/orders/1").unwrap();

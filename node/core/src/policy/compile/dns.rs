@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_api::manifest::{
-    CiliumEgress, CiliumEntity, CiliumName, CiliumPortRule, CiliumRule, PolicyType,
+    CiliumEgress, CiliumEntity, CiliumName, CiliumPortRule, CiliumRule, PolicyProtocol, PolicyType,
 };
 use clustermesh_ebpf_abi::{
     DIRECTION_DNS, DIRECTION_DNS_ANY_NAME, DNS_PORT, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD,
@@ -71,6 +71,27 @@ impl DnsRules {
         let possible = named.chain([IDENTITY_ANY, IDENTITY_WORLD]);
         let verdicts: BTreeSet<bool> = possible.filter_map(verdict).collect();
         verdicts.first().copied().filter(|_| verdicts.len() == 1)
+    }
+
+    /// For L7 visibility: redirects the queries of identity `own` to servers in its cluster, and allows every name.
+    ///
+    /// It adds nothing beside `rules.dns`, whose lists it would lift, or beside `toFQDNs`, which would learn from the answers.
+    pub(super) fn observe(&mut self, own: u32, selecting: &[Selecting<'_>]) {
+        let mut egress = selecting.iter().flat_map(|(_, _, rule)| &rule.egress);
+        if !self.is_empty() || egress.any(|egress| egress.to_fqdns.is_some()) {
+            return;
+        }
+        let protocols = [PolicyProtocol::Udp, PolicyProtocol::Tcp];
+        self.0.push(DnsRule {
+            identities: vec![all_of_cluster(own)],
+            blocks: Vec::new(),
+            is_for_outside: false,
+            ports: protocols.map(|of| PortPrefix::one(of, DNS_PORT)).into(),
+            names: Some(vec![CiliumName {
+                match_pattern: "*".to_owned(),
+                ..CiliumName::default()
+            }]),
+        });
     }
 
     pub(super) const fn is_empty(&self) -> bool {

@@ -178,3 +178,38 @@ fn egress_rules_name_the_receivers_ports_and_denials_beat_them() {
         .unwrap();
     assert_eq!((for_web.is_egress, &for_web.ports), (true, &[81].into()));
 }
+
+#[test]
+fn visibility_changes_no_verdict_and_needs_a_listening_proxy() {
+    use clustermesh_ebpf_abi::{DIRECTION_OBSERVED, POLICED_EGRESS, POLICED_INGRESS};
+    let mut records = records_with(json!({"ingress": [{"fromEndpoints": from("web")}]}));
+    for (identity, app) in [(API, "api"), (WEB, "web")] {
+        let labels = [("app", app), ("clustermesh.io/l7-visibility", "dns,80,81")];
+        records.subjects.insert(identity, subject("shop", &labels));
+    }
+    let compile = |records: &PolicyRecords| records.compile(&[WEB].into(), ROOM, &HashMap::new());
+    assert_eq!(compile(&records), Compiled::default());
+    records.has_proxy = true;
+    records.observed_ports = [80].into();
+    assert_eq!(
+        paths(&records),
+        [Path::Direct, Path::Dropped, Path::Dropped]
+    );
+    let compiled = compile(&records);
+    assert_eq!(compiled.observed_ports, [80, 81].into());
+    assert_eq!(
+        compiled.tables.policed[&WEB].flags & (POLICED_INGRESS | POLICED_EGRESS),
+        0
+    );
+    let entries = compiled.tables.entries.keys();
+    let observed = entries.filter(|key| key.direction & DIRECTION_OBSERVED != 0);
+    let ports: Vec<_> = observed.map(|key| key.port_be).collect();
+    assert_eq!(ports, [[0, 80]; 2]);
+    assert!(compiled.dns.contains_key(&WEB));
+
+    // Answers that the resolver sees would open their addresses.
+    let names = json!({"egress": [{"toFQDNs": [{"matchName": "a.example"}]}]});
+    records.cilium = records_with(names).cilium;
+    let compiled = records.compile(&[API].into(), ROOM, &HashMap::new());
+    assert!(compiled.dns.is_empty());
+}

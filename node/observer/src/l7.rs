@@ -1,0 +1,188 @@
+//! Flows of HTTP requests, which the node's proxy reports, and of DNS queries.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use clustermesh_api::hubble::flow::{
+    CiliumEventType, Flow, FlowType, Http, L7FlowType, Layer7, TrafficDirection, layer7,
+};
+use clustermesh_ebpf_abi::{
+    DropReason, FlowRecord, HOOK_PROXY, VERDICT_DROPPED, VERDICT_FORWARDED,
+};
+use clustermesh_node_core::kernel::tables::address;
+use clustermesh_node_core::records::PROTOCOL_TCP;
+use clustermesh_proxy_core::feed::Exchange;
+
+use crate::{DnsQuery, End, Seen};
+
+/// `CiliumEventType::type` of a proxy's record.
+const EVENT_ACCESS_LOG: i32 = 129;
+
+/// The flows of a request and of its response share this.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct L7 {
+    /// The client's node has seen it. Otherwise the server's has.
+    pub is_egress: bool,
+    /// Until the head of the response.
+    pub latency_ns: u64,
+    /// The request and its result.
+    pub request: L7Request,
+}
+
+/// A request, by its protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum L7Request {
+    /// From the proxy.
+    Http(HttpRequest),
+    /// From the resolver.
+    Dns(DnsQuery),
+}
+
+/// An HTTP request, and the status of its response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpRequest {
+    /// Such as `GET`.
+    pub method: Arc<str>,
+    /// Without credentials.
+    pub url: Arc<str>,
+    /// Such as `HTTP/1.1`.
+    pub protocol: Arc<str>,
+    /// Status of the response.
+    pub status: u16,
+}
+
+/// When and between whom a request was sent.
+#[derive(Clone, Copy, Debug)]
+pub struct L7Ends {
+    /// When the request came, nanoseconds since 1970.
+    pub time_unix_ns: u64,
+    /// Address and identity of the client.
+    pub client: (SocketAddr, u32),
+    /// The same of the server.
+    pub server: (SocketAddr, u32),
+    /// IP protocol number.
+    pub protocol: u8,
+    /// A policy has refused the request.
+    pub is_denied: bool,
+}
+
+/// The flows of a request and of its response, still without names. `receiver` is the backend's identity.
+#[must_use]
+pub fn http_flows(exchange: Exchange, receiver: u32) -> [Seen; 2] {
+    let l7 = L7 {
+        is_egress: exchange.is_egress,
+        latency_ns: exchange.latency_ns,
+        request: L7Request::Http(HttpRequest {
+            method: exchange.method.into(),
+            url: exchange.url.into(),
+            protocol: exchange.protocol.into(),
+            status: exchange.status,
+        }),
+    };
+    l7.flows(L7Ends {
+        time_unix_ns: exchange.time_ns,
+        client: (exchange.source, exchange.source_identity),
+        server: (exchange.destination, receiver),
+        protocol: PROTOCOL_TCP,
+        is_denied: exchange.denied,
+    })
+}
+
+impl L7 {
+    /// The flows of the request and of its response, still without names.
+    #[must_use]
+    pub fn flows(self, ends: L7Ends) -> [Seen; 2] {
+        let l7 = Arc::new(self);
+        let seen = |from: (SocketAddr, u32), to: (SocketAddr, u32), is_reply: bool| {
+            // As in Cilium, the refusal itself is a forwarded response.
+            let (verdict, path_or_reason) = if ends.is_denied && !is_reply {
+                (VERDICT_DROPPED, DropReason::PolicyDenied as u16)
+            } else {
+                (VERDICT_FORWARDED, u16::MAX)
+            };
+            let later_ns = if is_reply { l7.latency_ns } else { 0 };
+            Seen {
+                time_unix_ns: ends.time_unix_ns.saturating_add(later_ns),
+                lost_before: 0,
+                record: FlowRecord {
+                    time_ns: 0,
+                    source: address(from.0.ip()),
+                    destination: address(to.0.ip()),
+                    source_identity: from.1,
+                    path_or_reason,
+                    flags_or_type: 0,
+                    lost_before: 0,
+                    length_bytes: 0,
+                    source_port_be: from.0.port().to_be_bytes(),
+                    destination_port_be: to.0.port().to_be_bytes(),
+                    protocol: ends.protocol,
+                    hook: HOOK_PROXY,
+                    verdict,
+                    policy_direction: 0,
+                    destination_identity: to.1,
+                },
+                source: End::default(),
+                destination: End::default(),
+                is_reply: Some(is_reply),
+                l7: Some(Arc::clone(&l7)),
+            }
+        };
+        [
+            seen(ends.client, ends.server, false),
+            seen(ends.server, ends.client, true),
+        ]
+    }
+
+    /// Turns the flow of a packet into that of this request or its response.
+    pub(super) fn describe(&self, flow: &mut Flow) {
+        let is_reply = flow.is_reply == Some(true);
+        let (record, summary) = match &self.request {
+            L7Request::Http(http) => http.describe(is_reply, self.latency_ns),
+            L7Request::Dns(dns) => dns.describe(is_reply),
+        };
+        let (kind, latency_ns) = if is_reply {
+            (L7FlowType::Response, self.latency_ns)
+        } else {
+            (L7FlowType::Request, 0)
+        };
+        flow.summary = summary;
+        flow.l7 = Some(Layer7 {
+            r#type: kind.into(),
+            latency_ns,
+            record: Some(record),
+        });
+        flow.set_type(FlowType::L7);
+        if self.is_egress {
+            flow.set_traffic_direction(TrafficDirection::Egress);
+        }
+        flow.event_type = Some(CiliumEventType {
+            r#type: EVENT_ACCESS_LOG,
+            sub_type: 0,
+        });
+    }
+}
+
+impl HttpRequest {
+    /// The record of the request or of its response, and the summary that Hubble prints.
+    fn describe(&self, is_reply: bool, latency_ns: u64) -> (layer7::Record, String) {
+        let Self {
+            method,
+            url,
+            protocol,
+            status,
+        } = self;
+        let http = Http {
+            code: if is_reply { (*status).into() } else { 0 },
+            method: method.to_string(),
+            url: url.to_string(),
+            protocol: protocol.to_string(),
+        };
+        let summary = if is_reply {
+            let latency_ms = latency_ns / 1_000_000;
+            format!("{protocol} {status} {latency_ms}ms ({method} {url})")
+        } else {
+            format!("{protocol} {method} {url}")
+        };
+        (layer7::Record::Http(http), summary)
+    }
+}
