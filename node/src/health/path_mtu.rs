@@ -16,7 +16,7 @@ use crate::base::metrics::node_labels;
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
-use crate::kernel::mesh_echo::MeshEcho;
+use crate::kernel::mesh_echo::{MeshEcho, leads_into_the_mesh};
 
 /// Shortest interval at which due probes are sent.
 const TICK: Duration = Duration::from_millis(50);
@@ -190,6 +190,7 @@ impl PathProber {
             return;
         }
         let now_ms = self.clock.now_ms();
+        let own = self.node.signals.own_pod_cidrs();
         let mut paths = self.paths.lock();
         let mut due: Vec<(u64, &Name, &mut Path)> = paths
             .iter_mut()
@@ -211,7 +212,9 @@ impl PathProber {
             let sequence = self.next_sequence;
             self.next_sequence = sequence.wrapping_add(1);
             // A probe that cannot be sent gets no answer, and nothing is concluded from that.
-            if echo.send(path.address, size_bytes, sequence) {
+            if leads_into_the_mesh(path.address, own)
+                && echo.send(path.address, size_bytes, sequence)
+            {
                 path.sent.push(sequence);
                 self.waiting.insert(sequence, name.clone());
             }
