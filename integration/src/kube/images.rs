@@ -1,8 +1,9 @@
 //! Images of the lab. They are packed from folders, so no registry is needed.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tokio::process::Command;
 
 use super::Tools;
@@ -21,24 +22,17 @@ const TEST_PROGRAMS: [&str; 26] = [
     "head", "hostname", "ip", "ls", "nc", "nslookup", "seq", "sleep", "ss", "tail", "timeout",
     "tr", "wc", "wget",
 ];
-/// Images of the tests, with their programs. Some pods name no arguments.
-const TEST_IMAGES: [(&str, &str); 3] = [
+/// Images of the tests, by the last part of their repository, with their entry points. Some pods name no arguments.
+const TEST_IMAGES: [(&[&str], &str); 3] = [
     (
-        "registry.k8s.io/e2e-test-images/agnhost:2.66.1,registry.k8s.io/e2e-test-images/busybox:1.37.0-2,\
-         registry.k8s.io/e2e-test-images/glibc-dns-testing:2.1.1",
+        &["agnhost", "busybox", "glibc-dns-testing"],
         "/agnhost -- pause",
     ),
-    (
-        "registry.k8s.io/e2e-test-images/nginx:1.27.0-2",
-        "/agnhost netexec --http-port=80",
-    ),
-    ("registry.k8s.io/pause:3.10.2", "/agnhost pause"),
+    (&["nginx"], "/agnhost netexec --http-port=80"),
+    (&["pause"], "/agnhost pause"),
 ];
-/// The server of the test of invalid conntrack states, and the name of its image.
-const INVALID_STATE: (&str, &str) = (
-    "regression-issue-74839",
-    "registry.k8s.io/e2e-test-images/regression-issue-74839:1.5",
-);
+/// The server of the test of invalid conntrack states. Its image has the same name.
+const INVALID_STATE: &str = "regression-issue-74839";
 
 /// Packs the images that every node gets, and returns the files.
 ///
@@ -70,14 +64,31 @@ pub async fn pack_for_tests(tools: &Tools, tests: &Path, folder: &Path) -> Resul
         binaries: tests.to_owned(),
         ..tools.clone()
     };
+    let listed = run(Command::new(tests.join("e2e.test")).arg("--list-images")).await?;
+    let listed = String::from_utf8_lossy(&listed.stdout);
     let mut files = Vec::new();
-    for (names, entrypoint) in TEST_IMAGES {
-        files.push(pack_one(&of_tests, folder, names, &TEST_PROGRAMS, entrypoint).await?);
+    for (images, entrypoint) in TEST_IMAGES {
+        let names = full_names(&listed, images)?;
+        files.push(pack_one(&of_tests, folder, &names, &TEST_PROGRAMS, entrypoint).await?);
     }
-    let (program, name) = INVALID_STATE;
-    let entrypoint = format!("/usr/local/bin/{program}");
-    files.push(pack_one(&of_tests, folder, name, &[program], &entrypoint).await?);
+    let name = full_names(&listed, &[INVALID_STATE])?;
+    let entrypoint = format!("/usr/local/bin/{INVALID_STATE}");
+    files.push(pack_one(&of_tests, folder, &name, &[INVALID_STATE], &entrypoint).await?);
     Ok(files)
+}
+
+/// The names that the suite has `listed` for `images`, with registry and tag, separated by commas.
+fn full_names(listed: &str, images: &[&str]) -> Result<String> {
+    let mut names = BTreeSet::new();
+    for image in images {
+        let (wanted, before) = (format!("/{image}:"), names.len());
+        names.extend(listed.lines().filter(|name| name.contains(&wanted)));
+        ensure!(
+            names.len() > before,
+            "e2e.test --list-images names no image {image}"
+        );
+    }
+    Ok(Vec::from_iter(names).join(","))
 }
 
 pub(super) async fn pack_one(
@@ -114,4 +125,21 @@ pub(super) async fn pack_one(
     .await?;
     std::fs::remove_dir_all(&root)?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::full_names;
+
+    #[test]
+    fn an_image_gets_every_name_that_the_suite_has_for_it() {
+        let listed =
+            "a.test/e2e/nginx:2\na.test/pause:3\na.test/e2e/nginx:1\na.test/e2e/not-nginx:1\n";
+        assert_eq!(
+            full_names(listed, &["nginx"]).unwrap(),
+            "a.test/e2e/nginx:1,a.test/e2e/nginx:2"
+        );
+        let missing = full_names(listed, &["pause", "busybox"]).unwrap_err();
+        assert!(missing.to_string().contains("busybox"), "{missing}");
+    }
 }
