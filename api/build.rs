@@ -58,6 +58,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_server(false)
         .bytes(".")
         .btree_map(".")
+        .boxed(".tetragon.Process.cap")
+        .boxed(".tetragon.Process.ns")
+        .boxed(".tetragon.Process.process_credentials")
+        .extern_path(".tetragon.EncodedEvent", "crate::runtime::EncodedEvent")
         .out_dir(&messages)
         .compile_fds(descriptors.clone())?;
     let of_events = protox::compile([RUNTIME_PROTOS[0]], ["proto"])?;
@@ -90,6 +94,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .extern_path(".clustermesh.v1", "crate::v1")
             .extern_path(".clustermesh.runtime.v1", "crate::runtime")
             .extern_path(".tetragon", "crate::tetragon")
+            .extern_path(".tetragon.EncodedEvent", "crate::runtime::EncodedEvent")
             .extern_path(".flow", "crate::hubble::flow")
             .extern_path(".observer", "crate::hubble::observer")
             .extern_path(".peer", "crate::hubble::peer")

@@ -2,6 +2,7 @@
 
 mod argument;
 mod clients;
+mod encoded;
 mod events;
 mod fields;
 mod redaction;
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::generated::process_events::*;
 use crate::manifest::TracingPolicyManifest;
 pub use clients::PACKETS_MAX;
+pub use encoded::EncodedEvent;
 pub use events::{Match, Parts};
 pub use fields::{FieldFilters, UnknownField};
 pub use redaction::Redaction;
@@ -23,6 +25,8 @@ pub const FEED_SOCKET: &str = "runtime-feed.sock";
 pub const API_SOCKET: &str = "tetragon.sock";
 /// The policies of `tetra tracingpolicy add`, in the run directory.
 pub const LOCAL_POLICIES_FILE: &str = "runtime-policies.json";
+/// The number of the node's next event, in the run directory.
+pub const NEXT_EVENT_FILE: &str = "runtime-next-event";
 /// Directory of the pinned maps and links, in the BPF file system. Removing it detaches the eBPF programs.
 pub const PINS_DIR: &str = "clustermesh-runtime";
 
@@ -71,6 +75,6 @@ pub struct Report {
     pub pods: BTreeMap<String, Option<String>>,
     /// See [`crate::v1::PolicyReport::tracing_policies`].
     pub policies: BTreeMap<String, String>,
-    /// Counters by the names of their outcomes. They start at zero when the eBPF maps are created.
+    /// Counters by the names of their outcomes. Each starts at zero with the eBPF maps or with the process.
     pub counters: BTreeMap<String, u64>,
 }

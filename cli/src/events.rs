@@ -125,7 +125,6 @@ impl EventsArgs {
                 .and_then(|age| now.checked_sub(age))
                 .map(timestamp),
             follow: self.follow,
-            export: None,
         }
     }
 }

@@ -30,10 +30,16 @@ pub(crate) fn input(bytes: &[u8]) -> bool {
     match kind % 8 {
         0 => Record::decode(bytes).is_some_and(|record| {
             let process = &record.process;
-            for text in [&process.binary, &process.arguments, &record.filename] {
+            let directory = record.thread.as_ref().map(|of| &of.directory);
+            for text in [&process.binary, &process.arguments]
+                .into_iter()
+                .chain(directory)
+            {
                 assert!(!text.contains(char::is_control), "{text:?}");
             }
-            !Names::default().events(&record).is_empty()
+            let events = Names::default().events(&record);
+            assert!(events.iter().all(|of| of.parts().is_some()), "{events:?}");
+            !events.is_empty()
         }),
         1 => GetEventsRequest::decode(bytes).is_ok_and(|request| Filters::new(request).is_ok()),
         2 => {

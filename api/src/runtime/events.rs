@@ -48,15 +48,16 @@ macro_rules! with_process {
 }
 
 impl Event {
-    /// Sets the ancestors, if it is about a process.
-    pub fn set_ancestors(&mut self, ancestors: Vec<Process>) {
-        if let Some(own) = with_process!(self, of => &mut of.ancestors) {
-            *own = ancestors;
-        }
+    /// Returns the arguments of the hook and its return value, if it is a match of a policy.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut KprobeArgument> {
+        let (args, returned) = match self {
+            Self::ProcessKprobe(of) => (Some(&mut of.args), of.r#return.as_mut()),
+            event => (event.args_mut(), None),
+        };
+        args.into_iter().flatten().chain(returned)
     }
 
-    /// Returns the arguments of the hook, if it is a match of a policy.
-    pub const fn args_mut(&mut self) -> Option<&mut Vec<KprobeArgument>> {
+    const fn args_mut(&mut self) -> Option<&mut Vec<KprobeArgument>> {
         match self {
             Self::ProcessKprobe(of) => Some(&mut of.args),
             Self::ProcessTracepoint(of) => Some(&mut of.args),

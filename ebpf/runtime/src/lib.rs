@@ -24,8 +24,10 @@ pub const TABLES_MAX: u32 = 4 * PODS_MAX;
 pub const PATHS_MAX: u32 = 262_144;
 /// Limit of processes in pods. Each takes 4 KiB while it lives.
 pub const PROCESSES_MAX: u32 = 65_536;
-/// Size of the ring buffer. A usual record has 400 bytes.
+/// Size of the ring buffer. A usual record has 700 bytes.
 pub const RING_BYTES: u32 = 4 << 20;
+/// The reader polls the ring buffer. A wake-up costs the traced process an interrupt, so there is one for this many bytes.
+pub const WAKE_UP_BYTES: u64 = 256 << 10;
 /// A pod's cgroup lies at most this deep in its hierarchy.
 pub const CGROUP_LEVEL_MAX: u64 = 16;
 
@@ -49,11 +51,14 @@ pub struct Name {
 }
 
 /// The start of a record. Its values follow. Then come process and parent, each as [`Facts`], a cgroup, a [`Name`] and
-/// arguments. The filename and the script of an exec come last; each may be empty.
+/// arguments.
+///
+/// A record of [`EXEC`] or [`HOOK`] ends with the state of its thread: [`PRIVILEGES`] numbers of 64 bits, the eight IDs of
+/// `struct cred`, login UID, thread ID, and the working directory as a [`Name`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {
-    /// [`EXEC`], [`EXIT`], [`CONNECT`] or [`HOOK`].
+    /// [`EXEC`], [`EXIT`] or [`HOOK`].
     pub kind: u32,
     /// Of an exit: the status, as `wait` returns it. Of a hook: 1 if the kernel took the signal.
     pub status: u32,
@@ -71,10 +76,33 @@ pub struct Header {
 pub const EXEC: u32 = 1;
 /// See [`Header::kind`].
 pub const EXIT: u32 = 2;
-/// A TCP socket is about to send its SYN. The values are the members of `bpf_sock_ops` from `family` to `local_port`.
-pub const CONNECT: u32 = 3;
 /// Selectors have matched. Each value is the index of its [`fetch::Fetch`] in 32 bits, and a [`Name`].
 pub const HOOK: u32 = 4;
+/// A TCP socket is about to send its SYN. This record has no [`Header`]: see [`Connect`].
+pub const CONNECT: u32 = 5;
+
+/// The start of a record of [`CONNECT`]. Up to [`CLIENT_BYTES_MAX`] bytes of the binary's path follow.
+#[repr(C)]
+pub struct Connect {
+    /// [`CONNECT`].
+    pub kind: u32,
+    /// In the initial PID namespace.
+    pub pid: u32,
+    /// `CLOCK_MONOTONIC`.
+    pub time_ns: u64,
+    /// The members of `bpf_sock_ops` from `family` to `local_port`.
+    pub ends: [u32; 13],
+    /// Length of the whole path.
+    pub binary_bytes: u32,
+}
+
+/// See [`Connect`].
+pub const CLIENT_BYTES_MAX: usize = NAME_HEAD_BYTES - 1;
+
+/// Privileges are numbered: ten namespaces, three sets of capabilities, and the count of execs that they belong to.
+pub const PRIVILEGES: usize = 14;
+/// See [`PRIVILEGES`]. They have the order of Tetragon's message `Namespaces`.
+pub const NAMESPACES: u32 = 10;
 
 /// The numbers of a process.
 #[repr(C)]
@@ -150,6 +178,8 @@ fields! {
     TaskCredentials: task_struct.real_cred,
     TaskExecs: task_struct.self_exec_id,
     TaskExitCode: task_struct.exit_code,
+    TaskThread: task_struct.pid,
+    TaskLogin: task_struct.loginuid,
     CredentialsUid: cred.uid,
     SignalLive: signal_struct.live,
     SignalExitCode: signal_struct.group_exit_code,

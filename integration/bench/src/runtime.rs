@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use clustermesh_api::runtime::process_events_client::ProcessEventsClient;
+use clustermesh_api::runtime::{EncodedEvent, FindClientsRequest};
 use clustermesh_api::tetragon::fine_guidance_sensors_client::FineGuidanceSensorsClient;
-use clustermesh_api::tetragon::{GetEventsRequest, GetEventsResponse};
+use clustermesh_api::tetragon::{GetEventsRequest, ListTracingPoliciesRequest};
 use clustermesh_client::local;
 use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
 use clustermesh_integration::lab::cluster::Cluster;
@@ -17,6 +19,7 @@ use clustermesh_integration::scenario::runtime::{copy_of, forbidding, policy, ru
 use clustermesh_integration::scenario::{NAMESPACE, one_cluster, until, workload};
 use nix::sys::signal::Signal;
 use tonic::Streaming;
+use tonic::transport::Channel;
 
 use crate::cpu;
 
@@ -35,6 +38,12 @@ struct Scene {
     build: String,
 }
 
+/// A running `clustermesh-runtime`.
+struct Runtime {
+    process: Process,
+    channel: Channel,
+}
+
 /// Measures all rows.
 ///
 /// # Errors
@@ -51,21 +60,21 @@ pub async fn run_all(program: &Path, rounds: u16, execs: u32) -> Result<Vec<Figu
         }
         lab.cluster_mut(0).node_mut(0).set_runtime(true).await?;
         let node = lab.cluster(0).node(0);
-        let runtime = start(node, program).await?;
-        for (id, value) in scene.traced(node, &runtime).await? {
+        let runtime = Runtime::start(node, program).await?;
+        for (id, value) in scene.traced(&runtime).await? {
             on.entry(id).or_default().push(value);
         }
-        runtime.stop(Signal::SIGTERM).await?;
+        runtime.process.stop(Signal::SIGTERM).await?;
     }
     let node = lab.cluster(0).node(0);
     let passed = scene.restarts(node, program).await?;
     eprintln!("bench: {execs} execs");
-    let runtime = start(node, program).await?;
-    let before = cpu::resident_mib(runtime.pid())?;
+    let runtime = Runtime::start(node, program).await?;
+    let before = cpu::resident_mib(runtime.process.pid())?;
     for _ in 0..execs.div_ceil(EXECS) {
         repeat(&scene.plain, None, EXECS, "/usr/bin/true $i").await?;
     }
-    let grown = (cpu::resident_mib(runtime.pid())? - before) * 1.048_576;
+    let grown = (cpu::resident_mib(runtime.process.pid())? - before) * 1.048_576;
     let memory = format!("growth of the resident memory over {execs} execs");
     let named = |id, row, unit| Named { id, row, unit };
     let compared = [
@@ -90,6 +99,15 @@ pub async fn run_all(program: &Path, rounds: u16, execs: u32) -> Result<Vec<Figu
         compared.map(|(row, target)| against(row, &on[row.id], "off", &off[row.id], target)),
     );
     figures.extend([
+        alone(
+            named(
+                "exec-runtime",
+                "the runtime's time for a fork and exec",
+                "µs",
+            ),
+            &on["exec-runtime"],
+            Target::Report,
+        ),
         against(
             named("policies", "fork and exec under 100 policies", "µs"),
             &on["100"],
@@ -122,60 +140,65 @@ pub async fn run_all(program: &Path, rounds: u16, execs: u32) -> Result<Vec<Figu
     Ok(figures)
 }
 
-/// Returns once the process traces the pods.
-async fn start(node: &Node, program: &Path) -> Result<Process> {
-    let runtime = node.start_runtime_of(program).await?;
-    until("the runtime has its policies", || async {
-        let listed = client(node)
+impl Runtime {
+    /// Returns once the process traces the pods.
+    async fn start(node: &Node, program: &Path) -> Result<Self> {
+        let process = node.start_runtime_of(program).await?;
+        let channel = local::connect(&node.tetragon_socket()).await;
+        let channel = channel.map_err(|error| anyhow!(error))?;
+        until("the runtime has its policies", || async {
+            let mut client = FineGuidanceSensorsClient::new(channel.clone());
+            let listed = client
+                .list_tracing_policies(ListTracingPoliciesRequest {})
+                .await?;
+            Ok((listed.get_ref().policies.len() == 101).then_some(()))
+        })
+        .await?;
+        Ok(Self { process, channel })
+    }
+
+    /// The events stay encoded. Decoding them in a debug build would take the pod's caches.
+    async fn subscribe(&self) -> Result<Streaming<EncodedEvent>> {
+        let mut client = FineGuidanceSensorsClient::new(self.channel.clone());
+        Ok(client
+            .get_events(GetEventsRequest::default())
             .await?
-            .list_tracing_policies(tonic::Request::new(Default::default()))
-            .await?;
-        Ok((listed.get_ref().policies.len() == 101).then_some(()))
-    })
-    .await?;
-    Ok(runtime)
-}
+            .into_inner())
+    }
 
-async fn client(node: &Node) -> Result<FineGuidanceSensorsClient<tonic::transport::Channel>> {
-    let channel = local::connect(&node.tetragon_socket()).await;
-    Ok(FineGuidanceSensorsClient::new(
-        channel.map_err(|error| anyhow!(error))?,
-    ))
-}
-
-async fn subscribe(node: &Node) -> Result<Streaming<GetEventsResponse>> {
-    Ok(client(node)
-        .await?
-        .get_events(GetEventsRequest::default())
-        .await?
-        .into_inner())
+    /// Processor time so far, µs. The call makes it read the records that wait for its next poll.
+    async fn used(&self) -> Result<f64> {
+        let mut client = ProcessEventsClient::new(self.channel.clone());
+        client.find_clients(FindClientsRequest::default()).await?;
+        Ok(cpu::time(self.process.pid())?.as_secs_f64() * 1e6)
+    }
 }
 
 /// Processor time so far, µs: of the pod, and of both.
-fn used(pod: &Pod, runtime: Option<&Process>) -> Result<[f64; 2]> {
+async fn used(pod: &Pod, runtime: Option<&Runtime>) -> Result<[f64; 2]> {
     let text = std::fs::read_to_string(pod.cgroup().join("cpu.stat"))?;
     let of_pod: f64 = text
         .lines()
         .find_map(|line| line.strip_prefix("usage_usec "))
         .context("cpu.stat")?
         .parse()?;
-    let of_runtime = runtime
-        .map(|of| cpu::time(of.pid()))
-        .transpose()?
-        .unwrap_or_default();
-    Ok([of_pod, of_pod + of_runtime.as_secs_f64() * 1e6])
+    let of_runtime = match runtime {
+        Some(runtime) => runtime.used().await?,
+        None => 0.0,
+    };
+    Ok([of_pod, of_pod + of_runtime])
 }
 
 /// Returns [`used`] for one run of the line.
-async fn repeat(pod: &Pod, runtime: Option<&Process>, count: u32, line: &str) -> Result<[f64; 2]> {
-    let before = used(pod, runtime)?;
+async fn repeat(pod: &Pod, runtime: Option<&Runtime>, count: u32, line: &str) -> Result<[f64; 2]> {
+    let before = used(pod, runtime).await?;
     let status = status_of(
         pod,
         &format!("set -e; for i in $(seq {count}); do {line}; done"),
     )
     .await?;
     ensure!(status == Some(0), "{line}: status {status:?}");
-    let after = used(pod, runtime)?;
+    let after = used(pod, runtime).await?;
     Ok([0, 1].map(|of| (after[of] - before[of]) / f64::from(count)))
 }
 
@@ -211,7 +234,7 @@ impl Scene {
     }
 
     /// The rows that are measured on and off.
-    async fn costs(&self, runtime: Option<&Process>) -> Result<Vec<(&'static str, f64)>> {
+    async fn costs(&self, runtime: Option<&Runtime>) -> Result<Vec<(&'static str, f64)>> {
         for pod in [&self.one, &self.hundred] {
             let ran = runs(pod, &format!("{}-touch", self.forbidden)).await?;
             ensure!(
@@ -227,7 +250,7 @@ impl Scene {
             .one
             .start("server", &["spin-serve", "--listen", &to, "--cpu", "0"])
             .await?;
-        let [_, before] = used(&self.plain, runtime)?;
+        let [_, before] = used(&self.plain, runtime).await?;
         let report = self
             .plain
             .traffic(&[
@@ -240,30 +263,36 @@ impl Scene {
                 "1000",
             ])
             .await?;
-        let [_, after] = used(&self.plain, runtime)?;
+        let [_, after] = used(&self.plain, runtime).await?;
         server.stop(Signal::SIGTERM).await?;
         let rate = report["connections"].as_f64().context("connections")? * 1e6 / (after - before);
         Ok(vec![
             ("build", build),
             ("exec", exec),
             ("exec-kernel", kernel),
+            ("exec-runtime", exec - kernel),
             ("connect", rate),
         ])
     }
 
     /// All repeated rows, while a client reads every event.
-    async fn traced(&self, node: &Node, runtime: &Process) -> Result<Vec<(&'static str, f64)>> {
+    async fn traced(&self, runtime: &Runtime) -> Result<Vec<(&'static str, f64)>> {
         // Records pile up first, because no loop of execs is as fast as their reader.
-        let mut events = subscribe(node).await?;
-        runtime.signal(Signal::SIGSTOP)?;
+        let mut events = runtime.subscribe().await?;
+        runtime.process.signal(Signal::SIGSTOP)?;
         repeat(&self.plain, None, EXECS, "/usr/bin/true").await?;
-        let before = cpu::time(runtime.pid())?;
-        runtime.signal(Signal::SIGCONT)?;
+        let before = cpu::time(runtime.process.pid())?;
+        runtime.process.signal(Signal::SIGCONT)?;
+        let mut received = Vec::new();
         for _ in 0..2 * EXECS {
-            let event = events.message().await?.context("the stream has ended")?;
-            ensure!(event.parts().is_some(), "events were lost: {event:?}");
+            received.push(events.message().await?.context("the stream has ended")?);
         }
-        let took = cpu::time(runtime.pid())?.saturating_sub(before);
+        let took = cpu::time(runtime.process.pid())?.saturating_sub(before);
+        let loss = received
+            .iter()
+            .map(EncodedEvent::decoded)
+            .find(|event| event.parts().is_none());
+        ensure!(loss.is_none(), "events were lost: {loss:?}");
         let mut values = vec![("events", f64::from(2 * EXECS) / took.as_secs_f64())];
         tokio::spawn(async move { while let Ok(Some(_)) = events.message().await {} });
         values.extend(self.costs(Some(runtime)).await?);
@@ -286,14 +315,18 @@ impl Scene {
             &log,
         )?;
         for _ in 0..RESTARTS {
-            start(node, program).await?.stop(Signal::SIGKILL).await?;
+            Runtime::start(node, program)
+                .await?
+                .process
+                .stop(Signal::SIGKILL)
+                .await?;
         }
         attempts.stop(Signal::SIGKILL).await?;
         let statuses = std::fs::read_to_string(log)?;
         ensure!(statuses.contains("137"), "no attempt was killed");
         // The next process must not begin with these records.
-        let last = start(node, program).await?;
-        last.stop(Signal::SIGTERM).await?;
+        let last = Runtime::start(node, program).await?;
+        last.process.stop(Signal::SIGTERM).await?;
         Ok(statuses.lines().filter(|status| *status == "0").count() as f64)
     }
 }

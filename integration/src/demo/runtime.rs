@@ -84,7 +84,8 @@ async fn exec_and_exit(scene: &Scene) -> Result<Measured> {
     loop {
         let next = tokio::time::timeout(WAIT, stream.message()).await;
         let response = next.context("GetEvents lacks the exit")??;
-        if let Some(Event::ProcessExit(exit)) = response.context("GetEvents has ended")?.event
+        if let Some(Event::ProcessExit(exit)) =
+            response.context("GetEvents has ended")?.decoded().event
             && exit
                 .process
                 .is_some_and(|of| process["exec_id"] == of.exec_id)

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{HashMap, MapData, PerCpuArray, RingBuf};
+use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::programs::links::FdLink;
 use aya::programs::{BtfTracePoint, CgroupAttachMode, Iter, Program, ProgramError, SockOps};
 use aya::{Btf, Ebpf, EbpfLoader, Endianness};
@@ -227,6 +227,13 @@ impl Datapath {
         pids.iter()
             .filter_map(|pid| Process::decode(&map.get(pid, 0).ok()?))
             .collect()
+    }
+
+    /// Returns the inodes of the host's namespaces.
+    pub fn host_namespaces(&self) -> Result<Vec<u64>> {
+        let name = "HOST_NAMESPACES";
+        let inodes = Array::<_, u64>::try_from(self.programs.map(name).context(name)?)?;
+        Ok(inodes.iter().collect::<Result<_, _>>()?)
     }
 
     /// Returns the programs' counters, by index.

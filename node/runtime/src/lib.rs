@@ -8,6 +8,7 @@ mod cgroups;
 mod containers;
 mod datapath;
 mod epoll;
+mod journal;
 mod policies;
 mod probes;
 mod service;
@@ -25,16 +26,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
-use clustermesh_api::runtime::{API_SOCKET, FEED_SOCKET, Item, LOCAL_POLICIES_FILE, PINS_DIR};
+use clustermesh_api::runtime::{
+    API_SOCKET, FEED_SOCKET, Item, LOCAL_POLICIES_FILE, NEXT_EVENT_FILE, PINS_DIR,
+};
 use clustermesh_process::feed::{self, Change};
 use clustermesh_process::{Listener, LogFormat, logging, memory, notify_ready, shutdown_signal};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, sleep};
+use tokio::time::{Interval, MissedTickBehavior};
 use tracing::{info, warn};
 
 use cgroups::Hierarchy;
 use datapath::{Datapath, Ring};
+use journal::Journal;
 use service::Shared;
 use state::State;
 use tracer::Tracer;
@@ -45,8 +49,8 @@ const TICK: Duration = Duration::from_secs(1);
 const RECORDS_AT_ONCE_MAX: usize = 64;
 /// Limit of such batches between two turns of the feed. A full ring buffer has fewer.
 const BATCHES_AT_ONCE_MAX: usize = 256;
-/// Pause after the ring buffer was empty. Each wake-up costs the traced process an interrupt.
-const RECORDS_GATHER: Duration = Duration::from_millis(10);
+/// Interval in which the ring buffer is polled. Large batches save system calls and cache misses.
+const POLL: Duration = Duration::from_millis(100);
 /// Limit of connections to the socket. Further clients wait in the backlog.
 const CONNECTIONS_MAX: usize = 64;
 
@@ -101,8 +105,9 @@ async fn run(arguments: &Arguments) -> Result<()> {
     if let Some(link) = &arguments.link {
         link_socket(&socket, link);
     }
+    let journal = Journal::open(&run_dir.join(NEXT_EVENT_FILE)).with_context(object)?;
+    let shared = Arc::new(Shared::new(journal));
     notify_ready()?;
-    let shared = Arc::new(Shared::default());
     tokio::select! {
         ended = trace(arguments, hierarchy, Arc::clone(&shared)) => ended,
         ended = service::serve(listener, shared) => ended,
@@ -136,15 +141,21 @@ fn link_socket(socket: &Path, link: &Path) {
     }
 }
 
+fn interval(period: Duration) -> Interval {
+    let mut ticks = tokio::time::interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
 /// Returns whether the ring buffer is empty afterwards.
-async fn read_waiting(tracer: &mut Tracer, ring: &mut Ring) -> bool {
+async fn read_waiting(tracer: &mut Tracer, ring: &mut Ring) -> Result<bool> {
     for _ in 0..BATCHES_AT_ONCE_MAX {
-        if tracer.read(ring, RECORDS_AT_ONCE_MAX) < RECORDS_AT_ONCE_MAX {
-            return true;
+        if tracer.read(ring, RECORDS_AT_ONCE_MAX)? < RECORDS_AT_ONCE_MAX {
+            return Ok(true);
         }
         tokio::task::yield_now().await;
     }
-    false
+    Ok(false)
 }
 
 /// Follows the agent and reads the ring buffer. Any error of the kernel ends the process, so that nothing is confirmed.
@@ -178,25 +189,23 @@ async fn trace(arguments: &Arguments, hierarchy: Hierarchy, shared: Arc<Shared>)
         let mut calls = shared.accept_calls();
         info!("tracing the pods of this node");
         let _ = confirm.send(());
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut gathered = std::pin::pin!(sleep(Duration::ZERO));
+        let (mut ticks, mut polls) = (interval(TICK), interval(POLL));
         loop {
             tokio::select! {
-                ready = async {
-                    gathered.as_mut().await;
-                    ring.readable_mut().await
-                } => {
+                ready = ring.readable_mut() => {
                     let mut ready = ready?;
-                    if read_waiting(&mut state.tracer, ready.get_inner_mut()).await {
+                    if read_waiting(&mut state.tracer, ready.get_inner_mut()).await? {
                         ready.clear_ready();
-                        gathered.as_mut().reset(Instant::now() + RECORDS_GATHER);
                     }
+                    continue;
+                }
+                _ = polls.tick() => {
+                    read_waiting(&mut state.tracer, ring.get_mut()).await?;
                     continue;
                 }
                 Some(call) = calls.recv() => {
                     // A connection's record precedes its first packet, so no flow can overtake it.
-                    read_waiting(&mut state.tracer, ring.get_mut()).await;
+                    read_waiting(&mut state.tracer, ring.get_mut()).await?;
                     call(&mut state)?;
                     continue;
                 }

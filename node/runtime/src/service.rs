@@ -1,55 +1,58 @@
-//! Tetragon's gRPC service, and the query that the agent relays.
+//! Tetragon's gRPC service, and the services for the agent.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use clustermesh_api::runtime::event_export_server::{EventExport, EventExportServer};
 use clustermesh_api::runtime::process_events_server::{ProcessEvents, ProcessEventsServer};
 use clustermesh_api::runtime::{
-    FindClientsRequest, FindClientsResponse, InspectRequest, Observed, PACKETS_MAX, QueryRequest,
+    Batch, EncodedEvent, FindClientsRequest, FindClientsResponse, InspectRequest, Observed,
+    PACKETS_MAX, QueryRequest, ReadBatchRequest,
 };
 use clustermesh_api::tetragon::fine_guidance_sensors_server::{
     FineGuidanceSensors, FineGuidanceSensorsServer,
 };
 use clustermesh_api::tetragon::get_events_response::Event;
+use clustermesh_api::tetragon::get_info_response::BuildInfo;
 use clustermesh_api::tetragon::{
     AddTracingPolicyRequest, ConfigureTracingPolicyRequest, GetEventsRequest, GetEventsResponse,
-    GetHealthStatusRequest, GetHealthStatusResponse, GetVersionRequest, GetVersionResponse,
-    HealthStatus, HealthStatusResult, HealthStatusType, ListTracingPoliciesRequest,
-    ListTracingPoliciesResponse, ProcessThrottle, TracingPolicyChanged, TracingPolicyName,
+    GetHealthStatusRequest, GetHealthStatusResponse, GetInfoRequest, GetInfoResponse,
+    GetVersionRequest, GetVersionResponse, HealthStatus, HealthStatusResult, HealthStatusType,
+    ListTracingPoliciesRequest, ListTracingPoliciesResponse, ProcessThrottle, TracingPolicyChanged,
+    TracingPolicyName,
 };
 use clustermesh_process::Listener;
-use clustermesh_runtime_core::filter::Filters;
-use clustermesh_runtime_core::history::{Cursor, History};
 use clustermesh_runtime_core::local::Edit;
+use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::net::UnixListener;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
+use crate::journal::Journal;
 use crate::state::{Call, State};
 
 /// Limit of concurrent calls on one connection.
 const STREAMS_MAX: u32 = 16;
 const WAITING: &str = "waiting for the agent, which needs runtime.enabled";
+const ENDING: &str = "clustermesh-runtime is ending; see its log";
+const NAME: &str = env!("CARGO_PKG_NAME");
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 type Changed = Result<Response<TracingPolicyChanged>, Status>;
-type Events = BoxStream<'static, Result<GetEventsResponse, Status>>;
+type Events<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The state that clients see.
-#[derive(Default)]
 pub struct Shared {
-    history: watch::Sender<History>,
+    pub journal: Journal,
     /// Empty until the agent's first entries are in force.
     calls: OnceLock<mpsc::Sender<Call>>,
-    /// By the number of each `Export`. They are kept here, so that a restarted agent continues.
-    exports: [Arc<Mutex<Cursor>>; 2],
 }
 
 impl Shared {
-    pub fn push(&self, events: Vec<GetEventsResponse>) {
-        let push = |history: &mut History| events.into_iter().for_each(|event| history.push(event));
-        self.history.send_modify(push);
+    pub const fn new(journal: Journal) -> Self {
+        let calls = OnceLock::new();
+        Self { journal, calls }
     }
 
     /// Opens the queue of the clients' calls.
@@ -59,41 +62,16 @@ impl Shared {
         calls
     }
 
-    fn events(&self, query: QueryRequest) -> Result<Response<Events>, Status> {
-        let filters = Filters::new(query.filters.unwrap_or_default());
-        let filters = filters.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let history = self.history.subscribe();
-        let (cursor, end) = {
-            let history = history.borrow();
-            let end = if query.follow {
-                u64::MAX
-            } else {
-                history.end()
-            };
-            (history.start_of(&filters, query.last, query.since), end)
-        };
-        let export = query
-            .export
-            .and_then(|export| self.exports.get(usize::try_from(export).ok()?));
-        let cursor = export.map_or_else(|| Arc::new(Mutex::new(cursor)), Arc::clone);
-        let events = stream::unfold((history, cursor, filters), move |mut reader| async move {
-            let (history, cursor, filters) = &mut reader;
-            loop {
-                let (next, has_ended) = {
-                    let mut cursor = cursor.lock().unwrap_or_else(PoisonError::into_inner);
-                    (
-                        history.borrow_and_update().next(&mut cursor, end, filters),
-                        cursor.next >= end,
-                    )
-                };
-                match next {
-                    Some(event) => return Some((Ok(event), reader)),
-                    None if has_ended => return None,
-                    None => history.changed().await.ok()?,
-                }
-            }
-        });
-        Ok(Response::new(events.boxed()))
+    async fn events<T: 'static>(
+        &self,
+        query: QueryRequest,
+        shown: fn(EncodedEvent) -> T,
+    ) -> Result<Response<Events<T>>, Status> {
+        // Records that wait in the ring buffer belong to the past. Before the first feed there are none.
+        let _ = self.call(|_| Ok(())).await;
+        let events = self.journal.query(query);
+        let events = events.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(events.map(shown).map(Ok).boxed()))
     }
 
     /// Runs `work` in the tracer's task, after that has read the waiting records.
@@ -113,9 +91,7 @@ impl Shared {
         });
         // A failure drops `answer`.
         let _ = calls.send(call).await;
-        answered
-            .await
-            .map_err(|_| Status::unavailable("clustermesh-runtime is ending; see its log"))
+        answered.await.map_err(|_| Status::unavailable(ENDING))
     }
 
     async fn edit(&self, edit: Edit) -> Changed {
@@ -136,30 +112,52 @@ impl Shared {
 }
 
 /// `tetra getevents -o compact` exits on a `rate_limit_info`, but prints a `process_throttle`.
-fn for_tetra(mut response: GetEventsResponse) -> GetEventsResponse {
+fn for_tetra(encoded: EncodedEvent) -> EncodedEvent {
+    if !encoded.is_loss() {
+        return encoded;
+    }
+    let mut response = encoded.decoded();
     if let Some(Event::RateLimitInfo(lost)) = &response.event {
         let cgroup = lost.to_string();
         response.event = Some(Event::ProcessThrottle(ProcessThrottle { cgroup }));
     }
-    response
+    EncodedEvent::from(&response)
 }
 
-/// Serves both services for ever.
+/// Serves all services for ever.
 pub async fn serve(listener: Listener<UnixListener>, shared: Arc<Shared>) -> anyhow::Result<()> {
     let server = Server::builder()
         .max_concurrent_streams(STREAMS_MAX)
         .add_service(FineGuidanceSensorsServer::from_arc(Arc::clone(&shared)))
+        .add_service(EventExportServer::from_arc(Arc::clone(&shared)))
         .add_service(ProcessEventsServer::from_arc(shared));
     Ok(server.serve_with_incoming(listener.incoming()).await?)
 }
 
 #[tonic::async_trait]
+impl EventExport for Shared {
+    async fn read_batch(
+        &self,
+        request: Request<ReadBatchRequest>,
+    ) -> Result<Response<Batch>, Status> {
+        let batch = self.journal.batch(request.into_inner().from).await;
+        batch
+            .map(Response::new)
+            .ok_or_else(|| Status::unavailable(ENDING))
+    }
+}
+
+#[tonic::async_trait]
 impl ProcessEvents for Shared {
-    type QueryStream = Events;
+    type QueryStream = Events<GetEventsResponse>;
     type InspectStream = BoxStream<'static, Result<Observed, Status>>;
 
-    async fn query(&self, request: Request<QueryRequest>) -> Result<Response<Events>, Status> {
-        self.events(request.into_inner())
+    async fn query(
+        &self,
+        request: Request<QueryRequest>,
+    ) -> Result<Response<Self::QueryStream>, Status> {
+        self.events(request.into_inner(), |event| event.decoded())
+            .await
     }
 
     async fn find_clients(
@@ -190,18 +188,18 @@ impl ProcessEvents for Shared {
 
 #[tonic::async_trait]
 impl FineGuidanceSensors for Shared {
-    type GetEventsStream = Events;
+    type GetEventsStream = Events<EncodedEvent>;
 
     async fn get_events(
         &self,
         request: Request<GetEventsRequest>,
-    ) -> Result<Response<Events>, Status> {
-        let events = self.events(QueryRequest {
+    ) -> Result<Response<Self::GetEventsStream>, Status> {
+        let query = QueryRequest {
             filters: Some(request.into_inner()),
             follow: true,
             ..QueryRequest::default()
-        })?;
-        Ok(events.map(|events| events.map_ok(for_tetra).boxed()))
+        };
+        self.events(query, for_tetra).await
     }
 
     async fn get_health(
@@ -225,8 +223,19 @@ impl FineGuidanceSensors for Shared {
         &self,
         _: Request<GetVersionRequest>,
     ) -> Result<Response<GetVersionResponse>, Status> {
-        let version = concat!("clustermesh-runtime ", env!("CARGO_PKG_VERSION")).to_owned();
+        let version = format!("{NAME} {VERSION}");
         Ok(Response::new(GetVersionResponse { version }))
+    }
+
+    async fn get_info(
+        &self,
+        _: Request<GetInfoRequest>,
+    ) -> Result<Response<GetInfoResponse>, Status> {
+        Ok(Response::new(GetInfoResponse {
+            version: VERSION.to_owned(),
+            name: NAME.to_owned(),
+            build: Some(BuildInfo {}),
+        }))
     }
 
     async fn list_tracing_policies(

@@ -1,5 +1,6 @@
 //! TracingPolicies in the running kernel, at whichever level it has. `make kernels` runs them at the full level.
 
+mod events;
 mod sandbox;
 
 use std::fs;
@@ -194,7 +195,12 @@ fn connections_have_their_addresses_and_their_process() {
             .find(|of| of.connection.is_some())
             .unwrap();
         assert!(status == 0 && record.process.binary.contains("python"));
-        assert_eq!(record.process.cgroup, "/container");
+        let mut others = pod.records.iter().filter(|of| of.connection.is_none());
+        let python = others
+            .find(|of| of.process.binary == record.process.binary)
+            .unwrap();
+        assert_eq!(record.process.facts.pid, python.process.facts.pid);
+        assert_eq!(python.process.cgroup, "/container");
         let connection = record.connection.unwrap();
         assert_eq!(connection.destination.to_string(), server);
         let client = connection.source;

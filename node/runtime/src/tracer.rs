@@ -89,6 +89,7 @@ impl Tracer {
             report: Report::default(),
             announced: 0,
         };
+        tracer.names.host_namespaces = tracer.datapath.host_namespaces()?;
         tracer.follow_clock()?;
         Ok(tracer)
     }
@@ -275,20 +276,24 @@ impl Tracer {
     }
 
     /// Turns at most `limit` records into events. Returns their number.
-    pub fn read(&mut self, ring: &mut Ring, limit: usize) -> usize {
+    pub fn read(&mut self, ring: &mut Ring, limit: usize) -> Result<usize> {
         let (mut events, mut count) = (Vec::new(), 0);
         while count < limit
             && let Some(bytes) = ring.next()
         {
             count += 1;
-            if let Some(record) = Record::decode(&bytes) {
+            let Some(record) = Record::decode(&bytes) else {
+                self.names.unreadable += 1;
+                continue;
+            };
+            if record.connection.is_none() {
                 self.learn_container(&record.process);
                 self.learn_container(&record.parent);
-                events.extend(self.names.events(&record));
             }
+            self.names.encode(&record, &mut events);
         }
-        self.shared.push(events);
-        count
+        self.shared.journal.push(events)?;
+        Ok(count)
     }
 
     /// Announces losses, deletes what has expired, and tries again for pods with faults.
@@ -297,14 +302,20 @@ impl Tracer {
         let now_ns = self.follow_clock()?;
         let (counters, skipped) = (self.datapath.counters()?, self.datapath.skipped());
         // An untracked process has no exit event. Losses of earlier runs are announced again, because they may be news.
-        let lost = counters[LOST as usize] + counters[UNTRACKED as usize] + skipped;
+        let lost = counters[LOST as usize]
+            + counters[UNTRACKED as usize]
+            + skipped
+            + self.names.unreadable;
         if lost > self.announced {
             let count = lost - std::mem::replace(&mut self.announced, lost);
             warn!(count, "process events were lost");
-            self.shared.push(vec![self.names.lost(now_ns, count)]);
+            self.shared
+                .journal
+                .push(vec![self.names.lost(now_ns, count)])?;
         }
         let named = COUNTER_NAMES.into_iter().zip(counters);
-        let named = named.chain([("skipped", skipped)]);
+        let named = named.chain([("skipped", skipped), ("unreadable", self.names.unreadable)]);
+        let named = named.chain(self.shared.journal.counters());
         self.report.counters = named.map(|(name, sum)| (name.to_owned(), sum)).collect();
         let mut tables: BTreeSet<u64> = self.traced.values().copied().collect();
         expire(&mut self.retired_pods, |id| self.traced.contains_key(&id));

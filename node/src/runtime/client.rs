@@ -5,14 +5,12 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::hubble::flow::Flow;
 use clustermesh_api::runtime::process_events_client::ProcessEventsClient;
-use clustermesh_api::runtime::{API_SOCKET, Export, FindClientsRequest, Packet, QueryRequest};
-use clustermesh_api::tetragon::GetEventsResponse;
+use clustermesh_api::runtime::{API_SOCKET, FindClientsRequest, Packet};
 use clustermesh_client::local;
-use tokio::sync::{Mutex, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
-use tracing::debug;
 
 use super::config::Runtime;
 use crate::base::config::Config;
@@ -21,8 +19,6 @@ use crate::base::config::Config;
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// Time after a failure in which flows do without them.
 const SILENT_PAUSE: Duration = Duration::from_secs(5);
-/// Pause before an export connects again.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub struct RuntimeClient {
     socket: PathBuf,
@@ -77,35 +73,5 @@ impl RuntimeClient {
             Ok(Ok(found)) => found.into_inner().fill(&mut flows),
             _ => lookups.failed = Some(Instant::now()),
         }
-    }
-
-    /// Sends an export all events, until it drops its receiver.
-    pub async fn follow(&self, export: Export, to: &mpsc::Sender<GetEventsResponse>) {
-        while !to.is_closed() {
-            if let Err(status) = self.forward(export, to).await {
-                // The feed reports a missing process.
-                debug!(%status, ?export, "the export of process events connects again");
-            }
-            sleep(RETRY_AFTER).await;
-        }
-    }
-
-    async fn forward(
-        &self,
-        export: Export,
-        to: &mpsc::Sender<GetEventsResponse>,
-    ) -> Result<(), Status> {
-        let request = QueryRequest {
-            follow: true,
-            export: Some(export.into()),
-            ..QueryRequest::default()
-        };
-        let mut events = self.connect().await?.query(request).await?.into_inner();
-        while let Ok(place) = to.reserve().await
-            && let Some(event) = events.message().await?
-        {
-            place.send(event);
-        }
-        Ok(())
     }
 }

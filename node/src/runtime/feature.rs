@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::runtime::process_events_server::ProcessEventsServer;
-use clustermesh_api::runtime::{FEED_SOCKET, Item, LOCAL_POLICIES_FILE, PINS_DIR, Pod, Report};
+use clustermesh_api::runtime::{
+    FEED_SOCKET, Item, LOCAL_POLICIES_FILE, NEXT_EVENT_FILE, PINS_DIR, Pod, Report,
+};
 use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::runtime::{Items, Traced, pod_key};
@@ -20,9 +22,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::RuntimeClient;
 use super::config::{Runtime, Share};
 use super::relay::Relay;
+use super::{RuntimeClient, Sink};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::base::metrics::{Counters, label, metrics};
@@ -42,8 +44,9 @@ const NOT_RUNNING: &str = "clustermesh-runtime is not running, so changes of pod
 metrics! {
     /// Metrics of runtime security.
     pub struct RuntimeMetrics in "clustermesh_node" {
-        /// Process events, by `outcome`: `killed`, `kill-failed`, `lost` (the ring buffer was full), `untracked` (the map of
-        /// processes was full), `skipped` (the kernel did not run an eBPF program)
+        /// Process events, by `outcome`: `reported`, `killed`, `kill-failed`. Losses in the kernel: `lost` (the ring buffer was full),
+        /// `untracked` (the map of processes was full), `skipped` (an eBPF program did not run). Later losses: `missed` (a client
+        /// was too slow), `unreadable` (its policy changed while `clustermesh-runtime` was down)
         runtime_events: Counters,
         /// 1 while pods are not traced, or lack TracingPolicies that select them; see `clustermesh status`
         runtime_fault: Gauge,
@@ -115,6 +118,9 @@ impl Lifecycle for RuntimeFeature {
             config.state_dir.join(STATE_FILE),
             config.run_dir.join(FEED_SOCKET),
             config.run_dir.join(LOCAL_POLICIES_FILE),
+            config.run_dir.join(NEXT_EVENT_FILE),
+            Sink::File.place(config),
+            Sink::Otlp.place(config),
         ]
     }
 }

@@ -6,13 +6,12 @@ use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::macros::btf_tracepoint;
 use aya_ebpf::programs::BtfTracePointContext;
-use clustermesh_ebpf_runtime::{EXEC, EXECUTED, EXIT, Field, NO_ARGUMENTS, point};
+use clustermesh_ebpf_runtime::{EXEC, EXECUTED, EXIT, Field, NAMESPACES, NO_ARGUMENTS, point};
 
-use crate::kernel::{argument, assign, half, now_ns, offset, pod_of, word};
+use crate::kernel::{argument, assign, half, now_ns, pod_of, word};
 use crate::maps::{ON_EXEC, ON_EXIT, ON_FORK, PODS, PROCESSES, SEED, Scratch};
-use crate::path::path_of_text;
 use crate::policy::judge;
-use crate::privileges::{find_host, note_privileges};
+use crate::privileges::{find_host, note_host_namespace, note_privileges};
 use crate::process::{describe, locate, read_arguments, recall, remember, report};
 
 #[btf_tracepoint(function = "sched_process_exec")]
@@ -21,12 +20,13 @@ pub fn on_exec(context: BtfTracePointContext) -> i32 {
     let pod = pod_of(task);
     // SAFETY: the value of a map.
     if let Some(&plan) = unsafe { PODS.get(&pod) }
-        && handle_exec(task, argument(context.as_ptr(), 2)) != 0
+        && handle_exec(task) != 0
         && plan != 0
         && let Some(scratch) = Scratch::of(ON_EXEC)
     {
         scratch.context = context.as_ptr() as u64;
-        if scratch.script.bytes != 0 {
+        let binprm = argument(context.as_ptr(), 2);
+        if word(binprm, Field::BinprmInterpreter) != word(binprm, Field::BinprmFilename) {
             judge(ON_EXEC, pod, plan, point::SCRIPT.into());
         }
         judge(ON_EXEC, pod, plan, point::EXEC.into());
@@ -37,12 +37,12 @@ pub fn on_exec(context: BtfTracePointContext) -> i32 {
 /// Remembers and reports the new binary. Returns 0 if another build has done that.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn handle_exec(task: u64, binprm: u64) -> u32 {
+pub extern "C" fn handle_exec(task: u64) -> u32 {
     let Some(scratch) = Scratch::of(ON_EXEC) else {
         return 0;
     };
     let execs = word(task, Field::TaskExecs);
-    if recall(scratch, half(task, Field::TaskTgid)) {
+    if recall(scratch, half(task, Field::TaskTgid)).is_some() {
         let facts = &scratch.process.facts;
         if facts.flags & EXECUTED != 0 && facts.execs == execs {
             return 0;
@@ -56,19 +56,6 @@ pub extern "C" fn handle_exec(task: u64, binprm: u64) -> u32 {
     scratch.header.kind = EXEC;
     scratch.header.time_ns = now_ns();
     scratch.header.value_bytes = 0;
-    let filename = word(binprm, Field::BinprmFilename);
-    path_of_text(ON_EXEC, filename, 0);
-    assign(&mut scratch.filename, &raw const scratch.name);
-    scratch.script.bytes = 0;
-    // The kernel has closed a script by now. Only the name under which it was called is left.
-    if word(binprm, Field::BinprmInterpreter) != filename {
-        path_of_text(
-            ON_EXEC,
-            filename,
-            word(task, Field::TaskFs) + offset(Field::FsDirectory),
-        );
-        assign(&mut scratch.script, &raw const scratch.name);
-    }
     describe(ON_EXEC, task);
     read_arguments(ON_EXEC, task);
     note_privileges(ON_EXEC, task);
@@ -88,11 +75,13 @@ pub fn on_fork(context: BtfTracePointContext) -> i32 {
     let Some(scratch) = Scratch::of(ON_FORK).filter(|_| pod != 0) else {
         return 0;
     };
-    let is_known = recall(scratch, half(parent, Field::TaskTgid));
-    if !is_known {
+    let known = recall(scratch, half(parent, Field::TaskTgid));
+    if let Some(known) = known {
+        assign(&mut scratch.process.privileges, &raw const known.privileges);
+    } else {
         note_privileges(ON_FORK, parent);
     }
-    if !is_known || scratch.process.facts.flags & NO_ARGUMENTS != 0 {
+    if known.is_none() || scratch.process.facts.flags & NO_ARGUMENTS != 0 {
         describe(ON_FORK, parent);
         read_arguments(ON_FORK, parent);
         if scratch.process.facts.pod != 0 {
@@ -120,7 +109,7 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
         return 0;
     };
     // Two threads can both seem to be the last. Only one of them deletes the entry.
-    if !recall(scratch, pid) || PROCESSES.remove(&pid).is_err() {
+    if recall(scratch, pid).is_none() || PROCESSES.remove(&pid).is_err() {
         return 0;
     }
     scratch.header.kind = EXIT;
@@ -137,7 +126,11 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "iter/task")]
 pub fn seed(context: *mut c_void) -> i32 {
-    find_host();
+    if find_host() != 0 {
+        for index in 0..NAMESPACES {
+            note_host_namespace(index);
+        }
+    }
     let task = argument(context, 1);
     let is_alive = task != 0 && word(task, Field::TaskMemory) != 0;
     if is_alive

@@ -11,11 +11,9 @@ use clustermesh_ebpf_runtime::fetch::Fetch;
 use clustermesh_ebpf_runtime::point::SYSCALLS_MAX;
 use clustermesh_ebpf_runtime::table::{FETCHES_MAX, Hits, KEY_BYTES, TEXTS_MAX, Table};
 use clustermesh_ebpf_runtime::{
-    ARGUMENT_BYTES_MAX, CGROUP_BYTES, COUNTER_NAMES, Facts, Header, Name, PATHS_MAX, PODS_MAX,
-    PROCESS_BYTES, PROCESSES_MAX, RING_BYTES, TABLES_MAX,
+    ARGUMENT_BYTES_MAX, CGROUP_BYTES, COUNTER_NAMES, Facts, Header, NAMESPACES, Name, PATHS_MAX,
+    PODS_MAX, PRIVILEGES, PROCESS_BYTES, PROCESSES_MAX, RING_BYTES, TABLES_MAX,
 };
-
-use crate::privileges::PRIVILEGES;
 
 #[map]
 pub static PODS: HashMap<u64, u64> = HashMap::with_max_entries(PODS_MAX, BPF_F_NO_PREALLOC);
@@ -35,6 +33,10 @@ pub static SYSCALLS: Array<u32> = Array::with_max_entries(SYSCALLS_MAX, 0);
 /// The address of the host's first task.
 #[map]
 pub static HOST: Array<u64> = Array::with_max_entries(1, 0);
+
+/// The inodes of that task's namespaces, for user space.
+#[map]
+pub static HOST_NAMESPACES: Array<u64> = Array::with_max_entries(NAMESPACES, 0);
 
 /// The time until which an event is not repeated, by its pod and its hash.
 #[map]
@@ -123,8 +125,6 @@ pub struct Scratch {
     pub key: Key<[u8; KEY_BYTES]>,
     /// The binary that has called `execve`.
     pub caller: Name,
-    pub filename: Name,
-    pub script: Name,
     pub process: Process,
     pub walk: [u8; PART_MASK + 1],
     /// The verifier adds the largest offset to the largest length, so this last field has spare bytes.

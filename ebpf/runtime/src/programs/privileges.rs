@@ -1,14 +1,13 @@
 //! Reads the namespaces and capabilities of a task, and compares them with those at its exec.
 
-use clustermesh_ebpf_runtime::Field;
+pub use clustermesh_ebpf_runtime::NAMESPACES;
+use clustermesh_ebpf_runtime::{Field, PRIVILEGES};
 
 use crate::kernel::{current_task, half, masked, offset, word, word_at};
-use crate::maps::{HOST, PROCESSES, Scratch};
+use crate::maps::{HOST, HOST_NAMESPACES, PROCESSES, Scratch};
 
-/// Privileges are numbered: ten namespaces, three sets of capabilities, and the count of execs that they belong to.
-pub const NAMESPACES: u32 = 10;
+/// Index of the count of execs among the privileges.
 const EXECS: u32 = 13;
-pub const PRIVILEGES: usize = 14;
 /// Limit of ancestors of `clustermesh-runtime` itself.
 const ANCESTORS_MAX: u32 = 64;
 
@@ -90,7 +89,19 @@ pub extern "C" fn changed_namespace(task: u64, index: u32, ignored: u64) -> u64 
     }
 }
 
-/// Fills `HOST`. In a container, `/proc/1` may be another process.
+/// Writes one of the host's namespaces into `HOST_NAMESPACES`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn note_host_namespace(index: u32) -> u32 {
+    let inode = privilege(HOST.get(0).copied().unwrap_or(0), index);
+    if let Some(to) = HOST_NAMESPACES.get_ptr_mut(index) {
+        // SAFETY: the value of a map, which only this function writes.
+        unsafe { *to = inode };
+    }
+    1
+}
+
+/// Fills `HOST`, and returns 1 if it was empty. In a container, `/proc/1` may be another process.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_host() -> u32 {

@@ -1,17 +1,22 @@
 //! Describes processes, and writes records about them.
 
 use core::ffi::c_void;
+use core::mem::offset_of;
+use core::ptr::{from_mut, from_ref};
 
-use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_CONS_POS};
+use aya_ebpf::bindings::{
+    BPF_RB_AVAIL_DATA, BPF_RB_CONS_POS, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP,
+};
 use aya_ebpf::helpers::generated;
 use clustermesh_ebpf_runtime::{
-    ARGUMENT_BYTES_MAX, CGROUP_BYTES, CUT_ARGUMENTS, Facts, Field, Header, LOST, NAME_BYTES_MAX,
-    NO_ARGUMENTS, Name, RING_BYTES, UNTRACKED,
+    ARGUMENT_BYTES_MAX, CGROUP_BYTES, CUT_ARGUMENTS, EXEC, EXIT, Facts, Field, Header, LOST,
+    NAME_BYTES_MAX, NO_ARGUMENTS, Name, PRIVILEGES, RING_BYTES, UNTRACKED, WAKE_UP_BYTES,
 };
 
-use crate::kernel::{assign, cgroup_of, copy, current_task, half, masked, pod_of, word};
-use crate::maps::{PART_MASK, PROCESSES, RECORD_MASK, RECORDS, SHARES, Scratch, count};
+use crate::kernel::{assign, cgroup_of, copy, current_task, half, masked, offset, pod_of, word};
+use crate::maps::{PART_MASK, PROCESSES, Process, RECORD_MASK, RECORDS, SHARES, Scratch, count};
 use crate::path;
+use crate::privileges::note_privileges;
 
 /// Fills `Scratch::process` from a task, except for its arguments. Its binary is also left in `Scratch::name`.
 #[unsafe(no_mangle)]
@@ -82,14 +87,21 @@ pub extern "C" fn read_arguments(slot: u32, task: u64) -> u32 {
     1
 }
 
-/// Loads `Scratch::process` from `PROCESSES`. Returns false if the process is not there.
+/// Loads `Scratch::process` from `PROCESSES`, except for its privileges. Most of an entry is unused, and is not copied.
 #[inline(always)]
-pub fn recall(scratch: &mut Scratch, pid: u32) -> bool {
-    let known = PROCESSES.get_ptr(&pid);
-    known.is_some_and(|known| {
-        assign(&mut scratch.process, known);
-        true
-    })
+pub fn recall(scratch: &mut Scratch, pid: u32) -> Option<&'static Process> {
+    // SAFETY: the value of a map. If another CPU reuses it meanwhile, the lengths still are those of the copy.
+    let known = unsafe { PROCESSES.get(&pid) }?;
+    let process = &mut scratch.process;
+    let head = offset_of!(Process, binary) + offset_of!(Name, text);
+    copy(from_mut(process).cast(), head, from_ref(known) as u64);
+    let bytes = (process.binary.bytes as usize).min(NAME_BYTES_MAX);
+    let (to, from) = (process.binary.text.as_mut_ptr(), known.binary.text.as_ptr());
+    copy(to, masked(bytes, NAME_BYTES_MAX) + 1, from as u64);
+    let bytes = (process.facts.argument_bytes as usize).min(ARGUMENT_BYTES_MAX);
+    let (to, from) = (process.arguments.as_mut_ptr(), known.arguments.as_ptr());
+    copy(to, masked(bytes, PART_MASK), from as u64);
+    Some(known)
 }
 
 /// Stores `Scratch::process` in `PROCESSES`.
@@ -145,20 +157,65 @@ pub extern "C" fn report(slot: u32, task: u64) -> u32 {
     let pod = scratch.process.facts.pod;
     append_process(slot);
     let parent = word(task, Field::TaskParent);
-    if !recall(scratch, half(parent, Field::TaskTgid)) {
+    let is_from_outside = recall(scratch, half(parent, Field::TaskTgid)).is_none();
+    if is_from_outside {
         describe(slot, parent);
     }
     append_process(slot);
-    let (filename, bytes) = (&raw const scratch.filename, used_bytes(&scratch.filename));
-    append(scratch, filename as u64, bytes);
-    let (script, bytes) = (&raw const scratch.script, used_bytes(&scratch.script));
-    append(scratch, script as u64, bytes);
-    let has_room = take_share(pod, scratch.record_bytes as u64) != 0;
-    let record = &scratch.record[..masked(scratch.record_bytes, RECORD_MASK)];
-    if !has_room || RECORDS.output::<[u8]>(record, 0).is_err() {
+    if scratch.header.kind != EXIT {
+        append_state(slot, task);
+    }
+    let mut flags = admit(pod, scratch.record_bytes as u64);
+    // This may be a new container. The reader takes its name from its bundle, which is deleted right after its end.
+    if flags != 0 && is_from_outside && scratch.header.kind == EXEC {
+        flags = BPF_RB_FORCE_WAKEUP;
+    }
+    send(
+        &scratch.record[..masked(scratch.record_bytes, RECORD_MASK)],
+        flags,
+    );
+    1
+}
+
+/// Appends the state of a thread.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn append_state(slot: u32, task: u64) -> u32 {
+    let Some(scratch) = Scratch::of(slot) else {
+        return 0;
+    };
+    // An exec has just read them.
+    if scratch.header.kind != EXEC {
+        note_privileges(slot, task);
+    }
+    let privileges = scratch.process.privileges.as_ptr() as u64;
+    append(scratch, privileges, size_of::<[u64; PRIVILEGES]>());
+    // The IDs follow each other, because a kernel with BTF does not randomise its structs.
+    let ids = word(task, Field::TaskCredentials) + offset(Field::CredentialsUid);
+    append(scratch, ids, size_of::<[u32; 8]>());
+    let login = match offset(Field::TaskLogin) {
+        0 => u32::MAX,
+        _ => half(task, Field::TaskLogin),
+    };
+    let numbers = [login, half(task, Field::TaskThread)];
+    append(scratch, numbers.as_ptr() as u64, size_of_val(&numbers));
+    // An exiting thread has none.
+    let directory = match word(task, Field::TaskFs) {
+        0 => 0,
+        of => of + offset(Field::FsDirectory),
+    };
+    path::of_path(slot, scratch, directory);
+    let (name, bytes) = (&raw const scratch.name, used_bytes(&scratch.name));
+    append(scratch, name as u64, bytes);
+    1
+}
+
+/// Writes a record with the flags of [`admit`], or counts it as lost.
+#[inline(always)]
+pub fn send(record: &[u8], flags: u32) {
+    if flags == 0 || RECORDS.output::<[u8]>(record, flags.into()).is_err() {
         count(LOST);
     }
-    1
 }
 
 /// Writes the record of `Scratch::header` about the current process.
@@ -169,7 +226,7 @@ pub extern "C" fn report_current(slot: u32) -> u32 {
         return 0;
     };
     let task = current_task();
-    if !recall(scratch, half(task, Field::TaskTgid)) {
+    if recall(scratch, half(task, Field::TaskTgid)).is_none() {
         describe(slot, task);
     }
     if scratch.process.facts.flags & NO_ARGUMENTS != 0 {
@@ -178,15 +235,23 @@ pub extern "C" fn report_current(slot: u32) -> u32 {
     report(slot, task)
 }
 
-/// Returns 1 if the pod may write a record. The second half of the ring buffer is a reserve, of which a pod gets an eighth
-/// of what is still free. So noisy pods leave room for the others.
+/// Returns the flags with which the pod may write a record, or 0. The second half of the ring buffer is a reserve, of which
+/// a pod gets an eighth of what is still free. So noisy pods leave room for the others.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn take_share(pod: u64, bytes: u64) -> u32 {
+pub extern "C" fn admit(pod: u64, bytes: u64) -> u32 {
     const RESERVE: u64 = RING_BYTES as u64 / 2;
-    let free = u64::from(RING_BYTES).saturating_sub(RECORDS.query(BPF_RB_AVAIL_DATA.into()));
+    /// Limit of the kernel's header and padding.
+    const OVERHEAD_BYTES: u64 = 16;
+    let waiting = RECORDS.query(BPF_RB_AVAIL_DATA.into());
+    // If CPUs race past one multiple, the next one wakes the reader.
+    let flags = match waiting % WAKE_UP_BYTES + bytes + OVERHEAD_BYTES < WAKE_UP_BYTES {
+        true => BPF_RB_NO_WAKEUP,
+        false => BPF_RB_FORCE_WAKEUP,
+    };
+    let free = u64::from(RING_BYTES).saturating_sub(waiting);
     if free > RESERVE {
-        return 1;
+        return flags;
     }
     let round = RECORDS.query(BPF_RB_CONS_POS.into()) / RESERVE;
     // SAFETY: the value of a map. A race between CPUs only miscounts one record.
@@ -198,5 +263,5 @@ pub extern "C" fn take_share(pod: u64, bytes: u64) -> u32 {
         return 0;
     }
     let _ = SHARES.insert(&pod, &[round, used + bytes], 0);
-    1
+    flags
 }

@@ -7,6 +7,9 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::otlp::logs_service_server::{LogsService, LogsServiceServer};
 use clustermesh_api::otlp::{ExportLogsServiceRequest, ExportLogsServiceResponse};
+use clustermesh_api::runtime::QueryRequest;
+use clustermesh_api::runtime::process_events_client::ProcessEventsClient;
+use clustermesh_client::local;
 use clustermesh_integration::lab::host::{command_in, run, sh};
 use clustermesh_integration::lab::machine::{Machine, TOOLS};
 use clustermesh_integration::lab::node::Node;
@@ -17,6 +20,7 @@ use clustermesh_integration::scenario::runtime::{
     copy_of, events, forbidding, policy, runs, status_of,
 };
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use futures_util::StreamExt as _;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
@@ -119,7 +123,7 @@ async fn events_have_their_context_after_a_restart_and_a_learned_policy_allows_w
     );
     let pipe = format!("{known}.pipe");
     let line = format!(
-        "mkfifo {pipe}; {}; exec {outer} -c '{inner} -c \"read x < {pipe}; ({known} {pipe}; :); :\"; :'",
+        "cd /usr/lib; mkfifo {pipe}; {}; exec {outer} -c '{inner} -c \"read x < {pipe}; ({known} {pipe}; :); :\"; :'",
         container(node, &pod)?
     );
     let _shells = Process::start(
@@ -191,6 +195,7 @@ async fn events_have_their_context_after_a_restart_and_a_learned_policy_allows_w
             seen["parent"]["parent_exec_id"],
             seen["ancestors"][0]["exec_id"]
         );
+        assert_eq!(seen["process"]["cwd"], "/usr/lib");
         let of = &seen["process"]["pod"];
         assert_eq!(
             [
@@ -355,6 +360,111 @@ async fn flows_name_their_client_and_exports_hide_secrets() -> Result<()> {
         Ok(page
             .contains(r#"sent_process_events_total{outcome="taken"}"#)
             .then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exports_resume_after_restarts_and_announce_what_is_gone() -> Result<()> {
+    let (mut lab, runtime, web, _) = traced().await?;
+    let directory = lab.folder().join("export");
+    let file = directory.join("events.json");
+    let settings =
+        format!("runtime.export_file = {file:?}\nruntime.otlp = 'http://127.0.0.1:4317'\n");
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.edit_config(|text| format!("{settings}{text}"));
+    node.stop_agent(Signal::SIGTERM).await?;
+    node.start_agent().await?;
+    let flood = |name: &str| format!("for i in $(seq 200); do /usr/bin/true {name}-$i-; done");
+    let failures = |lab: &Lab| {
+        let log = std::fs::read_to_string(lab.cluster(0).node(0).folder().join("agent.log"));
+        log.map(|log| {
+            [
+                "process events are not written",
+                "does not take process events",
+            ]
+            .map(|text| log.contains(text))
+        })
+    };
+
+    // Directory and collector are missing, so the agent has these events in hand when it is killed.
+    status_of(&web, &flood("first")).await?;
+    until("both exports fail", || async {
+        Ok((failures(&lab)? == [true; 2]).then_some(()))
+    })
+    .await?;
+    lab.cluster_mut(0)
+        .node_mut(0)
+        .stop_agent(Signal::SIGKILL)
+        .await?;
+    std::fs::create_dir(&directory)?;
+    let collector = Collector::default();
+    let server =
+        tonic::transport::Server::builder().add_service(LogsServiceServer::new(collector.clone()));
+    tokio::spawn(server.serve_with_incoming(collector_port(&lab).await));
+    lab.cluster_mut(0).node_mut(0).start_agent().await?;
+    let exported = || {
+        anyhow::Ok([
+            std::fs::read_to_string(&file)?,
+            collector.0.lock().unwrap().clone(),
+        ])
+    };
+    until("the queued events in both exports", || async {
+        let has_all = |text: &String| {
+            (1..=200).all(|number| text.matches(&format!("first-{number}-")).count() >= 2)
+        };
+        Ok(exported()?.iter().all(has_all).then_some(()))
+    })
+    .await?;
+    let all = events(lab.cluster(0), &["--last", "1000"]).await?;
+    until("each event once in the file", || async {
+        let lines = json_lines(&exported()?[0])?;
+        Ok(
+            (lines.len() == all.len() && all.iter().all(|event| lines.contains(event)))
+                .then_some(()),
+        )
+    })
+    .await?;
+
+    // These events end with the process, before the agent has asked for them.
+    lab.cluster_mut(0)
+        .node_mut(0)
+        .stop_agent(Signal::SIGTERM)
+        .await?;
+    status_of(&web, &flood("second")).await?;
+    let channel = local::connect(&lab.cluster(0).node(0).tetragon_socket())
+        .await
+        .unwrap();
+    let query = QueryRequest {
+        last: u64::MAX,
+        ..QueryRequest::default()
+    };
+    let kept = ProcessEventsClient::new(channel)
+        .query(query)
+        .await?
+        .into_inner();
+    let gone = kept.count().await - all.len();
+    assert!(gone >= 400, "{gone}");
+    runtime.stop(Signal::SIGKILL).await?;
+    let _runtime = lab.cluster(0).node(0).start_runtime().await?;
+    lab.cluster_mut(0).node_mut(0).start_agent().await?;
+    status_of(&web, "/usr/bin/true third").await?;
+    until("the announcement in both exports", || async {
+        let [lines, logs] = exported()?;
+        ensure!(
+            lines.contains("third") && logs.contains("third") && logs.contains("rate_limit_info")
+        );
+        let lines = json_lines(&lines)?;
+        assert_eq!(
+            lines[all.len()]["rate_limit_info"]["number_of_dropped_process_events"],
+            gone.to_string()
+        );
+        let page = lab.cluster(0).node(0).metrics().await?;
+        let lost = page
+            .lines()
+            .find_map(|line| line.split_once(r#"sent_process_events_total{outcome="lost"} "#));
+        // Each export counts them.
+        Ok((lost.context("no loss")?.1.parse::<usize>()? >= 2 * gone).then_some(()))
     })
     .await
 }

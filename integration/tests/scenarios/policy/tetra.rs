@@ -66,6 +66,7 @@ async fn getevents_has_the_same_events_and_takes_field_filters() -> Result<()> {
             .unwrap()
             .starts_with("clustermesh")
     );
+    assert!(call(node, "GetInfo", json!({})).await?["build"].is_object());
     let health = call(node, "GetHealth", json!({})).await?;
     assert_eq!(
         health["health_status"][0]["status"],
@@ -82,11 +83,17 @@ async fn getevents_has_the_same_events_and_takes_field_filters() -> Result<()> {
     // Exec, a match of each hook, and exit.
     let seen = received(&whole, 4).await?;
     assert_eq!(seen, events(cluster, &["--binary", "/bad$"]).await?);
-    assert!(
-        seen.iter()
-            .map(Value::to_string)
-            .all(|of| of.contains("ancestors") && of.contains("web:1"))
-    );
+    assert!(seen.iter().map(Value::to_string).all(|of| {
+        ["ancestors", "web:1", "cwd"]
+            .iter()
+            .all(|text| of.contains(text))
+    }));
+    for field in ["auid", "tid", "cap", "ns", "process_credentials"] {
+        assert!(
+            !seen[0]["process_exec"]["process"][field].is_null(),
+            "{field}"
+        );
+    }
     assert_eq!(
         received(&brief, 1).await?[0]["process_exec"],
         json!({"process": {"binary": bad}})

@@ -2,6 +2,7 @@
 
 use clustermesh_api::tetragon::Process;
 use clustermesh_ebpf_runtime::Facts;
+use prost::Message as _;
 
 use crate::recent::Recent;
 
@@ -11,9 +12,19 @@ const ANCESTORS_MAX: usize = 8;
 const ARGUMENT_BYTES_MAX: usize = 256;
 const BYTES_MAX: usize = 8 << 20;
 
+#[derive(Debug)]
+struct Known {
+    facts: Facts,
+    exec_id: String,
+    /// The working directory at its exec, which only that record has.
+    directory: String,
+    /// The encoded `Process`.
+    brief: Vec<u8>,
+}
+
 /// Processes by PID.
 #[derive(Debug, Default)]
-pub(crate) struct Ancestry(Recent<u32, (Facts, Process), BYTES_MAX>);
+pub(crate) struct Ancestry(Recent<u32, Known, BYTES_MAX>);
 
 impl Ancestry {
     /// Keeps a process of a pod. Others have no exit record that would remove them.
@@ -21,7 +32,7 @@ impl Ancestry {
         let known = self
             .0
             .get(&facts.pid)
-            .map(|(of, _)| (of.start_ns, of.flags));
+            .map(|of| (of.facts.start_ns, of.facts.flags));
         if facts.pod == 0 || known == Some((facts.start_ns, facts.flags)) {
             return;
         }
@@ -35,27 +46,43 @@ impl Ancestry {
             start_time: process.start_time,
             ..Process::default()
         };
-        let bytes = brief.exec_id.len() + brief.binary.len() + end;
-        self.0.insert(facts.pid, (*facts, brief), bytes);
+        let known = Known {
+            facts: *facts,
+            brief: brief.encode_to_vec(),
+            exec_id: brief.exec_id,
+            directory: process.cwd.clone(),
+        };
+        let bytes = known.brief.len() + known.exec_id.len() + known.directory.len();
+        self.0.insert(facts.pid, known, bytes);
+    }
+
+    /// Returns the working directory of a process whose exec was noted.
+    pub fn directory(&self, facts: &Facts) -> &str {
+        let known = self.0.get(&facts.pid);
+        let same = known.filter(|of| of.facts.start_ns == facts.start_ns);
+        same.map_or("", |of| &of.directory)
     }
 
     pub fn forget(&mut self, pid: u32) {
         self.0.remove(&pid);
     }
 
-    /// Returns the ancestors of this process within its pod, its parent first.
-    pub fn of(&self, facts: &Facts) -> Vec<Process> {
-        let parent_of = |child: &Facts| {
+    /// Returns the ancestors of this process within its pod, its parent first. Each has its `exec_id`, and is encoded.
+    pub fn of(&self, facts: &Facts) -> impl Iterator<Item = (&str, &[u8])> {
+        let parent_of = move |child: &Facts| {
             // A younger process has only reused the PID, or has executed another binary since.
             let found = self.0.get(&child.parent_pid);
-            found.filter(|(of, _)| of.pod == child.pod && of.start_ns < child.start_ns)
+            found.filter(|of| of.facts.pod == child.pod && of.facts.start_ns < child.start_ns)
         };
-        let chain = std::iter::successors(parent_of(facts), |(child, _)| parent_of(child));
-        let linked = chain.take(ANCESTORS_MAX).map(|(facts, process)| Process {
-            parent_exec_id: parent_of(facts).map_or_else(String::new, |(_, of)| of.exec_id.clone()),
-            ..process.clone()
-        });
-        linked.collect()
+        let chain = std::iter::successors(parent_of(facts), move |child| parent_of(&child.facts));
+        chain.map(|of| (of.exec_id.as_str(), of.brief.as_slice()))
+    }
+
+    /// Returns as many as an event has, each with the `exec_id` of its own parent.
+    pub fn linked(&self, facts: &Facts) -> Vec<(&[u8], Option<&str>)> {
+        let mut chain = self.of(facts).peekable();
+        let linked = std::iter::from_fn(|| Some((chain.next()?.1, chain.peek().map(|of| of.0))));
+        linked.take(ANCESTORS_MAX).collect()
     }
 }
 
@@ -76,7 +103,9 @@ mod tests {
             pid: Some(pid),
             ..Process::default()
         };
-        let pids = |of: &Ancestry| Vec::from_iter(of.of(&facts(20)).iter().filter_map(|of| of.pid));
+        let pid = |(brief, _): (&[u8], Option<&str>)| Process::decode(brief).unwrap().pid;
+        let pids =
+            |of: &Ancestry| Vec::from_iter(of.linked(&facts(20)).into_iter().filter_map(pid));
         let mut ancestry = Ancestry::default();
         (1..20).for_each(|pid| ancestry.note(&facts(pid), &process(pid)));
         assert_eq!(pids(&ancestry), [19, 18, 17, 16, 15, 14, 13, 12]);

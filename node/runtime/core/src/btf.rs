@@ -59,6 +59,8 @@ impl KernelLayout {
         let offsets = FIELDS.iter().map(|&(field, of, member)| {
             let renamed = match field {
                 Field::CgroupAncestors => ancestor_ids,
+                // A kernel without the audit subsystem lacks it.
+                Field::TaskLogin => btf.offset(of, member).or(Some(0)),
                 Field::NodeParent => btf.offset(of, "__parent"),
                 Field::RegistersNumber if IS_ARM => btf.offset(of, "syscallno"),
                 Field::ThreadStatus if IS_ARM => btf.offset(of, "flags"),

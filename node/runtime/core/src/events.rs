@@ -11,16 +11,19 @@ use clustermesh_api::tetragon::{
     Container, GetEventsResponse, Pod, Process, ProcessExec, ProcessExit, RateLimitInfo, Timestamp,
     TracingPolicyActionCounters,
 };
-use clustermesh_ebpf_runtime::{CUT_ARGUMENTS, CUT_PATH, EXEC, EXECUTED, EXIT, NO_ARGUMENTS};
+use clustermesh_ebpf_runtime::{CUT_ARGUMENTS, CUT_PATH, EXEC, EXECUTED, EXIT, HOOK, NO_ARGUMENTS};
 use prost::Message as _;
+use prost::bytes::Bytes;
 
 use crate::ancestry::Ancestry;
 use crate::cgroup::{container_of, unit_of};
 use crate::clients::Clients;
+use crate::history::Entry;
 use crate::profile::{Profiles, name_label};
 use crate::recent::Recent;
-use crate::record::{self, Record};
+use crate::record::{self, Privileges, Record};
 use crate::table::Plan;
+use crate::wire::{self, Family};
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 /// `workload_kind` of a VM.
@@ -28,6 +31,8 @@ const KIND_VM: &str = "VirtualMachine";
 /// Tetragon keeps so many digits of a container's ID in `docker`.
 const DOCKER_DIGITS: usize = 31;
 const CONTAINERS_BYTES_MAX: usize = 2 << 20;
+/// Limit of each cache of encoded parts.
+const PARTS_BYTES_MAX: usize = 1 << 20;
 /// Limit of processes in one answer. With the longest paths it stays below gRPC's 4 MiB.
 const INSPECTED_MAX: usize = 1_024;
 /// The parent of all kernel threads, which lie in the root cgroup of a VM.
@@ -48,16 +53,23 @@ pub struct Names {
     pub node: String,
     /// Unix time at which `CLOCK_MONOTONIC` was zero.
     pub boot_ns: u64,
+    /// The inodes of the host's namespaces.
+    pub host_namespaces: Vec<u64>,
     /// Pods by the IDs of their cgroups.
     pub pods: BTreeMap<u64, Pod>,
     /// Plans by their IDs.
     pub plans: BTreeMap<u64, Plan>,
     /// Actions of each policy, by namespace and name.
     pub actions: BTreeMap<(String, String), TracingPolicyActionCounters>,
+    /// Number of records that yield no event, such as the matches of a plan that only an earlier run knew.
+    pub unreadable: u64,
     /// The processes behind connections.
     pub clients: Clients,
     /// By the IDs of their processes' cgroups.
     containers: Recent<u64, Container, CONTAINERS_BYTES_MAX>,
+    /// Pod and container as a part of a process, by the IDs of their cgroups.
+    places: Recent<[u64; 2], Bytes, PARTS_BYTES_MAX>,
+    privileges: Recent<Privileges, Bytes, PARTS_BYTES_MAX>,
     ancestry: Ancestry,
     profiles: Profiles,
     redaction: Redaction,
@@ -77,7 +89,10 @@ impl Names {
             workload_kind: if pod.is_machine { KIND_VM } else { "" }.to_owned(),
             container: None,
         };
-        self.pods.insert(cgroup, named);
+        if self.pods.get(&cgroup) != Some(&named) {
+            self.pods.insert(cgroup, named);
+            self.places = Recent::default();
+        }
     }
 
     /// Sets the expressions for secrets. Returns whether they have changed; the ancestors are forgotten then.
@@ -115,7 +130,7 @@ impl Names {
         }
         let named = self.process(process);
         self.ancestry.note(&process.facts, &named);
-        if let Some(pod) = &named.pod {
+        if let Some(pod) = self.pods.get(&process.facts.pod) {
             self.profiles
                 .note(pod, &process.binary, process.facts.start_ns, 0);
         }
@@ -152,91 +167,122 @@ impl Names {
         Some(observed)
     }
 
-    /// Returns the events of a record: its exec or exit, and the matches of policies.
+    /// Like [`Self::encode`], but returns the decoded events.
     pub fn events(&mut self, record: &Record) -> Vec<GetEventsResponse> {
-        let header = &record.header;
+        let mut entries = Vec::new();
+        self.encode(record, &mut entries);
+        entries.iter().map(|entry| entry.event.decoded()).collect()
+    }
+
+    /// Appends the events of a record: its exec or exit, or the matches of policies.
+    pub fn encode(&mut self, record: &Record, to: &mut Vec<Entry>) {
+        let (header, facts) = (&record.header, &record.process.facts);
         if let Some(connection) = record.connection {
             let unix_ns = self.boot_ns.saturating_add(header.time_ns);
-            self.clients.note(connection, unix_ns, &record.process);
-            return Vec::new();
+            return self.clients.note(connection, unix_ns, &record.process);
         }
         if header.kind == EXIT && is_kernel_thread(&record.process) {
-            return Vec::new();
+            return;
         }
-        let ancestors = self.ancestry.of(&record.parent.facts);
+        if header.kind == HOOK && !self.plans.contains_key(&header.table[0]) {
+            self.unreadable += 1;
+            return;
+        }
         let (mut process, mut parent) =
             (self.process(&record.process), self.process(&record.parent));
         process.parent_exec_id.clone_from(&parent.exec_id);
-        parent.parent_exec_id = ancestors
-            .first()
-            .map_or_else(String::new, |of| of.exec_id.clone());
+        let mut privileges = Bytes::new();
+        if let Some(thread) = &record.thread {
+            process.cwd.clone_from(&thread.directory);
+            (process.auid, process.tid) = (Some(thread.login_uid), Some(thread.id));
+            privileges = self.privileges(&thread.privileges);
+        }
         self.ancestry.note(&record.parent.facts, &parent);
-        if header.kind == EXIT {
-            let facts = &record.process.facts;
-            self.ancestry.forget(facts.pid);
-            let is_young = facts.flags & EXECUTED != 0
-                && header.time_ns.saturating_sub(facts.start_ns) < KILLED_WITHIN_NS;
-            if let Some(pod) = process
-                .pod
-                .as_ref()
-                .filter(|_| is_young && header.status == SIGKILL)
-            {
-                self.profiles.retract(pod, &process.binary);
-            }
-            let exit = ProcessExit {
-                process: Some(process),
-                parent: Some(parent),
-                signal: signal(header.status & 0x7f),
-                status: header.status >> 8 & 0xff,
-                time: Some(self.time(header.time_ns)),
-                ancestors,
-            };
-            return vec![self.response(header.time_ns, Event::ProcessExit(exit))];
-        }
-        if let Some(pod) = process.pod.as_ref().filter(|_| header.kind == EXEC) {
-            self.profiles.note(pod, &process.binary, header.time_ns, 1);
-            self.ancestry.note(&record.process.facts, &process);
-        }
-        let exec = ProcessExec {
-            process: Some(process),
-            parent: Some(parent),
-            ancestors,
+        let events = match header.kind {
+            EXEC => vec![self.exec(record, &process)],
+            EXIT => vec![self.exit(record)],
+            _ => self.redacted_matches(record),
         };
-        let mut events = self.matches(record, &exec);
-        for event in &mut events {
-            event.set_ancestors(exec.ancestors.clone());
-            for argument in event.args_mut().into_iter().flatten() {
-                match &mut argument.arg {
-                    Some(Arg::StringArg(text)) => *text = self.redaction.apply(text),
-                    Some(Arg::BytesArg(bytes)) => {
-                        let text = String::from_utf8_lossy(bytes).into_owned();
-                        let redacted = self.redaction.apply(&text);
-                        if redacted != text {
-                            *bytes = redacted.into();
-                        }
+        let places = [&record.process, &record.parent].map(|of| self.place(of));
+        if let Some((grandparent, _)) = self.ancestry.of(&record.parent.facts).next() {
+            grandparent.clone_into(&mut parent.parent_exec_id);
+        }
+        let (process, parent) = (process.encode_to_vec(), parent.encode_to_vec());
+        let family = Family {
+            process: [&process, &places[0], &privileges],
+            parent: [&parent, &places[1]],
+            ancestors: self.ancestry.linked(&record.parent.facts),
+        };
+        let envelope = self.response(header.time_ns, None).encode_to_vec();
+        let encoded = events
+            .iter()
+            .filter_map(|event| family.encode(event, &envelope));
+        to.extend(encoded.map(|event| Entry {
+            event,
+            pod: facts.pod,
+            time: self.time(header.time_ns),
+        }));
+    }
+
+    fn exec(&mut self, record: &Record, process: &Process) -> Event {
+        let facts = &record.process.facts;
+        if let Some(pod) = self.pods.get(&facts.pod) {
+            self.profiles
+                .note(pod, &process.binary, record.header.time_ns, 1);
+            self.ancestry.note(facts, process);
+        }
+        Event::ProcessExec(ProcessExec::default())
+    }
+
+    fn exit(&mut self, record: &Record) -> Event {
+        let (header, facts) = (&record.header, &record.process.facts);
+        self.ancestry.forget(facts.pid);
+        if header.status == SIGKILL
+            && facts.flags & EXECUTED != 0
+            && header.time_ns.saturating_sub(facts.start_ns) < KILLED_WITHIN_NS
+            && let Some(pod) = self.pods.get(&facts.pod)
+        {
+            self.profiles.retract(pod, &record.process.binary);
+        }
+        Event::ProcessExit(ProcessExit {
+            signal: signal(header.status & 0x7f),
+            status: header.status >> 8 & 0xff,
+            time: Some(self.time(header.time_ns)),
+            ..ProcessExit::default()
+        })
+    }
+
+    fn redacted_matches(&mut self, record: &Record) -> Vec<Event> {
+        let mut events = self.matches(record, &ProcessExec::default());
+        for argument in events.iter_mut().flat_map(Event::values_mut) {
+            match &mut argument.arg {
+                Some(Arg::StringArg(text)) => *text = self.redaction.apply(text),
+                Some(Arg::BytesArg(bytes)) => {
+                    let text = String::from_utf8_lossy(bytes).into_owned();
+                    let redacted = self.redaction.apply(&text);
+                    if redacted != text {
+                        *bytes = redacted.into();
                     }
-                    _ => {}
                 }
+                _ => {}
             }
         }
-        if header.kind == EXEC {
-            events.insert(0, Event::ProcessExec(exec));
-        }
-        let events = events.into_iter();
         events
-            .map(|event| self.response(header.time_ns, event))
-            .collect()
     }
 
     /// Returns the announcement of lost events.
     #[must_use]
-    pub fn lost(&self, now_ns: u64, count: u64) -> GetEventsResponse {
-        self.response(now_ns, lost(count))
+    pub fn lost(&self, now_ns: u64, count: u64) -> Entry {
+        Entry {
+            event: (&self.response(now_ns, Some(lost(count)))).into(),
+            pod: 0,
+            time: self.time(now_ns),
+        }
     }
 
-    fn response(&self, time_ns: u64, event: Event) -> GetEventsResponse {
+    fn response(&self, time_ns: u64, event: Option<Event>) -> GetEventsResponse {
         GetEventsResponse {
-            event: Some(event),
+            event,
             node_name: self.node.clone(),
             time: Some(self.time(time_ns)),
             cluster_name: self.cluster.clone(),
@@ -262,6 +308,38 @@ impl Names {
         })
     }
 
+    /// Returns the part of a process that has its pod and container.
+    fn place(&mut self, process: &record::Process) -> Bytes {
+        let key = [process.facts.pod, process.facts.cgroup];
+        if let Some(known) = self.places.get(&key) {
+            return known.clone();
+        }
+        let place = Process {
+            pod: self.pods.get(&process.facts.pod).map(|pod| Pod {
+                container: self.container(pod, process),
+                ..pod.clone()
+            }),
+            docker: container_of(&process.cgroup)
+                .map_or("", |id| &id[..DOCKER_DIGITS])
+                .to_owned(),
+            ..Process::default()
+        };
+        let encoded = Bytes::from(place.encode_to_vec());
+        self.places.insert(key, encoded.clone(), encoded.len());
+        encoded
+    }
+
+    fn privileges(&mut self, privileges: &Privileges) -> Bytes {
+        if let Some(known) = self.privileges.get(privileges) {
+            return known.clone();
+        }
+        let encoded = Bytes::from(wire::of_privileges(privileges, &self.host_namespaces));
+        self.privileges
+            .insert(*privileges, encoded.clone(), encoded.len());
+        encoded
+    }
+
+    /// Returns a process without its pod and privileges.
     fn process(&self, process: &record::Process) -> Process {
         let facts = &process.facts;
         let flags = [
@@ -275,18 +353,12 @@ impl Names {
             exec_id: STANDARD.encode(format!("{}:{}:{}", self.node, facts.start_ns, facts.pid)),
             pid: Some(facts.pid),
             uid: Some(facts.uid),
+            cwd: self.ancestry.directory(facts).to_owned(),
             binary: process.binary.clone(),
             arguments: self.redaction.apply(&process.arguments),
             flags: Vec::from_iter(flags.map(|(_, name)| *name)).join(" "),
             start_time: Some(self.time(facts.start_ns)),
-            pod: self.pods.get(&facts.pod).map(|pod| Pod {
-                container: self.container(pod, process),
-                ..pod.clone()
-            }),
-            docker: container_of(&process.cgroup)
-                .map_or("", |id| &id[..DOCKER_DIGITS])
-                .to_owned(),
-            parent_exec_id: String::new(),
+            ..Process::default()
         }
     }
 }
@@ -329,6 +401,29 @@ mod tests {
         let parts = events[0].parts().unwrap();
         assert_eq!(parts.process.arguments, "***** -u ***** ***** a=*****b");
         assert_eq!(parts.parent.arguments, "-p *****");
+    }
+
+    #[test]
+    fn an_event_has_the_current_labels_of_its_pod() {
+        let (mut names, mut record) = (Names::default(), Record::default());
+        (record.header.kind, record.process.facts.pod) = (EXEC, 7);
+        for app in ["old", "new"] {
+            let pod = runtime::Pod {
+                labels: [("app".to_owned(), app.to_owned())].into(),
+                ..runtime::Pod::default()
+            };
+            names.set_pod(7, String::new(), &pod);
+            let events = names.events(&record);
+            let named = events[0].parts().unwrap().process.pod.as_ref().unwrap();
+            assert_eq!((&*named.workload, &named.pod_labels), (app, &pod.labels));
+        }
+    }
+
+    #[test]
+    fn a_match_of_an_unknown_plan_is_counted() {
+        let (mut names, mut record) = (Names::default(), Record::default());
+        record.header.kind = HOOK;
+        assert_eq!((names.events(&record).len(), names.unreadable), (0, 1));
     }
 
     #[test]

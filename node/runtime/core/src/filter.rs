@@ -1,6 +1,6 @@
 //! Tetragon's filters for events.
 
-use clustermesh_api::runtime::{FieldFilters, Parts, UnknownField};
+use clustermesh_api::runtime::{EncodedEvent, FieldFilters, Parts, UnknownField};
 use clustermesh_api::tetragon::{self, GetEventsRequest, GetEventsResponse};
 use regex::{RegexSet, RegexSetBuilder};
 
@@ -27,11 +27,12 @@ pub enum FilterError {
 }
 
 /// The filters of a request.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Filters {
     allow: Vec<Filter>,
     deny: Vec<Filter>,
-    pub(crate) fields: FieldFilters,
+    /// `None` if events stay whole.
+    fields: Option<FieldFilters>,
 }
 
 #[derive(Debug)]
@@ -52,7 +53,7 @@ impl Filters {
     ///
     /// # Errors
     /// See [`FilterError`].
-    pub fn new(request: GetEventsRequest) -> Result<Self, FilterError> {
+    pub fn new(mut request: GetEventsRequest) -> Result<Self, FilterError> {
         refuse(&[("aggregation_options", request.aggregation_options.is_some())])?;
         let masks = request
             .field_filters
@@ -64,6 +65,10 @@ impl Filters {
         if request.allow_list.len() + request.deny_list.len() + paths > FILTERS_MAX {
             return Err(FilterError::TooMany);
         }
+        // Without flags, tetra sends one empty filter, which allows everything.
+        if request.allow_list == [tetragon::Filter::default()] {
+            request.allow_list.clear();
+        }
         let compile = |list: Vec<tetragon::Filter>| {
             let filters = list.into_iter().map(Filter::new);
             filters.collect::<Result<Vec<_>, _>>()
@@ -71,13 +76,27 @@ impl Filters {
         Ok(Self {
             allow: compile(request.allow_list)?,
             deny: compile(request.deny_list)?,
-            fields: FieldFilters::new(request.field_filters)?,
+            fields: (paths > 0)
+                .then(|| FieldFilters::new(request.field_filters))
+                .transpose()?,
+        })
+    }
+
+    /// Returns an event as the client gets it. A client without filters costs no decoding.
+    #[must_use]
+    pub fn apply(&self, encoded: &EncodedEvent) -> Option<EncodedEvent> {
+        if self.allow.is_empty() && self.deny.is_empty() && self.fields.is_none() {
+            return Some(encoded.clone());
+        }
+        let event = Some(encoded.decoded()).filter(|event| self.pass(event))?;
+        Some(match &self.fields {
+            Some(fields) => (&fields.apply(&event)).into(),
+            None => encoded.clone(),
         })
     }
 
     /// Returns whether the client gets an event. It always gets announcements of losses.
-    #[must_use]
-    pub fn pass(&self, response: &GetEventsResponse) -> bool {
+    fn pass(&self, response: &GetEventsResponse) -> bool {
         let Some(parts) = response.parts() else {
             return true;
         };
@@ -214,7 +233,6 @@ pub(crate) mod tests {
         assert!(of_shop.pass(&exec("shop", "/bin/ls")));
         assert!(!of_shop.pass(&exec("shop", "/bin/sh")));
         assert!(!of_shop.pass(&exec("bank", "/bin/ls")));
-        // Without flags, tetra sends one empty filter.
         let of_tetra = filters(tetragon::Filter::default(), "sh$").unwrap();
         assert!(of_tetra.pass(&exec("bank", "/bin/ls")));
     }

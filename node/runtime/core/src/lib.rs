@@ -24,3 +24,4 @@ mod profile;
 mod recent;
 pub mod record;
 pub mod table;
+mod wire;

@@ -29,14 +29,16 @@ impl<K: Hash + Eq, V, const BYTES: usize> Recent<K, V, BYTES> {
     }
 
     pub fn insert(&mut self, key: K, value: V, heap_bytes: usize) {
-        self.remove(&key);
         let cost = size_of::<(K, V, usize)>() + heap_bytes;
         if self.newer_bytes + cost > BYTES / 2 {
-            self.older = std::mem::take(&mut self.newer);
+            // The cleared table keeps its size, so it need not grow again.
+            std::mem::swap(&mut self.older, &mut self.newer);
+            self.newer.clear();
             self.newer_bytes = 0;
         }
-        self.newer_bytes += cost;
-        self.newer.insert(key, (value, cost));
+        self.older.remove(&key);
+        let replaced = self.newer.insert(key, (value, cost));
+        self.newer_bytes = self.newer_bytes + cost - replaced.map_or(0, |(_, cost)| cost);
     }
 
     pub fn remove(&mut self, key: &K) {

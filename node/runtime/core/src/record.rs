@@ -4,13 +4,15 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_ebpf_runtime::{
-    CGROUP_BYTES, CONNECT, Facts, HOOK, Header, NAME_BYTES_MAX, NAME_HEAD_BYTES, Name,
-    table::Selectors,
+    CGROUP_BYTES, CLIENT_BYTES_MAX, CONNECT, Facts, HOOK, Header, NAME_BYTES_MAX, NAME_HEAD_BYTES,
+    NAMESPACES, Name, PRIVILEGES, table::Selectors,
 };
 
 use crate::bytes::Bytes;
 
 const AF_INET6: u32 = 10;
+/// These binaries choose their command by the name under which they are called.
+const MULTI_CALL: [&str; 3] = ["busybox", "toybox", "coreutils"];
 
 /// Something that a process did.
 #[derive(Clone, Debug, Default)]
@@ -21,14 +23,36 @@ pub struct Record {
     pub process: Process,
     /// Its parent at that time.
     pub parent: Process,
-    /// The first argument of `execve`.
-    pub filename: String,
-    /// The script that the binary interprets; empty if there is none.
-    pub script: String,
-    /// Set for [`CONNECT`].
+    /// Set for an exec and a hook.
+    pub thread: Option<Thread>,
+    /// Set for [`CONNECT`], which has only PID and binary of its process.
     pub connection: Option<Connection>,
     /// Of a [`HOOK`]: the values as the programs wrote them.
     pub values: Vec<u8>,
+}
+
+/// The state of the thread that has acted.
+#[derive(Clone, Debug, Default)]
+pub struct Thread {
+    /// In the initial PID namespace.
+    pub id: u32,
+    /// `u32::MAX` outside a login session.
+    pub login_uid: u32,
+    /// The working directory.
+    pub directory: String,
+    /// Its privileges at that time.
+    pub privileges: Privileges,
+}
+
+/// The namespaces and credentials of a thread.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Privileges {
+    /// Inodes; 0 for a namespace that the kernel lacks.
+    pub namespaces: [u32; NAMESPACES as usize],
+    /// Effective, inheritable and permitted.
+    pub capabilities: [u64; 3],
+    /// UID and GID, each real, saved, effective and for the file system.
+    pub ids: [u32; 8],
 }
 
 /// A TCP connection, with the addresses of its SYN.
@@ -49,7 +73,7 @@ pub struct Process {
     pub cgroup: String,
     /// The resolved path.
     pub binary: String,
-    /// Without the program's name. Those with a space are quoted, as Tetragon does.
+    /// Without the program's name, except for a multi-call binary. Those with a space are quoted, as Tetragon does.
     pub arguments: String,
 }
 
@@ -81,8 +105,12 @@ impl Record {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = &mut Bytes(bytes);
+        let kind = bytes.u32()?;
+        if kind == CONNECT {
+            return connect(bytes);
+        }
         let header = Header {
-            kind: bytes.u32()?,
+            kind,
             status: bytes.u32()?,
             time_ns: bytes.u64()?,
             value_bytes: bytes.u64()?,
@@ -97,16 +125,45 @@ impl Record {
             } else {
                 Vec::new()
             },
-            connection: match header.kind {
-                CONNECT => Some(connection(values)?),
-                _ => None,
-            },
+            connection: None,
             process: process(bytes, name)?,
             parent: process(bytes, name)?,
-            filename: name(bytes)?,
-            script: name(bytes)?,
+            thread: thread(bytes).filter(|_| bytes.0.is_empty()),
         })
     }
+}
+
+fn connect(bytes: &mut Bytes<'_>) -> Option<Record> {
+    let mut record = Record::default();
+    record.header.kind = CONNECT;
+    (record.process.facts.pid, record.header.time_ns) = (bytes.u32()?, bytes.u64()?);
+    record.connection = Some(connection(bytes)?);
+    let whole = bytes.u32()? as usize;
+    record.process.binary = text(bytes.take(whole.min(CLIENT_BYTES_MAX))?);
+    if whole > CLIENT_BYTES_MAX {
+        record.process.binary.push_str("...");
+    }
+    Some(record)
+}
+
+fn thread(bytes: &mut Bytes<'_>) -> Option<Thread> {
+    let mut privileges = Privileges::default();
+    let numbered = &mut Bytes(bytes.take(size_of::<[u64; PRIVILEGES]>())?);
+    for inode in &mut privileges.namespaces {
+        *inode = numbered.u64()?.try_into().ok()?;
+    }
+    for set in &mut privileges.capabilities {
+        *set = numbered.u64()?;
+    }
+    for id in &mut privileges.ids {
+        *id = bytes.u32()?;
+    }
+    Some(Thread {
+        privileges,
+        login_uid: bytes.u32()?,
+        id: bytes.u32()?,
+        directory: name(bytes)?,
+    })
 }
 
 fn connection(bytes: &mut Bytes<'_>) -> Option<Connection> {
@@ -138,11 +195,13 @@ fn process(bytes: &mut Bytes<'_>, name: fn(&mut Bytes<'_>) -> Option<String>) ->
         parent_pid: bytes.u32()?,
     };
     let _padding = bytes.u32()?;
+    let cgroup = text(bytes.take(CGROUP_BYTES)?.split(|byte| *byte == 0).next()?);
+    let binary = name(bytes)?;
     Some(Process {
+        arguments: arguments(&binary, bytes.take(facts.argument_bytes as usize)?),
         facts,
-        cgroup: text(bytes.take(CGROUP_BYTES)?.split(|byte| *byte == 0).next()?),
-        binary: name(bytes)?,
-        arguments: arguments(bytes.take(facts.argument_bytes as usize)?),
+        cgroup,
+        binary,
     })
 }
 
@@ -156,20 +215,44 @@ pub(crate) fn name(bytes: &mut Bytes<'_>) -> Option<String> {
     Some(format!("{}...{}", text(head), text(tail)))
 }
 
-fn arguments(bytes: &[u8]) -> String {
-    let all = bytes.strip_suffix(&[0]).unwrap_or(bytes);
-    let shown = all.split(|byte| *byte == 0).skip(1).map(|argument| {
-        match argument.is_empty() || argument.contains(&b' ') {
-            true => format!("\"{}\"", text(argument)),
-            false => text(argument),
+fn arguments(binary: &str, bytes: &[u8]) -> String {
+    let mut all = bytes
+        .strip_suffix(&[0])
+        .unwrap_or(bytes)
+        .split(|byte| *byte == 0);
+    let called = all
+        .next()
+        .and_then(|path| path.rsplit(|byte| *byte == b'/').next());
+    let own = binary.rsplit('/').next().unwrap_or_default();
+    // Otherwise each command of an Alpine image would be `/bin/busybox`.
+    let command =
+        called.filter(|of| MULTI_CALL.contains(&own) && !of.is_empty() && *of != own.as_bytes());
+    let mut shown = String::with_capacity(bytes.len());
+    for argument in command.into_iter().chain(all) {
+        if !shown.is_empty() {
+            shown.push(' ');
         }
-    });
-    Vec::from_iter(shown).join(" ")
+        let quote = (argument.is_empty() || argument.contains(&b' ')).then_some('"');
+        shown.extend(quote);
+        push_text(&mut shown, argument);
+        shown.extend(quote);
+    }
+    shown
+}
+
+fn text(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    push_text(&mut text, bytes);
+    text
 }
 
 /// Writes `\xNN` for bytes that are not UTF-8, for control characters, and for those that reorder a line.
-fn text(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
+fn push_text(text: &mut String, bytes: &[u8]) {
+    if bytes.iter().all(|byte| matches!(byte, b' '..=b'~'))
+        && let Ok(plain) = str::from_utf8(bytes)
+    {
+        return text.push_str(plain);
+    }
     let escape = |text: &mut String, bytes: &[u8]| {
         for byte in bytes {
             // Writing to a string cannot fail.
@@ -180,14 +263,13 @@ fn text(bytes: &[u8]) -> String {
         for character in chunk.valid().chars() {
             let reorders = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
             if character.is_control() || reorders {
-                escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes());
+                escape(text, character.encode_utf8(&mut [0; 4]).as_bytes());
             } else {
                 text.push(character);
             }
         }
-        escape(&mut text, chunk.invalid());
+        escape(text, chunk.invalid());
     }
-    text
 }
 
 #[cfg(test)]
@@ -199,14 +281,24 @@ mod tests {
     #[test]
     fn arguments_stay_text() {
         let bytes = b"sh\0-c\0a b\0\0\x1b[2J\xff\xc3\xa9\xc2\x9b\0";
-        assert_eq!(arguments(bytes), r#"-c "a b" "" \x1b[2J\xffé\xc2\x9b"#);
-        assert_eq!(arguments(b""), "");
+        assert_eq!(
+            arguments("/bin/dash", bytes),
+            r#"-c "a b" "" \x1b[2J\xffé\xc2\x9b"#
+        );
+        assert_eq!(arguments("/bin/busybox", b""), "");
+    }
+
+    #[test]
+    fn a_multi_call_binary_keeps_its_command() {
+        for called in [&b"/bin/ls\0-l\0"[..], b"busybox\0ls\0-l\0"] {
+            assert_eq!(arguments("/bin/busybox", called), "ls -l");
+        }
     }
 
     proptest! {
         #[test]
         fn no_bytes_yield_a_control_character(bytes in any::<Vec<u8>>()) {
-            prop_assert!(!arguments(&bytes).contains(char::is_control));
+            prop_assert!(!arguments("/bin/busybox", &bytes).contains(char::is_control));
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::policies::{Fitted, states};
 pub struct Sandbox {
     running: Option<(Datapath, Ring)>,
     hierarchy: Hierarchy,
-    names: Names,
+    pub names: Names,
     files: TempDir,
     pub is_full: bool,
     /// Those of the last command.
@@ -60,6 +60,7 @@ impl Sandbox {
     pub fn start(&mut self) {
         let running = Datapath::open(&self.files.path().join("pins"), &self.hierarchy).unwrap();
         self.is_full = running.0.probes.is_full;
+        self.names.host_namespaces = running.0.host_namespaces().unwrap();
         println!("full level: {}", self.is_full);
         self.running = Some(running);
     }

@@ -8,20 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble_json;
 use clustermesh_process::LastFault;
 use tokio::sync::mpsc;
-use tonic::Status;
 use tracing::{info, warn};
 
 use super::observer::Observer;
+use super::otlp::Flows;
 use crate::flows::config::Hubble;
 
 /// Limit of lines that wait for the disk. Further flows wait in the history.
 const LINES_WAITING_MAX: usize = 1_024;
 /// Pause after an error, before the file is opened again.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+pub(super) const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Flows name pods and addresses, so only root may read them.
 const FILE_MODE: u32 = 0o600;
 /// Longest line that is looked for at the end of a file, bytes.
@@ -49,29 +48,20 @@ impl Export {
     /// Writes flows until the drain.
     pub(super) async fn export_flows(self, observer: Arc<Observer>) -> io::Result<()> {
         let (sender, flows) = mpsc::channel(LINES_WAITING_MAX);
-        let line = |flow: Result<GetFlowsResponse, Status>| {
-            Some(hubble_json::response(&flow.ok()?).to_string())
-        };
         tokio::select! {
             followed = observer.follow(&sender) => followed,
-            written = self.write_all("flows", flows, line) => written,
+            written = self.write_all(flows) => written,
             () = observer.drain.draining() => Ok(()),
         }
     }
 
-    /// Writes a line for each message, until the queue is closed. While the disk refuses, messages wait at their source.
-    pub(super) async fn write_all<M: Send + 'static>(
-        &self,
-        what: &'static str,
-        mut queue: mpsc::Receiver<M>,
-        line: impl Fn(M) -> Option<String> + Clone + Send + 'static,
-    ) -> io::Result<()> {
+    /// Writes a line for each flow, until the queue is closed. While the disk refuses, flows wait in the history.
+    async fn write_all(&self, mut queue: Flows) -> io::Result<()> {
         let mut last = LastFault::default();
         loop {
-            let (started, export, line) = (Instant::now(), self.clone(), line.clone());
+            let (started, export) = (Instant::now(), self.clone());
             // Disks may be slow, so a separate thread writes.
-            let writer =
-                tokio::task::spawn_blocking(move || (export.write(what, &mut queue, line), queue));
+            let writer = tokio::task::spawn_blocking(move || (export.write(&mut queue), queue));
             let (Err(error), rest) = writer.await? else {
                 return Ok(());
             };
@@ -81,23 +71,18 @@ impl Export {
                 last.clear();
             }
             if last.raise(&error) {
-                warn!(%error, path = %self.path.display(), "{what} are not written, trying again");
+                warn!(%error, path = %self.path.display(), "flows are not written, trying again");
             }
             tokio::time::sleep(RETRY_AFTER).await;
         }
     }
 
-    fn write<M>(
-        &self,
-        what: &str,
-        queue: &mut mpsc::Receiver<M>,
-        line: impl Fn(M) -> Option<String>,
-    ) -> io::Result<()> {
+    fn write(&self, queue: &mut Flows) -> io::Result<()> {
         let mut lines = Lines::open(self)?;
-        info!(path = %self.path.display(), "{what} are written");
+        info!(path = %self.path.display(), "flows are written");
         while let Some(message) = queue.blocking_recv() {
-            if let Some(line) = line(message) {
-                lines.add(&line)?;
+            if let Ok(flow) = message {
+                lines.add(&hubble_json::response(&flow).to_string())?;
             }
             // Readers see each line at once, but many lines together are one write.
             if queue.is_empty() {

@@ -30,7 +30,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// Pause after a failed call. Flows wait in the history meanwhile.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-type Flows = mpsc::Receiver<Result<GetFlowsResponse, Status>>;
+pub(super) type Flows = mpsc::Receiver<Result<GetFlowsResponse, Status>>;
 
 /// The collector to which flows or spans are sent.
 pub(super) struct Otlp {
@@ -71,38 +71,34 @@ impl Otlp {
     }
 
     /// Sends flows as they come. If the collector is down, it gets them later, as far as the history still has them.
-    async fn send_flows(&mut self, node_name: &str, flows: Flows) {
+    async fn send_flows(&mut self, node_name: &str, mut flows: Flows) {
         let record =
             |message: Result<GetFlowsResponse, Status>| log_record(&message.ok()?, now_unix_ns());
-        self.send_logs(node_name, flows, record).await;
+        while let Some(records) = gather(&mut flows, record, LogRecord::encoded_len).await {
+            self.send_logs(node_name, records).await;
+        }
     }
 
-    /// Sends a log record for each message, until the queue is closed.
-    pub(super) async fn send_logs<M>(
-        &mut self,
-        node_name: &str,
-        mut queue: mpsc::Receiver<M>,
-        record: impl Fn(M) -> Option<LogRecord> + Copy,
-    ) {
-        let resource = log_resource(node_name, env!("CARGO_PKG_VERSION"));
-        let client = LogsServiceClient::new(self.channel.clone());
-        while let Some(log_records) = gather(&mut queue, record, LogRecord::encoded_len).await {
-            let count = log_records.len();
-            let request = ExportLogsServiceRequest {
-                resource_logs: vec![ResourceLogs {
-                    resource: Some(resource.clone()),
-                    scope_logs: vec![ScopeLogs { log_records }],
-                }],
-            };
-            let send = || {
-                let (mut client, request) = (client.clone(), request.clone());
-                async move {
-                    let partly = client.export(request).await?.into_inner().partial_success;
-                    Ok(partly.map_or(0, |part| part.rejected_log_records))
-                }
-            };
-            self.deliver(count, send).await;
-        }
+    /// Returns once the collector has taken or refused these records.
+    pub(super) async fn send_logs(&mut self, node_name: &str, log_records: Vec<LogRecord>) {
+        let (client, count) = (
+            LogsServiceClient::new(self.channel.clone()),
+            log_records.len(),
+        );
+        let request = ExportLogsServiceRequest {
+            resource_logs: vec![ResourceLogs {
+                resource: Some(log_resource(node_name, env!("CARGO_PKG_VERSION"))),
+                scope_logs: vec![ScopeLogs { log_records }],
+            }],
+        };
+        let send = || {
+            let (mut client, request) = (client.clone(), request.clone());
+            async move {
+                let partly = client.export(request).await?.into_inner().partial_success;
+                Ok(partly.map_or(0, |part| part.rejected_log_records))
+            }
+        };
+        self.deliver(count, send).await;
     }
 
     /// Calls `send` until the collector has taken or refused `count` records. It returns the number of refused ones.

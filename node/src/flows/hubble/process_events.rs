@@ -1,66 +1,49 @@
 //! Exports the events of runtime security in the same ways as flows.
 
+use std::io;
+
 use anyhow::{Context as _, ensure};
-use clustermesh_api::runtime;
-use clustermesh_api::tetragon::GetEventsResponse;
+use clustermesh_api::runtime::Batch;
 use clustermesh_api::tetragon::get_events_response::Event;
 use clustermesh_observer::event_log_record;
-use clustermesh_process::Drain;
-use tokio::sync::mpsc;
+use clustermesh_process::{Drain, LastFault};
+use tokio::time::sleep;
+use tracing::{info, warn};
 
+use super::export::RETRY_AFTER;
 use super::otlp::Otlp;
-use super::{Export, now_unix_ns};
+use super::{Export, Lines, now_unix_ns};
 use crate::base::metrics::{Counters, label};
 use crate::flows::FlowsFeature;
 use crate::flows::config::Hubble;
-use crate::runtime::RuntimeClient;
 use crate::runtime::config::Runtime;
-
-const WHAT: &str = "process events";
-/// Limit of events in an export's queue. Further ones wait in the history of `clustermesh-runtime`.
-const WAITING_MAX: usize = 256;
+use crate::runtime::{Batches, Sink};
 
 /// Starts the exports that `[runtime]` asks for.
 pub fn export_process_events(feature: &FlowsFeature, drain: &Drain) -> anyhow::Result<()> {
     let config = &feature.node.config;
     let (settings, hubble) = (config.section::<Runtime>(), config.section::<Hubble>());
     let sent = &feature.metrics.sent_process_events;
-    if let Some(export) = Export::to(&settings.export_file, &hubble)
-        && let Some(source) = RuntimeClient::of(config)
+    if let Some(source) = Batches::open(config, Sink::File)
+        && let Some(export) = Export::to(&settings.export_file, &hubble)
     {
         ensure!(
             export.path != hubble.export_file,
             "runtime.export_file and hubble.export_file must differ"
         );
-        let (sent, ending) = (sent.clone(), drain.clone());
-        let written = sent.get_or_create(&label("outcome", "written")).clone();
-        let line = move |event: GetEventsResponse| {
-            count_losses(&sent, &event);
-            written.inc();
-            event.to_json().ok()
-        };
-        drain.spawn("runtime-export", async move {
-            let (sender, events) = mpsc::channel(WAITING_MAX);
-            tokio::select! {
-                () = source.follow(runtime::Export::File, &sender) => Ok(()),
-                ended = export.write_all(WHAT, events, line) => ended,
-                () = ending.draining() => Ok(()),
-            }
-        });
+        drain.spawn(
+            "runtime-export",
+            write_all(source, export, sent.clone(), drain.clone()),
+        );
     }
-    if let Some(source) = RuntimeClient::of(config).filter(|_| !settings.otlp.is_empty()) {
-        let mut otlp = Otlp::new(&settings.otlp, WHAT, sent.clone()).context("runtime.otlp")?;
+    if let Some(source) = Batches::open(config, Sink::Otlp) {
+        let otlp =
+            Otlp::new(&settings.otlp, "process events", sent.clone()).context("runtime.otlp")?;
         let node_name = format!("{}/{}", config.cluster, config.node);
         let (sent, ending) = (sent.clone(), drain.clone());
         drain.spawn("runtime-otlp", async move {
-            let (sender, events) = mpsc::channel(WAITING_MAX);
-            let record = |event: GetEventsResponse| {
-                count_losses(&sent, &event);
-                event_log_record(&event, now_unix_ns())
-            };
             tokio::select! {
-                () = source.follow(runtime::Export::Otlp, &sender) => {}
-                () = otlp.send_logs(&node_name, events, record) => {}
+                () = send_all(source, otlp, &node_name, &sent) => {}
                 () = ending.draining() => {}
             }
         });
@@ -68,9 +51,77 @@ pub fn export_process_events(feature: &FlowsFeature, drain: &Drain) -> anyhow::R
     Ok(())
 }
 
-fn count_losses(sent: &Counters, response: &GetEventsResponse) {
-    if let Some(Event::RateLimitInfo(lost)) = &response.event {
-        sent.get_or_create(&label("outcome", "lost"))
-            .inc_by(lost.number_of_dropped_process_events);
+/// The drain does not interrupt a write, so the next run repeats no line.
+async fn write_all(
+    mut source: Batches,
+    export: Export,
+    sent: Counters,
+    ending: Drain,
+) -> io::Result<()> {
+    let (mut fault, mut has_failed) = (LastFault::default(), false);
+    loop {
+        let batch = tokio::select! {
+            biased;
+            () = ending.draining() => return Ok(()),
+            batch = async {
+                if has_failed {
+                    sleep(RETRY_AFTER).await;
+                }
+                source.next().await
+            } => batch,
+        };
+        let to = export.clone();
+        // Disks may be slow, so a separate thread writes.
+        let (written, batch) =
+            tokio::task::spawn_blocking(move || (write(&to, &batch), batch)).await?;
+        has_failed = written.is_err();
+        let path = export.path.display();
+        if let Err(error) = written {
+            if fault.raise(&error) {
+                warn!(%error, %path, "process events are not written, trying again");
+            }
+            continue;
+        }
+        if fault.clear() {
+            info!(%path, "process events are written again");
+        }
+        source.confirm(batch.next);
+        count_losses(&sent, &batch);
+        sent.get_or_create(&label("outcome", "written"))
+            .inc_by(batch.events.len() as u64);
+    }
+}
+
+fn write(export: &Export, batch: &Batch) -> io::Result<()> {
+    let mut lines = Lines::open(export)?;
+    for line in batch
+        .events
+        .iter()
+        .filter_map(|event| event.decoded().to_json().ok())
+    {
+        lines.add(&line)?;
+    }
+    lines.flush()
+}
+
+async fn send_all(mut source: Batches, mut otlp: Otlp, node_name: &str, sent: &Counters) {
+    loop {
+        let (batch, now_ns) = (source.next().await, now_unix_ns());
+        let events = batch.events.iter();
+        let records = events
+            .filter_map(|event| event_log_record(&event.decoded(), now_ns))
+            .collect();
+        otlp.send_logs(node_name, records).await;
+        source.confirm(batch.next);
+        count_losses(sent, &batch);
+    }
+}
+
+fn count_losses(sent: &Counters, batch: &Batch) {
+    for event in batch.events.iter().filter(|event| event.is_loss()) {
+        if let Some(Event::RateLimitInfo(lost)) = event.decoded().event {
+            sent.get_or_create(&label("outcome", "lost"))
+                .inc_by(lost.number_of_dropped_process_events);
+        }
     }
 }

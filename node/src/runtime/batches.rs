@@ -1,0 +1,120 @@
+//! The source of an export of process events. It stores its place only after a delivery, so a restart of the agent loses nothing.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use clustermesh_api::runtime::event_export_client::EventExportClient;
+use clustermesh_api::runtime::{API_SOCKET, Batch, ReadBatchRequest};
+use clustermesh_client::local;
+use clustermesh_process::{LastFault, files};
+use tokio::time::sleep;
+use tonic::transport::Channel;
+use tracing::warn;
+
+use super::config::Runtime;
+use crate::base::config::Config;
+
+/// Pause before an export connects again.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The destination of an export.
+#[derive(Clone, Copy, Debug)]
+pub enum Sink {
+    File,
+    Otlp,
+}
+
+impl Sink {
+    /// Returns the file with its place. That lies beside the node's count of events, so a reboot resets both.
+    pub(super) fn place(self, config: &Config) -> PathBuf {
+        config.run_dir.join(match self {
+            Self::File => "runtime-export-file",
+            Self::Otlp => "runtime-export-otlp",
+        })
+    }
+}
+
+pub struct Batches {
+    socket: PathBuf,
+    client: Option<EventExportClient<Channel>>,
+    /// Number of the first event that has not been delivered.
+    from: Option<u64>,
+    /// Has that number.
+    place: PathBuf,
+    call_fault: LastFault,
+    file_fault: LastFault,
+}
+
+impl Batches {
+    /// Returns `None` if this export is off. Its place is deleted then, because it misses nothing.
+    pub fn open(config: &Config, sink: Sink) -> Option<Self> {
+        let (settings, place) = (config.section::<Runtime>(), sink.place(config));
+        let is_set = match sink {
+            Sink::File => !settings.export_file.as_os_str().is_empty(),
+            Sink::Otlp => !settings.otlp.is_empty(),
+        };
+        if !settings.enabled || !is_set {
+            let _ = fs::remove_file(place);
+            return None;
+        }
+        Some(Self {
+            socket: config.run_dir.join(API_SOCKET),
+            client: None,
+            from: fs::read_to_string(&place)
+                .ok()
+                .and_then(|text| text.parse().ok()),
+            place,
+            call_fault: LastFault::default(),
+            file_fault: LastFault::default(),
+        })
+    }
+
+    /// Waits for the events after the last confirmed batch.
+    pub async fn next(&mut self) -> Batch {
+        loop {
+            match self.ask().await {
+                Ok(batch) if batch.events.is_empty() => self.confirm(batch.next),
+                Ok(batch) => {
+                    self.call_fault.clear();
+                    return batch;
+                }
+                Err(error) => {
+                    if self.call_fault.raise(&error) {
+                        warn!(%error, "the export of process events waits for clustermesh-runtime");
+                    }
+                    self.client = None;
+                    sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+
+    /// Takes note that all events before `next` have been delivered.
+    pub fn confirm(&mut self, next: u64) {
+        self.from = Some(next);
+        match files::write_unsynced(&self.place, next.to_string().as_bytes(), files::PRIVATE) {
+            Ok(()) => _ = self.file_fault.clear(),
+            Err(error) if self.file_fault.raise(&error) => {
+                let file = self.place.display();
+                warn!(%error, %file, "after a restart, the export of process events may repeat some");
+            }
+            Err(_) => {}
+        }
+    }
+
+    async fn ask(&mut self) -> Result<Batch> {
+        let client = match &mut self.client {
+            Some(client) => client,
+            none => {
+                let channel = local::connect(&self.socket).await;
+                none.insert(EventExportClient::new(
+                    channel.map_err(|error| anyhow!(error))?,
+                ))
+            }
+        };
+        let request = ReadBatchRequest { from: self.from };
+        Ok(client.read_batch(request).await?.into_inner())
+    }
+}
