@@ -7,6 +7,7 @@ mod bpf;
 mod cgroups;
 mod containers;
 mod datapath;
+mod discovery;
 mod epoll;
 mod journal;
 mod policies;
@@ -18,7 +19,7 @@ mod tests;
 mod tracer;
 
 use std::fs::{self, File};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use clustermesh_process::{Listener, LogFormat, logging, memory, notify_ready, sh
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
-use tracing::{info, warn};
+use tracing::info;
 
 use cgroups::Hierarchy;
 use datapath::{Datapath, Ring};
@@ -70,7 +71,7 @@ struct Arguments {
     /// The host's /run, where containerd and CRI-O keep the names and images of containers
     #[arg(long, value_name = "DIR", default_value = "/run")]
     host_run: PathBuf,
-    /// Link this path to the socket, unless it exists; `tetra` looks at /var/run/tetragon/tetragon.sock
+    /// Link this path to the socket and write tetragon-info.json beside it, unless Tetragon runs. `tetra` looks in /var/run/tetragon
     #[arg(long, value_name = "FILE")]
     link: Option<PathBuf>,
     /// text or json
@@ -103,7 +104,7 @@ async fn run(arguments: &Arguments) -> Result<()> {
     let socket = std::path::absolute(run_dir.join(API_SOCKET))?;
     let listener = listen(&socket).with_context(|| format!("socket {}", socket.display()))?;
     if let Some(link) = &arguments.link {
-        link_socket(&socket, link);
+        discovery::publish(&socket, link);
     }
     let journal = Journal::open(&run_dir.join(NEXT_EVENT_FILE)).with_context(object)?;
     let shared = Arc::new(Shared::new(journal));
@@ -127,18 +128,6 @@ fn listen(path: &Path) -> std::io::Result<Listener<UnixListener>> {
         socket,
         CONNECTIONS_MAX,
     ))
-}
-
-/// Leaves an existing file alone, because Tetragon itself may run here.
-fn link_socket(socket: &Path, link: &Path) {
-    if fs::read_link(link).is_ok_and(|target| target == socket) {
-        return;
-    }
-    let directory = link.parent().map_or(Ok(()), fs::create_dir_all);
-    if let Err(error) = directory.and_then(|()| symlink(socket, link)) {
-        let (link, socket) = (link.display(), socket.display());
-        warn!(%error, %link, "cannot link to the socket; give tetra --server-address unix://{socket}");
-    }
 }
 
 fn interval(period: Duration) -> Interval {
