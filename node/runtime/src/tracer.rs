@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use anyhow::Result;
 use clustermesh_api::runtime::{InspectRequest, Item, Observed, Pod, Report};
@@ -327,7 +327,7 @@ impl Tracer {
         if std::mem::take(&mut self.has_garbage) {
             self.datapath.keep_tables(&tables)?;
         }
-        if self.report.pods.values().any(Option::is_some) {
+        if self.report.pods.values().any(Option::is_some) || self.fitted.is_due(Instant::now()) {
             return self.apply(Arc::clone(&self.entries));
         }
         self.publish();
