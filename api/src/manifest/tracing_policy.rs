@@ -3,9 +3,13 @@
 //! Each level keeps further fields in `other`, so that every release stores a policy whole. [`TracingPolicyManifest::hooks`]
 //! reads those that it knows. It refuses the rest with a reason, unless they have the empty values that Tetragon's CRD fills in.
 
+mod actions;
+mod arguments;
 mod fields;
 mod functions;
 mod hooks;
+mod lists;
+mod namespaced;
 mod selectors;
 #[cfg(test)]
 mod tests;
@@ -59,7 +63,7 @@ struct PolicyOption {
     value: String,
 }
 
-/// An entry of `kprobes`, which has `call`, of `lsmhooks`, which has `hook`, or of `tracepoints`.
+/// An entry of `kprobes` or `fentries`, which have `call`, of `lsmhooks`, which has `hook`, or of `tracepoints`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Hook {
@@ -181,12 +185,13 @@ impl TracingPolicyManifest {
     fn hook_names(&self) -> Vec<&str> {
         let kprobes = self.spec.kprobes.iter().map(|hook| hook.call.as_str());
         let lsmhooks = self.spec.lsmhooks.iter().map(|hook| hook.hook.as_str());
-        let tracepoints = self.spec.other.get("tracepoints").and_then(Value::as_array);
-        let events = tracepoints
-            .into_iter()
-            .flatten()
-            .filter_map(|hook| hook["event"].as_str());
-        kprobes.chain(lsmhooks).chain(events).collect()
+        let others = [("fentries", "call"), ("tracepoints", "event")];
+        let others = others.into_iter().flat_map(|(section, name)| {
+            let hooks = self.spec.other.get(section).and_then(Value::as_array);
+            let hooks = hooks.into_iter().flatten();
+            hooks.filter_map(move |hook| hook[name].as_str())
+        });
+        kprobes.chain(lsmhooks).chain(others).collect()
     }
 }
 

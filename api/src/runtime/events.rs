@@ -71,6 +71,7 @@ impl Event {
         self.args_mut().into_iter().for_each(Vec::clear);
         if let Self::ProcessKprobe(of) = self {
             of.r#return = None;
+            of.data.clear();
         }
         let processes = with_process!(self, of => of.process.iter_mut().chain(&mut of.parent).chain(&mut of.ancestors));
         for process in processes.into_iter().flatten() {

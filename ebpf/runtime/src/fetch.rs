@@ -54,7 +54,7 @@ pub enum Form {
     ChangedCapabilities,
     /// Its additions since the exec.
     GainedCapabilities,
-    /// A `struct path`. This and all later forms are texts.
+    /// A `struct path`.
     Path,
     /// A string.
     Text,
@@ -64,13 +64,37 @@ pub enum Form {
     Buffer,
     /// The path of the binary, with ancestors as for [`Form::Pid`].
     Binary,
+    /// A `struct dentry`, as its path within its file system.
+    Dentry,
+    /// The bytes of an array of `struct iovec`, with the operand of [`Form::Buffer`].
+    Vector,
+    /// A part of an `sk_buff`'s headers. The operands are the part, and the offsets of `head` and `network_header`.
+    Packet,
+    /// A part of a `sockaddr`. The operands are the part, and the offset of its length among the point's arguments.
+    Sockaddr,
+}
+
+/// The parts of [`Form::Packet`]. [`Form::Sockaddr`] has the first three.
+pub mod part {
+    /// `AF_INET` or `AF_INET6`; 0 for another packet.
+    pub const FAMILY: u32 = 0;
+    /// As [`super::Form::Address`].
+    pub const SOURCE: u32 = 1;
+    /// Of TCP and UDP; otherwise 0.
+    pub const SOURCE_PORT: u32 = 2;
+    /// See [`SOURCE`].
+    pub const DESTINATION: u32 = 3;
+    /// See [`SOURCE_PORT`].
+    pub const DESTINATION_PORT: u32 = 4;
+    /// After the extension headers of IPv6.
+    pub const PROTOCOL: u32 = 5;
 }
 
 impl Form {
     /// Returns whether values of this form differ in length.
     #[must_use]
     pub const fn is_text(self) -> bool {
-        self as u8 >= Self::Path as u8
+        self as u8 >= Self::Path as u8 && self as u8 <= Self::Vector as u8
     }
 }
 

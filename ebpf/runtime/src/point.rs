@@ -2,6 +2,19 @@
 
 /// The bits of the kind.
 pub const KIND: u32 = 7 << 28;
+/// The bits of the number. Those between it and the kind choose a variant of the program.
+pub const NUMBER: u32 = (1 << SOCKET_SHIFT) - 1;
+
+/// A gate within a system call. Its arguments are those of [`SYSCALL_ENTRY`]. Needs Linux 5.15.
+pub const IN_SYSCALL: u32 = 1 << 27;
+/// The call counts if the current system call uses its socket. Needs Linux 5.15.
+pub const OF_CALLER: u32 = 1 << 26;
+/// The call counts for the process that has its socket in `SOCKETS`. This precedes [`OF_CALLER`].
+pub const OF_OWNER: u32 = 1 << 25;
+/// The argument with the socket is an `sk_buff`, not a `sock`.
+pub const IN_PACKET: u32 = 1 << 24;
+/// The four bits from here on are the position of the argument with the socket.
+pub const SOCKET_SHIFT: u32 = 20;
 
 /// `sched_process_exec`, about the binary.
 pub const EXEC: u32 = 1;

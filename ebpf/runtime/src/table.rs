@@ -40,7 +40,7 @@ pub struct Table {
     pub lasts: Selectors,
     /// The selectors that send a signal or deny.
     pub enforcing: Selectors,
-    /// The selectors whose matches user space wants to know.
+    /// The selectors whose matches have an effect.
     pub recorded: Selectors,
     /// One bit for each fetch that is looked up as it is.
     pub compared: u64,
@@ -56,6 +56,15 @@ pub struct Table {
     pub actions: [Action; SELECTORS_MAX],
 }
 
+/// The bits of [`Action::tracking`] that are a position.
+pub const POSITION: u8 = 15;
+/// Makes the process the socket's owner in `SOCKETS`.
+pub const TRACK: u8 = 16;
+/// Deletes the socket from `SOCKETS`.
+pub const UNTRACK: u8 = 32;
+/// User space does not want to know the match.
+pub const SILENT: u8 = 64;
+
 /// The consequences of a match.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,7 +74,9 @@ pub struct Action {
     /// Time for which an equal event is not repeated; 0 for none.
     pub quiet_seconds: u32,
     /// The positive error number at a gate; 0 for none.
-    pub error: u16,
+    pub error: u8,
+    /// [`TRACK`] or [`UNTRACK`] with the position of a `sock` among the arguments, and perhaps [`SILENT`]; 0 for none.
+    pub tracking: u8,
     /// 0 for none.
     pub signal: u8,
     /// The rate limit ignores so many low bits of the PID and the thread's ID: 0, 32, or 63 for all.

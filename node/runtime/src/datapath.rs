@@ -29,8 +29,9 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("CLUSTERMESH_BPF_OBJECT"
 
 const ERROR_BYTES_MAX: usize = 4_096;
 pub const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
-const PINNED_MAPS: [&str; 6] = [
+const PINNED_MAPS: [&str; 7] = [
     "PODS",
+    "SOCKETS",
     "TABLES",
     "PATHS",
     "PROCESSES",

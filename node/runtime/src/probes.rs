@@ -11,7 +11,7 @@ use aya::maps::{Array, Map, MapData};
 use aya_obj::generated::bpf_attach_type;
 use aya_obj::{Function, Object};
 use clustermesh_ebpf_runtime::point::{
-    CONNECT4, CONNECT6, ENTRY, GATE, KIND, PLACEHOLDER, RETURN, SYSCALL_ENTRY, SYSCALL_EXIT,
+    CONNECT4, CONNECT6, ENTRY, GATE, KIND, NUMBER, PLACEHOLDER, RETURN, SYSCALL_ENTRY, SYSCALL_EXIT,
 };
 use clustermesh_runtime_core::btf::KernelLayout;
 use tracing::info;
@@ -129,7 +129,7 @@ impl Probes {
             BPF_TRACE_FENTRY, BPF_TRACE_FEXIT, BPF_TRACE_RAW_TP,
         };
         let ([on_syscall, on_call, on_gate, on_connect4, on_connect6], own) =
-            (&self.code, Some(attachment & !KIND));
+            (&self.code, Some(attachment & NUMBER));
         let (code, kind, target) = match attachment & KIND {
             SYSCALL_ENTRY => (on_syscall, BPF_TRACE_RAW_TP, self.syscall_tracepoints[0]),
             SYSCALL_EXIT => (on_syscall, BPF_TRACE_RAW_TP, self.syscall_tracepoints[1]),

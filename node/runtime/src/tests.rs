@@ -2,6 +2,10 @@
 
 mod events;
 mod sandbox;
+mod sockets;
+mod syscalls;
+mod tetragon;
+mod types;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -66,13 +66,26 @@ impl<'a> Fields<'a> {
             return Ok(());
         };
         let reason = match name.as_str() {
-            "uprobes" | "usdts" | "fentries" | "enforcers" | "loader" => {
-                "not supported; only kprobes, lsmhooks and tracepoints are"
+            "uprobes" | "usdts" | "loader" => {
+                "not supported; only kprobes, fentries, lsmhooks and tracepoints are"
             }
             "hostSelector" => "not supported; policies apply only to pods",
             "containerSelector" => "not supported; policies apply to all containers of a pod",
             _ => "unknown or unsupported field; remove it",
         };
-        refused(format!("{}.{name}", self.at), reason)
+        refused(format!("{}.{}", self.at, printable(name)), reason)
     }
+}
+
+/// Escapes control characters, so that an author's text cannot steer the terminal of somebody who reads errors or events.
+pub(super) fn printable(text: &str) -> String {
+    let mut shown = String::new();
+    for character in text.trim_end().chars() {
+        let reorders = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match character.is_control() || reorders {
+            true => shown.extend(character.escape_default()),
+            false => shown.push(character),
+        }
+    }
+    shown
 }

@@ -1,11 +1,12 @@
-//! Checks a TracingPolicy's hooks and their arguments.
+//! Checks a TracingPolicy's hooks.
 
-use serde::Deserialize;
-
-use super::fields::{Fields, Read, refused};
+use super::actions::{check_actions, track};
+use super::arguments::{Source, add_argument};
+use super::fields::{Fields, Read, printable, refused};
+use super::lists::{self, Lists};
 use super::selectors::{Declared, read_selector};
-use super::tracing::{self, MAX_SELECTORS, Section, Target, Type, Values};
-use super::{Argument, Hook, MODE_OPTION, Selector, TracingPolicyManifest, functions};
+use super::tracing::{self, MAX_SELECTORS, SYSCALL_NUMBER, Section, Target, Values};
+use super::{Argument, Hook, MODE_OPTION, Other, Selector, TracingPolicyManifest, namespaced};
 use crate::manifest::Fault;
 use crate::manifest::check::network_policy::check_selector;
 use crate::manifest::check::{at, at_most};
@@ -16,45 +17,6 @@ const MAX_VALUES: usize = 4_096;
 const MAX_MESSAGE_BYTES: usize = 256;
 const MAX_TAGS: usize = 16;
 const MAX_ARGUMENTS: usize = 6;
-/// In the format of a tracepoint of `syscalls`, four common fields and the call's number come first.
-const FIRST_SYSCALL_FIELD: u32 = 5;
-
-const TYPES: &[(&str, Type)] = &[
-    ("int", Type::Signed(4)),
-    ("int8", Type::Signed(1)),
-    ("int16", Type::Signed(2)),
-    ("int32", Type::Signed(4)),
-    ("int64", Type::Signed(8)),
-    ("long", Type::Signed(8)),
-    ("uint8", Type::Unsigned(1)),
-    ("uint16", Type::Unsigned(2)),
-    ("uint32", Type::Unsigned(4)),
-    ("uint64", Type::Unsigned(8)),
-    ("ulong", Type::Unsigned(8)),
-    ("size_t", Type::Unsigned(8)),
-    ("capability", Type::Capability),
-    ("string", Type::Text),
-    ("char_buf", Type::Buffer(0)),
-    ("fd", Type::Descriptor),
-    ("file", Type::File),
-    ("path", Type::Path),
-    ("linux_binprm", Type::Binprm),
-    ("filename", Type::Filename),
-    ("module", Type::Module),
-    ("sock", Type::Sock),
-    ("socket", Type::Socket),
-    ("sockaddr", Type::Sockaddr),
-    ("cred", Type::Credentials),
-    ("user_namespace", Type::UserNamespace),
-];
-
-/// An entry of `lists`, which a kprobe names as `list:NAME`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct List {
-    name: String,
-    values: Vec<String>,
-}
 
 impl TracingPolicyManifest {
     /// Returns its hooks.
@@ -67,7 +29,8 @@ impl TracingPolicyManifest {
         mode.map_err(at("metadata.annotations"))?;
         let mut fields = Fields::new("spec", &spec.other);
         let tracepoints: Vec<Hook> = fields.take("tracepoints")?;
-        let lists: Vec<List> = fields.take("lists")?;
+        let fentries: Vec<Hook> = fields.take("fentries")?;
+        let lists = Lists::take(&mut fields)?;
         fields.finish()?;
         if let Some(selector) = &spec.pod_selector {
             let mut plain = selector.clone();
@@ -93,26 +56,26 @@ impl TracingPolicyManifest {
         let (mut hooks, mut selectors) = (Vec::new(), 0);
         for (section, entries) in [
             ("kprobes", &spec.kprobes),
+            ("fentries", &fentries),
             ("lsmhooks", &spec.lsmhooks),
             ("tracepoints", &tracepoints),
         ] {
             for (index, entry) in entries.iter().enumerate() {
                 let field = format!("spec.{section}[{index}]");
-                for call in calls(&field, entry, &lists)? {
+                let calls = lists.calls(&entry.call);
+                for call in calls.or_else(|reason| refused(format!("{field}.call"), reason))? {
                     selectors += entry.selectors.len().max(1);
                     at_most("spec (selectors)", selectors, MAX_SELECTORS)?;
-                    let hook = read_hook(&field, section, call, entry)?;
-                    let resolves = hook.arguments.iter().any(|of| !of.resolve.is_empty());
-                    if resolves && self.limited_to().is_some() {
-                        let reason = "resolve can follow pointers to other namespaces' data; use a TracingPolicy with a podSelector";
-                        return refused(format!("{field}.args"), reason);
+                    let hook = read_hook(&field, section, (call, entry), &lists)?;
+                    if self.limited_to().is_some() {
+                        namespaced::check(&field, &hook)?;
                     }
                     hooks.push(hook);
                 }
             }
         }
         if hooks.is_empty() {
-            return refused("spec", "needs kprobes, lsmhooks or tracepoints");
+            return refused("spec", "needs kprobes, fentries, lsmhooks or tracepoints");
         }
         let conditions = hooks.iter().flat_map(tracing::Hook::conditions);
         let values = conditions.map(|condition| match &condition.values {
@@ -125,38 +88,16 @@ impl TracingPolicyManifest {
     }
 }
 
-fn calls<'a>(field: &str, entry: &'a Hook, lists: &'a [List]) -> Read<&'a [String]> {
-    let Some(name) = entry.call.strip_prefix("list:") else {
-        return Ok(std::slice::from_ref(&entry.call));
-    };
-    match lists
-        .iter()
-        .find(|list| list.name == name && !list.values.is_empty())
-    {
-        Some(list) => Ok(&list.values),
-        None => refused(
-            format!("{field}.call"),
-            format!("lists has no {name:?} with values; generated lists are not supported"),
-        ),
-    }
-}
-
 /// Returns a hook's name, section and target.
 fn read_target(
     field: &str,
     section: &str,
-    (call, hook): (&str, &str),
+    (call, entry): (&str, &Hook),
     fields: &mut Fields<'_>,
 ) -> Read<(String, Section, Target)> {
+    let hook = entry.hook.as_str();
     let (name, section, target) = match (section, call, hook) {
-        ("kprobes", _, "") => {
-            let mut prefixes = ["sys_", "__x64_sys_", "__arm64_sys_"].iter();
-            let target = match prefixes.find_map(|prefix| call.strip_prefix(prefix)) {
-                Some(name) => Target::Syscall(name.to_owned()),
-                None => Target::Function(call.to_owned()),
-            };
-            (call.to_owned(), Section::Kprobe, target)
-        }
+        ("kprobes" | "fentries", _, "") => (call.to_owned(), Section::Kprobe, lists::target(call)),
         ("lsmhooks", "", _) => {
             let function = format!("security_{}", hook.trim_end_matches("_security"));
             (hook.to_owned(), Section::Lsm, Target::Function(function))
@@ -167,15 +108,17 @@ fn read_target(
             let syscall = event
                 .strip_prefix("sys_enter_")
                 .or(event.strip_prefix("sys_exit_"));
-            let target = match (fields.take("raw")?, syscall) {
-                (true, _) if is_identifier(&subsystem) => Target::Tracepoint(event.clone()),
-                (false, Some(name)) if subsystem == "syscalls" => Target::Syscall(name.to_owned()),
-                _ => {
-                    return refused(
-                        field,
-                        "needs the subsystem syscalls, or another one with raw: true",
-                    );
+            let is_of_all = ["sys_enter", "sys_exit"].contains(&event.as_str());
+            let target = match (fields.take("raw")?, subsystem.as_str(), syscall) {
+                _ if !is_identifier(&subsystem) => return refused(field, "needs a subsystem"),
+                (false, "syscalls", Some(name)) => Target::Syscall(name.to_owned()),
+                (false, "raw_syscalls", _) if is_of_all => Target::Syscalls,
+                // The kernel computes the fields of a format only for perf events.
+                (false, ..) if !entry.args.is_empty() => {
+                    let reason = "only syscalls and raw_syscalls have args by their format; set raw: true, and declare the tracepoint's parameters";
+                    return refused(field, reason);
                 }
+                _ => Target::Tracepoint(event.clone()),
             };
             (event, Section::Tracepoint(subsystem), target)
         }
@@ -195,213 +138,110 @@ fn read_target(
     Ok((name, section, target))
 }
 
-fn is_identifier(name: &str) -> bool {
+pub(super) fn is_identifier(name: &str) -> bool {
     (1..=MAX_MESSAGE_BYTES).contains(&name.len())
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-fn read_hook(field: &str, section: &str, call: &str, entry: &Hook) -> Read<tracing::Hook> {
+fn read_hook(
+    field: &str,
+    section: &str,
+    (call, entry): (&str, &Hook),
+    lists: &Lists,
+) -> Read<tracing::Hook> {
     let mut fields = Fields::new(field, &entry.other);
-    let (name, section, target) = read_target(field, section, (call, &entry.hook), &mut fields)?;
+    let (name, section, target) = read_target(field, section, (call, entry), &mut fields)?;
     let returns: bool = fields.take("return")?;
     let returned: Option<Argument> = fields.take("returnArg")?;
-    fields.choose("returnArgAction", &["Post"])?;
+    let data: Vec<Argument> = fields.take("data")?;
+    let at_result = fields.choose("returnArgAction", &["Post", "TrackSock", "UntrackSock"])?;
+    let (at_ignore, ignore): (_, Other) = (format!("{field}.ignore"), fields.take("ignore")?);
     fields.finish()?;
-    at_most(&format!("{field}.args"), entry.args.len(), MAX_ARGUMENTS)?;
-    at_most(&format!("{field}.tags"), entry.tags.len(), MAX_TAGS)?;
-    let labels = entry
-        .args
-        .iter()
-        .chain(&returned)
-        .map(|argument| &argument.label);
-    let texts = entry.tags.iter().chain(labels).chain([&entry.message]);
-    at_most(
-        &format!("{field} (bytes of its message, a tag or a label)"),
-        texts.map(String::len).max().unwrap_or(0),
-        MAX_MESSAGE_BYTES,
-    )?;
+    let mut ignore = Fields::new(&at_ignore, &ignore);
+    let is_optional = ignore.take("callNotFound")?;
+    ignore.finish()?;
+    check_sizes(field, entry, &data, returned.as_ref())?;
     let at_return = match section {
         Section::Kprobe => returns,
-        _ if returns => return refused(format!("{field}.return"), "only kprobes have it"),
-        _ => name.starts_with("sys_exit_"),
+        _ if returns || !data.is_empty() => {
+            return refused(field, "only kprobes and fentries have return and data");
+        }
+        _ => name.starts_with("sys_exit"),
     };
     let mut hook = tracing::Hook {
         name,
         section,
-        target,
+        target: target.clone(),
         at_return,
+        is_optional,
         arguments: Vec::new(),
-        message: entry.message.clone(),
-        tags: entry.tags.clone(),
+        message: printable(&entry.message),
+        tags: entry.tags.iter().map(|tag| printable(tag)).collect(),
         selectors: Vec::new(),
     };
-    let mut declared = Declared::default();
+    let is_syscall = matches!(target, Target::Syscall(_) | Target::Syscalls);
+    let mut declared = Declared {
+        target: &target,
+        lists,
+        arguments: Vec::new(),
+        data: Vec::new(),
+        returns,
+        returned: None,
+        has_format: is_syscall && hook.section != Section::Kprobe,
+        number: None,
+    };
     for (place, argument) in entry.args.iter().enumerate() {
-        let read = add_argument(
-            &format!("{field}.args[{place}]"),
-            argument,
-            false,
-            &mut hook,
-        )?;
+        let field = format!("{field}.args[{place}]");
+        let read = add_argument(&field, argument, Source::Parameter, &mut hook)?;
         declared.arguments.push((argument.index, read));
     }
+    if declared.has_format {
+        let mut arguments = hook.arguments.iter();
+        declared.number = arguments.position(|of| of.index == Some(SYSCALL_NUMBER));
+    }
+    for (place, argument) in data.iter().enumerate() {
+        let field = format!("{field}.data[{place}]");
+        declared
+            .data
+            .push(add_argument(&field, argument, Source::Task, &mut hook)?);
+    }
     if let Some(argument) = returned.filter(|_| returns) {
-        declared.returned =
-            add_argument(&format!("{field}.returnArg"), &argument, true, &mut hook)?;
+        let field = format!("{field}.returnArg");
+        declared.returned = add_argument(&field, &argument, Source::Result, &mut hook)?;
     }
     // A hook without selectors reports every call, and so does an empty selector.
     let any = Selector::default();
     for place in 0..entry.selectors.len().max(1) {
         let selector = entry.selectors.get(place).and_then(Option::as_ref);
-        let field = format!("{field}.selectors[{place}]");
-        hook.selectors
-            .push(read_selector(&field, selector.unwrap_or(&any), &declared)?);
+        let at = format!("{field}.selectors[{place}]");
+        let mut read = read_selector(&at, selector.unwrap_or(&any), &declared)?;
+        if at_result != 0 {
+            let at = format!("{field}.returnArgAction");
+            track(&at, at_result == 1, declared.returned, &mut read)?;
+        }
+        hook.selectors.push(read);
     }
     check_actions(field, &hook)?;
     Ok(hook)
 }
 
-fn check_actions(field: &str, hook: &tracing::Hook) -> Read<()> {
-    let (can_deny, is_of_process) = match &hook.target {
-        Target::Function(name) => (
-            functions::is_check(name),
-            functions::signature(name).is_some() || name.starts_with("__sys_"),
-        ),
-        Target::Syscall(_) => (false, true),
-        Target::Tracepoint(_) => (false, false),
-    };
-    let name = &hook.name;
-    if hook.overrides() && !can_deny {
-        return refused(
-            field,
-            format!(
-                "Override cannot deny {name}; use a check such as security_file_open or security_socket_connect"
-            ),
-        );
-    }
-    if hook.overrides() && hook.compares_return() {
-        return refused(
-            field,
-            "Override comes before the call, so it cannot have matchReturnArgs",
-        );
-    }
-    if hook.enforces() && !can_deny && !is_of_process {
-        return refused(
-            field,
-            format!(
-                "{name:?} is not known to act for the current process, so a signal could hit another; use a system call or a security_* check"
-            ),
-        );
-    }
-    Ok(())
-}
-
-/// Returns the target's parameter that the policy's index means, or `None` for the return value.
-fn parameter(field: &str, index: u32, hook: &tracing::Hook) -> Read<Option<u32>> {
-    match (&hook.section, &hook.target) {
-        (Section::Tracepoint(_), Target::Syscall(_)) => {
-            match (index.checked_sub(FIRST_SYSCALL_FIELD), hook.at_return) {
-                (Some(0), true) => Ok(None),
-                (Some(index), false) => Ok(Some(index)),
-                _ => refused(
-                    field,
-                    "index 5 is the first argument of a system call, or its return value",
-                ),
-            }
-        }
-        // This LSM hook has the protection twice: as requested, and as applied.
-        (Section::Lsm, _) if hook.name == "mmap_file" && index > 1 => Ok(Some(index - 1)),
-        _ => Ok(Some(index)),
-    }
-}
-
-/// Returns its place in the hook and its type; `None` for `nop`, which only skips an argument.
-fn add_argument(
+fn check_sizes(
     field: &str,
-    argument: &Argument,
-    is_returned: bool,
-    hook: &mut tracing::Hook,
-) -> Read<Option<(usize, Type)>> {
-    let mut fields = Fields::new(field, &argument.other);
-    let resolve: String = fields.take("resolve")?;
-    let size_index: u32 = fields.take("sizeArgIndex")?;
-    let is_copied_at_return: bool = fields.take("returnCopy")?;
-    fields.finish()?;
-    let name = argument.r#type.as_str();
-    let kind = match TYPES.iter().find(|(known, _)| *known == name) {
-        // `sizeArgIndex` counts from 1.
-        Some((_, Type::Buffer(_))) if size_index == 0 => Type::Text,
-        Some((_, Type::Buffer(_))) => {
-            Type::Buffer(parameter(field, size_index - 1, hook)?.unwrap_or(0))
-        }
-        Some((_, kind)) => *kind,
-        None if name == "nop" => return Ok(None),
-        None => {
-            let known = Vec::from_iter(TYPES.iter().map(|(name, _)| *name)).join(", ");
-            return refused(
-                format!("{field}.type"),
-                format!("{name:?} is not supported; use nop, {known}"),
-            );
-        }
-    };
-    if !resolve.is_empty() && !is_identifier(&resolve.replace('.', "")) {
-        return refused(
-            format!("{field}.resolve"),
-            "must be names of members, with dots between them",
-        );
-    }
-    let index = if is_returned {
-        None
-    } else {
-        parameter(field, argument.index, hook)?
-    };
-    let read = tracing::Argument {
-        index,
-        resolve,
-        kind,
-        label: argument.label.clone(),
-    };
-    check_type(&hook.target, &read, name).or_else(|reason| refused(field, reason))?;
-    hook.at_return |= is_copied_at_return && hook.section == Section::Kprobe;
-    hook.arguments.push(read);
-    Ok(Some((hook.arguments.len() - 1, kind)))
-}
-
-fn check_type(target: &Target, argument: &tracing::Argument, name: &str) -> Result<(), String> {
-    let kind = argument.kind;
-    match (target, argument.index) {
-        // The caller chooses these pointers, so they must never be followed into the kernel's memory.
-        (Target::Syscall(_), _)
-            if !argument.resolve.is_empty()
-                || kind.kernel_struct().is_some_and(|of| of != "sockaddr") =>
-        {
-            Err(
-                "a system call has integers, string, char_buf, fd and sockaddr, without resolve"
-                    .to_owned(),
-            )
-        }
-        (Target::Syscall(_), _) => Ok(()),
-        _ if matches!(kind, Type::Buffer(_)) => Err("only system calls have char_buf".to_owned()),
-        (Target::Function(function), Some(index)) if argument.resolve.is_empty() => {
-            let Some(signature) = functions::signature(function) else {
-                return Ok(());
-            };
-            let is_integer = kind.kernel_struct().is_none() && kind != Type::Text;
-            let fits =
-                |known: &&str| ["nop", name].contains(known) || (*known == "int" && is_integer);
-            if signature.get(index as usize).is_some_and(fits) {
-                return Ok(());
-            }
-            let known = signature.iter().enumerate();
-            let known =
-                Vec::from_iter(known.map(|(index, of)| format!("index {index} of type {of}")));
-            Err(format!(
-                "index {index} of type {name:?} is not supported; this hook has {}",
-                known.join(" and ")
-            ))
-        }
-        _ => Ok(()),
-    }
+    entry: &Hook,
+    data: &[Argument],
+    returned: Option<&Argument>,
+) -> Read<()> {
+    at_most(&format!("{field}.args"), entry.args.len(), MAX_ARGUMENTS)?;
+    at_most(&format!("{field}.data"), data.len(), MAX_ARGUMENTS)?;
+    at_most(&format!("{field}.tags"), entry.tags.len(), MAX_TAGS)?;
+    let arguments = entry.args.iter().chain(data).chain(returned);
+    let labels = arguments.map(|argument| &argument.label);
+    let texts = entry.tags.iter().chain(labels).chain([&entry.message]);
+    at_most(
+        &format!("{field} (bytes of its message, a tag or a label)"),
+        texts.map(String::len).max().unwrap_or(0),
+        MAX_MESSAGE_BYTES,
+    )
 }

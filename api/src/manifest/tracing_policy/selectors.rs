@@ -2,9 +2,11 @@
 
 use serde_json::Value;
 
+use super::actions::read_actions;
 use super::fields::{Fields, Read, refused};
+use super::lists::Lists;
 use super::tracing::{
-    self, Condition, Generations, HOST_NAMESPACE, MAX_CONDITIONS, RateScope, SocketPart, Subject,
+    self, Condition, Generations, HOST_NAMESPACE, MAX_CONDITIONS, SocketPart, Subject, Target,
     TextMatch, Type, Values,
 };
 use super::values::{self, CAPABILITIES, FAMILIES, NAMESPACES, PROTOCOLS, STATES};
@@ -15,18 +17,37 @@ use crate::manifest::check::at_most;
 const USER_NAMESPACE: u8 = 9;
 const OF_HOST: values::Range = HOST_NAMESPACE..=2 * HOST_NAMESPACE - 1;
 
-/// The arguments of a hook, each with its place in [`tracing::Hook::arguments`]. A `nop` has none.
-#[derive(Default)]
-pub(super) struct Declared {
+/// An argument's place in [`tracing::Hook::arguments`], and its type. A `nop` has none.
+pub(super) type Placed = Option<(usize, Type)>;
+
+/// Everything that the selectors of a hook can refer to.
+pub(super) struct Declared<'a> {
+    pub target: &'a Target,
+    pub lists: &'a Lists,
     /// With the index that the policy gives them.
-    pub arguments: Vec<(u32, Option<(usize, Type)>)>,
-    pub returned: Option<(usize, Type)>,
+    pub arguments: Vec<(u32, Placed)>,
+    pub data: Vec<Placed>,
+    /// It has `return: true`.
+    pub returns: bool,
+    pub returned: Placed,
+    /// The indexes are those of a tracepoint's format. They begin at 4, so a smaller one can mean a position in `args`.
+    pub has_format: bool,
+    /// The place of the system call's number.
+    pub number: Option<usize>,
+}
+
+impl Declared<'_> {
+    pub fn by_index(&self, index: u32) -> Placed {
+        let named = self.arguments.iter().find(|(known, _)| *known == index);
+        let by_position = self.arguments.get(index as usize);
+        named.or(by_position.filter(|_| self.has_format))?.1
+    }
 }
 
 pub(super) fn read_selector(
     field: &str,
     selector: &Selector,
-    declared: &Declared,
+    declared: &Declared<'_>,
 ) -> Read<tracing::Selector> {
     let mut read = tracing::Selector {
         posts: true,
@@ -34,8 +55,9 @@ pub(super) fn read_selector(
     };
     let mut fields = Fields::new(field, &selector.other);
     type Reader = fn(&mut Term<'_>) -> Read<()>;
-    let readers: [(&str, Reader); 9] = [
+    let readers: [(&str, Reader); 10] = [
         ("matchArgs", |term| term.argument(term.named_argument())),
+        ("matchData", |term| term.argument(term.named_data())),
         ("matchReturnArgs", |term| {
             term.argument(term.declared.returned)
         }),
@@ -71,69 +93,25 @@ pub(super) fn read_selector(
             )?;
         }
     }
+    let at_return: Vec<Action> = fields.take("matchReturnActions")?;
     fields.finish()?;
-    for (place, action) in selector.match_actions.iter().enumerate() {
-        add_action(&format!("{field}.matchActions[{place}]"), action, &mut read)?;
-    }
+    read_actions(
+        field,
+        &selector.match_actions,
+        &at_return,
+        declared,
+        &mut read,
+    )?;
     Ok(read)
 }
 
-fn add_action(field: &str, action: &Action, selector: &mut tracing::Selector) -> Read<()> {
-    let mut fields = Fields::new(field, &action.other);
-    match action.action.to_ascii_lowercase().as_str() {
-        "post" => {
-            let scope = fields.choose("rateLimitScope", &["thread", "process", "global"])?;
-            let scope = [RateScope::Thread, RateScope::Process, RateScope::Pod][usize::from(scope)];
-            let Some(seconds) = values::seconds(&text(&fields.take("rateLimit")?)) else {
-                return refused(
-                    format!("{field}.rateLimit"),
-                    "must be a time such as 30s, 5m or 1h",
-                );
-            };
-            selector.rate_limit = (seconds > 0).then_some((seconds, scope));
-        }
-        "nopost" => selector.posts = false,
-        "sigkill" => selector.signal = tracing::Selector::SIGKILL,
-        "signal" => match fields.take::<u8>("argSig")? {
-            1..=64 if selector.signal == tracing::Selector::SIGKILL => {}
-            signal @ 1..=64 => selector.signal = signal,
-            _ => return refused(format!("{field}.argSig"), "must be from 1 to 64"),
-        },
-        // Numbers from 512 on are the kernel's own; some make it repeat the call.
-        "override" => match fields.take::<i16>("argError")? {
-            error @ -511..0 => selector.error = error.unsigned_abs(),
-            _ => {
-                return refused(
-                    format!("{field}.argError"),
-                    "must be from -511 to -1, which is EPERM",
-                );
-            }
-        },
-        // They only tell Tetragon the paths of descriptors. The type `fd` reads those from the kernel.
-        "followfd" | "unfollowfd" | "copyfd" => {
-            fields.take::<u32>("argFd")?;
-            fields.take::<u32>("argName")?;
-        }
-        _ => {
-            return refused(
-                field,
-                format!(
-                    "{:?} is not supported; use Post, NoPost, Sigkill, Signal or Override",
-                    action.action
-                ),
-            );
-        }
-    }
-    fields.finish()
-}
-
 /// People write numbers with and without quotes.
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Number(number) => number.to_string(),
         Value::Null => String::new(),
-        // No parser of values takes a NUL.
+        // No parser of values takes a lone NUL.
         _ => "\0".to_owned(),
     }
 }
@@ -143,7 +121,7 @@ struct Term<'a> {
     at: &'a str,
     entry: &'a Match,
     fields: Fields<'a>,
-    declared: &'a Declared,
+    declared: &'a Declared<'a>,
     conditions: &'a mut Vec<Condition>,
 }
 
@@ -197,29 +175,48 @@ impl Term<'_> {
         }
     }
 
-    fn named_argument(&self) -> Option<(usize, Type)> {
+    fn named_argument(&self) -> Placed {
         let (all, index) = (&self.declared.arguments, self.entry.index.unwrap_or(0));
         match self.entry.args.as_deref() {
-            None | Some([]) => all.iter().find(|(known, _)| *known == index)?.1,
+            None | Some([]) => self.declared.by_index(index),
             Some([position]) => all.get(*position)?.1,
             Some(_) => None,
         }
     }
 
-    fn argument(&mut self, argument: Option<(usize, Type)>) -> Read<()> {
+    fn named_data(&self) -> Placed {
+        let position = match self.entry.args.as_deref() {
+            None | Some([]) => self.entry.index.unwrap_or(0) as usize,
+            Some([position]) => *position,
+            Some(_) => return None,
+        };
+        *self.declared.data.get(position)?
+    }
+
+    fn argument(&mut self, argument: Placed) -> Read<()> {
         let Some((place, kind)) = argument else {
             return refused(
                 self.at,
-                "must name one argument that args declares, or returnArg with return: true",
+                "must name one argument that args declares, an entry of data, or returnArg with return: true",
             );
         };
         let whole = Subject::Argument(place, None);
+        let names_list = |value: &Value| text(value).starts_with("list:");
+        if self.declared.number == Some(place) && self.entry.values.iter().any(names_list) {
+            return self.syscalls(whole);
+        }
         match kind {
             Type::Signed(bytes) => self.integer(whole, bytes, true),
             Type::Unsigned(bytes) => self.integer(whole, bytes, false),
-            Type::Capability => self.integer(whole, 4, true),
-            Type::Sock | Type::Socket | Type::Sockaddr => self.socket(place, kind),
-            Type::Credentials | Type::UserNamespace => refused(
+            Type::Capability | Type::Syscall | Type::BpfCommand => self.integer(whole, 4, true),
+            Type::CapabilitySet(_) => self.capability_set(whole),
+            Type::Sock | Type::Socket | Type::Sockaddr | Type::Packet => self.socket(place, kind),
+            Type::Credentials
+            | Type::UserNamespace
+            | Type::BpfAttributes
+            | Type::BpfProgram
+            | Type::BpfMap
+            | Type::PerfEvent => refused(
                 self.at,
                 "cannot compare a whole struct; declare one of its members with resolve",
             ),
@@ -237,8 +234,33 @@ impl Term<'_> {
         self.add(
             subject,
             is_negated,
-            Values::Texts(test, self.values(values::text)?),
+            Values::Texts(test, self.values(|text| values::text(text, test))?),
         );
+        Ok(())
+    }
+
+    /// The numbers of system calls depend on the architecture, so nodes look their names up.
+    fn syscalls(&mut self, subject: Subject) -> Read<()> {
+        let (_, is_negated) = self.operator(&["InMap", "Equal"])?;
+        let names = self.values(|text| self.declared.lists.syscalls(text))?;
+        self.add(
+            subject,
+            is_negated,
+            Values::Texts(TextMatch::Equal, names.concat()),
+        );
+        Ok(())
+    }
+
+    fn capability_set(&mut self, subject: Subject) -> Read<()> {
+        let (operator, is_negated) = self.operator(&["Equal", "Mask", "Capability"])?;
+        let values = match operator {
+            "Equal" => self.ranges(|text| {
+                let set = u128::from(values::capabilities(text)?);
+                Ok(vec![set..=set])
+            })?,
+            _ => Values::Mask(self.mask(values::capabilities)?),
+        };
+        self.add(subject, is_negated, values);
         Ok(())
     }
 
@@ -281,10 +303,10 @@ impl Term<'_> {
             "Protocol",
             "State",
         ];
-        let (operator, is_negated) = self.operator(if kind == Type::Sockaddr {
-            &known[..4]
-        } else {
-            &known
+        let (operator, is_negated) = self.operator(match kind {
+            Type::Sockaddr => &known[..4],
+            Type::Packet => &known[..8],
+            _ => &known,
         })?;
         let ports = || self.ranges(|text| values::Integers::unsigned(2).range(text));
         let privileged = Values::Ranges(vec![0..=1023]);

@@ -57,6 +57,96 @@ fn only_a_cluster_wide_policy_follows_kernel_pointers() {
 }
 
 #[test]
+fn a_namespaced_policy_sees_only_the_data_of_its_pods() {
+    let hook = |call, kind, returns| json!({"kprobes": [{"call": call, "return": returns, "args": [{"index": 0, "type": kind}]}]});
+    for own in [
+        hook("vfs_write", "file", false),
+        hook("security_file_permission", "file", true),
+        hook("security_kernel_module_request", "string", false),
+        hook("sys_chdir", "string", true),
+    ] {
+        read("TracingPolicyNamespaced", &own).unwrap();
+    }
+    let of_task = json!([{"source": "current_task", "type": "int", "resolve": "real_parent.pid"}]);
+    let untrack = json!([{"matchActions": [{"action": "UntrackSock"}]}]);
+    let mut tracking = hook("tcp_close", "sock", false);
+    tracking["kprobes"][0]["selectors"] = untrack;
+    for (spec, said) in [
+        (
+            hook("tcp_set_state", "sock", false),
+            "other namespaces' processes",
+        ),
+        (
+            json!({"tracepoints": [{"subsystem": "sched", "event": "sched_switch", "raw": true}]}),
+            "other namespaces' processes",
+        ),
+        (hook("tcp_close", "sock", true), "freed and reused"),
+        (
+            hook("security_sb_mount", "string", false),
+            "kernel's memory",
+        ),
+        (
+            hook("security_inode_readlink", "dentry", false),
+            "kernel's memory",
+        ),
+        (
+            json!({"kprobes": [{"call": "sys_dup", "data": of_task}]}),
+            "resolve can follow",
+        ),
+        (tracking, "tracked sockets"),
+    ] {
+        read(KIND_TRACING_POLICY, &spec).unwrap();
+        let error = read("TracingPolicyNamespaced", &spec).unwrap_err();
+        assert!(error.contains(said), "{spec}: {error}");
+    }
+}
+
+#[test]
+fn an_enforcer_acts_only_on_the_calls_that_it_lists() {
+    let spec = |enforced: &str, action: Value| {
+        json!({"lists": [{"name": "dups", "values": ["sys_dup", "sys_dup3", "__ia32_sys_dup"]}],
+            "enforcers": [{"calls": [enforced]}],
+            "tracepoints": [{"subsystem": "raw_syscalls", "event": "sys_enter", "args": [{"index": 4, "type": "syscall64"}],
+                "selectors": [{"matchArgs": [{"index": 0, "operator": "InMap", "values": ["list:dups"]}], "matchActions": [action]}]}]})
+    };
+    let kill = json!({"action": "NotifyEnforcer", "argSig": 9, "argError": -1});
+    let policy = read(KIND_TRACING_POLICY, &spec("list:dups", kill.clone())).unwrap();
+    let selector = &policy.hooks().unwrap()[0].selectors[0];
+    assert_eq!((selector.signal, selector.error), (9, 0));
+    assert!(selector.caveat.unwrap().contains("finishes first"));
+    let deny = json!({"action": "NotifyEnforcer", "argError": -1});
+    for (spec, said) in [
+        (spec("sys_dup", kill), "enforcers must list"),
+        (spec("list:dups", deny), "cannot deny"),
+        (
+            spec("list:dups", json!({"action": "NotifyEnforcer"})),
+            "argSig",
+        ),
+    ] {
+        let error = read(KIND_TRACING_POLICY, &spec).unwrap_err();
+        assert!(error.contains(said), "{spec}: {error}");
+    }
+}
+
+#[test]
+fn terminal_escapes_of_an_author_stay_text() {
+    let (escape, shown) = ("a\u{1b}[2J\u{202e}\n", r"a\u{1b}[2J\u{202e}");
+    let mut spec = json!({"kprobes": [{"call": "sys_dup", "message": escape, "tags": [escape],
+        "args": [{"index": 0, "type": "int", "label": escape}]}]});
+    let hook = &read(KIND_TRACING_POLICY, &spec).unwrap().hooks().unwrap()[0];
+    assert_eq!(
+        [&hook.message, &hook.tags[0], &hook.arguments[0].label],
+        [shown; 3]
+    );
+    spec[escape] = json!(true);
+    let error = read(KIND_TRACING_POLICY, &spec).unwrap_err();
+    assert!(
+        error.contains(shown) && !error.contains(char::is_control),
+        "{error:?}"
+    );
+}
+
+#[test]
 fn monitor_mode_and_a_hook_without_selectors_kill_nothing() {
     let mut monitored = forbidding();
     monitored["options"] = json!([{"name": "policy-mode", "value": "monitor"}]);
@@ -119,6 +209,21 @@ fn everything_else_is_refused_with_its_field_and_reason() {
         ((term, "index", json!(0)), "that args declares"),
         ((term, "operator", json!("Mask")), "\"Mask\" is not"),
         ((term, "values", json!([])), "must not be empty"),
+        ((term, "values", json!(["a\0b"])), "only at its end"),
+        ((term, "values", json!([{}])), "must be a text"),
+        (actions(json!({"action": "TrackSock"})), "of type sock"),
+        (
+            (selector, "matchReturnActions", json!([{"action": "Post"}])),
+            "needs return: true",
+        ),
+        (
+            (
+                "",
+                "tracepoints",
+                json!([{"subsystem": "sched", "event": "sched_switch", "args": [{"index": 5, "type": "int"}]}]),
+            ),
+            "set raw: true",
+        ),
         ((term, "values", json!(["/".repeat(4_096)])), "240 bytes"),
         (
             actions(json!({"action": "Override", "argError": 0})),

@@ -2,7 +2,11 @@
 
 use std::ops::RangeInclusive;
 
-pub use super::values::{CAPABILITIES, FAMILIES, PROTOCOLS, SOCKET_TYPES, STATES, Symbols};
+use super::functions;
+pub use super::values::{
+    CAPABILITIES, FAMILIES, MAP_TYPES, PERF_TYPES, PROGRAM_TYPES, PROTOCOLS, SOCKET_TYPES, STATES,
+    Symbols,
+};
 
 /// Limit of selectors in one policy. A hook without any counts as one.
 pub const MAX_SELECTORS: usize = 64;
@@ -12,8 +16,10 @@ pub const MAX_CONDITIONS: usize = 8;
 pub const MAX_VALUE_BYTES: usize = 240;
 /// Added to the inode number of a namespace that is the host's.
 pub const HOST_NAMESPACE: u128 = 1 << 32;
+/// The [`Argument::index`] of a system call's number, which follows its six parameters.
+pub const SYSCALL_NUMBER: u32 = 6;
 
-/// An entry of `kprobes`, `lsmhooks` or `tracepoints`.
+/// An entry of `kprobes`, `fentries`, `lsmhooks` or `tracepoints`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Hook {
     /// The function or event, as the policy names it.
@@ -24,7 +30,9 @@ pub struct Hook {
     pub target: Target,
     /// It asks to be evaluated after the call.
     pub at_return: bool,
-    /// The arguments that its events show, and the return value.
+    /// A kernel that lacks the target loads the policy without this hook.
+    pub is_optional: bool,
+    /// The values that its events show: `args`, `data`, and then the return value.
     pub arguments: Vec<Argument>,
     /// Copied to its events.
     pub message: String,
@@ -47,6 +55,41 @@ impl Hook {
         self.selectors.iter().any(|selector| selector.error != 0)
     }
 
+    /// Returns whether the target runs only for the current process, and never in an interrupt.
+    #[must_use]
+    pub fn is_of_process(&self) -> bool {
+        match &self.target {
+            Target::Function(name) => functions::is_of_process(name),
+            Target::Syscall(_) | Target::Syscalls => true,
+            Target::Tracepoint(_) => false,
+        }
+    }
+
+    /// Returns the `security_*` functions at which its system call can be denied.
+    #[must_use]
+    pub fn syscall_checks(&self) -> &'static [&'static str] {
+        match &self.target {
+            Target::Syscall(name) => functions::checks_of(name),
+            _ => &[],
+        }
+    }
+
+    /// Returns the parameter that has the call's socket: a `sock`, or else an `skb`.
+    #[must_use]
+    pub fn socket(&self) -> Option<&Argument> {
+        [Type::Sock, Type::Packet].into_iter().find_map(|kind| {
+            let mut arguments = self.arguments.iter();
+            arguments.find(|of| of.kind == kind && of.index.is_some() && of.resolve.is_empty())
+        })
+    }
+
+    /// Returns whether a selector has `TrackSock`.
+    #[must_use]
+    pub fn tracks_sockets(&self) -> bool {
+        let mut selectors = self.selectors.iter();
+        selectors.any(|of| matches!(of.tracking, Some(Tracking::Track(_))))
+    }
+
     /// Returns the conditions of all selectors.
     pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
         self.selectors
@@ -66,7 +109,7 @@ impl Hook {
 /// A list of hooks in a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Section {
-    /// `kprobes`.
+    /// `kprobes` and `fentries`.
     Kprobe,
     /// `lsmhooks`.
     Lsm,
@@ -81,6 +124,8 @@ pub enum Target {
     Function(String),
     /// A system call, without a prefix.
     Syscall(String),
+    /// Every system call.
+    Syscalls,
     /// A raw tracepoint.
     Tracepoint(String),
 }
@@ -90,6 +135,8 @@ pub enum Target {
 pub struct Argument {
     /// Position among the target's parameters; `None` for its return value.
     pub index: Option<u32>,
+    /// It is an entry of `data`, so `resolve` begins at the current task.
+    pub is_of_task: bool,
     /// Names of the members that lead from the parameter to the value, with dots.
     pub resolve: String,
     /// Type of the value.
@@ -109,8 +156,16 @@ pub enum Type {
     Capability,
     /// A string that ends with NUL.
     Text,
-    /// Bytes of the caller, with the position of the parameter that counts them.
-    Buffer(u32),
+    /// Bytes of the caller, with the position of the parameter that counts them; `None` for the return value.
+    Buffer(Option<u32>),
+    /// An array of the caller's `struct iovec`, as their bytes, with the position of the parameter that counts them.
+    Vector(u32),
+    /// The number of a system call.
+    Syscall,
+    /// The command of `bpf(2)`.
+    BpfCommand,
+    /// `kernel_cap_t`, with the number of the set as in [`Subject`], if the policy names one.
+    CapabilitySet(Option<u8>),
     /// A file descriptor, as the path of its file.
     Descriptor,
     /// `struct file`, as its path.
@@ -133,9 +188,38 @@ pub enum Type {
     Credentials,
     /// `struct user_namespace`.
     UserNamespace,
+    /// `struct sk_buff`.
+    Packet,
+    /// `struct net_device`, as its name.
+    Device,
+    /// `struct dentry`, as its path within its file system.
+    Dentry,
+    /// `struct kiocb`, as the path of its file.
+    Kiocb,
+    /// `union bpf_attr` of a program that is being loaded.
+    BpfAttributes,
+    /// `struct bpf_prog`.
+    BpfProgram,
+    /// `struct bpf_map`.
+    BpfMap,
+    /// `struct perf_event`.
+    PerfEvent,
 }
 
 impl Type {
+    /// Returns whether a register holds the whole value.
+    #[must_use]
+    pub const fn is_integer(self) -> bool {
+        matches!(
+            self,
+            Self::Signed(_)
+                | Self::Unsigned(_)
+                | Self::Capability
+                | Self::Syscall
+                | Self::BpfCommand
+        )
+    }
+
     /// Returns the name of the kernel's struct, if it is one.
     #[must_use]
     pub const fn kernel_struct(self) -> Option<&'static str> {
@@ -150,6 +234,14 @@ impl Type {
             Self::Sockaddr => "sockaddr",
             Self::Credentials => "cred",
             Self::UserNamespace => "user_namespace",
+            Self::Packet => "sk_buff",
+            Self::Device => "net_device",
+            Self::Dentry => "dentry",
+            Self::Kiocb => "kiocb",
+            Self::BpfAttributes => "bpf_attr",
+            Self::BpfProgram => "bpf_prog",
+            Self::BpfMap => "bpf_map",
+            Self::PerfEvent => "perf_event",
             _ => return None,
         })
     }
@@ -163,11 +255,24 @@ pub struct Selector {
     /// From `Sigkill` or `Signal`; 0 for none.
     pub signal: u8,
     /// The positive error number of `Override`; 0 for none.
-    pub error: u16,
+    pub error: u8,
     /// It has no `NoPost`.
     pub posts: bool,
     /// An event with the same arguments is not repeated for so many seconds.
     pub rate_limit: Option<(u32, RateScope)>,
+    /// From `TrackSock` or `UntrackSock`.
+    pub tracking: Option<Tracking>,
+    /// How its actions depart from the policy's text on every kernel.
+    pub caveat: Option<&'static str>,
+}
+
+/// An action on the `sock` at this place in [`Hook::arguments`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Tracking {
+    /// Remembers the process as its owner.
+    Track(usize),
+    /// Forgets its owner.
+    Untrack(usize),
 }
 
 impl Selector {
@@ -232,7 +337,7 @@ pub enum Subject {
 /// Bit 0 is the process, bit 1 its parent, and so on. A value matches if it does for one of them.
 pub type Generations = u16;
 
-/// A part of a socket. A `sockaddr` has only the first three.
+/// A part of a socket. A `sockaddr` has only the first three, and an `skb` has no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SocketPart {
     /// See [`FAMILIES`].
@@ -254,7 +359,7 @@ pub enum SocketPart {
 /// The values of a condition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Values {
-    /// Not empty, and without NUL.
+    /// Not empty. Only a prefix can have a NUL, at its end. For [`SYSCALL_NUMBER`] they are names or digits.
     Texts(TextMatch, Vec<String>),
     /// Numbers or addresses. Negative numbers are in two's complement of their own size.
     Ranges(Vec<RangeInclusive<u128>>),

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 
-use super::tracing::MAX_VALUE_BYTES;
+use super::tracing::{MAX_VALUE_BYTES, TextMatch};
 
 pub(super) type Range = RangeInclusive<u128>;
 
@@ -39,6 +39,26 @@ pub const CAPABILITIES: Symbols = Symbols(
      NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO SYS_CHROOT SYS_PTRACE SYS_PACCT SYS_ADMIN \
      SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE \
      MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE",
+);
+/// Types of eBPF programs.
+pub const PROGRAM_TYPES: Symbols = Symbols(
+    "BPF_PROG_TYPE_",
+    "UNSPEC SOCKET_FILTER KPROBE SCHED_CLS SCHED_ACT TRACEPOINT XDP PERF_EVENT CGROUP_SKB CGROUP_SOCK LWT_IN LWT_OUT LWT_XMIT \
+     SOCK_OPS SK_SKB CGROUP_DEVICE SK_MSG RAW_TRACEPOINT CGROUP_SOCK_ADDR LWT_SEG6LOCAL LIRC_MODE2 SK_REUSEPORT FLOW_DISSECTOR \
+     CGROUP_SYSCTL RAW_TRACEPOINT_WRITABLE CGROUP_SOCKOPT TRACING STRUCT_OPS EXT LSM SK_LOOKUP SYSCALL NETFILTER",
+);
+/// Types of eBPF maps.
+pub const MAP_TYPES: Symbols = Symbols(
+    "BPF_MAP_TYPE_",
+    "UNSPEC HASH ARRAY PROG_ARRAY PERF_EVENT_ARRAY PERCPU_HASH PERCPU_ARRAY STACK_TRACE CGROUP_ARRAY LRU_HASH LRU_PERCPU_HASH \
+     LPM_TRIE ARRAY_OF_MAPS HASH_OF_MAPS DEVMAP SOCKMAP CPUMAP XSKMAP SOCKHASH CGROUP_STORAGE REUSEPORT_SOCKARRAY \
+     PERCPU_CGROUP_STORAGE QUEUE STACK SK_STORAGE DEVMAP_HASH STRUCT_OPS RINGBUF INODE_STORAGE TASK_STORAGE BLOOM_FILTER \
+     USER_RINGBUF CGRP_STORAGE ARENA",
+);
+/// Types of perf events. Those of kprobes and uprobes get their numbers at boot.
+pub const PERF_TYPES: Symbols = Symbols(
+    "PERF_TYPE_",
+    "HARDWARE SOFTWARE TRACEPOINT HW_CACHE RAW BREAKPOINT",
 );
 pub(super) const NAMESPACES: Symbols = Symbols(
     "",
@@ -147,10 +167,28 @@ impl Integers {
     }
 }
 
-pub(super) fn text(value: &str) -> Result<String, String> {
-    let fits = (1..=MAX_VALUE_BYTES).contains(&value.len()) && !value.contains('\0');
-    fits.then(|| value.to_owned())
-        .ok_or_else(|| format!("must be a text of 1 to {MAX_VALUE_BYTES} bytes, without NUL"))
+/// Older policies spell out the NUL that ends a string. It matters only in a prefix, which then matches the whole string.
+pub(super) fn text(value: &str, test: TextMatch) -> Result<String, String> {
+    let plain = value.strip_suffix('\0').unwrap_or(value);
+    let fits = (1..=MAX_VALUE_BYTES).contains(&plain.len()) && !plain.contains('\0');
+    let kept = if test == TextMatch::Prefix {
+        value
+    } else {
+        plain
+    };
+    fits.then(|| kept.to_owned()).ok_or_else(|| {
+        format!("must be a text of 1 to {MAX_VALUE_BYTES} bytes, with NUL only at its end")
+    })
+}
+
+/// Parses a number, or names with commas between them.
+pub(super) fn capabilities(text: &str) -> Result<u64, String> {
+    Integers::unsigned(8).bits(text).or_else(|_| {
+        let mut names = text.split(',');
+        names.try_fold(0, |all, name| {
+            Ok(all | 1 << CAPABILITIES.number(name.trim())?)
+        })
+    })
 }
 
 pub(super) fn addresses(text: &str) -> Result<Vec<Range>, String> {

@@ -6,6 +6,7 @@ use aya_ebpf::helpers::generated;
 use clustermesh_ebpf_runtime::fetch::{DESCRIPTOR, Form, STEPS_MAX};
 use clustermesh_ebpf_runtime::{Field, NAME_BYTES_MAX};
 
+use crate::arguments::{count_of, read_dentry, read_packet, read_sockaddr, read_vector};
 use crate::kernel::{assign, copy, current_task, fresh, half, masked, offset, word, word_at};
 use crate::maps::{HOST, ON_EXEC, PART_MASK, Scratch};
 use crate::path::{self, path_of_text};
@@ -20,6 +21,10 @@ pub fn read(slot: u32, scratch: &mut Scratch, task: u64) -> u32 {
     let address = find_value(slot, task);
     match scratch.fetch.form {
         Form::Address => read_address(slot, address),
+        Form::Packet => read_packet(slot, address),
+        Form::Sockaddr => read_sockaddr(slot, address),
+        Form::Dentry => read_dentry(slot, address),
+        Form::Vector => read_vector(slot, address),
         form if form.is_text() => read_text(slot, task, address),
         _ => {
             let number = read_number(slot, task, address) & !scratch.fetch.ignored;
@@ -30,7 +35,7 @@ pub fn read(slot: u32, scratch: &mut Scratch, task: u64) -> u32 {
 }
 
 #[inline(always)]
-fn put_number(scratch: &mut Scratch, words: [u64; 2]) {
+pub fn put_number(scratch: &mut Scratch, words: [u64; 2]) {
     scratch.name.bytes = size_of_val(&words) as u32;
     copy(
         scratch.name.text.as_mut_ptr(),
@@ -72,16 +77,21 @@ pub extern "C" fn take_step(slot: u32, index: u32, step: u32) -> u32 {
         return 0;
     }
     scratch.address = if step == DESCRIPTOR {
-        let table = word(word(current_task(), Field::TaskFiles), Field::FilesTable);
-        let descriptor = scratch.address as u32;
-        match descriptor < half(table, Field::TableSize) {
-            true => word_at(word(table, Field::TableFiles) + 8 * u64::from(descriptor)),
-            false => 0,
-        }
+        file_of(scratch.address as u32)
     } else {
         word_at(scratch.address + u64::from(step))
     };
     1
+}
+
+/// Returns the `struct file` of a descriptor of the current process, or 0.
+#[inline(always)]
+pub fn file_of(descriptor: u32) -> u64 {
+    let table = word(word(current_task(), Field::TaskFiles), Field::FilesTable);
+    match descriptor < half(table, Field::TableSize) {
+        true => word_at(word(table, Field::TableFiles) + 8 * u64::from(descriptor)),
+        false => 0,
+    }
 }
 
 /// Reads at most 8 bytes. More than the value has could reach into a page that is not mapped.
@@ -176,8 +186,10 @@ pub extern "C" fn read_text(slot: u32, task: u64, address: u64) -> u32 {
         ),
         Form::Path => path::of_path(slot, scratch, address),
         Form::Buffer => {
-            let all = word_at(word_at(scratch.context) + u64::from(scratch.fetch.operands[0]));
-            let bytes = masked((all as usize).min(NAME_BYTES_MAX), NAME_BYTES_MAX);
+            let bytes = masked(
+                (count_of(scratch) as usize).min(NAME_BYTES_MAX),
+                NAME_BYTES_MAX,
+            );
             let to = scratch.name.text.as_mut_ptr().cast();
             // SAFETY: as in `copy`.
             unsafe { generated::bpf_probe_read_user(to, bytes as u32, address as *const c_void) };

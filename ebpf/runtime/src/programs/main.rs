@@ -22,6 +22,7 @@
     reason = "a key or value that is passed itself is copied on the stack"
 )]
 
+mod arguments;
 mod connect;
 mod fetch;
 mod hooks;
@@ -32,6 +33,7 @@ mod points;
 mod policy;
 mod privileges;
 mod process;
+mod sockets;
 
 /// Read by the kernel when a program is loaded.
 #[unsafe(no_mangle)]

@@ -104,6 +104,8 @@ pub struct Scratch {
     /// The address of the point's arguments.
     pub context: u64,
     pub pod: u64,
+    /// The task for which the point is evaluated; 0 for the current one.
+    pub owner: u64,
     /// The fetch that is under way, and its address so far.
     pub fetch: Fetch,
     pub address: u64,

@@ -4,12 +4,14 @@ use core::ffi::c_void;
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::bpf_sock_addr;
+use aya_ebpf::helpers::generated;
 use clustermesh_ebpf_runtime::{Field, LOST, point};
 
 use crate::fetch::{AF_INET, AF_INET6};
-use crate::kernel::{argument, current_task, fresh, half, pod_of};
+use crate::kernel::{argument, current_task, fresh, half, pod_of, word, word_at};
 use crate::maps::{PODS, SYSCALLS, Scratch, TABLES, claim, count, release};
 use crate::policy::judge;
+use crate::sockets::{is_of_caller, owner_of};
 
 const ENOMEM: u32 = 12;
 
@@ -23,6 +25,16 @@ fn own_point() -> u64 {
     fresh(&placeholder)
 }
 
+/// Returns the address of the current system call's `pt_regs`. Older kernels lack the helpers, but their verifier knows the
+/// point, and skips the branches of other variants. It does that only within an entry point.
+#[inline(always)]
+fn registers() -> u64 {
+    // SAFETY: the first helper returns the argument of the second.
+    let typed = unsafe { generated::bpf_task_pt_regs(generated::bpf_get_current_task_btf()) };
+    // A copy is a number, which global functions take.
+    word_at((&raw const typed) as u64)
+}
+
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "tp_btf/syscall")]
 pub fn on_syscall(context: *mut c_void) -> i32 {
@@ -34,7 +46,7 @@ pub fn on_syscall(context: *mut c_void) -> i32 {
         .is_some_and(|kinds| u64::from(*kinds) & kind != 0)
         && half(current_task(), Field::ThreadStatus) & COMPAT.load() == 0
     {
-        visit(context, kind | u64::from(number));
+        visit(context, kind | u64::from(number), 0);
     }
     0
 }
@@ -42,14 +54,36 @@ pub fn on_syscall(context: *mut c_void) -> i32 {
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "tp_btf/call")]
 pub fn on_call(context: *mut c_void) -> i32 {
-    visit(context, own_point());
+    let own = own_point();
+    let has = |flag: u32| own & u64::from(flag) != 0;
+    let mut owner = 0;
+    if has(point::OF_OWNER | point::OF_CALLER) {
+        let mut sock = argument(context, own >> point::SOCKET_SHIFT & 15);
+        if has(point::IN_PACKET) {
+            sock = word(sock, Field::PacketSock);
+        }
+        if has(point::OF_OWNER) {
+            owner = owner_of(sock);
+        }
+        if owner == 0 && (!has(point::OF_CALLER) || is_of_caller(sock, registers()) == 0) {
+            return 0;
+        }
+    }
+    visit(context, own, owner);
     0
 }
 
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "tp_btf/gate")]
 pub fn on_gate(context: *mut c_void) -> i64 {
-    -i64::from(visit(context, own_point()) & 511)
+    let (own, mut of_syscall) = (own_point(), 0u64);
+    let mut arguments = context;
+    if own & u64::from(point::IN_SYSCALL) != 0 {
+        arguments = (&raw mut of_syscall).cast();
+        // SAFETY: a local variable.
+        unsafe { arguments.cast::<u64>().write_volatile(registers()) };
+    }
+    -i64::from(visit(arguments, own, 0) & 511)
 }
 
 #[unsafe(no_mangle)]
@@ -81,13 +115,13 @@ fn gate_connect(context: *const bpf_sock_addr, is_v6: bool) -> i32 {
         ],
         true => [sock, pair(port | u32::from(AF_INET6), 0), v6(0), v6(2)],
     };
-    i32::from(visit(arguments.as_mut_ptr().cast(), own_point()) == 0)
+    i32::from(visit(arguments.as_mut_ptr().cast(), own_point(), 0) == 0)
 }
 
-/// Returns the positive error number with which a gate denies the call, or 0.
+/// Returns the positive error number with which a gate denies the call, or 0. See `Scratch::owner`.
 #[inline(always)]
-fn visit(context: *mut c_void, point: u64) -> u32 {
-    let pod = pod_of(current_task());
+fn visit(context: *mut c_void, point: u64, owner: u64) -> u32 {
+    let pod = pod_of(if owner == 0 { current_task() } else { owner });
     // SAFETY: the value of a map.
     let Some(&plan) = (unsafe { PODS.get(&pod) }) else {
         return 0;
@@ -102,6 +136,7 @@ fn visit(context: *mut c_void, point: u64) -> u32 {
         return ENOMEM;
     };
     scratch.context = context as u64;
+    scratch.owner = owner;
     let error = judge(slot, pod, plan, point);
     release(slot);
     error

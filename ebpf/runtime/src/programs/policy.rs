@@ -3,14 +3,15 @@
 use aya_ebpf::helpers::generated;
 use clustermesh_ebpf_runtime::fetch::Form;
 use clustermesh_ebpf_runtime::table::{
-    FETCHES_MAX, KEY_BYTES, KEY_TEXT, PLANES, REVERSED, SELECTORS_MAX, Table, WORDS,
+    FETCHES_MAX, KEY_BYTES, KEY_TEXT, PLANES, REVERSED, SELECTORS_MAX, SILENT, Table, WORDS,
 };
 use clustermesh_ebpf_runtime::{Field, HOOK, Header, KILL_FAILED, KILLED, NAME_BYTES_MAX};
 
 use crate::fetch;
-use crate::kernel::{assign, copy, current_task, fresh, masked, now_ns, pod_of, word};
+use crate::kernel::{assign, copy, current_task, fresh, half, masked, now_ns, pod_of, word};
 use crate::maps::{PATHS, QUIET, Scratch, TABLES, count};
 use crate::process::{append, report_current, used_bytes};
+use crate::sockets::{report_owner, track_socket};
 
 const TEXT_BYTES: usize = KEY_BYTES - KEY_TEXT;
 const SIGKILL: u32 = 9;
@@ -23,6 +24,15 @@ fn with_table(slot: u32) -> Option<(&'static mut Scratch, &'static Table)> {
     // SAFETY: user space deletes a table only seconds after its last use, and never changes one.
     let table = unsafe { TABLES.get(&scratch.header.table) }?;
     Some((scratch, table))
+}
+
+/// Returns the task that selectors and events are about.
+#[inline(always)]
+pub fn subject(scratch: &Scratch) -> u64 {
+    match scratch.owner {
+        0 => current_task(),
+        owner => owner,
+    }
 }
 
 /// Applies a plan to the call in `Scratch::context`. Returns the positive error number for a gate, or 0.
@@ -64,7 +74,10 @@ pub extern "C" fn judge(slot: u32, pod: u64, plan: u64, point: u64) -> u32 {
         scratch.header.kind = HOOK;
         scratch.header.status = is_sent.into();
         scratch.header.value_bytes = (scratch.record_bytes - size_of::<Header>()) as u64;
-        report_current(slot);
+        match scratch.owner {
+            0 => report_current(slot),
+            owner => report_owner(slot, owner),
+        };
     }
     scratch.error
 }
@@ -96,7 +109,7 @@ pub extern "C" fn take_value(slot: u32, index: usize, has_matched: u32) -> u32 {
         return (due != 0).into();
     }
     assign(&mut scratch.fetch, &raw const table.fetches[index]);
-    let mut task = current_task();
+    let mut task = subject(scratch);
     for generation in 0..GENERATIONS {
         task = take_of_task(slot, index, task, generation);
         if task == 0 {
@@ -272,11 +285,22 @@ pub extern "C" fn act(slot: u32, selector: usize) -> u32 {
     if scratch.error == 0 {
         scratch.error = action.error.into();
     }
+    if action.tracking != 0 {
+        track_socket(slot, action.tracking.into());
+    }
+    if action.tracking & SILENT != 0 {
+        scratch.header.matched[masked(selector / 64, WORDS - 1)] &= !bit;
+        return 1;
+    }
     if action.quiet_seconds == 0 {
         return 1;
     }
-    // SAFETY: it takes no arguments.
-    let actor = unsafe { generated::bpf_get_current_pid_tgid() } >> (action.scope_shift & 63);
+    let thread = match scratch.owner {
+        // SAFETY: it takes no arguments.
+        0 => unsafe { generated::bpf_get_current_pid_tgid() },
+        owner => u64::from(half(owner, Field::TaskTgid)) << 32,
+    };
+    let actor = thread >> (action.scope_shift & 63);
     let [plan, point] = scratch.header.table;
     let mut hash = mix(mix(mix(plan, point), selector as u64), actor);
     for index in 0..FETCHES_MAX {

@@ -85,7 +85,7 @@ async fn each_hook_stops_its_binaries_and_events_stay_text() -> Result<()> {
     assert_eq!(killed["action"], "KPROBE_ACTION_SIGKILL");
 
     // Only a node knows its kernel's functions. It refuses this policy, and keeps the others.
-    let unknown = json!({"kprobes": [{"call": "no_such_function"}]});
+    let unknown = json!({"kprobes": [{"call": "vfs_no_such_call"}]});
     let file = format!("{directory}/secret");
     let of_file = json!({"kprobes": [{"call": "fd_install", "args": [{"index": 1, "type": "file"}], "selectors": [{
         "matchArgs": [{"index": 1, "operator": "Equal", "values": [file]}], "matchActions": [{"action": "Sigkill"}]}]}]});
@@ -97,7 +97,7 @@ async fn each_hook_stops_its_binaries_and_events_stay_text() -> Result<()> {
         let has = |policy, state| {
             said.contains(&format!("{NAMESPACE}/{policy} on {}: {state}", node.name()))
         };
-        Ok((has("guard", "exact") && has("unknown", "refused: no_such_function")).then_some(()))
+        Ok((has("guard", "exact") && has("unknown", "refused: vfs_no_such_call")).then_some(()))
     })
     .await?;
     assert!(!runs(&web, &bad).await?);

@@ -142,8 +142,8 @@ async fn tracingpolicy_changes_the_policies_of_the_node_but_not_those_of_the_clu
         ("Add", json!({"yaml": "kind: ["}), "InvalidArgument"),
         (
             "Add",
-            json!({"yaml": policy("odd", "db", json!({"kprobes": [{"call": "no_such_hook"}]}))}),
-            "no_such_hook",
+            json!({"yaml": policy("odd", "db", json!({"kprobes": [{"call": "vfs_no_hook"}]}))}),
+            "vfs_no_hook",
         ),
         ("Delete", named("odd", json!({})), "NotFound"),
         (

@@ -63,6 +63,7 @@ impl KernelLayout {
                 Field::TaskLogin => btf.offset(of, member).or(Some(0)),
                 Field::NodeParent => btf.offset(of, "__parent"),
                 Field::RegistersNumber if IS_ARM => btf.offset(of, "syscallno"),
+                Field::RegistersFirst if IS_ARM => btf.offset(of, "orig_x0"),
                 Field::ThreadStatus if IS_ARM => btf.offset(of, "flags"),
                 // A kernel without these namespaces has null pointers to them.
                 Field::TimeCommon | Field::IpcCommon => btf.offset(of, member).or(Some(0)),
@@ -204,6 +205,20 @@ impl<'a> Btf<'a> {
             STRUCT | UNION => Shape::Struct(text(self.strings, of.name)),
             _ => Shape::Other,
         })
+    }
+
+    /// Returns whether the type is this typedef, or an alias of it.
+    pub fn is_alias(&self, id: u32, name: &str) -> bool {
+        let chain = std::iter::successors(self.get(id), |of| self.get(of.target));
+        let mut aliases = chain
+            .take(NESTED_MAX)
+            .take_while(|of| matches!(of.kind, TYPEDEF..=11 | 18));
+        aliases.any(|of| self.is_named(of.name, name))
+    }
+
+    /// Returns the ID of a struct.
+    pub fn structure(&self, name: &str) -> Option<u32> {
+        self.ids(STRUCT, name).first().copied()
     }
 
     fn ids(&self, kind: u32, name: &str) -> Vec<u32> {

@@ -3,17 +3,20 @@
 use std::net::Ipv6Addr;
 
 use clustermesh_api::manifest::tracing::{
-    CAPABILITIES, FAMILIES, Hook, PROTOCOLS, SOCKET_TYPES, STATES, Section, Selector, Type,
+    CAPABILITIES, FAMILIES, Hook, MAP_TYPES, PERF_TYPES, PROGRAM_TYPES, PROTOCOLS, SOCKET_TYPES,
+    STATES, Section, Selector, Type,
 };
 use clustermesh_api::tetragon::get_events_response::Event;
 use clustermesh_api::tetragon::kprobe_argument::Arg;
 use clustermesh_api::tetragon::{
-    Capabilities, KernelModule, KprobeAction, KprobeArgument, KprobeCapability, KprobeFile,
-    KprobeLinuxBinprm, KprobePath, KprobeSock, KprobeSockaddr, Namespace, ProcessCredentials,
-    ProcessExec, ProcessKprobe, ProcessLsm, ProcessTracepoint, UserNamespace,
+    Capabilities, KernelModule, KprobeAction, KprobeArgument, KprobeBpfAttr, KprobeBpfMap,
+    KprobeBpfProg, KprobeCapability, KprobeFile, KprobeLinuxBinprm, KprobeNetDev, KprobePath,
+    KprobePerfEvent, KprobeSkb, KprobeSock, KprobeSockaddr, Namespace, ProcessCredentials,
+    ProcessExec, ProcessKprobe, ProcessLsm, ProcessTracepoint, SyscallId, UserNamespace,
 };
 use clustermesh_ebpf_runtime::HOOK;
 
+use crate::btf::IS_ARM;
 use crate::bytes::Bytes;
 use crate::events::Names;
 use crate::record::{self, Record};
@@ -103,8 +106,11 @@ fn event(
                     .last()
                     .is_some_and(|last| last.index.is_none())
             });
+            let of_task = hook.arguments.iter().filter(|of| of.is_of_task).count();
+            let data = args.split_off(args.len() - of_task);
             event!(ProcessKprobe {
                 function_name: name,
+                data,
                 r#return: returned
             })
         }
@@ -120,7 +126,8 @@ fn event(
 
 /// Puts an argument together from its parts, which `policy::place` lists.
 fn shown<'a>(kind: Type, part: impl Fn(usize) -> Option<Bytes<'a>>) -> Option<Arg> {
-    let text = || record::name(&mut part(0)?);
+    let text_at = |index| record::name(&mut part(index)?);
+    let text = || text_at(0);
     let bytes = |index| part(index)?.0.get(size_of::<u32>()..);
     let wide = |index| Some(u128::from_be_bytes(bytes(index)?.try_into().ok()?));
     let long = |index| u64::try_from(wide(index)?).ok();
@@ -142,10 +149,11 @@ fn shown<'a>(kind: Type, part: impl Fn(usize) -> Option<Bytes<'a>>) -> Option<Ar
             name: CAPABILITIES.name(number(0)?),
         }),
         Type::Text | Type::Filename => Arg::StringArg(text()?),
-        Type::Buffer(_) => Arg::BytesArg(bytes(0)?.to_vec().into()),
-        Type::File | Type::Descriptor => Arg::FileArg(KprobeFile { path: text()? }),
-        Type::Path => Arg::PathArg(KprobePath { path: text()? }),
+        Type::Buffer(_) | Type::Vector(_) => Arg::BytesArg(bytes(0)?.to_vec().into()),
+        Type::File | Type::Descriptor | Type::Kiocb => Arg::FileArg(KprobeFile { path: text()? }),
+        Type::Path | Type::Dentry => Arg::PathArg(KprobePath { path: text()? }),
         Type::Binprm => Arg::LinuxBinprmArg(KprobeLinuxBinprm { path: text()? }),
+        Type::Device => Arg::NetDevArg(KprobeNetDev { name: text()? }),
         Type::Module => Arg::ModuleArg(KernelModule { name: text()? }),
         Type::Sockaddr => Arg::SockaddrArg(KprobeSockaddr {
             family: FAMILIES.name(number(0)?),
@@ -162,6 +170,56 @@ fn shown<'a>(kind: Type, part: impl Fn(usize) -> Option<Bytes<'a>>) -> Option<Ar
             state: STATES.name(number(6)?),
             r#type: SOCKET_TYPES.name(number(7)?),
         }),
+        Type::Packet => Arg::SkbArg(KprobeSkb {
+            family: FAMILIES.name(number(0)?),
+            saddr: address(1)?,
+            sport: number(2)?,
+            daddr: address(3)?,
+            dport: number(4)?,
+            proto: number(5)?,
+            protocol: PROTOCOLS.name(number(5)?),
+            len: number(6)?,
+            hash: number(7)?,
+            priority: number(8)?,
+            mark: number(9)?,
+        }),
+        Type::Syscall => Arg::SyscallId(SyscallId {
+            id: number(0)?,
+            abi: if IS_ARM { "arm64" } else { "x64" }.to_owned(),
+        }),
+        Type::BpfCommand => Arg::BpfCmdArg(number(0)?.cast_signed()),
+        Type::BpfAttributes => Arg::BpfAttrArg(KprobeBpfAttr {
+            prog_type: PROGRAM_TYPES.name(number(0)?),
+            insn_cnt: number(1)?,
+            prog_name: text_at(2)?,
+        }),
+        Type::BpfProgram => Arg::BpfProgArg(KprobeBpfProg {
+            prog_type: PROGRAM_TYPES.name(number(0)?),
+            insn_cnt: number(1)?,
+            prog_name: text_at(2)?,
+        }),
+        Type::BpfMap => Arg::BpfMapArg(KprobeBpfMap {
+            map_type: MAP_TYPES.name(number(0)?),
+            key_size: number(1)?,
+            value_size: number(2)?,
+            max_entries: number(3)?,
+            map_name: text_at(4)?,
+        }),
+        Type::PerfEvent => Arg::PerfEventArg(KprobePerfEvent {
+            r#type: PERF_TYPES.name(number(0)?),
+            config: long(1)?,
+            probe_offset: long(2)?,
+            kprobe_func: text_at(3)?,
+        }),
+        Type::CapabilitySet(set) => {
+            let digits = format!("{:016x}", long(0)?);
+            match set {
+                None => Arg::KernelCapTArg(digits),
+                Some(0) => Arg::CapEffectiveArg(digits),
+                Some(1) => Arg::CapInheritableArg(digits),
+                Some(_) => Arg::CapPermittedArg(digits),
+            }
+        }
         Type::Credentials => {
             let [uid, gid, euid, egid, suid, sgid, fsuid, fsgid] = std::array::from_fn(number);
             let caps = Some(Capabilities {

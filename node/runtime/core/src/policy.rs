@@ -5,6 +5,7 @@
 
 mod place;
 mod routes;
+mod sockets;
 mod substitutes;
 #[cfg(test)]
 mod tests;
@@ -12,14 +13,16 @@ mod tests;
 use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::TracingPolicyManifest;
-use clustermesh_api::manifest::tracing::{Condition, Hook, Subject, Values};
+use clustermesh_api::manifest::tracing::{
+    Condition, Hook, SYSCALL_NUMBER, Subject, Target, Values,
+};
 use clustermesh_ebpf_runtime::fetch::{Fetch, Form};
 use clustermesh_ebpf_runtime::point;
 use clustermesh_ebpf_runtime::table::PLANES;
 
 use crate::btf::{Btf, BtfError};
 use crate::table::blocks;
-use routes::Route;
+use routes::{Route, syscall_number};
 
 /// Limit of one policy's entries in `PATHS`. A few thousand ranges could otherwise fill that map, and this process's memory.
 const ENTRIES_MAX: usize = clustermesh_ebpf_runtime::PATHS_MAX as usize / 4;
@@ -41,6 +44,20 @@ impl<'a> Kernel<'a> {
     pub fn new(btf: &'a [u8], is_full: bool) -> Result<Self, BtfError> {
         let btf = Btf::parse(btf).ok_or(BtfError::Format)?;
         Ok(Self { btf, is_full })
+    }
+
+    /// Returns whether any program can read the registers of the current system call, as from Linux 5.15 on.
+    fn has_registers(&self) -> bool {
+        self.btf.function("bpf_task_pt_regs").is_some()
+    }
+
+    fn lacks(&self, target: &Target) -> bool {
+        match target {
+            Target::Function(name) => self.btf.function(name).is_none(),
+            Target::Syscall(name) => syscall_number(name).is_none(),
+            Target::Syscalls => false,
+            Target::Tracepoint(name) => self.btf.tracepoint(name).is_none(),
+        }
     }
 }
 
@@ -68,6 +85,8 @@ pub(crate) struct Site {
     pub hook: usize,
     /// By selector.
     pub tests: Vec<Vec<Test>>,
+    /// By selector: its `Action::tracking`, or `None` if it acts at another point. Here it then only hides later selectors.
+    pub acting: Vec<Option<u8>>,
     /// The parts of each argument; none if this point lacks it.
     pub shown: Vec<Vec<Fetch>>,
 }
@@ -115,12 +134,23 @@ impl Policy {
             is_monitored: manifest.is_monitored(),
             ..Self::default()
         };
-        for hook in manifest
+        let mut hooks = manifest
             .hooks()
-            .map_err(|(field, fault)| format!("{field}: {fault}"))?
-        {
+            .map_err(|(field, fault)| format!("{field}: {fault}"))?;
+        let absent = hooks.extract_if(.., |hook| hook.is_optional && kernel.lacks(&hook.target));
+        policy.notes.extend(absent.map(|hook| {
+            format!(
+                "{} is left out, because the kernel without its modules lacks it",
+                hook.name
+            )
+        }));
+        if hooks.is_empty() {
+            return Err("this kernel has none of its hooks".to_owned());
+        }
+        let tracks_sockets = hooks.iter().any(Hook::tracks_sockets);
+        for hook in hooks {
             policy
-                .add(&hook, kernel)
+                .add(&hook, kernel, tracks_sockets)
                 .map_err(|reason| format!("{}: {reason}", hook.name))?;
             policy.hooks.push(hook);
         }
@@ -147,18 +177,30 @@ impl Policy {
             .map(|site| (site.point, self.hooks[site.hook].name.as_str()))
     }
 
-    fn add(&mut self, hook: &Hook, kernel: &Kernel<'_>) -> Fit<()> {
+    fn add(&mut self, hook: &Hook, kernel: &Kernel<'_>, tracks_sockets: bool) -> Fit<()> {
         let (routes, how) = kernel.routes(hook, self.is_monitored)?;
+        let (routes, whose) = kernel.attribute(hook, routes, tracks_sockets)?;
         let mut note = |text: &str| self.notes.insert(format!("{} {text}", hook.name));
-        if !how.is_empty() {
-            note(how);
+        let caveats = hook.selectors.iter().filter_map(|of| of.caveat);
+        for text in caveats
+            .chain([how])
+            .chain(whose)
+            .filter(|text| !text.is_empty())
+        {
+            note(text);
         }
         if hook.enforces() && hook.compares_return() {
             note("has matchReturnArgs, so all its signals come after the call");
         }
         for route in routes {
+            if !hook.selectors.iter().any(route.acts) {
+                continue;
+            }
             let mut shown = Vec::new();
             for argument in &hook.arguments {
+                if !self.namespace.is_empty() && kernel.shows_address(&route, argument) {
+                    return Err("an integer stands for a pointer of the kernel, which only a TracingPolicy may see; use the type nop".to_owned());
+                }
                 let parts = kernel.argument(&route, argument)?;
                 if parts.is_empty() {
                     note(
@@ -176,7 +218,7 @@ impl Policy {
                 let own = selector
                     .conditions
                     .iter()
-                    .map(|of| test(of, &route, &shown));
+                    .map(|of| test(of, hook, &route, &shown));
                 let all = own
                     .chain(route.guards.iter().cloned().map(Ok))
                     .collect::<Fit<Vec<_>>>()?;
@@ -188,7 +230,12 @@ impl Policy {
             if tests.iter().flatten().any(|test| test.fetch.is_user) {
                 note("compares the caller's memory, which the caller can change or page out");
             }
+            let acting = hook.selectors.iter().map(|selector| {
+                let tracking = sockets::tracking(selector, hook, &route)?;
+                Ok((route.acts)(selector).then_some(tracking))
+            });
             self.sites.push(Site {
+                acting: acting.collect::<Fit<_>>()?,
                 point: route.point,
                 hook: self.hooks.len(),
                 tests,
@@ -208,7 +255,7 @@ impl Policy {
     }
 }
 
-fn test(condition: &Condition, route: &Route, shown: &[Vec<Fetch>]) -> Fit<Test> {
+fn test(condition: &Condition, hook: &Hook, route: &Route, shown: &[Vec<Fetch>]) -> Fit<Test> {
     let of_process = |form, operand: u32| Fetch {
         form,
         operands: [operand, 0, 0],
@@ -235,9 +282,23 @@ fn test(condition: &Condition, route: &Route, shown: &[Vec<Fetch>]) -> Fit<Test>
         Subject::ChangedCapabilities(set) => of_process(Form::ChangedCapabilities, set.into()),
         Subject::GainedCapabilities(set) => of_process(Form::GainedCapabilities, set.into()),
     };
-    Ok(Test::new(
-        fetch,
-        condition.is_negated,
-        condition.values.clone(),
-    ))
+    let values = match (condition.subject, &condition.values) {
+        (Subject::Argument(place, _), Values::Texts(_, names))
+            if hook.arguments[place].index == Some(SYSCALL_NUMBER)
+                && hook.arguments[place].kind.is_integer() =>
+        {
+            syscall_numbers(names)?
+        }
+        (_, values) => values.clone(),
+    };
+    Ok(Test::new(fetch, condition.is_negated, values))
+}
+
+fn syscall_numbers(names: &[String]) -> Fit<Values> {
+    let ranges = names.iter().map(|name| {
+        let number = syscall_number(name).or(name.parse().ok()).map(u128::from);
+        let number = number.ok_or(format!("this architecture has no system call {name:?}"))?;
+        Ok(number..=number)
+    });
+    ranges.collect::<Fit<_>>().map(Values::Ranges)
 }

@@ -10,13 +10,14 @@ use clustermesh_api::manifest::tracing::{
 };
 use clustermesh_ebpf_runtime::fetch::Fetch;
 use clustermesh_ebpf_runtime::table::{
-    Action, FETCHES_MAX, Hits, KEY_BYTES, KEY_TEXT, REVERSED, Selectors, TEXTS_MAX, Table, WORDS,
+    Action, FETCHES_MAX, Hits, KEY_BYTES, KEY_TEXT, REVERSED, SILENT, Selectors, TEXTS_MAX, Table,
+    WORDS,
 };
 
 use crate::policy::{Policy, Site};
 
 const WORD_BITS: usize = u64::BITS as usize;
-const EPERM: u16 = 1;
+const EPERM: u8 = 1;
 
 const _: () = assert!(MAX_SELECTORS <= WORD_BITS && KEY_TEXT + MAX_VALUE_BYTES < KEY_BYTES - 1);
 
@@ -187,13 +188,15 @@ impl Plan {
                 .zip(&site.tests)
                 .zip(&policy.hooks[site.hook].selectors)
             {
-                table.actions[bit] = action(selector, policy.is_monitored, shown);
-                table.hashed |= table.actions[bit].distinct;
-                if selector.enforces() && !policy.is_monitored {
-                    set(&mut table.enforcing, bit);
-                }
-                if selector.enforces() || selector.posts {
-                    set(&mut table.recorded, bit);
+                if let Some(tracking) = site.acting[bit - first] {
+                    table.actions[bit] = action(selector, policy.is_monitored, shown, tracking);
+                    table.hashed |= table.actions[bit].distinct;
+                    if selector.enforces() && !policy.is_monitored {
+                        set(&mut table.enforcing, bit);
+                    }
+                    if selector.enforces() || selector.posts || tracking != 0 {
+                        set(&mut table.recorded, bit);
+                    }
                 }
                 for (plane, row) in table.inverted.iter_mut().enumerate() {
                     if tests.get(plane).is_none_or(|test| test.is_negated) {
@@ -249,8 +252,16 @@ impl Plan {
     }
 }
 
-fn action(selector: &Selector, is_monitored: bool, shown: u64) -> Action {
-    let mut action = Action::default();
+fn action(selector: &Selector, is_monitored: bool, shown: u64, tracking: u8) -> Action {
+    let is_silent = tracking != 0 && !selector.posts && !selector.enforces();
+    let mut action = Action {
+        tracking: if is_silent {
+            tracking | SILENT
+        } else {
+            tracking
+        },
+        ..Action::default()
+    };
     if !is_monitored {
         action.signal = selector.signal;
         // A killed process would still finish its call.

@@ -3,11 +3,13 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use clustermesh_api::manifest::TracingPolicyManifest;
 use clustermesh_api::runtime::Pod;
 use clustermesh_api::tetragon::get_events_response::Event;
+use clustermesh_api::tetragon::kprobe_argument::Arg;
 use clustermesh_runtime_core::events::Names;
 use clustermesh_runtime_core::record::Record;
 use clustermesh_runtime_core::table::Plan;
@@ -17,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::cgroups::Hierarchy;
 use crate::datapath::{Datapath, Ring};
-use crate::policies::{Fitted, states};
+use crate::policies::{Fitted, Loaded, states};
 
 pub struct Sandbox {
     running: Option<(Datapath, Ring)>,
@@ -27,6 +29,8 @@ pub struct Sandbox {
     pub is_full: bool,
     /// Those of the last command.
     pub records: Vec<Record>,
+    /// Those of its matches.
+    pub arguments: Vec<Arg>,
 }
 
 impl Sandbox {
@@ -52,6 +56,7 @@ impl Sandbox {
             files,
             is_full: false,
             records: Vec::new(),
+            arguments: Vec::new(),
         };
         sandbox.start();
         sandbox
@@ -78,20 +83,34 @@ impl Sandbox {
             .remove(0)
     }
 
+    pub fn datapath(&mut self) -> &mut Datapath {
+        &mut self.running.as_mut().unwrap().0
+    }
+
+    /// Returns the cgroup that contains the pod's.
+    pub fn outer_cgroup(&self) -> &Path {
+        self.hierarchy.root.parent().unwrap()
+    }
+
+    /// Fits the policies, and attaches the programs of those that select one of these pods.
+    pub fn attach<'a>(
+        &mut self,
+        manifests: &[&'a TracingPolicyManifest],
+        pods: &[Pod],
+    ) -> Vec<Loaded<'a>> {
+        let key = String::new();
+        let pods = Vec::from_iter(pods.iter().map(|pod| (&key, pod)));
+        let probes = &mut self.datapath().probes;
+        Fitted::default().load(manifests, &pods, probes).unwrap()
+    }
+
     pub fn apply_all(&mut self, texts: &[String]) -> Vec<String> {
         let manifests: Vec<TracingPolicyManifest> = texts
             .iter()
             .map(|text| serde_saphyr::from_str(text).unwrap())
             .collect();
+        let loaded = self.attach(&Vec::from_iter(&manifests), &[Pod::default()]);
         let (datapath, _) = self.running.as_mut().unwrap();
-        let (key, pod) = (String::new(), Pod::default());
-        let loaded = Fitted::default()
-            .load(
-                &Vec::from_iter(&manifests),
-                &[(&key, &pod)],
-                &mut datapath.probes,
-            )
-            .unwrap();
         let plan = Plan::new(loaded.iter().filter_map(|of| of.policy.clone()).collect());
         assert!(plan.left_out.is_empty());
         datapath.add_table(&plan).unwrap();
@@ -126,6 +145,7 @@ impl Sandbox {
             self.hierarchy.root.display()
         ));
         self.records.clear();
+        self.arguments.clear();
         while let Some(bytes) = self.running.as_mut().and_then(|(_, ring)| ring.next()) {
             self.records.push(Record::decode(&bytes).unwrap());
         }
@@ -135,12 +155,19 @@ impl Sandbox {
             .flat_map(|record| self.names.events(record));
         let matches = events.filter_map(|response| {
             let (action, name, arguments, returned) = match response.event? {
-                Event::ProcessKprobe(of) => (of.action(), of.function_name, of.args, of.r#return),
+                Event::ProcessKprobe(of) => (
+                    of.action(),
+                    of.function_name,
+                    [of.args, of.data].concat(),
+                    of.r#return,
+                ),
                 Event::ProcessLsm(of) => (of.action(), of.function_name, of.args, None),
                 Event::ProcessTracepoint(of) => (of.action(), of.event, of.args, None),
                 _ => return None,
             };
             let all = arguments.iter().chain(&returned);
+            self.arguments
+                .extend(all.clone().filter_map(|of| of.arg.clone()));
             let line = all.fold(format!("{action:?} {name}"), |line, one| {
                 format!("{line} {one}")
             });
@@ -154,6 +181,21 @@ impl Sandbox {
         let seen = self.run(line);
         assert!(seen.0 == status && seen.1 == matches, "{line}: {seen:?}");
     }
+}
+
+/// Fails if an open program has cost the verifier too many steps. Kernels before 5.16 do not say.
+pub fn check_verifier_steps() {
+    let infos = fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
+    let steps = infos.filter_map(|entry| {
+        let info = fs::read_to_string(entry.path()).ok()?;
+        let count = info
+            .lines()
+            .find_map(|line| line.strip_prefix("verified_insns:"))?;
+        count.trim().parse::<u32>().ok()
+    });
+    let most = steps.max();
+    println!("verifier steps: {most:?}");
+    assert!(most <= Some(60_000));
 }
 
 impl Drop for Sandbox {

@@ -1,7 +1,7 @@
 //! Builds the ways to arguments, and to the parts of each type.
 
 use clustermesh_api::manifest::tracing::{Argument, Type};
-use clustermesh_ebpf_runtime::fetch::{DESCRIPTOR, Fetch, Form, STEPS_MAX};
+use clustermesh_ebpf_runtime::fetch::{DESCRIPTOR, Fetch, Form, STEPS_MAX, part};
 
 use super::routes::Route;
 use super::{Fit, Kernel};
@@ -43,6 +43,12 @@ impl Place {
         self.follow()?.plus(DESCRIPTOR).follow()
     }
 
+    /// Returns the index, if this is an argument of the point.
+    pub fn position(self) -> Option<u8> {
+        let is_argument = self.0.depth == 0 && !self.0.is_of_task;
+        u8::try_from(self.0.offset / 8).ok().filter(|_| is_argument)
+    }
+
     const fn user(mut self) -> Self {
         self.0.is_user = true;
         self
@@ -78,6 +84,8 @@ pub(super) enum Origin {
     Sock(Place),
     /// Only this text is known of it.
     Text(Fetch),
+    /// Only this number is known of it.
+    Number(Fetch),
     Constant(u32),
     Missing,
 }
@@ -109,12 +117,53 @@ impl Kernel<'_> {
         }
     }
 
+    /// Returns the offset of the register with a system call's argument, or with its result.
+    fn counter(&self, index: Option<u32>) -> Fit<u32> {
+        match index {
+            Some(index) => Ok(self.register(index)?.0.offset),
+            None if IS_ARM => Ok(0),
+            None => self.offset("pt_regs", "ax"),
+        }
+    }
+
+    /// Returns whether an `int` follows the parameter. For a `sockaddr`, that is its length.
+    fn has_length(&self, route: &Route, argument: &Argument) -> bool {
+        let next = route.signature.as_ref().zip(argument.index);
+        let next = next.and_then(|(of, index)| of.parameters.get(index as usize + 1));
+        argument.resolve.is_empty()
+            && next.is_some_and(|id| self.btf.shape(*id) == Shape::Integer(4))
+    }
+
+    /// Returns whether an argument is declared as an integer, but is an address of the kernel or the memory there.
+    pub(super) fn shows_address(&self, route: &Route, argument: &Argument) -> bool {
+        let declared = route
+            .signature
+            .as_ref()
+            .and_then(|of| match argument.index {
+                Some(index) => of.parameters.get(index as usize).copied(),
+                None => Some(of.returned),
+            });
+        let is_other = declared.is_some_and(|id| {
+            let is_id = ["kuid_t", "kgid_t"]
+                .iter()
+                .any(|of| self.btf.is_alias(id, of));
+            let is_small = matches!(argument.kind, Type::Signed(..=4) | Type::Unsigned(..=4));
+            !(matches!(self.btf.shape(id), Shape::Integer(_)) || (is_id && is_small))
+        });
+        argument.kind.is_integer()
+            && (is_other || matches!(route.origin(argument), Origin::Object(_)))
+    }
+
     /// Returns the parts of an argument, or none if the route lacks it.
     pub(super) fn argument(&self, route: &Route, argument: &Argument) -> Fit<Vec<Fetch>> {
-        let origin = match argument.index {
-            Some(index) => route.parameters.get(index as usize).copied(),
-            None => Some(route.returned),
-        };
+        if argument.is_of_task {
+            let task = self.btf.structure("task_struct");
+            return self.typed(
+                Place::task(),
+                task.ok_or("the kernel's BTF has no task_struct")?,
+                argument,
+            );
+        }
         let declared = route.signature.as_ref().map(|of| match argument.index {
             Some(index) => of
                 .parameters
@@ -124,9 +173,18 @@ impl Kernel<'_> {
             None => Ok(of.returned),
         });
         let (kind, is_plain) = (argument.kind, argument.resolve.is_empty());
-        let is_integer = matches!(kind, Type::Signed(_) | Type::Unsigned(_) | Type::Capability);
-        match (origin.unwrap_or(Origin::Missing), declared.transpose()?) {
-            (Origin::Stored(place), Some(id)) => self.typed(place, id, argument),
+        let is_integer = kind.is_integer();
+        match (route.origin(argument), declared.transpose()?) {
+            (Origin::Stored(place), Some(id)) => {
+                let parts = self.typed(place, id, argument)?;
+                if kind != Type::Sockaddr || !self.has_length(route, argument) {
+                    return Ok(parts);
+                }
+                let (address, length) = (place.follow()?, place.0.offset + 8);
+                let parts = (part::FAMILY..=part::SOURCE_PORT)
+                    .map(|part| address.read_with(Form::Sockaddr, [part, length, 0]));
+                Ok(parts.collect())
+            }
             (Origin::Object(place), Some(id)) => match self.btf.shape(id) {
                 Shape::Pointer(id) => self.typed(place, id, argument),
                 _ => Ok(Vec::new()),
@@ -140,12 +198,16 @@ impl Kernel<'_> {
             // Only substitutes get here. The check of the manifest knows the types of their parameters.
             (Origin::Object(place), None) if argument.index.is_some() => self.parts(place, kind),
             (Origin::Register(place), _) => match kind {
-                Type::Sockaddr | Type::Buffer(_) => self.parts(place.follow()?.user(), kind),
+                Type::Buffer(None) if matches!(route.returned, Origin::Missing) => Ok(Vec::new()),
+                Type::Sockaddr | Type::Buffer(_) | Type::Vector(_) => {
+                    self.parts(place.follow()?.user(), kind)
+                }
                 Type::Text | Type::Path => self.parts(place.follow()?.user(), Type::Text),
                 _ => Ok(Vec::new()),
             },
             (Origin::Sock(place), _) => self.parts(place, Type::Sock),
             (Origin::Text(fetch), _) => Ok(vec![fetch]),
+            (Origin::Number(fetch), _) if is_integer => Ok(vec![fetch]),
             (Origin::Constant(value), _) if is_integer => Ok(vec![
                 Place::default().read_with(Form::Constant, [value, 0, 0]),
             ]),
@@ -173,6 +235,15 @@ impl Kernel<'_> {
         match (shape, pointed) {
             (Shape::Pointer(target), Some(pointed)) if self.btf.shape(target) == pointed => {
                 self.parts(place.follow()?, kind)
+            }
+            _ if matches!(kind, Type::CapabilitySet(_)) => {
+                if let Shape::Pointer(target) = shape {
+                    (place, id) = (place.follow()?, target);
+                }
+                match self.btf.is_alias(id, "kernel_cap_t") {
+                    true => self.parts(place, kind),
+                    false => Err("an argument is no set of capabilities".to_owned()),
+                }
             }
             (Shape::Array, _) if kind == Type::Text => self.parts(place, kind),
             (Shape::Integer(bytes), None) => {
@@ -203,17 +274,21 @@ impl Kernel<'_> {
         };
         Ok(match kind {
             Type::Signed(bytes) | Type::Unsigned(bytes) => vec![place.integer(bytes.into())],
-            Type::Capability => vec![place.integer(4)],
+            Type::Capability | Type::Syscall | Type::BpfCommand => vec![place.integer(4)],
+            Type::CapabilitySet(_) => vec![place.integer(8)],
             Type::Text => vec![place.read(Form::Text)],
-            Type::Buffer(size) => {
-                vec![place.read_with(Form::Buffer, [self.register(size)?.0.offset, 0, 0])]
+            Type::Buffer(size) => vec![place.read_with(Form::Buffer, [self.counter(size)?, 0, 0])],
+            Type::Vector(size) => {
+                vec![place.read_with(Form::Vector, [self.counter(Some(size))?, 0, 0])]
             }
+            Type::Dentry => vec![place.read(Form::Dentry)],
+            Type::Kiocb => self.parts(member("ki_filp")?.follow()?, Type::File)?,
             Type::Path => vec![place.read(Form::Path)],
             Type::Descriptor => self.parts(place.file()?, Type::File)?,
             Type::File => self.parts(member("f_path")?, Type::Path)?,
             Type::Binprm => self.parts(member("file")?.follow()?, Type::File)?,
             Type::Filename => self.parts(member("name")?.follow()?, Type::Text)?,
-            Type::Module => self.parts(member("name")?, Type::Text)?,
+            Type::Module | Type::Device => self.parts(member("name")?, Type::Text)?,
             Type::Socket => self.parts(member("sk")?.follow()?, Type::Sock)?,
             // `sockaddr_in` and `sockaddr_in6` are part of the ABI.
             Type::Sockaddr => vec![
@@ -240,6 +315,38 @@ impl Kernel<'_> {
                     member("sk_protocol")?.integer(2),
                     place.plus(common("skc_state")?).integer(1),
                     member("sk_type")?.integer(2),
+                ]
+            }
+            Type::Packet => {
+                let (head, network) =
+                    (self.offset(of, "head")?, self.offset(of, "network_header")?);
+                let headers = (part::FAMILY..=part::PROTOCOL)
+                    .map(|part| place.read_with(Form::Packet, [part, head, network]));
+                headers
+                    .chain(integers(&["len", "hash", "priority", "mark"], 4)?)
+                    .collect()
+            }
+            // `prog_type`, `insn_cnt` and `prog_name` are part of the ABI.
+            Type::BpfAttributes => vec![
+                place.integer(4),
+                place.plus(4).integer(4),
+                place.plus(48).read(Form::Text),
+            ],
+            Type::BpfProgram => {
+                let name = self.member(member("aux")?.follow()?, "bpf_prog_aux", "name")?;
+                [integers(&["type", "len"], 4)?, vec![name.read(Form::Text)]].concat()
+            }
+            Type::BpfMap => {
+                let numbers = integers(&["map_type", "key_size", "value_size", "max_entries"], 4)?;
+                [numbers, vec![member("name")?.read(Form::Text)]].concat()
+            }
+            Type::PerfEvent => {
+                let attribute = |name| self.member(member("attr")?, "perf_event_attr", name);
+                vec![
+                    attribute("type")?.integer(4),
+                    attribute("config")?.integer(8),
+                    attribute("probe_offset")?.integer(8),
+                    attribute("kprobe_func")?.follow()?.user().read(Form::Text),
                 ]
             }
             Type::Credentials => {

@@ -1,8 +1,8 @@
 //! Tracepoints that stand for common functions where programs cannot attach to those.
 
 use clustermesh_api::manifest::tracing::Values;
-use clustermesh_ebpf_runtime::fetch::Fetch;
-use clustermesh_ebpf_runtime::point::{SYSCALL_ENTRY, SYSCALL_EXIT, TRACEPOINT};
+use clustermesh_ebpf_runtime::fetch::{Fetch, Form};
+use clustermesh_ebpf_runtime::point::{EXEC, SYSCALL_ENTRY, SYSCALL_EXIT, TRACEPOINT};
 
 use super::place::Origin::{self, Constant, Missing, Object, Register, Stored};
 use super::place::Place;
@@ -139,6 +139,17 @@ impl Kernel<'_> {
                 (
                     after("mmap", &parameters, &[of_file]),
                     "is seen when mmap of a file returns",
+                )
+            }
+            "do_execveat_common" => {
+                let name =
+                    self.pointee(Place::argument(2).follow()?, "linux_binprm", "filename")?;
+                (
+                    vec![Route::new(
+                        EXEC,
+                        vec![Missing, Origin::Text(name.read(Form::Text))],
+                    )],
+                    "is seen when an exec has succeeded",
                 )
             }
             "security_file_truncate" => (

@@ -34,6 +34,10 @@ fn a_policy_is_exact_approximate_or_refused_by_the_level() {
     );
     assert!(read(&base, &deny).unwrap_err().contains("use Sigkill"));
 
+    let positive = open(json!({"action": "Override", "argError": 1}));
+    let notes = read(&full, &positive).unwrap().notes;
+    assert!(notes.iter().any(|note| note.contains("positive argError")));
+
     let late = json!({"call": "security_file_open", "return": true, "returnArg": {"index": 0, "type": "int"},
         "selectors": [{"matchReturnArgs": [{"operator": "LT", "values": [0]}]}, {"matchActions": [{"action": "Sigkill"}]}]});
     let notes = read(&full, &late).unwrap().notes;
@@ -67,4 +71,22 @@ fn ranges_that_would_fill_the_map_are_refused() {
     read(&kernel, &with_ranges(100)).unwrap();
     let error = read(&kernel, &with_ranges(1_000)).unwrap_err();
     assert!(error.contains("use fewer ranges"), "{error}");
+}
+
+#[test]
+fn a_namespaced_policy_cannot_show_a_pointer_of_the_kernel() {
+    let btf = std::fs::read("/sys/kernel/btf/vmlinux").unwrap();
+    for is_full in [false, true] {
+        let kernel = Kernel::new(&btf, is_full).unwrap();
+        let read = |kind, call, index| {
+            let hook = json!({"call": call, "args": [{"index": index, "type": "uint64"}]});
+            let manifest = json!({"apiVersion": "cilium.io/v1alpha1", "kind": kind,
+                "metadata": {"namespace": "shop", "name": "a"}, "spec": {"kprobes": [hook]}});
+            Policy::read(&serde_json::from_value(manifest).unwrap(), &kernel)
+        };
+        read("TracingPolicy", "switch_task_namespaces", 0).unwrap();
+        read("TracingPolicyNamespaced", "security_mmap_file", 1).unwrap();
+        let error = read("TracingPolicyNamespaced", "switch_task_namespaces", 0).unwrap_err();
+        assert!(error.contains("pointer of the kernel"), "{error}");
+    }
 }

@@ -30,6 +30,7 @@ pub(crate) fn policy(namespace: &str, name: &str, hooks: Vec<Vec<Rule>>) -> Poli
             point: EXEC,
             hook,
             tests,
+            acting: vec![Some(0); kills.len()],
             shown: Vec::new(),
         });
         policy.hooks.push(Hook {
@@ -37,6 +38,7 @@ pub(crate) fn policy(namespace: &str, name: &str, hooks: Vec<Vec<Rule>>) -> Poli
             section: Section::Kprobe,
             target: Target::Syscall("execve".to_owned()),
             at_return: false,
+            is_optional: false,
             arguments: Vec::new(),
             message: String::new(),
             tags: Vec::new(),
