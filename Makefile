@@ -14,7 +14,7 @@ STEP := @deploy/step.sh
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium ui image \
-	kernels bench bench-store bench-kube bench-encryption bench-mesh bench-vm bench-proxy bench-runtime bench-fabric soak clean
+	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
 help: ## Show this list
@@ -277,6 +277,9 @@ cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten m
 KERNELS ?= 5.10 6.1 6.12
 kernels: ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test
 	@$(if $(ONLY),ONLY=$(ONLY)) integration/kernels/check $(KERNELS)
+
+count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR; KERNEL=6.1: in a VM); not part of test
+	@integration/kernels/count-policies "$(POLICIES)" $(KERNEL)
 
 bench: setup ## Figures beside other products, as ratios (ROUNDS=7, ONLY=policy,tunnel-tcp)
 	@cargo build $(WORKSPACE) --release --bins
