@@ -1,5 +1,6 @@
 //! The clouds and CI systems whose signed tokens let machines in.
 
+use clustermesh_jwt::{JwtError, Token};
 use clustermesh_mesh::enrolment::EnrolmentError;
 use http::Uri;
 use sha2::{Digest, Sha256};
@@ -7,7 +8,7 @@ use tonic::Status;
 
 use super::authority::hex;
 use super::jwks::{KeySource, Published};
-use super::jwt::{self, JwtError, Token};
+use super::jwt;
 use crate::config::IssuerSection;
 use crate::mesh::planner::CommitError;
 

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_jwt::KeySet;
 use http::Uri;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::https::{self, DOCUMENT_BYTES_MAX};
-use super::jwt::KeySet;
 
 /// Keys are fetched anew after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
