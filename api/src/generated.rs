@@ -154,7 +154,7 @@ pub mod process_events {
     ));
 }
 
-/// The part of the SPIFFE Workload API that agents serve.
+/// The SPIFFE Workload API, as agents serve it.
 #[cfg(feature = "grpc")]
 pub mod spiffe {
     include!(concat!(env!("OUT_DIR"), "/spiffe/_.rs"));

@@ -54,12 +54,16 @@ pub const MAX_FRONTENDS_PER_SERVICE: usize = 64;
 pub const MAX_LABELS_PER_IDENTITY: usize = 128;
 /// Label string of one identity.
 pub const MAX_IDENTITY_LABELS_BYTES: usize = 16 * 1024;
-/// Roots in the SPIFFE bundle of one cluster.
-pub const MAX_SPIFFE_ROOTS: usize = 4;
+/// Roots in the SPIFFE bundle of one cluster. The same number of JWT keys is allowed.
+pub const MAX_SPIFFE_ROOTS: usize = 8;
 /// One such root, DER.
 pub const MAX_SPIFFE_ROOT_BYTES: usize = 2048;
-/// SVIDs that one node may request from one replica in a minute.
+/// SVIDs that one node may request from one replica in a minute. X.509 and JWT SVIDs are counted apart.
 pub const MAX_SVIDS_PER_MINUTE: u32 = 4096;
+/// Audiences of one JWT SVID.
+pub const MAX_JWT_AUDIENCES: usize = 8;
+/// One such audience.
+pub const MAX_JWT_AUDIENCE_BYTES: usize = 512;
 /// Addresses of one node record.
 pub const MAX_ADDRESSES_PER_NODE: usize = 64;
 /// Addresses that a node reports beside those of the underlay.

@@ -11,6 +11,7 @@ pub(crate) mod json;
 mod node;
 mod own;
 mod service;
+mod spiffe;
 mod timestamp;
 
 pub use cluster_config::{
@@ -32,4 +33,5 @@ pub use node::{
 };
 pub use own::{PortReadiness, Readiness, Session, SessionState};
 pub use service::{BackendZone, ClusterService, PortMap, ServicePortNumber, ZoneName};
+pub use spiffe::{JwtKey, Published, SpiffeRoot, SpiffeTrust, check_audiences};
 pub use timestamp::Timestamp;

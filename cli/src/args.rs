@@ -24,6 +24,7 @@ use crate::policy::PolicyArgs;
 use crate::runtime::RuntimeArgs;
 use crate::service::ServiceArgs;
 use crate::snapshot::SnapshotArgs;
+use crate::spiffe::SpiffeArgs;
 use crate::status::StatusArgs;
 use crate::sysdump::SysdumpArgs;
 use crate::troubleshoot::TroubleshootArgs;
@@ -139,6 +140,12 @@ Examples:
   clustermesh encryption rotate --wait
   clustermesh encryption status -o json | jq '.peers[] | select(.traffic != \"encrypted\")'")]
     Encryption(EncryptionArgs),
+    /// Show the roots and JWT keys of workloads' SVIDs, or write the OIDC documents that let clouds trust the JWTs
+    #[command(after_help = "\
+Examples:
+  clustermesh spiffe status
+  clustermesh spiffe oidc --out site")]
+    Spiffe(SpiffeArgs),
     /// Show flows: connections, drops and their reasons, as `hubble observe` does
     #[command(after_help = "\
 Examples:

@@ -31,6 +31,7 @@ mod service;
 mod shell;
 mod silence;
 mod snapshot;
+mod spiffe;
 mod status;
 mod sysdump;
 mod troubleshoot;
@@ -84,6 +85,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Snapshot(args) => snapshot::run(global, &args).await,
         Command::Alarm(args) => alarm::run(global, &args).await,
         Command::Encryption(args) => encryption::run(global, &args).await,
+        Command::Spiffe(args) => spiffe::run(global, &args).await,
         Command::Flows(args) => flows::run(global, &args).await,
         Command::Events(args) => events::run(global, &args).await,
         Command::Runtime(args) => runtime::run(global, &args).await,

@@ -374,7 +374,7 @@ impl Config {
         let issuers = self.issuers.iter_mut();
         let issuers = issuers.flat_map(IssuerSection::paths_mut);
         let spiffe = self.spiffe.iter_mut();
-        let spiffe = spiffe.flat_map(|section| [&mut section.ca_cert, &mut section.ca_key]);
+        let spiffe = spiffe.flat_map(SpiffeSection::paths_mut);
         for path in tls
             .into_iter()
             .chain(peers)

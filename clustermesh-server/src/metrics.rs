@@ -38,8 +38,16 @@ pub struct Metrics {
 metrics! {
     /// SPIFFE certificates for workloads.
     pub struct SpiffeMetrics in "clustermesh_server_spiffe" {
-        /// SVIDs signed
+        /// X.509 SVIDs signed
         signed: Counter,
+        /// JWT SVIDs signed
+        jwts_signed: Counter,
+        /// When the CA that signs SVIDs or its chain expires, in seconds since 1970; 0 while none can sign
+        ca_end_seconds: Gauge,
+        /// 1 while a new root or JWT key waits until peers and nodes have it
+        key_waiting: Gauge,
+        /// 1 while the files of the CA or the JWT key are missing or refused; the log says why
+        files_refused: Gauge,
         /// Requests that were refused, by reason
         refused: Family<ReasonLabels, Counter>,
     }

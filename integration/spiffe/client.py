@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 """A workload of the lab, on PyPI's unmodified `spiffe`. It finds the Workload API by SPIFFE_ENDPOINT_SOCKET, and prints JSON.
 
-    client.py fetch DIRECTORY    saves the SVID and the bundles as PEM
-    client.py watch              prints a line for each update of one stream
-    client.py serve PORT ID      accepts TLS from the SPIFFE ID
-    client.py dial HOST PORT ID  connects by TLS to the SPIFFE ID
-    client.py guards             prints the status of calls that the API must refuse
+    client.py fetch DIRECTORY          saves the SVID and the bundles as PEM
+    client.py watch                    prints a line for each update of one stream
+    client.py serve PORT ID            accepts TLS from the SPIFFE ID
+    client.py dial HOST PORT ID        connects by TLS to the SPIFFE ID
+    client.py token AUDIENCE [ID]      fetches a JWT SVID
+    client.py validate TOKEN AUDIENCE  validates one by the API, and by the bundles
+    client.py guards                   prints the status of calls that the API must refuse
 """
 
 import importlib
@@ -20,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc  # type: ignore
-from spiffe import SpiffeId, WorkloadApiClient  # type: ignore
+from spiffe import JwtSvid, SpiffeId, WorkloadApiClient  # type: ignore
 
 # Only some systems have this package, so mypy would want a `type: ignore` on some and refuse it on others.
 PEM = importlib.import_module("cryptography.hazmat.primitives.serialization").Encoding.PEM
@@ -91,6 +93,19 @@ def dial(host: str, port: str, peer: str) -> dict[str, Any]:
         return {"server": peer, "client": secured.recv(256).decode(), "version": secured.version()}
 
 
+def token(audience: str, subject: str = "") -> dict[str, Any]:
+    with WorkloadApiClient(default_timeout=WAIT_SECONDS) as client:
+        svid = client.fetch_jwt_svid({audience}, SpiffeId(subject) if subject else None)
+    return {"id": str(svid.spiffe_id), "token": svid.token}
+
+
+def validate(text: str, audience: str) -> dict[str, Any]:
+    with WorkloadApiClient(default_timeout=WAIT_SECONDS) as client:
+        domain = client.validate_jwt_svid(text, audience).spiffe_id.trust_domain
+        bundle = client.fetch_jwt_bundles().get_bundle_for_trust_domain(domain)
+    return {"id": str(JwtSvid.parse_and_validate(text, bundle, {audience}).spiffe_id)}
+
+
 def guards() -> dict[str, Any]:
     def channel() -> Any:
         return grpc.insecure_channel(os.environ["SPIFFE_ENDPOINT_SOCKET"], [("grpc.use_local_subchannel_pool", 1)])
@@ -108,13 +123,13 @@ def guards() -> dict[str, Any]:
     channels: list[Any] = []
     streams: list[Any] = []
     header = [status("FetchX509SVID", value) for value in ("", "false")]
-    jwt = [status(method) for method in ("FetchJWTSVID", "FetchJWTBundles", "ValidateJWTSVID")]
+    jwt = [status(method, "") for method in ("FetchJWTSVID", "FetchJWTBundles", "ValidateJWTSVID")]
     many = [status("FetchX509SVID") for _ in range(STREAMS)]
     return {"header": header, "jwt": jwt, "streams": {code: many.count(code) for code in set(many)}}
 
 
 def main() -> None:
-    commands: dict[str, Any] = {command.__name__: command for command in (fetch, watch, serve, dial, guards)}
+    commands: dict[str, Any] = {command.__name__: command for command in (fetch, watch, serve, dial, token, validate, guards)}
     try:
         print(json.dumps(commands[sys.argv[1]](*sys.argv[2:])))
     except Exception as error:

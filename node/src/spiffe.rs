@@ -1,4 +1,4 @@
-//! The SPIFFE Workload API: pods and VMs get X.509 SVIDs and the bundles of all connected clusters.
+//! The SPIFFE Workload API: pods and VMs get X.509 and JWT SVIDs, and the bundles of all connected clusters.
 //!
 //! The feature is on while the cluster publishes a root, so the server's `[spiffe]` table is the only switch.
 
@@ -6,6 +6,7 @@ mod api;
 mod attest;
 mod config;
 mod feature;
+mod jwt;
 mod metrics;
 mod socket;
 mod svids;

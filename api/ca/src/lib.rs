@@ -1,6 +1,9 @@
 //! The issuer of all certificates of a mesh: for `dev-ca`, the chart's pods and enrolment. Callers choose a [`Profile`] and
 //! a lifetime, and store the results.
 
+mod chain;
+mod jwt;
+mod key;
 mod profile;
 
 use std::fmt;
@@ -13,6 +16,8 @@ use rcgen::{
     KeyUsagePurpose, PublicKeyData, RevokedCertParams,
 };
 
+pub use chain::{ChainError, WorkloadAuthority};
+pub use jwt::{JwtKeyError, JwtSigner};
 pub use profile::{Profile, Subject};
 
 /// The unit of most lifetimes.
@@ -76,25 +81,11 @@ impl Request {
     }
 }
 
-/// The facts about a CA's certificate that its user must check.
-#[derive(Debug)]
-pub struct Certificate {
-    /// The public key without its algorithm.
-    pub key: Vec<u8>,
-    /// When it expires.
-    pub expires: SystemTime,
-}
-
-impl Certificate {
-    /// Reads DER; `None` if it is no certificate.
-    #[must_use]
-    pub fn read(der: &[u8]) -> Option<Self> {
-        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-        Some(Self {
-            key: certificate.public_key().subject_public_key.data.to_vec(),
-            expires: certificate.validity().not_after.to_datetime().into(),
-        })
-    }
+/// Returns the public key of a DER certificate, without its algorithm; `None` if it is no certificate.
+#[must_use]
+pub fn public_key_of(der: &[u8]) -> Option<Vec<u8>> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    Some(chain::public_key(&certificate))
 }
 
 /// A CA with its key.
@@ -135,12 +126,6 @@ impl Authority {
         issuer.map(Self).map_err(CaError::Certificate)
     }
 
-    /// Returns whether this CA's key is the one that `certificate` certifies.
-    #[must_use]
-    pub fn has_key_of(&self, certificate: &Certificate) -> bool {
-        self.0.key().der_bytes() == certificate.key
-    }
-
     /// Makes a certificate for `known_key`, PEM, if that is a valid key, and otherwise for a new one.
     ///
     /// # Errors
@@ -157,7 +142,7 @@ impl Authority {
             .map_or_else(KeyPair::generate, Ok)
             .map_err(CaError::Sign)?;
         Ok(Pair {
-            certificate: self.certify(&key, subject, now, life)?,
+            certificate: self.certify(&key, subject, now, life)?.pem(),
             key: key.serialize_pem(),
         })
     }
@@ -173,7 +158,7 @@ impl Authority {
         now: SystemTime,
         life: Duration,
     ) -> Result<String, CaError> {
-        self.certify(&request.0, subject, now, life)
+        Ok(self.certify(&request.0, subject, now, life)?.pem())
     }
 
     /// Makes a revocation list, PEM, with one serial number.
@@ -204,10 +189,10 @@ impl Authority {
         subject: Subject<'_>,
         now: SystemTime,
         life: Duration,
-    ) -> Result<String, CaError> {
+    ) -> Result<rcgen::Certificate, CaError> {
         let mut params = valid_for(now, life)?;
         subject.describe(&mut params)?;
-        Ok(params.signed_by(key, &self.0).map_err(CaError::Sign)?.pem())
+        params.signed_by(key, &self.0).map_err(CaError::Sign)
     }
 }
 

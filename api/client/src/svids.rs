@@ -1,7 +1,7 @@
-//! SPIFFE certificates, for the agent.
+//! SPIFFE certificates and tokens, for the agent.
 
 use clustermesh_api::v1::svids_client::SvidsClient;
-use clustermesh_api::v1::{SignSvidRequest, SignSvidResponse};
+use clustermesh_api::v1::{SignJwtRequest, SignJwtResponse, SignSvidRequest, SignSvidResponse};
 use rcgen::KeyPair;
 
 use crate::enrolment::signing_request;
@@ -39,6 +39,19 @@ impl Client {
         request: SignSvidRequest,
     ) -> Result<SignSvidResponse, ClientError> {
         let answer = SvidsClient::new(self.channel()).sign(timed(request)).await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.fault(status))
+    }
+
+    /// Requests a JWT SVID for one of this node's workloads.
+    ///
+    /// # Errors
+    /// The call failed, or the server refused it.
+    pub async fn sign_jwt(&self, request: SignJwtRequest) -> Result<SignJwtResponse, ClientError> {
+        let answer = SvidsClient::new(self.channel())
+            .sign_jwt(timed(request))
+            .await;
         answer
             .map(tonic::Response::into_inner)
             .map_err(|status| self.fault(status))

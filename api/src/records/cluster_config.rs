@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -11,6 +9,7 @@ use serde_json::{Map, Value};
 use super::{
     error::DecodeError,
     json::{self, is_default, null_is_default},
+    spiffe::SpiffeTrust,
 };
 
 /// A cluster's id and what its store can do.
@@ -48,9 +47,9 @@ pub struct ClusterConfigExtension {
     /// In a copy: pods have stand-in addresses where their range is the reader's own too.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_ins: bool,
-    /// Roots of the cluster's SPIFFE trust domain, DER in base64. Empty: the cluster issues no SVIDs.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub spiffe_roots: Vec<String>,
+    /// The cluster's SPIFFE trust domain. Without roots, the cluster issues no SVIDs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub spiffe: SpiffeTrust,
     /// Fields of newer writers, passed through.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
@@ -175,16 +174,22 @@ impl ClusterConfig {
         self.extend(|extension| extension.stand_ins = stand_ins);
     }
 
-    /// Roots of the cluster's SPIFFE trust domain, DER. One that is no base64 has no bytes.
-    pub fn spiffe_roots(&self) -> impl Iterator<Item = Vec<u8>> {
-        let roots = self.extension.iter().flat_map(|held| &held.spiffe_roots);
-        roots.map(|root| STANDARD.decode(root).unwrap_or_default())
+    /// The cluster's SPIFFE trust domain.
+    #[must_use]
+    pub fn into_spiffe(self) -> SpiffeTrust {
+        self.extension.unwrap_or_default().spiffe
     }
 
-    /// Sets [`Self::spiffe_roots`].
-    pub fn set_spiffe_roots(&mut self, roots: &[Vec<u8>]) {
-        let roots = roots.iter().map(|root| STANDARD.encode(root)).collect();
-        self.extend(|extension| extension.spiffe_roots = roots);
+    /// The same; `None` if the cluster publishes no root.
+    #[must_use]
+    pub fn spiffe(&self) -> Option<&SpiffeTrust> {
+        let trust = &self.extension.as_ref()?.spiffe;
+        (!trust.roots.is_empty()).then_some(trust)
+    }
+
+    /// Sets [`Self::spiffe`].
+    pub fn set_spiffe(&mut self, trust: SpiffeTrust) {
+        self.extend(|extension| extension.spiffe = trust);
     }
 
     fn extend(&mut self, change: impl FnOnce(&mut ClusterConfigExtension)) {

@@ -402,6 +402,15 @@ mod tests {
     }
 
     #[test]
+    fn the_servers_pod_may_read_an_outside_spiffe_ca_and_follows_it() {
+        let issuer = "spiffe.jwtIssuer=https://id.example.net/east";
+        let text = set(&["spiffe.enabled=true", "spiffe.caSecret=theirs", issuer]).unwrap();
+        assert!(text.contains(r#"resourceNames: ["theirs", clustermesh-spiffe-jwt]"#));
+        assert!(text.contains("- --spiffe-jwt-issuer=https://id.example.net/east\n"));
+        assert_eq!(text.matches("- --spiffe-ca-secret=theirs\n").count(), 2);
+    }
+
+    #[test]
     fn only_the_server_reads_the_spiffe_ca_and_only_if_it_is_enabled() {
         assert!(!set(&[]).unwrap().contains("spiffe"));
         let text = set(&["spiffe.enabled=true", "ui.enabled=true"]).unwrap();

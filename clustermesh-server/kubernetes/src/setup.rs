@@ -33,6 +33,7 @@ pub use machines::MachineArgs;
 pub use node::{NodeArgs, RemoveArgs, node, remove_cni};
 pub use renewal::{renew_node, renew_server, renew_ui};
 pub use server::{ServerArgs, server};
+pub use spiffe::SpiffeArgs;
 pub use ui::{UiArgs, ui};
 
 /// Pause between two looks at something that another pod makes.

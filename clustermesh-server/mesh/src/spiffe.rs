@@ -1,24 +1,41 @@
-//! Workload identity: the SPIFFE ID that a node may request, and the roots that a cluster may publish.
+//! Workload identity: the SPIFFE ID that a node may request, and the keys that a cluster may publish.
 //!
 //! A trust domain has the name of its cluster. No record names a domain, so no peer can claim another's.
 
+pub mod rotation;
+
 use std::collections::HashMap;
 
-use clustermesh_api::RecordKey;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clustermesh_api::limits::{MAX_SPIFFE_ROOT_BYTES, MAX_SPIFFE_ROOTS, MAX_SVIDS_PER_MINUTE};
 use clustermesh_api::names::{POD_UID_ANNOTATION, trust_domain_id};
-use clustermesh_api::records::ClusterConfig;
-use clustermesh_api::v1::SignSvidRequest;
+use clustermesh_api::records::{JwtKey, SpiffeRoot};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::enrolment::{is_of_pod, member, stored_workload};
-use crate::keys;
 use crate::reader::Reader;
 
 /// The account of a Workload that names none, as in Kubernetes.
 const DEFAULT_ACCOUNT: &str = "default";
 const MINUTE_MS: u64 = 60_000;
+/// The prime and the coefficient b of the curve P-256 (SEC 2, 2.4.2).
+const P256_PRIME: &[u8] = b"ffffffff00000001000000000000000000000000ffffffffffffffffffffffff";
+const P256_B: &[u8] = b"5ac635d8aa3a93e7b3ebbd55769886bc651d06b0cc53b0f63bce3c3e27d2604b";
+const KEY_ID_BYTES_MAX: usize = 64;
+
+/// The Workload for which a node requests an SVID.
+#[derive(Clone, Copy, Debug)]
+pub struct Asked<'a> {
+    /// Its namespace.
+    pub namespace: &'a str,
+    /// Its name.
+    pub name: &'a str,
+    /// Empty if the container runtime has named none.
+    pub pod_uid: &'a str,
+}
 
 /// Why a node gets no SVID for a Workload. The text completes "Workload NAMESPACE/NAME".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,9 +79,9 @@ pub fn identify(
     reader: &dyn Reader,
     cluster: &str,
     node: &str,
-    asked: &SignSvidRequest,
+    asked: Asked<'_>,
 ) -> Result<String, SvidRefused> {
-    let stored = stored_workload(reader, &asked.namespace, &asked.name);
+    let stored = stored_workload(reader, asked.namespace, asked.name);
     let workload = stored.ok_or(SvidRefused::Unknown)?.object;
     let (metadata, spec) = (&workload.metadata, &workload.spec);
     // A VM runs no pods, even if a pod names it as its node.
@@ -80,28 +97,20 @@ pub fn identify(
         None if uid.is_some() => return Err(SvidRefused::StaticPod),
         None => DEFAULT_ACCOUNT,
     };
-    if !asked.pod_uid.is_empty() && uid.is_some_and(|uid| *uid != asked.pod_uid) {
+    if !asked.pod_uid.is_empty() && uid.is_some_and(|uid| uid != asked.pod_uid) {
         return Err(SvidRefused::OtherPod);
     }
     let (domain, namespace) = (trust_domain_id(cluster), &metadata.namespace);
     Ok(format!("{domain}/ns/{namespace}/sa/{account}"))
 }
 
-/// Returns whether the cluster's bundle has this root. Without it, nobody could verify an SVID.
-#[must_use]
-pub fn is_published(reader: &dyn Reader, cluster: &str, root: &[u8]) -> bool {
-    let key = keys::bytes(&RecordKey::ClusterConfig {
-        cluster: cluster.to_owned(),
-    });
-    let config = reader.get(&key).map(|kv| ClusterConfig::decode(&kv.value));
-    matches!(config, Some(Ok(config)) if config.spiffe_roots().any(|held| held == root))
-}
-
-/// Why a list of roots is no bundle.
+/// Why keys are no bundle.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BundleError {
     /// Too many roots, or one is too large.
-    #[error("a bundle has at most {MAX_SPIFFE_ROOTS} roots of {MAX_SPIFFE_ROOT_BYTES} bytes each")]
+    #[error(
+        "a bundle has at most {MAX_SPIFFE_ROOTS} roots of {MAX_SPIFFE_ROOT_BYTES} bytes each, and as many JWT keys"
+    )]
     TooLarge,
     /// One unreadable root makes clients reject the bundles of all trust domains.
     #[error("a root is no valid X.509 certificate")]
@@ -112,20 +121,66 @@ pub enum BundleError {
     /// The root names another trust domain.
     #[error("a root is for {0:?}, which is not the cluster's trust domain")]
     OtherDomain(String),
+    /// As with roots, clients would reject all bundles.
+    #[error(
+        "a JWT key is no valid P-256 key, and no RSA key with 2048 to 4096 bits and the exponent 65537"
+    )]
+    JwtKey,
 }
 
-/// Checks the roots, DER, that `cluster` publishes.
+/// Checks the keys that `cluster` publishes.
 ///
 /// # Errors
 /// The first broken rule.
-pub fn check_bundle(cluster: &str, roots: &[Vec<u8>]) -> Result<(), BundleError> {
-    if roots.len() > MAX_SPIFFE_ROOTS || roots.iter().any(|der| der.len() > MAX_SPIFFE_ROOT_BYTES) {
+pub fn check_bundle<'a>(
+    cluster: &str,
+    roots: impl ExactSizeIterator<Item = &'a SpiffeRoot>,
+    mut jwt_keys: impl ExactSizeIterator<Item = &'a JwtKey>,
+) -> Result<(), BundleError> {
+    if roots.len().max(jwt_keys.len()) > MAX_SPIFFE_ROOTS {
         return Err(BundleError::TooLarge);
     }
-    roots.iter().try_for_each(|der| check_root(cluster, der))
+    for root in roots {
+        check_root(cluster, &root.der())?;
+    }
+    let are_valid = jwt_keys.all(|key| is_valid(key) == Some(true));
+    are_valid.then_some(()).ok_or(BundleError::JwtKey)
+}
+
+fn is_valid(key: &JwtKey) -> Option<bool> {
+    let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
+    let is_usable = match [&*key.kty, &key.alg, &key.crv, &key.e] {
+        ["EC", "ES256", "P-256", ""] => {
+            key.n.is_empty() && is_on_p256(&bytes(&key.x)?, &bytes(&key.y)?)?
+        }
+        ["RSA", "RS256", "", "AQAB"] => {
+            let n = bytes(&key.n)?;
+            let has_size = (256..=512).contains(&n.len()) && *n.first()? != 0;
+            has_size && n.last()? % 2 == 1 && key.x.is_empty() && key.y.is_empty()
+        }
+        _ => false,
+    };
+    Some(is_usable && (1..=KEY_ID_BYTES_MAX).contains(&key.kid.len()))
+}
+
+/// y² = x³ - 3x + b
+fn is_on_p256(x: &[u8], y: &[u8]) -> Option<bool> {
+    if (x.len(), y.len()) != (32, 32) {
+        return Some(false);
+    }
+    let (prime, b) = (
+        BigUint::parse_bytes(P256_PRIME, 16)?,
+        BigUint::parse_bytes(P256_B, 16)?,
+    );
+    let [x, y] = [x, y].map(BigUint::from_bytes_be);
+    let is_reduced = x < prime && y < prime;
+    Some(is_reduced && (y.pow(2) + &x * 3_u32) % &prime == (x.pow(3) + b) % &prime)
 }
 
 fn check_root(cluster: &str, der: &[u8]) -> Result<(), BundleError> {
+    if der.len() > MAX_SPIFFE_ROOT_BYTES {
+        return Err(BundleError::TooLarge);
+    }
     let Ok(([], root)) = X509Certificate::from_der(der) else {
         return Err(BundleError::Malformed);
     };
@@ -141,6 +196,7 @@ fn check_root(cluster: &str, der: &[u8]) -> Result<(), BundleError> {
     let names = root.subject_alternative_name().ok().flatten();
     for name in names.iter().flat_map(|names| &names.value.general_names) {
         if let GeneralName::URI(uri) = name
+            && uri.starts_with("spiffe:")
             && *uri != trust_domain_id(cluster)
         {
             return Err(BundleError::OtherDomain((*uri).to_owned()));

@@ -47,11 +47,11 @@ fn at(path: &Path) -> impl Fn(&dyn fmt::Display) -> String {
     move |error: &dyn fmt::Display| format!("{}: {error}", path.display())
 }
 
-/// Reads a CA's certificate, and its key, which only its owner may read.
+/// Reads a private key, which only its owner may read.
 ///
 /// # Errors
-/// The file at fault, and why.
-pub fn read_authority(certificate: &Path, key: &Path) -> Result<Authority, String> {
+/// The file, and what is wrong with it.
+pub fn read_signing_key(key: &Path) -> Result<String, String> {
     let mode = std::fs::metadata(key)
         .map_err(|error| at(key)(&error))?
         .permissions()
@@ -62,7 +62,11 @@ pub fn read_authority(certificate: &Path, key: &Path) -> Result<Authority, Strin
             mode & 0o777
         )));
     }
-    let key_pem = std::fs::read_to_string(key).map_err(|error| at(key)(&error))?;
+    std::fs::read_to_string(key).map_err(|error| at(key)(&error))
+}
+
+fn read_authority(certificate: &Path, key: &Path) -> Result<Authority, String> {
+    let key_pem = read_signing_key(key)?;
     let pem = std::fs::read_to_string(certificate).map_err(|error| at(certificate)(&error))?;
     let ca = Pair {
         certificate: pem,

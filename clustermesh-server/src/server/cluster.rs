@@ -215,13 +215,9 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
     store
         .seed_auth(crate::auth::seed(&parts.settings.name))
         .await?;
-    let roots = parts
-        .spiffe
-        .as_ref()
-        .map_or(&[][..], |issuer| &issuer.roots);
     let config = Arc::clone(&parts.current.borrow());
     let settings = config.with_peers(ClusterSettings::clone(&parts.settings));
-    own_records::write(&parts.planner, &settings, roots).await
+    own_records::write(&parts.planner, &settings, parts.spiffe.as_deref()).await
 }
 
 /// Writes the own records again when the peers change, because they name those with `allow_overlap`. Never returns.
@@ -352,6 +348,11 @@ fn start_controllers(
             drain.clone(),
         ),
     );
+    if let Some(issuer) = parts.spiffe.clone() {
+        let (config, planner) = (parts.current.clone(), parts.planner.clone());
+        let rotate = issuer.rotate(config, store.clone(), planner, metrics.spiffe.clone());
+        tasks.spawn("spiffe-rotation", rotate);
+    }
     let gossip = parts.gossip.clone();
     tasks.spawn("gossip", gossip.tell_others(store.clone(), drain.clone()));
     tasks.spawn(

@@ -41,7 +41,7 @@ pub async fn token(operator: &Client, uses: u32) -> CreateTokenResponse {
     operator.create_token(request).await.unwrap()
 }
 
-fn asking(made: &CreateTokenResponse, node: &str) -> Enrolling {
+pub fn asking(made: &CreateTokenResponse, node: &str) -> Enrolling {
     let token: JoinToken = made.token.parse().unwrap();
     Enrolling {
         url: made.url.clone(),

@@ -200,8 +200,13 @@ node:
   resources: {requests: {cpu: 50m, memory: 64Mi}}
 
 spiffe:
-  # Pods and VMs get X.509 SVIDs from their node's SPIFFE Workload API: docs/guides/spiffe.md
+  # Pods and VMs get X.509 and JWT SVIDs from their node's SPIFFE Workload API: docs/guides/spiffe.md
   enabled: false
+  # A Secret in the chart's namespace with your own CA for SVIDs, as cert-manager writes it: tls.crt, tls.key and ca.crt.
+  # Empty: the server creates a CA.
+  caSecret: ""
+  # The claim iss of JWT SVIDs: the https URL at which you publish the OIDC documents. See docs/guides/spiffe-jwt.md.
+  jwtIssuer: ""
 
 runtime:
   # A privileged pod on each node reports the processes of pods and enforces TracingPolicies. This also installs the CRDs of

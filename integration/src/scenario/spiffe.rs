@@ -49,20 +49,40 @@ pub fn lab_config() -> Result<LabConfig> {
     })
 }
 
-/// Gives both running clusters a CA for workloads, and joins the VM `db-1` to the second with the account `db`.
+/// Returns the directory with `ca.crt`, `ca.key` and `jwt.key` of a cluster's servers.
+///
+/// # Errors
+/// The lab's folder is not there.
+pub fn keys(cluster: &Cluster) -> Result<PathBuf> {
+    Ok(cluster
+        .authority()?
+        .join(format!("spiffe-{}", cluster.name())))
+}
+
+/// Creates a cluster's keys, and adds `[spiffe]` with further settings to its servers' configuration.
+///
+/// # Errors
+/// A file cannot be written.
+pub async fn configure(cluster: &Cluster, more: &str) -> Result<()> {
+    let directory = keys(cluster)?;
+    cluster.make_authority(&directory).await?;
+    let [certificate, key, jwt] = ["ca.crt", "ca.key", "jwt.key"].map(|name| directory.join(name));
+    let create = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out".split(' ');
+    run(Command::new("openssl").args(create).arg(&jwt)).await?;
+    let table = format!(
+        "\n[spiffe]\nca_cert = {certificate:?}\nca_key = {key:?}\njwt_key = {jwt:?}\n{more}"
+    );
+    cluster.edit_server_config(|config| config + &table)
+}
+
+/// Gives both running clusters keys for workloads, and joins the VM `db-1` to the second with the account `db`.
 /// `wrapper` is a command that runs the join command, or empty.
 ///
 /// # Errors
 /// A server does not restart, or the VM cannot join.
 pub async fn enable_and_join(lab: &mut Lab, wrapper: &str) -> Result<Machine> {
     for cluster in lab.clusters() {
-        let directory = cluster
-            .authority()?
-            .join(format!("spiffe-{}", cluster.name()));
-        cluster.make_authority(&directory).await?;
-        let [certificate, key] = ["ca.crt", "ca.key"].map(|name| directory.join(name));
-        let table = format!("\n[spiffe]\nca_cert = {certificate:?}\nca_key = {key:?}\n");
-        cluster.edit_server_config(|config| config + &table)?;
+        configure(cluster, "").await?;
     }
     lab.cluster_mut(0).stop_server(Signal::SIGTERM).await?;
     lab.cluster_mut(0).restart_server().await?;
@@ -197,6 +217,8 @@ pub async fn verify(svid: &Path, bundles: &Path, domain: &str) -> Result<()> {
                 purpose,
                 "-trusted",
                 &roots,
+                "-untrusted",
+                &svid,
                 &svid,
             ],
         )

@@ -14,7 +14,7 @@ use crate::records::{
     AddressOwner, ClusterConfig, ClusterName, EndpointGroup, NodeRecord, PodName,
     ServiceDeclaration, ServiceName, SliceRecord, WorkloadDeclaration, WorkloadName,
 };
-use crate::spiffe::Der;
+use crate::spiffe::Roots;
 
 /// A record's new value; `None` in an inner option means that it was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub enum Change {
         /// Other clusters that should get no new connections, by its operator's order.
         evacuates: Box<[ClusterName]>,
         /// Roots of its SPIFFE trust domain, if it issues SVIDs.
-        spiffe_roots: Option<Der>,
+        spiffe_roots: Option<Roots>,
     },
     /// The operator's order about a cluster, given in this one.
     Evacuation {

@@ -40,7 +40,7 @@ use crate::records::{
 };
 use crate::refused::{Reason, Refusal, Refused};
 use crate::settings::Settings;
-use crate::spiffe::Bundles;
+use crate::spiffe::{Bundles, Roots};
 
 use absence::Absence;
 use addresses::Addresses;
@@ -68,6 +68,7 @@ pub struct Model {
     settings: Settings,
     sources: Sources,
     spiffe_bundles: Bundles,
+    jwt_bundles: Bundles,
     nodes: Nodes,
     addresses: Addresses,
     pods: Pods,
@@ -116,6 +117,7 @@ impl Model {
         Self {
             sources: Sources::new(settings.cluster.clone(), settings.cluster_id),
             spiffe_bundles: Bundles::new(),
+            jwt_bundles: Bundles::new(),
             nodes: Nodes::default(),
             addresses: Addresses::default(),
             pods: Pods::default(),
@@ -157,6 +159,7 @@ impl Model {
     pub fn begin_listing(&mut self) {
         self.sources = Sources::new(self.settings.cluster.clone(), self.settings.cluster_id);
         self.spiffe_bundles.clear();
+        self.jwt_bundles.clear();
         self.nodes.begin_listing();
         self.addresses = Addresses::default();
         self.pods = Pods::default();
@@ -259,10 +262,7 @@ impl Model {
                 evacuates,
                 spiffe_roots,
             } => {
-                match spiffe_roots {
-                    Some(roots) => self.spiffe_bundles.insert(name.to_string(), roots),
-                    None => self.spiffe_bundles.remove(&*name),
-                };
+                self.set_spiffe_roots(&name, spiffe_roots);
                 self.mesh_changed = true;
                 if let Some(own) = config.filter(|_| *name == *self.settings.cluster) {
                     let local = own.is_policy_local.then(|| Box::from(&*name));
@@ -414,6 +414,25 @@ impl Model {
     #[must_use]
     pub fn spiffe_bundles(&self) -> &Bundles {
         &self.spiffe_bundles
+    }
+
+    /// The JWKS documents of those that issue JWT SVIDs.
+    #[must_use]
+    pub fn jwt_bundles(&self) -> &Bundles {
+        &self.jwt_bundles
+    }
+
+    fn set_spiffe_roots(&mut self, cluster: &str, roots: Option<Roots>) {
+        let (x509, jwt) = roots.map_or((None, None), |roots| (Some(roots.x509), roots.jwt));
+        for (bundles, keys) in [
+            (&mut self.spiffe_bundles, x509),
+            (&mut self.jwt_bundles, jwt),
+        ] {
+            match keys {
+                Some(keys) => bundles.insert(cluster.to_owned(), keys),
+                None => bundles.remove(cluster),
+            };
+        }
     }
 
     /// A workload of this cluster.

@@ -1,9 +1,10 @@
 //! The SVIDs of this node's workloads: when each is requested, and what the Workload API answers.
 //!
 //! Every workload gets an SVID before it asks. So a server outage affects no running workload until its SVID expires,
-//! and no caller can cause a signature. Times are wall-clock milliseconds, because the cache outlives the process.
+//! and no caller can cause a certificate. Times are wall-clock milliseconds, because the cache outlives the process.
 
 pub mod authority;
+pub mod jwt;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use clustermesh_api::records::SpiffeTrust;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Pause after a first failure. It doubles with each further one.
@@ -46,6 +48,28 @@ impl<'de> Deserialize<'de> for Der {
 /// Concatenated roots by trust domain, which is the name of the cluster that has published them.
 pub type Bundles = BTreeMap<String, Der>;
 
+/// The public keys of one trust domain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Roots {
+    /// Concatenated roots.
+    pub x509: Der,
+    /// A JWKS document, if the domain issues JWT SVIDs.
+    pub jwt: Option<Der>,
+}
+
+impl Roots {
+    /// Takes the keys of a cluster's record.
+    #[must_use]
+    pub fn of(trust: &SpiffeTrust) -> Self {
+        let keys: Vec<_> = trust.jwt_keys.iter().map(|jwt| &jwt.key).collect();
+        let document = || serde_json::json!({ "keys": keys }).to_string().into_bytes();
+        Self {
+            x509: Der(trust.roots.iter().flat_map(|root| root.key.der()).collect()),
+            jwt: (!keys.is_empty()).then(|| Der(document().into())),
+        }
+    }
+}
+
 /// One pod, or the VM itself. A later pod with the same name, address or namespace path is another holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
@@ -66,7 +90,7 @@ pub struct Holder {
 pub struct Svid {
     /// The SPIFFE ID.
     pub id: String,
-    /// The leaf certificate.
+    /// The leaf certificate, then any intermediate CAs.
     pub certificate: Der,
     /// PKCS #8.
     pub key: Der,
@@ -138,6 +162,8 @@ impl Entry {
 pub struct Cache {
     domain: String,
     bundles: Bundles,
+    #[serde(default)]
+    jwt_bundles: Bundles,
     entries: BTreeMap<u32, Entry>,
     #[serde(skip)]
     version: u64,
@@ -180,10 +206,12 @@ impl Cache {
         self.version
     }
 
-    /// Takes the published bundles. A change of the own roots renews all SVIDs. Returns whether anything changed.
+    /// Takes the published bundles. The loss of an own root renews all SVIDs. Returns whether anything changed.
     pub fn set_bundles(&mut self, mut bundles: Bundles) -> bool {
         let own = bundles.get(&self.domain);
-        if own != self.bundles.get(&self.domain) {
+        // A new root is appended. It does not sign yet, and peers may lack it.
+        let both = own.zip(self.bundles.get(&self.domain));
+        if !both.is_some_and(|(own, before)| own.0.starts_with(&before.0)) {
             self.entries.values_mut().for_each(Entry::invalidate);
         }
         if own.is_none() {

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::config::Spiffe;
 use super::metrics::SpiffeMetrics;
-use super::{socket, svids};
+use super::{jwt, socket, svids};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::Feature;
@@ -74,9 +74,15 @@ impl Feature for SpiffeFeature {
             "spiffe-store",
             svids::store(node.clone(), cache.subscribe(), metrics.clone()),
         );
+        let input = node.inputs.track("spiffe-jwt", &[Topic::Mesh]);
+        drain.spawn(
+            "spiffe-jwt",
+            jwt::follow(node.clone(), cache.clone(), input),
+        );
+        let jwts = jwt::Jwts::new(node, client.clone(), metrics.clone());
         drain.spawn(
             "spiffe-api",
-            socket::run(node.clone(), cache.subscribe(), metrics.clone()),
+            socket::run(node.clone(), cache.subscribe(), jwts, metrics.clone()),
         );
         Ok(())
     }

@@ -26,6 +26,7 @@ use tracing::{debug, info, warn};
 
 use super::api::Api;
 use super::attest::Attestor;
+use super::jwt::Jwts;
 use super::metrics::SpiffeMetrics;
 use crate::base::config::Config;
 use crate::base::metrics::label;
@@ -53,7 +54,12 @@ pub(super) fn path(config: &Config) -> PathBuf {
 }
 
 /// Serves the API whenever the cluster issues SVIDs.
-pub(super) async fn run(node: Node, cache: watch::Receiver<Cache>, metrics: SpiffeMetrics) {
+pub(super) async fn run(
+    node: Node,
+    cache: watch::Receiver<Cache>,
+    jwts: Jwts,
+    metrics: SpiffeMetrics,
+) {
     let (path, mut changes) = (path(&node.config), cache.clone());
     let mut last = LastFault::default();
     loop {
@@ -76,6 +82,7 @@ pub(super) async fn run(node: Node, cache: watch::Receiver<Cache>, metrics: Spif
         let server = Arc::new(Server {
             attestor,
             cache: cache.clone(),
+            jwts: jwts.clone(),
             connections: Permits::new(OPEN_MAX, OPEN_OF_ONE_MAX),
             streams: Permits::new(OPEN_MAX, OPEN_OF_ONE_MAX),
             metrics: metrics.clone(),
@@ -108,6 +115,7 @@ fn listen(node: &Node, path: &Path) -> anyhow::Result<(UnixListener, Attestor)> 
 struct Server {
     attestor: Attestor,
     cache: watch::Receiver<Cache>,
+    jwts: Jwts,
     connections: Permits,
     streams: Permits,
     metrics: SpiffeMetrics,
@@ -142,6 +150,7 @@ impl Server {
         let api = SpiffeWorkloadApiServer::new(Api {
             caller,
             cache: self.cache.clone(),
+            jwts: self.jwts.clone(),
             streams: self.streams.clone(),
             metrics: self.metrics.clone(),
         });

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::enrolment::RENEWED_AFTER;
-use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, ui};
+use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, spiffe, ui};
 use crate::certificates::POD_RENEWED_AFTER;
 use crate::cluster::SERVER_LABEL;
 
@@ -70,11 +70,16 @@ async fn follow_nodes(client: &Client, args: &NodeArgs) {
 }
 
 /// Keeps the server's certificate valid, and that of operators in its pod. Also takes snapshots of the data, and
-/// tells the server of changed peers. Does not end.
+/// tells the server of changed peers and keys of SVIDs. Does not end.
 pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let path = server::certificate_path(args);
     let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));
-    tokio::join!(renewals, snapshots::keep(args), peers::follow(client, args));
+    tokio::join!(
+        renewals,
+        snapshots::keep(args),
+        peers::follow(client, args),
+        spiffe::follow(client, args)
+    );
 }
 
 /// Keeps the certificate of the page's pod valid. Does not end.

@@ -13,6 +13,7 @@ use tracing::info;
 
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
+use super::spiffe::SpiffeArgs;
 use super::{handover, path_value, peers, replace, replicas, section, settings};
 use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
@@ -78,9 +79,9 @@ pub struct ServerArgs {
     /// Selectors in the rules of policies mean only this cluster, unless they name one
     #[arg(long)]
     pub policy_default_local_cluster: bool,
-    /// Issue SPIFFE certificates to workloads
-    #[arg(long)]
-    pub spiffe: bool,
+    /// Certificates and tokens of workloads
+    #[command(flatten)]
+    pub svids: SpiffeArgs,
     /// Certificates of nodes
     #[command(flatten)]
     pub giving: GivingArgs,
@@ -278,7 +279,7 @@ mod tests {
             snapshot_hours: 6,
             snapshots_kept: 12,
             policy_default_local_cluster: false,
-            spiffe: false,
+            svids: SpiffeArgs::default(),
             giving: GivingArgs::default(),
             machines: MachineArgs::default(),
         };

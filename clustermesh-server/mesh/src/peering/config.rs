@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::IdentitySplit;
 use clustermesh_api::keys::{Kind, Origin, RecordKey, Tree};
-use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
+use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode, SpiffeTrust};
 use clustermesh_api::stand_in::{StandInError, StandIns};
 use clustermesh_api::validate::{ClusterError, check_cluster};
 
@@ -230,7 +230,9 @@ pub fn accept_config(
 }
 
 fn refused_bundle(peer: &str, config: &ClusterConfig) -> Option<BundleError> {
-    check_bundle(peer, &Vec::from_iter(config.spiffe_roots())).err()
+    let trust = &config.extension.as_ref()?.spiffe;
+    let roots = trust.roots.iter().map(|root| &root.key);
+    check_bundle(peer, roots, trust.jwt_keys.iter().map(|jwt| &jwt.key)).err()
 }
 
 /// The peer's configuration as our agents read it: the data is in the cache, with canaries. Evacuation orders of the
@@ -252,7 +254,7 @@ pub fn copied_config(
     config.capabilities.cached = true;
     config.set_stand_ins(has_stand_ins);
     if refused_bundle(peer, &config).is_some() {
-        config.set_spiffe_roots(&[]);
+        config.set_spiffe(SpiffeTrust::default());
     }
     if !follows {
         config.set_evacuates(BTreeMap::new());
@@ -275,7 +277,7 @@ impl Peer {
     pub fn warning(&self) -> Option<String> {
         let peer = &self.cluster;
         let bundle = self.refused_bundle.as_ref().map(|error| {
-            format!("the SPIFFE bundle of {peer} is refused, so its SVIDs are not trusted here: {error}; fix spiffe.ca_cert there")
+            format!("the SPIFFE bundle of {peer} is refused, so its SVIDs are not trusted here: {error}; fix the files of [spiffe] there")
         });
         let all = self.overlap_warning().into_iter().chain(bundle);
         all.reduce(|first, second| format!("{first}. Also, {second}"))

@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
+use clustermesh_api::records::{ClusterConfig, Published, SpiffeTrust};
 use proptest::prelude::*;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, SanType};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, PublicKeyData as _, SanType};
 use serde_json::json;
 
 use super::*;
@@ -10,13 +11,12 @@ use crate::peering::{accept_config, copied_config};
 use crate::test_support::{Lab, commit, with, workload};
 
 fn ask(lab: &Lab, node: &str, name: &str, pod_uid: &str) -> Result<String, SvidRefused> {
-    let asked = SignSvidRequest {
-        namespace: "shop".to_owned(),
-        name: name.to_owned(),
-        pod_uid: pod_uid.to_owned(),
-        ..SignSvidRequest::default()
+    let asked = Asked {
+        namespace: "shop",
+        name,
+        pod_uid,
     };
-    identify(&lab.reader, "c1", node, &asked)
+    identify(&lab.reader, "c1", node, asked)
 }
 
 fn id(account: &str) -> Result<String, SvidRefused> {
@@ -118,20 +118,78 @@ fn a_bad_bundle_is_left_out_of_the_copy_and_the_peer_stays() {
             Some(BundleError::TooLarge),
         ),
     ] {
-        let mut config = ClusterConfig {
-            id: 2,
-            ..ClusterConfig::default()
-        };
-        config.set_spiffe_roots(&roots);
-        let value = config.encode();
-        let peer =
-            accept_config(&Lab::new().settings, "c2", Some(&value), &BTreeMap::new()).unwrap();
-        assert_eq!(peer.refused_bundle, refused);
-        assert_eq!(peer.warning().is_some(), refused.is_some());
-        let copy =
-            ClusterConfig::decode(&copied_config("c2", &value, false, false).unwrap()).unwrap();
-        let wanted = if refused.is_some() { Vec::new() } else { roots };
-        assert_eq!(Vec::from_iter(copy.spiffe_roots()), wanted);
+        assert_eq!(refusal(&roots, jwt_key()), refused);
+    }
+}
+
+fn jwt_key() -> JwtKey {
+    let pair = KeyPair::generate().unwrap();
+    let (x, y) = pair.der_bytes()[1..].split_at(32);
+    let [x, y] = [x, y].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+    let key = json!({"kid": "k", "kty": "EC", "alg": "ES256", "crv": "P-256", "x": x, "y": y});
+    serde_json::from_value(key).unwrap()
+}
+
+/// Returns why the bundle of the peer `c2` is refused, and checks that the copy has it otherwise.
+fn refusal(roots: &[Vec<u8>], key: JwtKey) -> Option<BundleError> {
+    fn published<K: Default>(key: K) -> Published<K> {
+        Published {
+            key,
+            ..Published::default()
+        }
+    }
+    let trust = SpiffeTrust {
+        roots: roots
+            .iter()
+            .map(|der| published(SpiffeRoot::new(der)))
+            .collect(),
+        jwt_keys: vec![published(key)],
+        ..SpiffeTrust::default()
+    };
+    let mut config = ClusterConfig {
+        id: 2,
+        ..ClusterConfig::default()
+    };
+    config.set_spiffe(trust.clone());
+    let value = config.encode();
+    let peer = accept_config(&Lab::new().settings, "c2", Some(&value), &BTreeMap::new()).unwrap();
+    assert_eq!(peer.warning().is_some(), peer.refused_bundle.is_some());
+    let copy = ClusterConfig::decode(&copied_config("c2", &value, false, false).unwrap()).unwrap();
+    assert_eq!(
+        copy.spiffe(),
+        peer.refused_bundle.is_none().then_some(&trust)
+    );
+    peer.refused_bundle
+}
+
+#[test]
+fn a_peers_jwt_key_that_clients_cannot_read_is_refused() {
+    let roots = [root(None, IsCa::Ca(BasicConstraints::Unconstrained))];
+    let rsa = |n: &[u8]| {
+        let key = json!({"kid": "k", "kty": "RSA", "alg": "RS256", "e": "AQAB", "n": URL_SAFE_NO_PAD.encode(n)});
+        serde_json::from_value::<JwtKey>(key).unwrap()
+    };
+    assert_eq!(refusal(&roots, rsa(&[0xff; 256])), None);
+    let off_curve = JwtKey {
+        y: jwt_key().y,
+        ..jwt_key()
+    };
+    let unnamed = JwtKey {
+        kid: String::new(),
+        ..jwt_key()
+    };
+    let symmetric = JwtKey {
+        kty: "oct".to_owned(),
+        ..jwt_key()
+    };
+    for key in [
+        off_curve,
+        unnamed,
+        symmetric,
+        rsa(&[0xff; 128]),
+        rsa(&[0xfe; 256]),
+    ] {
+        assert_eq!(refusal(&roots, key), Some(BundleError::JwtKey));
     }
 }
 

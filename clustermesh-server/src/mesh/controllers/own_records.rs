@@ -12,6 +12,7 @@ use clustermesh_api::records::{
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::evacuation;
+use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::{Draft, Reader};
 use clustermesh_process::Drain;
 use tonic::Status;
@@ -19,6 +20,7 @@ use tracing::warn;
 
 use crate::mesh::planner::Planner;
 use crate::metrics::ControllerMetrics;
+use crate::spiffe::Issuer;
 use crate::store::Store;
 
 /// Pause before canaries that could not be written are tried again.
@@ -31,7 +33,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub async fn write(
     planner: &Planner,
     settings: &ClusterSettings,
-    spiffe_roots: &[Vec<u8>],
+    spiffe: Option<&Issuer>,
 ) -> Result<(), Status> {
     let mut config = ClusterConfig {
         id: settings.id,
@@ -47,13 +49,18 @@ pub async fn write(
     };
     config.set_overlaps(settings.overlapping_peers.clone());
     config.set_policy_default_local_cluster(settings.policy_default_local_cluster);
-    config.set_spiffe_roots(spiffe_roots);
+    let spiffe = spiffe.map(|issuer| (issuer.holdings(), issuer.jwt_issuer()));
     let key = RecordKey::ClusterConfig {
         cluster: settings.name.clone(),
     };
     let settings = settings.clone();
-    put(planner, move |draft, _| {
+    put(planner, move |draft, now| {
         let mut config = config.clone();
+        if let Some((held, jwt_issuer)) = &spiffe {
+            let mut trust = rotation::advanced(draft, &settings.name, held, now);
+            trust.jwt_issuer.clone_from(jwt_issuer);
+            config.set_spiffe(trust);
+        }
         evacuation::announce(draft, &settings, &mut config);
         draft.put(key.to_bytes(), config.encode());
     })

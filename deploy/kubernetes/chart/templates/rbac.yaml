@@ -46,7 +46,12 @@ rules:
   {{- if .Values.spiffe.enabled }}
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [clustermesh-spiffe-ca]
+    {{- if .Values.spiffe.caSecret }}
+    resourceNames: [{{ .Values.spiffe.caSecret | quote }}, clustermesh-spiffe-jwt]
+    {{- end }}
+    {{- if not .Values.spiffe.caSecret }}
+    resourceNames: [clustermesh-spiffe-ca, clustermesh-spiffe-jwt]
+    {{- end }}
     verbs: [get]
   {{- end }}
   # A pod that is not where the data lies deletes itself, and starts there.

@@ -69,6 +69,12 @@ spec:
             {{- end }}
             {{- if .Values.spiffe.enabled }}
             - --spiffe
+            {{- if .Values.spiffe.caSecret }}
+            - --spiffe-ca-secret={{ .Values.spiffe.caSecret }}
+            {{- end }}
+            {{- if .Values.spiffe.jwtIssuer }}
+            - --spiffe-jwt-issuer={{ .Values.spiffe.jwtIssuer }}
+            {{- end }}
             {{- end }}
             {{- if .Values.ui.enabled }}
             - --ui
@@ -166,6 +172,12 @@ spec:
             - --snapshots=/var/lib/clustermesh/snapshots
             - --snapshot-hours={{ .Values.server.snapshots.hours }}
             - --snapshots-kept={{ .Values.server.snapshots.kept }}
+            {{- end }}
+            {{- if .Values.spiffe.enabled }}
+            - --spiffe
+            {{- if .Values.spiffe.caSecret }}
+            - --spiffe-ca-secret={{ .Values.spiffe.caSecret }}
+            {{- end }}
             {{- end }}
             {{- if .Values.machines.host }}
             - --machines-host={{ .Values.machines.host }}

@@ -28,6 +28,18 @@ async fn assert_denied(workload: Workload<'_>, reason: &str) {
     );
 }
 
+async fn assert_refused(workload: Workload<'_>, arguments: &[&str], reason: &str) {
+    let error = workload.run(arguments).await.unwrap_err().to_string();
+    assert!(error.contains(reason), "{error}");
+}
+
+/// Fetches a JWT SVID for the audience `db`.
+async fn token(workload: Workload<'_>) -> String {
+    let fetch = || async { workload.run(&["token", "db"]).await.map(Some) };
+    let report = until("a JWT SVID", fetch).await.unwrap();
+    report["token"].as_str().unwrap().to_owned()
+}
+
 /// Waits for an update in the one stream of a `watch`.
 async fn update(watch: &Process, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let found = until(what, || async {
@@ -66,10 +78,22 @@ async fn each_workload_gets_its_own_svid_and_nobody_else_gets_any() {
             .is_err()
     );
 
-    let (invalid, absent) = ("INVALID_ARGUMENT", "UNIMPLEMENTED");
+    let (jwt, vm) = (token(web).await, Workload::Vm(&machine, 0));
+    let validated = vm.run(&["validate", &jwt, "db"]).await.unwrap();
+    assert_eq!(validated["id"], id("a", "web"));
+    assert_refused(
+        vm,
+        &["validate", &jwt, "cart"],
+        "not for the given audience",
+    )
+    .await;
+    assert_refused(web, &["token", "db", &id("a", "cart")], "another SPIFFE ID").await;
+    assert_refused(Workload::Host(node), &["token", "db"], "hostNetwork").await;
+
+    let invalid = "INVALID_ARGUMENT";
     let guards = web.run(&["guards"]).await.unwrap();
     assert_eq!(guards["header"], json!([invalid, invalid]));
-    assert_eq!(guards["jwt"], json!([absent, absent, absent]));
+    assert_eq!(guards["jwt"], json!([invalid, invalid, invalid]));
     assert_eq!(
         guards["streams"],
         json!({"OK": 128, "RESOURCE_EXHAUSTED": 2})
@@ -107,6 +131,7 @@ async fn each_workload_gets_its_own_svid_and_nobody_else_gets_any() {
     let of_later = fetched(Workload::Pod(node, &later)).await;
     assert_eq!(of_later["id"], id("a", "web"));
     assert_ne!(of_later["serial"], of_web["serial"]);
+    assert_ne!(token(Workload::Pod(node, &later)).await, jwt);
 
     machine.paste(ALLOW_NOBODY).await.unwrap();
     machine.paste(START).await.unwrap();
@@ -141,10 +166,12 @@ async fn svids_outlast_an_outage_and_streams_follow_renewals_and_peers() {
     let dial = || async { spiffe::dial_vm(client, &address).await.map(Some) };
     until("mutual TLS", dial).await.unwrap();
     let before = fetched(client).await;
+    let vm = Workload::Vm(&machine, 0);
+    let of_vm = token(vm).await;
     let file = lab.cluster(0).node(0).state_folder().join("spiffe.json");
     let is_stored = || async {
         let text = std::fs::read_to_string(&file)?;
-        Ok((text.contains(&id("a", "web")) && text.contains(r#""b":"#)).then_some(()))
+        Ok((text.contains(&id("a", "web")) && text.matches(r#""b":"#).count() == 2).then_some(()))
     };
     until("the agent has stored it", is_stored).await.unwrap();
 
@@ -160,6 +187,9 @@ async fn svids_outlast_an_outage_and_streams_follow_renewals_and_peers() {
     let client = Workload::Pod(node, &web);
     assert_eq!(fetched(client).await, before);
     spiffe::dial_vm(client, &address).await.unwrap();
+    assert_eq!(token(vm).await, of_vm);
+    client.run(&["validate", &of_vm, "db"]).await.unwrap();
+    assert_refused(vm, &["token", "other"], "UNAVAILABLE").await;
 
     let cluster = lab.cluster_mut(0);
     cluster
@@ -195,6 +225,13 @@ async fn svids_outlast_an_outage_and_streams_follow_renewals_and_peers() {
     update(&long, "the peer's bundle goes", |seen| {
         seen["domains"] == json!(["a"])
     })
+    .await;
+    let client = Workload::Pod(cluster.node(0), &web);
+    assert_refused(
+        client,
+        &["validate", &of_vm, "db"],
+        "trust domain b is unknown",
+    )
     .await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -19,7 +19,7 @@ use crate::change::Change;
 use crate::policy::{PolicyName, Rules, Subject};
 use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, WorkloadDeclaration};
 use crate::refused::{Reason, Refusal};
-use crate::spiffe::Der;
+use crate::spiffe::Roots;
 
 impl Decoder {
     /// Returns the change; no record means that it was deleted. Records that this node reads elsewhere change nothing.
@@ -260,9 +260,9 @@ impl Decoder {
                 .collect(),
             _ => Box::default(),
         };
-        let roots: Vec<u8> = match &record {
-            Some(Record::ClusterConfig(config)) => config.spiffe_roots().flatten().collect(),
-            _ => Vec::new(),
+        let spiffe_roots = match &record {
+            Some(Record::ClusterConfig(config)) => config.spiffe().map(Roots::of),
+            _ => None,
         };
         let config = match record {
             Some(Record::ClusterConfig(config)) => Some(ClusterConfig {
@@ -281,7 +281,7 @@ impl Decoder {
             name: self.name_of(cluster),
             config,
             evacuates,
-            spiffe_roots: (!roots.is_empty()).then(|| Der(roots.into())),
+            spiffe_roots,
         }
     }
 

@@ -84,6 +84,15 @@ fn another_account_root_or_clock_renews_at_once_and_a_denial_withdraws() {
 }
 
 #[test]
+fn a_further_root_renews_nothing() {
+    let (mut cache, _) = signed();
+    assert!(cache.set_bundles([("east".to_owned(), Der([1, 2].into()))].into()));
+    assert_eq!(cache.due(HOUR_MS), None);
+    cache.set_bundles(bundles(&[("east", 2)]));
+    assert!(cache.due(HOUR_MS).is_some());
+}
+
+#[test]
 fn without_an_own_root_nothing_is_kept_and_no_key_is_ever_logged() {
     let (mut cache, pod) = signed();
     assert!(format!("{cache:?}").contains("key: 6 bytes"));
