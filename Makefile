@@ -89,6 +89,7 @@ references: ## Build the programs of others that tests and benchmarks compare ou
 	$(STEP) "building wireguard-go and boringtun" integration/references/build.sh wireguard
 	$(STEP) "building cnitool" integration/references/build.sh cnitool
 	$(STEP) "building a client of Tetragon's API" integration/references/build.sh tetragon
+	$(STEP) "building a workload on go-spiffe" integration/references/build.sh spiffe
 
 http-clients: ## Install the clients that the proxy is tried with: h2spec, gRPC's interoperability tests, websockets
 	@deploy/setup.sh go websockets
@@ -174,7 +175,7 @@ $(AREAS:%=test-%): test-%:
 	@integration/areas.sh run $* $(MAKE) --no-print-directory area-$*
 
 # Each area builds only what it needs.
-area-encryption area-network area-policy area-store: references
+area-encryption area-machines area-network area-policy area-store: references
 area-policy: http-clients
 area-egress area-store area-upgrade: older
 area-fabric: setup-fabric

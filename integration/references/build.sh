@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the programs of others that ours are judged by, once per version, into the cache folder, and prints where.
-# Usage: build.sh [etcd | wireguard | cnitool | kafka | tetragon | http]
+# Usage: build.sh [etcd | wireguard | cnitool | kafka | tetragon | spiffe | http]
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -70,6 +70,11 @@ build_cnitool() {
 build_tetragon() {
     cd tetragon
     build "tetragon-api-$(version_of github.com/cilium/tetragon/api)" tetragon-client=.
+}
+
+build_spiffe() {
+    cd spiffe
+    build "go-spiffe-$(version_of github.com/spiffe/go-spiffe/v2)" spiffe-client=.
 }
 
 build_http() {

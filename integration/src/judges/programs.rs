@@ -10,6 +10,8 @@ pub const ETCD_VERSION: &str = "3.7.3";
 const CNITOOL_VERSION: &str = "1.3.1";
 /// The release of Tetragon's API module on which a client is built.
 const TETRAGON_VERSION: &str = "1.7.0";
+/// The release of go-spiffe on which a workload is built.
+const GO_SPIFFE_VERSION: &str = "2.9.0";
 /// The versions of the Go modules in `integration/references/http`.
 const H2SPEC_VERSION: &str = "2.2.1+incompatible";
 const GRPC_VERSION: &str = "1.85.0";
@@ -127,6 +129,14 @@ pub fn cnitool() -> Result<PathBuf> {
 /// When it has not been built.
 pub fn tetragon_client() -> Result<PathBuf> {
     built(&format!("tetragon-api-{TETRAGON_VERSION}/tetragon-client"))
+}
+
+/// A workload on go-spiffe.
+///
+/// # Errors
+/// When it has not been built.
+pub fn go_spiffe() -> Result<PathBuf> {
+    built(&format!("go-spiffe-{GO_SPIFFE_VERSION}/spiffe-client"))
 }
 
 /// h2spec, which tests servers of HTTP/2.

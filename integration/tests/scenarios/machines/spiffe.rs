@@ -1,5 +1,7 @@
 //! The Workload API on a node and on a VM, through the SPIFFE project's Python client.
 
+mod rotation;
+
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::lab::machine::START;
