@@ -201,6 +201,26 @@ groups:
         annotations:
           summary: "{{ $labels.file }} on {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: "After that nobody takes connections from there. If programs renew it, their log says why they did not."
+      - alert: ClustermeshSpiffeFilesRefused
+        expr: clustermesh_server_spiffe_files_refused == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its CA or its JWT key for SVIDs"
+          description: "The server's log says why. It signs with its previous keys until it restarts."
+      - alert: ClustermeshSpiffeCaEndsSoon
+        expr: (clustermesh_server_spiffe_ca_end_seconds > 0) - time() < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The CA of SVIDs on {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          description: "Replace it before that. No SVID outlasts it."
+      - alert: ClustermeshSpiffeCannotSign
+        expr: rate(clustermesh_server_spiffe_refused_total{reason=~"no-key|unpublished-root|expired-root"}[5m]) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} signs no SVIDs: {{ $labels.reason }}"
+          description: "New pods get none, and those of running pods will expire. The server's log says why."
 
   - name: clustermesh-kubernetes
     rules:

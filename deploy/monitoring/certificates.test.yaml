@@ -17,3 +17,17 @@ tests:
             exp_annotations:
               summary: "server.crt on  ends in 5d 0h 0m 0s"
               description: "Issue it anew before that. Programs take a changed file without a restart."
+  # A server without SPIFFE reports 0.
+  - interval: 1h
+    input_series:
+      - {series: 'clustermesh_server_spiffe_ca_end_seconds{instance="off"}', values: "0x30"}
+      - {series: 'clustermesh_server_spiffe_ca_end_seconds{instance="s1"}', values: "172800x30"}
+    alert_rule_test:
+      - {alertname: ClustermeshSpiffeCaEndsSoon, eval_time: 23h, exp_alerts: []}
+      - alertname: ClustermeshSpiffeCaEndsSoon
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: s1}
+            exp_annotations:
+              summary: "The CA of SVIDs on s1 ends in 23h 0m 0s"
+              description: "Replace it before that. No SVID outlasts it."
