@@ -220,6 +220,11 @@ pub fn socket_transparent() -> Expression {
     new("socket", numbers([(1, 0), (2, REG_1)]))
 }
 
+/// Gives the packet to the listener at the port in [`REG_1`]. `FAMILY` (0 is both), `REG_PORT`.
+pub fn tproxy() -> Expression {
+    new("tproxy", numbers([(1, 0), (3, REG_1)]))
+}
+
 /// `DREG`, `MODULUS`, `TYPE` (1 is random).
 pub fn numgen(modulus: u32) -> Expression {
     new("numgen", numbers([(1, REG_1), (2, modulus), (3, 1)]))

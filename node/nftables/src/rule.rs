@@ -373,6 +373,13 @@ impl Rule {
             .then(op::exthdr_set(TCPOPT_MSS, 2, 2))
     }
 
+    /// `meta l4proto tcp tproxy to :PORT`
+    pub fn tproxy(self, port: u16) -> Self {
+        self.protocols(&[Protocol::Tcp])
+            .then(op::immediate(REG_1, &port.to_be_bytes()))
+            .then(op::tproxy())
+    }
+
     /// `ether saddr set ADDRESS`
     pub fn set_ether_source(self, address: [u8; 6]) -> Self {
         const ARPHRD_ETHER: u16 = 1;
