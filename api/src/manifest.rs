@@ -20,6 +20,7 @@ mod evacuation;
 mod kinds;
 mod load_balancer_ip;
 mod load_balancer_pool;
+mod mtls;
 mod multicluster;
 mod network_policy;
 mod nulls;
@@ -85,6 +86,7 @@ pub use load_balancer_pool::{
     AddressRange, KIND_LOAD_BALANCER_POOL, L2Announcement, LoadBalancerPoolManifest,
     LoadBalancerPoolSpec,
 };
+pub use mtls::{MTLS_LABEL, MtlsMode};
 pub use multicluster::{EXPORT_ANNOTATION, HOSTNAME_ANNOTATION, IMPORT_ANNOTATION, Import};
 pub use network_policy::{
     EgressRule, IngressRule, IpBlock, LabelOperator, LabelRequirement, LabelSelector,

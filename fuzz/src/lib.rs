@@ -29,6 +29,7 @@ mod routers;
 mod runtime;
 mod spiffe;
 mod stored;
+mod svids;
 mod txn;
 mod wireguard;
 
@@ -44,7 +45,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 28] = [
+pub const TARGETS: [Target; 29] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -109,6 +110,11 @@ pub const TARGETS: [Target; 28] = [
         name: "spiffe",
         run: spiffe::read,
         seeds: spiffe::seeds,
+    },
+    Target {
+        name: "peer_svid",
+        run: svids::read,
+        seeds: svids::seeds,
     },
     Target {
         name: "runtime_input",

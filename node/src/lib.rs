@@ -27,6 +27,7 @@ pub mod health;
 pub mod kernel;
 pub mod lb;
 pub mod masquerade;
+pub mod mtls;
 pub mod policy;
 pub mod proxy;
 pub mod runtime;

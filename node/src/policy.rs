@@ -9,6 +9,7 @@ mod feature;
 mod fqdn;
 mod host;
 mod moved_ports;
+mod mtls;
 mod quota;
 mod reconcile;
 mod state;
@@ -36,6 +37,7 @@ use crate::contract::node::Node;
 
 use fqdn::Names;
 pub(crate) use fqdn::{Askers, Heard, is_among, may_ask, now_unix_seconds};
+pub(crate) use mtls::Members;
 pub(crate) use state::POLICY_NAMES_FILE;
 
 metrics! {
@@ -98,6 +100,8 @@ struct Inner {
     grants: Option<BTreeMap<u32, Vec<Grant>>>,
     /// The HTTP rules that would hold if the policies in audit mode were enforced, too.
     audited_grants: BTreeMap<u32, Vec<Grant>>,
+    /// The identities that use mTLS; `None` until those behind the entries in the maps are known.
+    members: Option<Members>,
     /// Policies from the state directory, until the records have been read.
     stored: PolicyRecords,
 }
@@ -136,6 +140,7 @@ impl PolicyFeature {
         };
         node.settings
             .set_flag(CONFIG_POLICY, !inner.tables.policed.is_empty())?;
+        mtls::set_flag(&node, &inner.tables)?;
         let keeper = Self {
             names: Names::open(&node.files)?,
             dns: dns::Rules::open(&node.files)?,

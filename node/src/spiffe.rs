@@ -12,5 +12,6 @@ mod socket;
 mod svids;
 mod sys;
 
+pub(crate) use attest::holder;
 pub use feature::SpiffeFeature;
 pub use socket::directory;

@@ -43,6 +43,8 @@ impl Capability {
         "policy-reserved-peers",
         "further entities, reserved labels and protocols in policies",
     );
+    /// Other agents would accept clear text, and refuse tunnels.
+    pub(super) const MTLS: Self = Self::new("mtls", "transparent mTLS");
     /// Policies need it while the server's `policy_default_local_cluster` is on.
     pub const LOCAL_CLUSTER: Self = Self::new(
         "policy-default-local-cluster",

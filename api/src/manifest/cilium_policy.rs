@@ -2,6 +2,7 @@
 //!
 //! Some fields are read and not enforced yet. A rule allows nothing by them, and [`CiliumPolicyManifest::dropped`] names them.
 
+mod authentication;
 mod http;
 mod kafka;
 mod lowered;
@@ -21,6 +22,7 @@ use super::{
 };
 use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_default};
 
+pub(super) use authentication::SPIFFE_ID_LABEL;
 pub use http::{CiliumHeaderMatch, CiliumHttpRule, CiliumProxied};
 pub use kafka::{CiliumKafkaRule, KAFKA_API_KEYS, KAFKA_TOPIC_BYTES_MAX};
 pub use lowered::{GATEWAY_LABEL, GATEWAY_NAME_LABEL, UNNAMED_CLUSTER};
@@ -158,7 +160,7 @@ pub struct CiliumIngress {
     /// Kinds of ICMP messages, in place of ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub icmps: Option<Vec<CiliumIcmps>>,
-    /// Not enforced.
+    /// With `mode: required`, the rule allows only TCP with mTLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authentication: Option<Value>,
 }
@@ -201,7 +203,7 @@ pub struct CiliumEgress {
     /// Kinds of ICMP messages, in place of ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub icmps: Option<Vec<CiliumIcmps>>,
-    /// Not enforced.
+    /// With `mode: required`, the rule allows only TCP with mTLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authentication: Option<Value>,
 }
@@ -440,6 +442,7 @@ impl Definition for CiliumPolicyManifest {
             Capability::API_SERVER_DENIALS,
             Capability::OWN_NODE_DENIALS,
             Capability::RESERVED_PEERS,
+            Capability::MTLS,
         ],
         listing: Some(Listing {
             summary: "CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster",
@@ -475,6 +478,9 @@ impl Definition for CiliumPolicyManifest {
             };
             if rule.node_selector.is_none() && rule.sides().iter().any(denies_host) {
                 needs.insert(Capability::OWN_NODE_DENIALS);
+            }
+            if rule.names_spiffe_ids() || rule.authenticated().is_some() {
+                needs.insert(Capability::MTLS);
             }
             if rule.is_later(self.namespace()) {
                 needs.insert(Capability::RESERVED_PEERS);

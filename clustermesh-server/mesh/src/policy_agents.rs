@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::Record;
 use clustermesh_api::keys::{RecordKey, SESSIONS_PREFIX};
-use clustermesh_api::manifest::{Capabilities, Capability, Manifest, ManifestKind};
+use clustermesh_api::manifest::{Capabilities, Capability, MTLS_LABEL, Manifest, ManifestKind};
 
 use crate::claims::is_connected;
 use crate::keys;
@@ -46,9 +46,14 @@ pub fn check_agents(
         let before = in_force.as_ref().and_then(read);
         let before = before.map(|before| needs_with(settings, &before));
         let needed = &needs_with(settings, &manifest) - &before.unwrap_or_default();
-        let ignoring = behind
-            .iter()
-            .filter(|(_, missing)| !missing.is_disjoint(&needed));
+        // One old agent must not stop the new pods of all other nodes.
+        let only = match &manifest {
+            Manifest::Workload(workload) => workload.spec.node.as_ref(),
+            _ => None,
+        };
+        let ignoring = behind.iter().filter(|(node, missing)| {
+            only.is_none_or(|only| only == *node) && !missing.is_disjoint(&needed)
+        });
         let ignoring: Vec<&str> = ignoring.map(|(node, _)| node.as_str()).collect();
         if !ignoring.is_empty() {
             let name = &manifest.metadata().name;
@@ -117,7 +122,15 @@ pub fn check_reports(
 /// The capabilities that the stored manifests need.
 #[must_use]
 pub fn needed(reader: &dyn Reader, settings: &ClusterSettings) -> Capabilities {
-    let stored = guarded().flat_map(|kind| reader.list(kind.prefix().as_bytes()));
+    let stored = guarded().flat_map(|kind| {
+        // Workloads are many, and only those with this label need anything.
+        let label = MTLS_LABEL.as_bytes();
+        let may_need = move |kv: &Kv| {
+            *kind != ManifestKind::Workload || kv.value.windows(label.len()).any(|of| of == label)
+        };
+        let all = reader.list(kind.prefix().as_bytes());
+        all.into_iter().filter(may_need)
+    });
     let stored = stored.filter_map(|kv| read(&kv));
     stored.flat_map(|of| needs_with(settings, &of)).collect()
 }
@@ -199,6 +212,18 @@ mod tests {
         lab.apply(std::slice::from_ref(&for_pods));
         set(&mut lab, SessionState::Connected);
         assert!(passes(&lab, &for_pods, None));
+    }
+
+    #[test]
+    fn a_workload_with_mtls_waits_only_for_the_agent_of_its_node() {
+        let mut lab = Lab::new();
+        let behind = BTreeMap::from([("w1".to_owned(), Capability::all())]);
+        let strict = workload("a", &[(MTLS_LABEL, "strict")]);
+        let on = |node: &str| with(&strict, "/spec/node", node.into());
+        let passes = |json: Bytes| check_agents(&lab.reader, &example(), &[json], &behind).is_ok();
+        assert!(passes(on("w2")) && !passes(on("w1")) && !passes(strict.clone()));
+        lab.apply(std::slice::from_ref(&strict));
+        assert_eq!(needed(&lab.reader, &example()).len(), 1);
     }
 
     #[test]

@@ -37,6 +37,8 @@ pub const CONFIG_FLOWS_BRIEF: u32 = 1 << 9;
 pub const CONFIG_ROUTES: u32 = 1 << 10;
 /// [`NodeConfig::flags`], beside [`CONFIG_BALANCE`]: frontends may have [`crate::OUTSIDE_DSR`].
 pub const CONFIG_DSR: u32 = 1 << 11;
+/// [`NodeConfig::flags`]: some pods of this node have [`crate::POLICED_MTLS`].
+pub const CONFIG_MTLS: u32 = 1 << 15;
 /// [`NodeConfig::flags`]: netfilter leads DNS queries with [`crate::DNS_MARK`] to the node's resolver.
 pub const CONFIG_DNS: u32 = 1 << 16;
 /// [`NodeConfig::flags`]: the stand-by resolver takes these queries while the agent is down.

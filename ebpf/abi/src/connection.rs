@@ -137,8 +137,8 @@ pub struct ConnectionKey {
     pub protocol: u8,
     /// The owner of the entry: [`CONNECTION_OF_POD`] or one of the numbers after it.
     pub kind: u8,
-    /// Zero, except that the first byte is 1 for a connection that the node's proxy has begun. For fragments of a balanced
-    /// connection, the second byte is the kind of their side.
+    /// Zero, except that the first byte is 1 for a connection that the node's proxy has begun, and 2 for one of mTLS. For fragments of
+    /// a balanced connection, the second byte is the kind of their side.
     pub reserved: [u8; 2],
 }
 

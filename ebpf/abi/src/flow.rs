@@ -19,7 +19,7 @@ pub const HOOK_TO_NETWORK: u8 = 5;
 pub const HOOK_TO_PODS: u8 = 6;
 /// [`FlowRecord::hook`]: as [`HOOK_FROM_HOST`], packet of one of the agent's own probes. Users see it as that one.
 pub const HOOK_FROM_PROBE: u8 = 7;
-/// [`FlowRecord::hook`], set by the agent: the node's proxy, a request or response.
+/// [`FlowRecord::hook`]: the node's proxy, packet out of an mTLS tunnel. The agent sets it for a request or response.
 pub const HOOK_PROXY: u8 = 8;
 
 /// [`FlowRecord::verdict`]: delivered or forwarded on `path`.
@@ -27,6 +27,7 @@ pub const VERDICT_FORWARDED: u8 = 0;
 /// [`FlowRecord::verdict`]: dropped for `reason`.
 pub const VERDICT_DROPPED: u8 = 1;
 /// [`FlowRecord::verdict`], set by the agent: forwarded on `path`, though policies that are only on trial would drop it.
+/// The programs set it, without [`FlowRecord::policy_direction`], for a SYN that strict mTLS would drop.
 pub const VERDICT_AUDITED: u8 = 2;
 
 /// One packet as one program saw it.

@@ -90,8 +90,20 @@ pub const PROXY_OBSERVED_MARK_BIT: u32 = 1 << 6;
 /// The connection is for a VIP with routes, see [`routed_mark`]. It is also the `SO_MARK` with which the proxy connects from the
 /// pod's network namespace.
 pub const PROXY_ROUTED_MARK_BIT: u32 = 1 << 7;
+/// Beside [`proxy_mark`]: the connection is a tunnel of mTLS, or with [`PROXY_EGRESS_MARK_BIT`] it must go into one. It is also in
+/// the `SO_MARK` with which the proxy connects to a pod for a verified client.
+pub const PROXY_MTLS_MARK_BIT: u32 = 1 << 8;
+/// Both bits of a connection that must go into a tunnel.
+pub const PROXY_MTLS_EGRESS_MARK: u32 = PROXY_MTLS_MARK_BIT | PROXY_EGRESS_MARK_BIT;
 const PROXY_MARK_BITS: u32 =
-    PROXY_EGRESS_MARK_BIT | PROXY_OBSERVED_MARK_BIT | PROXY_ROUTED_MARK_BIT;
+    PROXY_MTLS_EGRESS_MARK | PROXY_OBSERVED_MARK_BIT | PROXY_ROUTED_MARK_BIT;
+
+/// `SO_MARK` of a tunnel's socket. It names the pod whose SVID the tunnel has by its interface, because later pods reuse its
+/// address. A VM has 0.
+#[must_use]
+pub const fn mtls_tunnel_mark(ifindex: u32) -> u32 {
+    proxy_mark(ifindex & 0xff_ffff) | PROXY_MTLS_EGRESS_MARK
+}
 
 /// The whole mark of a packet for a VIP with routes. It names the pod by its interface, because later pods reuse its address.
 #[must_use]

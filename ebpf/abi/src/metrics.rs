@@ -63,17 +63,21 @@ pub enum DropReason {
     /// The conntrack table is full, so a pod under network policies gets no new TCP connection. See
     /// docs/reference/limits.md#conntrack-table.
     ConnectionsFull = 27,
-    /// HTTP rules select the connection, and the node's proxy does not run. See docs/guides/http-policy.md.
+    /// HTTP rules or mTLS select the connection, and the node's proxy does not run. See docs/guides/http-policy.md.
     NoProxy = 28,
     /// The pod's namespace has used up its conntrack quota on this node. See docs/reference/limits.md#quotas-of-namespaces.
     ConnectionQuota = 29,
     /// The client of a load balancer address is outside the Service's `loadBalancerSourceRanges`.
     SourceRange = 30,
+    /// The TCP connection must use mTLS, and does not. See docs/guides/mtls.md.
+    MtlsRequired = 31,
+    /// TCP port 15008 of a workload with mTLS is only for the proxies of other workloads.
+    MtlsPort = 32,
 }
 
 impl DropReason {
     /// All reasons, in the order of their numbers.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 33] = [
         Self::Malformed,
         Self::VlanTagged,
         Self::UnknownEthertype,
@@ -105,6 +109,8 @@ impl DropReason {
         Self::NoProxy,
         Self::ConnectionQuota,
         Self::SourceRange,
+        Self::MtlsRequired,
+        Self::MtlsPort,
     ];
 
     /// Label of the metric.
@@ -139,6 +145,8 @@ impl DropReason {
             Self::NoEgressGateway => "no-egress-gateway",
             Self::NoBackend => "no-backend",
             Self::NoProxy => "no-proxy",
+            Self::MtlsRequired => "mtls-required",
+            Self::MtlsPort => "mtls-port",
             Self::SourceRange => "source-range",
             Self::ConnectionsFull => "connections-full",
             Self::ConnectionQuota => "connection-quota",

@@ -39,6 +39,15 @@ pub const POLICED_DNS_OTHER_PORTS: u32 = 1 << 9;
 /// Port of DNS.
 pub const DNS_PORT: u16 = 53;
 
+/// [`PolicedValue::flags`]: the pods use mTLS with some peers. They also have [`POLICED_OBSERVED`], for its conntrack entries.
+pub const POLICED_MTLS: u32 = 1 << 12;
+/// [`PolicedValue::flags`]: a label turns mTLS on for the pods, so they use it with all that have such a label.
+pub const POLICED_MTLS_LABELLED: u32 = 1 << 13;
+/// [`PolicedValue::flags`]: the pods accept TCP in clear text only from their own node.
+pub const POLICED_MTLS_STRICT: u32 = 1 << 14;
+/// Port of the tunnels between proxies (HBONE).
+pub const MTLS_PORT: u16 = 15_008;
+
 /// [`PolicyKey::direction`]: to the pod.
 pub const DIRECTION_INGRESS: u8 = 1;
 /// [`PolicyKey::direction`]: from the pod.
@@ -52,6 +61,11 @@ pub const DIRECTION_OBSERVED: u8 = 1 << 2;
 pub const DIRECTION_DENIES: u8 = 1 << 7;
 /// Bit of [`PolicyKey::direction`]: the entry is about a range, and only about addresses in it that are outside the mesh.
 pub const DIRECTION_OUTSIDE: u8 = 1 << 6;
+/// Bits of [`PolicyKey::direction`] that no other entry combines: the connection must use mTLS.
+///
+/// Entries with [`IDENTITY_ANY`] as [`PolicyKey::own`] list the identities with a label for mTLS, once for all pods of the node.
+/// Strict ones have [`DIRECTION_INGRESS`], and permissive ones [`DIRECTION_EGRESS`].
+pub const DIRECTION_MTLS: u8 = DIRECTION_DENIES | DIRECTION_OBSERVED;
 
 /// Bit of [`PolicyKey::direction`]: if another entry allows the packet, it is redirected to the node's resolver.
 pub const DIRECTION_DNS: u8 = 1 << 5;

@@ -81,10 +81,14 @@ pub fn may_leave(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Actio
 /// Evaluates what a pod of identity `own` sends. `flags` are its `POLICED_*` bits.
 #[inline(always)]
 fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<Action, DropReason> {
-    match proxy::reply(frame, flags) {
-        Action::PASS => proxy::leave(frame, flags, plain_egress(frame, seen, own, flags)),
-        redirected => Ok(redirected),
-    }
+    let action = match proxy::reply(frame, flags) {
+        Action::PASS => proxy::leave(frame, flags, plain_egress(frame, seen, own, flags))?,
+        redirected => redirected,
+    };
+    Ok(match action {
+        Action::PASS => proxy::mtls::leave(frame, own, flags),
+        other => other,
+    })
 }
 
 /// The verdict of the entries that need no proxy.
@@ -122,6 +126,15 @@ pub fn may_enter(
 /// Evaluates what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.
 #[inline(always)]
 fn sent_to(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
+    if proxy::mtls::is_tunnel(frame, own, flags)? {
+        return Ok(());
+    }
+    ingress(frame, seen, own, flags)
+}
+
+/// The verdict of the pod's ingress rules.
+#[inline(always)]
+fn ingress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
     if flags & POLICED_PROXIED != 0 {
         return proxy::enter(frame, seen, own, flags);
     }

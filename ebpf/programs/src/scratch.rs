@@ -56,6 +56,8 @@ pub struct Seen {
     pub path_mtu_bytes: u32,
     /// Not 0: the packet goes to the proxy by this device, in place of the pod.
     pub proxy_ifindex: u32,
+    /// Not 0: the packet passes, and strict mTLS would drop it.
+    pub is_audited: u32,
     /// Of a packet that is addressed to the host.
     pub outer: Outer,
     /// The RST or ICMP error that has replaced the packet.
@@ -77,6 +79,7 @@ impl Seen {
         seen.identity = 0;
         seen.ports = 0;
         seen.proxy_ifindex = 0;
+        seen.is_audited = 0;
         Ok(seen)
     }
 

@@ -262,7 +262,8 @@ fn record(
         (*record).protocol = seen.packet.protocol;
         (*record).hook = hook as u8;
         (*record).verdict = if is_forwarded {
-            VERDICT_FORWARDED
+            // Arithmetic spares the verifier a branch.
+            VERDICT_FORWARDED + clustermesh_ebpf_abi::VERDICT_AUDITED * (seen.is_audited as u8 & 1)
         } else {
             VERDICT_DROPPED
         };

@@ -14,6 +14,7 @@ mod forward;
 mod hosts;
 mod icmp;
 mod moved;
+mod mtls;
 mod pass;
 mod policy;
 mod proxy;

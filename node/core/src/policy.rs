@@ -287,6 +287,8 @@ pub struct PolicyRecords {
     pub local_cluster: Option<Box<str>>,
     /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
     pub has_proxy: bool,
+    /// The clusters that issue SVIDs; `None` if that is not known.
+    pub issuers: Option<BTreeSet<String>>,
     /// Ports of L7 visibility on which that proxy listens. It would refuse connections to others.
     pub observed_ports: BTreeSet<u16>,
 }

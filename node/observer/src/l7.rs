@@ -13,6 +13,7 @@ use clustermesh_ebpf_abi::{
 use clustermesh_node_core::kernel::tables::address;
 use clustermesh_node_core::records::PROTOCOL_TCP;
 use clustermesh_proxy_core::feed::{Details, Exchange, RefusedName};
+use clustermesh_proxy_core::mtls::Report;
 use clustermesh_proxy_core::trace::Span;
 
 use crate::{DnsQuery, End, KafkaRequest, Seen};
@@ -45,6 +46,8 @@ pub enum L7Request {
     ServerName(Arc<str>),
     /// From the proxy.
     Kafka(KafkaRequest),
+    /// A connection of mTLS, as its summary: the verified SPIFFE IDs, or why it was refused. It has no response.
+    Mtls(Arc<str>),
 }
 
 /// An HTTP request, and the status of its response.
@@ -130,6 +133,36 @@ pub fn server_name_flow(refused: RefusedName, own: u32, time_unix_ns: u64) -> Se
     flow
 }
 
+/// The flow of a connection of mTLS, still without names. `own` is the identity of the node's own pod.
+#[must_use]
+pub fn mtls_flow(report: &Report, own: u32, time_unix_ns: u64) -> Seen {
+    let (client, server) = if report.is_egress {
+        (own, report.identity)
+    } else {
+        (report.identity, own)
+    };
+    let summary = match &report.outcome {
+        Ok([client, server]) => format!("mTLS {client} -> {server}"),
+        Err(reason) => format!("mTLS refused: {reason}"),
+    };
+    let l7 = L7 {
+        is_egress: report.is_egress,
+        latency_ns: 0,
+        request: L7Request::Mtls(summary.into()),
+    };
+    let [mut flow, _] = l7.flows(L7Ends {
+        time_unix_ns,
+        client: (report.source, client),
+        server: (report.destination, server),
+        protocol: PROTOCOL_TCP,
+        is_denied: report.outcome.is_err(),
+    });
+    if report.outcome.is_err() {
+        flow.record.path_or_reason = DropReason::MtlsRequired as u16;
+    }
+    flow
+}
+
 impl L7 {
     /// The flows of the request and of its response, still without names.
     #[must_use]
@@ -178,6 +211,9 @@ impl L7 {
     /// Turns the flow of a packet into that of this request or its response.
     pub(super) fn describe(&self, flow: &mut Flow) {
         let is_reply = flow.is_reply == Some(true);
+        if self.is_egress {
+            flow.set_traffic_direction(TrafficDirection::Egress);
+        }
         let with_record = |(record, summary)| (Some(record), summary);
         let (record, summary) = match &self.request {
             L7Request::Http(http) => with_record(http.describe(is_reply, self.latency_ns)),
@@ -192,6 +228,11 @@ impl L7 {
                 (None, format!("TLS server name {name}"))
             }
             L7Request::Kafka(kafka) => with_record(kafka.describe()),
+            // To Hubble's clients it is a packet, because a flow of L7 needs a request.
+            L7Request::Mtls(summary) => {
+                flow.summary = summary.to_string();
+                return;
+            }
         };
         let (kind, latency_ns) = if is_reply {
             (L7FlowType::Response, self.latency_ns)
@@ -208,9 +249,6 @@ impl L7 {
             describe_details(&http.details, flow);
         }
         flow.set_type(FlowType::L7);
-        if self.is_egress {
-            flow.set_traffic_direction(TrafficDirection::Egress);
-        }
         flow.event_type = Some(CiliumEventType {
             r#type: EVENT_ACCESS_LOG,
             sub_type: 0,

@@ -44,7 +44,7 @@ pub use dns::DnsQuery;
 pub use filter::{FILTER_VALUES_MAX, Query, QueryError};
 pub use history::{Answer, FLOWS_KEPT_MAX, History, LookBack, Part, Piece, Selection, Unsaved};
 pub use kafka::{KafkaRequest, kafka_flows};
-pub use l7::{HttpRequest, L7, L7Ends, L7Request, http_flows, server_name_flow};
+pub use l7::{HttpRequest, L7, L7Ends, L7Request, http_flows, mtls_flow, server_name_flow};
 pub use members::Members;
 pub use otlp::{event_log_record, log_record, log_resource, span};
 pub use outside::{EXTERNAL_DNS_NAMES_MAX, ExternalDnsNames};
@@ -253,7 +253,10 @@ fn outcome(record: &FlowRecord) -> Outcome {
             },
             reason: HubbleReason::Unknown,
             point,
-            own_name: is_audited.then_some("policy-audited"),
+            own_name: is_audited.then_some(match record.policy_direction {
+                0 => DropReason::MtlsRequired.name(),
+                _ => "policy-audited",
+            }),
         };
     }
     let own = DropReason::ALL.get(number).copied();
@@ -330,6 +333,8 @@ const fn hubble_reason(reason: DropReason) -> HubbleReason {
         DropReason::AwaitingKey
         | DropReason::ClearReceived
         | DropReason::ClearWouldLeave
+        | DropReason::MtlsRequired
+        | DropReason::MtlsPort
         | DropReason::MeshUnknown => HubbleReason::UnencryptedTraffic,
         DropReason::PolicyDenied => HubbleReason::PolicyDenied,
         DropReason::PolicyFragment => HubbleReason::FirstLogicalDatagramFragmentNotFound,

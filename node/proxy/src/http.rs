@@ -21,6 +21,7 @@ pub use idle::Watched;
 pub(crate) use pool::dial;
 pub use pool::expire_idle;
 pub use server::{Ending, serve};
+pub(crate) use tls::PROVIDER;
 pub use tls::Tls;
 pub use upstream::{ForwardError, Protocol, Upstream, forward};
 

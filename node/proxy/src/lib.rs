@@ -9,6 +9,7 @@ mod hello;
 pub mod http;
 pub mod limits;
 mod link;
+mod mtls;
 pub mod namespace;
 mod policy;
 pub mod program;
@@ -16,6 +17,7 @@ mod service;
 pub mod telemetry;
 pub mod workers;
 
+pub use mtls::read_svid;
 pub use policy::server_name::read_name as read_server_name;
 
 /// The shared parts that policies and gateways get. Clones share it.

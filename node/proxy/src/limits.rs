@@ -34,6 +34,18 @@ pub struct Limits {
     refusals: Permits,
     requests: Permits,
     client_requests: Permits<IpAddr>,
+    pub(crate) mtls: MtlsLimits,
+}
+
+/// The shares of mTLS.
+#[derive(Clone)]
+pub(crate) struct MtlsLimits {
+    /// Connections of this node's workloads, by identity.
+    pub workloads: Permits<u32>,
+    /// Connections out of tunnels, which no listener counts.
+    pub clients: Permits<IpAddr>,
+    /// Tunnels that wait for their client to become a member.
+    pub strangers: Permits<IpAddr>,
 }
 
 impl Limits {
@@ -45,6 +57,11 @@ impl Limits {
             refusals: Permits::new(REFUSALS_MAX.0, REFUSALS_MAX.1),
             requests: Permits::new(shares.all, shares.workload),
             client_requests: Permits::new(usize::MAX, shares.client),
+            mtls: MtlsLimits {
+                workloads: Permits::new(usize::MAX, workload_connections_max),
+                clients: Permits::new(shares.all, shares.client),
+                strangers: Permits::new(REFUSALS_MAX.0, REFUSALS_MAX.1),
+            },
         }
     }
 

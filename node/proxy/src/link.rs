@@ -1,4 +1,4 @@
-//! The network namespace to which the eBPF programs redirect connections. It has no address, no firewall and one veth pair.
+//! The network namespace to which the eBPF programs redirect connections. It has no address and one veth pair.
 //!
 //! It ends with the last proxy that shares it, and the pair with it. So nothing can be redirected to a proxy that is gone.
 
@@ -7,7 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use anyhow::Context as _;
+use clustermesh_ebpf_abi::{MTLS_PORT, PROXY_MTLS_EGRESS_MARK};
 use clustermesh_netlink::{self as netlink, VethPair};
+use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority};
 use clustermesh_proxy_core::feed::{DEVICE, Device};
 use rtnetlink::Handle;
 use socket2::{Domain, Socket, Type};
@@ -78,6 +80,21 @@ async fn set_up(handle: &Handle, name: &str, device: Device) -> anyhow::Result<n
     let link = link.with_context(|| format!("interface {name} is gone"))?;
     netlink::set_link(handle, link.index, device.mtu_bytes, false).await?;
     Ok(link)
+}
+
+/// Leads the connections that must go into a tunnel of mTLS to one listener, whatever their port.
+pub async fn intercept(namespace: &Namespace) -> anyhow::Result<()> {
+    let marked = Rule::new().mark(PROXY_MTLS_EGRESS_MARK, &[PROXY_MTLS_EGRESS_MARK]);
+    let chain = Chain::filter("mtls", Hook::Prerouting, priority::MANGLE);
+    let batch = Batch::replace(&Table {
+        id: TableId::inet("clustermesh_proxy"),
+        sets: Vec::new(),
+        chains: vec![chain.with([marked.tproxy(MTLS_PORT)])],
+    });
+    let written = netlink::inside(namespace.0.try_clone()?, move || netlink::commit(batch));
+    written
+        .await
+        .context("cannot intercept connections for mTLS; the kernel needs the module nft_tproxy")
 }
 
 /// Listens on one port of all addresses, of both families.

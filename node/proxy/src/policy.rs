@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clustermesh_ebpf_abi::{PROXY_EGRESS_MARK_BIT, identity_of_proxy_mark};
+use clustermesh_ebpf_abi::{MTLS_PORT, PROXY_EGRESS_MARK_BIT, identity_of_proxy_mark};
 use clustermesh_process::LastFault;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{Device, Event, Item};
@@ -26,6 +26,7 @@ use crate::gateway::ServiceRoutes;
 use crate::handover::Ports;
 use crate::http::{Body, ForwardError, Protocol, Upstream, Watched, answer, forward, serve};
 use crate::limits::Limits;
+use crate::mtls::Mtls;
 use crate::namespace::Namespace;
 use crate::telemetry::{Events, Fault, Pending};
 use crate::{Context, link};
@@ -49,14 +50,20 @@ pub struct Enforcer {
     workloads: watch::Sender<Workloads>,
     /// Their connections come to the same listeners.
     routes: ServiceRoutes,
+    /// So do these.
+    mtls: Mtls,
+    /// The namespace that has got the rule for mTLS.
+    intercepting: Option<Namespace>,
     listeners: Ports,
     fault: LastFault,
 }
 
 impl Enforcer {
-    pub fn new(context: Context, routes: ServiceRoutes) -> Self {
+    pub fn new(context: Context, routes: ServiceRoutes, mtls: Mtls) -> Self {
         Self {
             routes,
+            mtls,
+            intercepting: None,
             listeners: Ports::new("policy/", context.sockets.clone()),
             context,
             rules: watch::Sender::default(),
@@ -85,6 +92,7 @@ impl Enforcer {
         let grants = workloads.iter().flat_map(|workload| &workload.grants);
         self.ports = grants.flat_map(|grant| &grant.ports).copied().collect();
         self.ports.extend(self.routes.ports());
+        self.ports.extend(self.mtls.is_on().then_some(MTLS_PORT));
         let (rules, faults) = self.rules.borrow().updated(workloads);
         let rules = rules.with_audited(audited, &self.rules.borrow());
         if let Some(fault) = faults.first() {
@@ -128,6 +136,10 @@ impl Enforcer {
             let opened = self.open(&namespace, port);
             outcome = outcome.and(opened.with_context(|| format!("cannot listen on port {port}")));
         }
+        if self.mtls.is_on() && self.intercepting.as_ref() != Some(&namespace) {
+            link::intercept(&namespace).await?;
+            self.intercepting = Some(namespace);
+        }
         ensure!(
             self.ports.len() <= PORTS_MAX,
             "L7 rules name more than {PORTS_MAX} ports on this node; name fewer"
@@ -157,13 +169,15 @@ impl Enforcer {
         let accept = |socket| {
             let (context, namespace) = (self.context.clone(), namespace.clone());
             let (rules, workloads) = (self.rules.subscribe(), self.workloads.subscribe());
-            let routes = self.routes.clone();
+            let (routes, mtls) = (self.routes.clone(), self.mtls.clone());
             Ok(context.workers.clone().accept(socket, move |io, client| {
                 let (context, routes) = (context.clone(), routes.clone());
                 let (rules, workloads) = (rules.clone(), workloads.clone());
-                let namespace = namespace.clone();
+                let (namespace, mtls) = (namespace.clone(), mtls.clone());
                 async move {
-                    if let Some(io) = routes.take(io, client, &context).await {
+                    if let Some(io) = mtls.take(io, client, &context, &namespace).await
+                        && let Some(io) = routes.take(io, client, &context).await
+                    {
                         connection(io, client, context, rules, workloads, namespace).await;
                     }
                 }

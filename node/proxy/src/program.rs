@@ -25,6 +25,7 @@ use crate::gateway::{Gateways, ServiceRoutes};
 use crate::handover::Sockets;
 use crate::http::Ending;
 use crate::limits::{Limits, Shares};
+use crate::mtls::Mtls;
 use crate::policy::Enforcer;
 use crate::telemetry::{Events, Fault};
 use crate::workers::Workers;
@@ -224,7 +225,8 @@ async fn apply_changes(
     let mut sockets_changed = sockets.changes();
     let events = context.events.clone();
     let routes = ServiceRoutes::default();
-    let mut enforcer = Enforcer::new(context, routes.clone());
+    let mtls = Mtls::default();
+    let mut enforcer = Enforcer::new(context, routes.clone(), mtls.clone());
     loop {
         let change = tokio::select! {
             change = changes.recv() => match change {
@@ -238,6 +240,7 @@ async fn apply_changes(
             events.apply(change);
             gateways.apply(change);
             routes.apply(change);
+            mtls.apply(change);
             enforcer.apply(&change.entries);
             is_configured = true;
         }

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tracing::debug;
 
 use crate::http::{self, Watched};
+use crate::mtls;
 use crate::telemetry::Fault;
 
 /// The threads, and the limit of client connections that their listeners share. Clones share both.
@@ -34,7 +35,8 @@ impl Workers {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let handle = runtime.handle().clone();
             let thread = std::thread::Builder::new().name(format!("worker-{number}"));
-            thread.spawn(move || runtime.block_on(http::expire_idle()))?;
+            let pools = async { tokio::join!(http::expire_idle(), mtls::expire_idle()) };
+            thread.spawn(move || runtime.block_on(pools))?;
             Ok(handle)
         };
         Ok(Self {

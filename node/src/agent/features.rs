@@ -21,6 +21,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::dns::DnsFeature>(),
     Entry::of::<crate::egress::EgressFeature>(),
     Entry::of::<crate::spiffe::SpiffeFeature>(),
+    Entry::of::<crate::mtls::MtlsFeature>(),
     Entry::of::<crate::masquerade::MasqueradeFeature>(),
 ];
 

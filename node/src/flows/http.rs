@@ -8,10 +8,12 @@ use anyhow::Context as _;
 use clustermesh_ebpf::abi::IDENTITY_WORLD;
 use clustermesh_node_core::kernel::tables::host_key;
 use clustermesh_observer::{
-    DnsQuery, L7, L7Ends, L7Request, Seen, denied_flow, http_flows, kafka_flows, server_name_flow,
+    DnsQuery, L7, L7Ends, L7Request, Seen, denied_flow, http_flows, kafka_flows, mtls_flow,
+    server_name_flow,
 };
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DeniedConnection, Exchange, KafkaExchange, RefusedName};
+use clustermesh_proxy_core::mtls::Report;
 use tokio::sync::mpsc;
 
 use super::FlowsFeature;
@@ -81,6 +83,19 @@ impl FlowsFeature {
         };
         let own = self.identity_at(pod.ip());
         self.queue([server_name_flow(refused, own, now_unix_ns())]);
+    }
+
+    /// The same for a connection of mTLS.
+    pub fn record_mtls(&self, report: &Report) {
+        if self.outside.is_none() {
+            return;
+        }
+        let pod = if report.is_egress {
+            report.source
+        } else {
+            report.destination
+        };
+        self.queue([mtls_flow(report, self.identity_at(pod.ip()), now_unix_ns())]);
     }
 
     /// The same for a connection that the policies of a gateway deny.

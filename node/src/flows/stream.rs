@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clustermesh_api::v1::Flow;
 use clustermesh_ebpf::abi::{
     DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD, HOOK_FROM_WIREGUARD,
-    HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
+    HOOK_PROXY, HOOK_TO_NETWORK, HOOK_TO_PODS, TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_observer::{Connections, policy_attempt};
@@ -64,6 +64,7 @@ fn flow(record: &FlowRecord, lost: u64) -> Flow {
         HOOK_FROM_WIREGUARD => "from-wireguard",
         HOOK_TO_NETWORK => "to-network",
         HOOK_TO_PODS => "to-pods",
+        HOOK_PROXY => "from-proxy",
         _ => "unknown",
     };
     let number = usize::from(record.path_or_reason);
@@ -71,6 +72,9 @@ fn flow(record: &FlowRecord, lost: u64) -> Flow {
         VERDICT_DROPPED => {
             let reason = DropReason::ALL.get(number).map_or("unknown", |r| r.name());
             format!("dropped:{reason}")
+        }
+        VERDICT_AUDITED if record.policy_direction == 0 => {
+            format!("audited:{}", DropReason::MtlsRequired.name())
         }
         VERDICT_AUDITED => format!("audited:{}", DropReason::PolicyDenied.name()),
         _ => {

@@ -57,7 +57,7 @@ impl PolicyFeature {
         let missing = stored.subjects.iter();
         let missing = missing.filter(|(identity, _)| !held.contains_key(*identity));
         let selected = missing.filter_map(|(identity, subject)| {
-            let flags = stored.policed(subject);
+            let flags = stored.policed(subject) | subject.mtls_flags();
             (flags != 0).then_some((*identity, PolicedValue { flags }))
         });
         let selected: Vec<(u32, PolicedValue)> = selected.collect();

@@ -5,7 +5,9 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use clustermesh_ebpf::Error;
-use clustermesh_ebpf::abi::{CONFIG_POLICY, POLICED_EGRESS, POLICED_PROXIED, PolicedValue};
+use clustermesh_ebpf::abi::{
+    CONFIG_MTLS, CONFIG_POLICY, POLICED_EGRESS, POLICED_MTLS, POLICED_PROXIED, PolicedValue,
+};
 use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
@@ -14,7 +16,7 @@ use clustermesh_node_core::policy::{
 use clustermesh_node_core::records::WorkloadName;
 use tracing::{error, info, warn};
 
-use super::{Inner, PolicyFeature, enforce_egress, lack_of_hosts, read, state, text};
+use super::{Inner, PolicyFeature, enforce_egress, lack_of_hosts, mtls, read, state, text};
 use crate::base::metrics::label;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -37,7 +39,8 @@ impl PolicyFeature {
         }
         let mut compiled = self.node.inputs.subscribe(&[Topic::Policies]);
         tokio::task::block_in_place(|| self.node.reconciler.round());
-        if is_known() || self.is_audit() || self.lock().stored.policed(subject) == 0 {
+        let flags = |inner: &Inner| inner.stored.policed(subject) | subject.mtls_flags();
+        if is_known() || self.is_audit() || flags(&self.lock()) == 0 {
             return Ok(());
         }
         let records = async { while !is_known() && compiled.changed().await.is_ok() {} };
@@ -50,8 +53,9 @@ impl PolicyFeature {
              for its identity"
         );
         let mut inner = self.lock();
-        let flags = inner.stored.policed(subject);
-        let value = PolicedValue { flags };
+        let value = PolicedValue {
+            flags: flags(&inner),
+        };
         let pods = self.node.pods.borrow().clone();
         // A new policy waits for all pods of the identity alike. Those that run must not be cut off.
         let is_open = inner.lacks_pods && pods.iter().any(|pod| pod.identity == identity);
@@ -68,6 +72,7 @@ impl PolicyFeature {
         let mut inner = self.lock();
         let own = self.own_identities(model, &inner);
         model.set_has_proxy(inner.has_proxy);
+        model.note_issuers();
         model.set_observed_ports(&inner.observed_ports);
         let has_changed = model.take_policies_changed();
         // A new store that lacks policies was not told to delete them.
@@ -127,6 +132,7 @@ impl PolicyFeature {
         inner.own = own;
         inner.keeps_all = keeps_all;
         keep_grants(&mut inner, &mut compiled);
+        self.keep_members(&mut inner, &mut compiled, model.policies());
         inner.wanted_ports = std::mem::take(&mut compiled.observed_ports);
         let written = self.write(&mut inner, compiled, keeps_all);
         inner.has_missed = written.is_err();
@@ -211,6 +217,7 @@ impl PolicyFeature {
             }
             result => result?,
         }
+        mtls::set_flag(&self.node, &inner.tables)?;
         self.node
             .settings
             .set_flag(CONFIG_POLICY, !inner.tables.policed.is_empty())
@@ -233,6 +240,11 @@ impl PolicyFeature {
             PolicyStep::Policies(entries) => write(&maps.policies, entries)?,
             PolicyStep::Blocks(entries) => write(&maps.blocks, entries)?,
             PolicyStep::Policed(entries) => {
+                if let Entries::Upsert(all) = entries
+                    && all.iter().any(|(_, of)| of.flags & POLICED_MTLS != 0)
+                {
+                    settings.set_flag(CONFIG_MTLS, true)?;
+                }
                 write(&maps.policed, entries)?;
                 if matches!(entries, Entries::Upsert(_)) {
                     settings.set_flag(CONFIG_POLICY, true)?;

@@ -19,9 +19,9 @@ use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::flows::FlowsFeature;
 
-const MISSING: &str = "L7 rules, routes or gateways need this node's proxy, and none accepts connections: their connections are dropped. \
+const MISSING: &str = "L7 rules, mTLS, routes or gateways need this node's proxy, and none accepts connections: their connections are dropped. \
      Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
-const MISSING_ON_MACHINE: &str = "L7 rules or gateways need this machine's proxy, and none accepts connections: their connections are \
+const MISSING_ON_MACHINE: &str = "L7 rules, mTLS or gateways need this machine's proxy, and none accepts connections: their connections are \
      dropped. Install clustermesh-proxy with its unit, and run `systemctl enable --now clustermesh-proxy`";
 const NOT_AUDITED: &str = "policies in audit mode have L7 rules, and no proxy is connected: flows do not show which requests \
      they would refuse. Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
@@ -150,6 +150,7 @@ impl ProxyFeature {
             }
             Event::ServerName(refused) => flows.record_server_name(*refused),
             Event::Denied(denied) => flows.record_denied(denied),
+            Event::Mtls(report) => flows.record_mtls(&report),
             Event::Kafka(exchange) => {
                 let verdict = if exchange.denied {
                     "denied"

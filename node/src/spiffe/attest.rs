@@ -49,7 +49,7 @@ impl Unattested {
 
 pub(super) type Caller = Result<Holder, Unattested>;
 
-pub(super) fn holder(endpoint: &StoredEndpoint) -> Holder {
+pub(crate) fn holder(endpoint: &StoredEndpoint) -> Holder {
     Holder {
         // A VM stays the same holder when a reboot gives its devices other indexes.
         ifindex: if is_machine(endpoint) {

@@ -29,6 +29,13 @@ pub struct SpiffeFeature {
     metrics: SpiffeMetrics,
 }
 
+impl SpiffeFeature {
+    /// The SVIDs and bundles, for the node's proxy.
+    pub(crate) fn svids(&self) -> watch::Receiver<Cache> {
+        self.cache.subscribe()
+    }
+}
+
 #[tonic::async_trait(?Send)]
 impl Lifecycle for SpiffeFeature {
     const SECTION: Option<SectionReader> = Some(SectionReader::of::<Spiffe>());

@@ -10,6 +10,7 @@ use crate::{
     manifest::{
         CiliumEntity, CiliumName, CiliumPolicyManifest, CiliumRule, CiliumService, CiliumSide,
         LabelSelector, PolicyPort, PolicyType, PortNumberOrName, UNNAMED_CLUSTER, cilium_label_key,
+        cilium_policy::SPIFFE_ID_LABEL,
     },
 };
 
@@ -267,6 +268,13 @@ fn check_ports(place: &str, side: &CiliumSide<'_>) -> Checked {
 
 /// Checks a selector like those of Kubernetes, but keys may begin with the source of the label.
 fn check_pods(place: &str, selector: &LabelSelector) -> Checked {
+    if selector.has_key(SPIFFE_ID_LABEL) {
+        let fault = Fault::Cilium(
+            "clustermesh.io/spiffe-id needs one term in the matchExpressions of a peer, with the operator In and values such as \
+             spiffe://CLUSTER/ns/NAMESPACE/sa/ACCOUNT",
+        );
+        return Err((place.to_owned(), fault));
+    }
     let mut plain = selector.clone();
     plain.match_labels = selector
         .match_labels
@@ -398,7 +406,7 @@ mod tests {
             {"ports": [{"port": "443"}], "serverNames": ["a.org"], "rules": {"http": [{}]}}]);
         let spec = json!({"endpointSelector": {}, "egress": [
             {"toEndpoints": [{}], "toPorts": dns}, {"toServices": names, "toGroups": [{"aws": {}}]}, {"toPorts": http},
-            {"toEntities": ["world", "ingress"]}, {"toEndpoints": [{}], "authentication": {"mode": "required"}}
+            {"toEntities": ["world", "ingress"]}, {"toEndpoints": [{}], "authentication": {"mode": "test-always-fail"}}
         ]});
         assert_eq!(
             read("CiliumNetworkPolicy", &spec).unwrap().dropped(),

@@ -1,5 +1,5 @@
-//! Rewrites other spellings of a rule into the one that nodes compile: `reserved:` labels, the entity `cluster-mesh`, and the
-//! cluster name `default`. Stored policies keep their own spelling.
+//! Rewrites other spellings of a rule into the one that nodes compile: `reserved:` labels, SPIFFE IDs, the entity `cluster-mesh`,
+//! and the cluster name `default`. Stored policies keep their own spelling.
 
 use super::{CiliumEntity, CiliumRule, cilium_label_key};
 use crate::manifest::{LabelOperator, LabelRequirement, LabelSelector};
@@ -148,6 +148,7 @@ impl CiliumRule {
     #[must_use]
     pub fn lowered(&self, cluster: &str) -> Self {
         let mut rule = self.clone();
+        rule.lower_spiffe_ids();
         let subjects = rule.endpoint_selector.iter_mut();
         for selector in subjects.chain(&mut rule.node_selector) {
             selector.name_own_cluster(cluster);

@@ -1,5 +1,6 @@
 //! Rules of both directions in one form.
 
+use super::authentication::is_required;
 use super::peers::with_length;
 use super::{
     CiliumCidr, CiliumEgress, CiliumEntity, CiliumIcmp, CiliumIcmps, CiliumIngress, CiliumName,
@@ -39,6 +40,8 @@ pub struct CiliumSide<'a> {
     pub knows_gateways: bool,
     /// The node's proxy gets the ports whose HTTP rules allow every request. Otherwise they are plain ports.
     pub has_proxy: bool,
+    /// It allows only TCP with mTLS.
+    pub requires_mtls: bool,
     /// Kinds of ICMP messages in place of ports.
     pub icmps: Option<&'a [CiliumIcmps]>,
     /// Fields that select others on the other side and are not enforced.
@@ -90,6 +93,22 @@ impl CiliumSide<'_> {
     /// Its ports that can be enforced; empty = all. `None`: the rule has none that can be enforced, or is empty.
     #[must_use]
     pub fn enforced_ports(&self) -> Option<Vec<PolicyPort>> {
+        let mut ports = self.ports_of_any_protocol()?;
+        if !self.requires_mtls {
+            return Some(ports);
+        }
+        if ports.is_empty() {
+            ports.push(PolicyPort {
+                protocol: PolicyProtocol::Tcp,
+                port: None,
+                end_port: None,
+            });
+        }
+        ports.retain(|port| port.protocol == PolicyProtocol::Tcp);
+        (!ports.is_empty()).then_some(ports)
+    }
+
+    fn ports_of_any_protocol(&self) -> Option<Vec<PolicyPort>> {
         let is_empty = self.ports.is_empty() && !self.names_peers();
         if !self.conditions.is_empty() || self.icmps.is_some() || is_empty {
             return None;
@@ -110,7 +129,8 @@ impl CiliumSide<'_> {
     /// Numbers of the IP protocols without ports that it names and that can be enforced.
     #[must_use]
     pub fn portless_protocols(&self) -> Vec<u8> {
-        let rules = self.enforced_rules().filter(|_| self.conditions.is_empty());
+        let is_enforced = self.conditions.is_empty() && !self.requires_mtls;
+        let rules = self.enforced_rules().filter(|_| is_enforced);
         let ports = rules.flat_map(|rule| &rule.ports);
         ports.filter_map(|port| port.protocol.portless()).collect()
     }
@@ -163,6 +183,12 @@ impl CiliumSide<'_> {
             if let Some(name) = self.dropped_of(rule) {
                 dropped.push(format!("{place}.toPorts[{index}].{name}"));
             }
+            for (at, port) in rule.ports.iter().enumerate() {
+                let has_tcp = matches!(port.protocol, CiliumProtocol::Tcp | CiliumProtocol::Any);
+                if self.requires_mtls && !has_tcp {
+                    dropped.push(format!("{place}.toPorts[{index}].ports[{at}]"));
+                }
+            }
         }
         dropped
     }
@@ -196,6 +222,7 @@ impl CiliumIngress {
             checks_dns: false,
             knows_gateways: false,
             has_proxy: false,
+            requires_mtls: is_required(self.authentication.as_ref()),
             other_peers: present([("fromGroups", &self.from_groups)]),
             icmps: self.icmps.as_deref(),
             conditions: conditions(self.authentication.as_ref()),
@@ -220,6 +247,7 @@ impl CiliumEgress {
             checks_dns: false,
             knows_gateways: false,
             has_proxy: false,
+            requires_mtls: is_required(self.authentication.as_ref()),
             other_peers: present([("toGroups", &self.to_groups)]),
             icmps: self.icmps.as_deref(),
             conditions: conditions(self.authentication.as_ref()),
@@ -249,6 +277,12 @@ impl CiliumRule {
         for side in sides.iter_mut().filter(|_| self.node_selector.is_none()) {
             side.checks_dns = side.direction == PolicyType::Egress && !side.is_deny;
             side.knows_gateways = true;
+        }
+        for side in &mut sides {
+            side.requires_mtls &= self.node_selector.is_none() && side.can_use_mtls();
+            if side.requires_mtls {
+                side.conditions.clear();
+            }
         }
         sides
     }

@@ -33,6 +33,8 @@ const ICMPV6_ECHO_REPLY: u8 = 129;
 const IS_DATAGRAM: u32 = (CONNECTION_DATAGRAM as u32) << 8;
 /// In [`Key::protocol`], above the kind: the connection is the proxy's own, to the pod or for it.
 const IS_UPSTREAM: u32 = 1 << 16;
+/// In the same place: the connection is a tunnel of mTLS, or one that a tunnel carries.
+const IS_MTLS: u32 = 1 << 17;
 /// In place of the flags of an entry: there is none.
 const UNKNOWN: u32 = 1 << 31;
 const _: () = assert!(
@@ -316,7 +318,7 @@ impl Connection {
     /// True for a TCP connection, and not for a datagram in fragments.
     #[inline(always)]
     pub const fn is_tcp(&self) -> bool {
-        self.key.protocol & !IS_UPSTREAM == PROTOCOL_TCP as u32
+        self.key.protocol & !(IS_UPSTREAM | IS_MTLS) == PROTOCOL_TCP as u32
     }
 
     /// Makes the key that of a datagram in fragments: an entry beside the connections.

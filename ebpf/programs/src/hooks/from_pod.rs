@@ -55,7 +55,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
             moved::request(frame, seen);
             may_leave(frame, config, seen)?
         }
-        None => proxy::from_proxy(frame),
+        None => proxy::from_proxy(frame, config, seen),
     };
     if action != Action::PASS {
         return Ok(action);

@@ -12,14 +12,15 @@
 //! Under [egress rules](outgoing) the pod is the client, and both entries have [`CONNECTION_FROM_POD`]. A machine that is
 //! itself a workload counts as a pod: `from_host` sees its packets, and its stack gets those of the proxy.
 
+pub mod mtls;
 mod observed;
 mod outgoing;
 mod routed;
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    CONNECTION_FROM_POD, CONNECTION_OBSERVED, CONNECTION_PROXIED, DIRECTION_DENIES,
-    DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, ENDPOINT_HOST, POLICED_DENIES,
+    CONFIG_MTLS, CONNECTION_FROM_POD, CONNECTION_OBSERVED, CONNECTION_PROXIED, DIRECTION_DENIES,
+    DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, ENDPOINT_HOST, NodeConfig, POLICED_DENIES,
     POLICED_OBSERVED, POLICED_PROXIED, POLICY_PORT_BITS, PROXY_OBSERVED_MARK_BIT, TrafficPath,
     proxy_mark,
 };
@@ -239,13 +240,20 @@ extern "C" fn proxy_egress(skb: *mut __sk_buff) -> u32 {
 /// Handles a packet from a device that is no pod's. [`Action::PASS`]: it is the proxy's reply to a client, or its request for a
 /// pod. It leaves as a packet of the pod with [`Seen::identity`].
 #[inline(always)]
-pub fn from_proxy(frame: Frame) -> Action {
+pub fn from_proxy(frame: Frame, config: &NodeConfig, seen: &Seen) -> Action {
     if !is_sender(frame) {
         return Action::refuse(DropReason::SourceNotOwn);
     }
-    let mut action = Action::of_stage(proxy_downstream(frame.skb));
+    let mut action = mtls::from_proxy(frame, config);
+    if action != Action::TO_STACK {
+        return action;
+    }
+    action = Action::of_stage(proxy_downstream(frame.skb));
     if action == Action::TO_STACK {
         action = Action::of_stage(outgoing::proxy_request(frame.skb));
+    }
+    if action == Action::PASS && config.flags & CONFIG_MTLS != 0 {
+        return mtls::leave(frame, seen.identity, policed(config, seen.identity));
     }
     if action == Action::TO_STACK {
         action = Action::of_stage(proxy_to_pod(frame.skb));

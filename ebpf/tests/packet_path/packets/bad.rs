@@ -438,6 +438,8 @@ fn bad_packets_are_dropped_and_counted_each_for_its_reason() {
         DropReason::NoEgressGateway,
         DropReason::NoBackend,
         DropReason::NoProxy,
+        DropReason::MtlsRequired,
+        DropReason::MtlsPort,
         DropReason::SourceRange,
         DropReason::ConnectionsFull,
         DropReason::ConnectionQuota,

@@ -238,6 +238,18 @@ impl Model {
         self.policies.records.has_proxy = has_proxy;
     }
 
+    /// Updates [`PolicyRecords::issuers`].
+    pub fn note_issuers(&mut self) {
+        let (now, known) = (
+            self.spiffe_bundles.keys(),
+            &mut self.policies.records.issuers,
+        );
+        if known.as_ref().is_none_or(|of| !now.clone().eq(of)) {
+            *known = Some(now.cloned().collect());
+            self.policies.has_changed = true;
+        }
+    }
+
     /// See [`PolicyRecords::observed_ports`].
     pub fn set_observed_ports(&mut self, ports: &std::collections::BTreeSet<u16>) {
         self.policies.has_changed |= self.policies.records.observed_ports != *ports;

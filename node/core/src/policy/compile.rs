@@ -7,6 +7,7 @@ mod fqdn;
 mod gateways;
 mod hosts;
 mod http;
+mod mtls;
 mod ports;
 mod prefixes;
 mod subjects;
@@ -93,6 +94,8 @@ pub struct Compiled {
     pub grants: BTreeMap<u32, Vec<Grant>>,
     /// Ports on which the proxy should listen for L7 visibility.
     pub observed_ports: BTreeSet<u16>,
+    /// The SPIFFE ID of each identity that uses mTLS. Empty if no own one does.
+    pub spiffe_ids: BTreeMap<u32, String>,
 }
 
 /// A rule without selectors.
@@ -210,12 +213,13 @@ impl PolicyRecords {
         let mut looks = Looks::all();
         let subjects = Subjects::new(&self.subjects);
         let clusters = tiers::clusters(self.subjects.keys().copied());
+        let mtls = self.mtls(&subjects, own);
         for identity in own {
             let Some(subject) = self.subjects.get(identity) else {
                 compiled.unknown.insert(*identity);
                 continue;
             };
-            let mut flags = self.policed(subject);
+            let mut flags = self.policed(subject) | mtls.flags(*identity, subject);
             let visibility = self.visibility(subject);
             if flags == 0 && visibility.is_none() {
                 continue;
@@ -363,6 +367,7 @@ impl PolicyRecords {
             compiled.tables.policed.insert(*identity, value);
             shares.push(share);
         }
+        mtls.add(self, &mut shares, &mut compiled);
         shares.sort_by_key(|share| {
             let size = share.entries.len() + share.blocks.len();
             (share.is_cut, size, share.identity)

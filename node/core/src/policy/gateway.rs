@@ -196,7 +196,7 @@ impl GatewayRules {
         edges
     }
 
-    /// A port with L7 rules stays closed, because a gateway does not apply them.
+    /// A port with L7 rules or with `authentication` stays closed, because a gateway applies neither.
     fn passes(
         &self,
         direction: PolicyType,

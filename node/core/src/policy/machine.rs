@@ -13,7 +13,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clustermesh_api::manifest::{PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
-    DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_OUTSIDE, IDENTITY_ANY, POLICED_INGRESS,
+    DIRECTION_DENIES, DIRECTION_INGRESS, DIRECTION_MTLS, DIRECTION_OUTSIDE, IDENTITY_ANY,
+    POLICED_INGRESS, POLICED_MTLS, POLICED_MTLS_STRICT,
 };
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
@@ -45,10 +46,11 @@ pub struct Machine<'a> {
 }
 
 impl PolicyTables {
-    /// Returns the table of a VM; `None` if no policy restricts its ingress.
+    /// Returns the table of a VM; `None` if no policy restricts its ingress, and it does not use mTLS.
     #[must_use]
     pub fn machine_rules(&self, machine: &Machine<'_>) -> Option<Table> {
-        if self.policed.get(&machine.identity)?.flags & POLICED_INGRESS == 0 {
+        let flags = self.policed.get(&machine.identity)?.flags;
+        if flags & (POLICED_INGRESS | POLICED_MTLS) == 0 {
             return None;
         }
         let (mut known, mut unidentified) = (Vec::new(), machine.pods.to_vec());
@@ -70,7 +72,8 @@ impl PolicyTables {
                 };
                 for ip in node.underlay() {
                     let named = |kind| self.ports_named(&attempt, ip, kind);
-                    let open = named(0).minus(&named(DIRECTION_DENIES));
+                    let closed = named(DIRECTION_DENIES).union(&named(DIRECTION_MTLS));
+                    let open = open_ports(flags, named(0), &closed);
                     of_machines.entry(open.prefixes()).or_default().push(ip);
                 }
             }
@@ -92,7 +95,7 @@ impl PolicyTables {
             .with(Ip::BOTH.map(|ip| to_known(ip).accept()))
             .with(Ip::BOTH.map(|ip| from(ip).goto("unidentified")));
         chains.extend([
-            only("unidentified", &self.open_to_all(machine.identity)),
+            only("unidentified", &self.open_to_all(machine.identity, flags)),
             first,
         ]);
         Some(Table {
@@ -102,18 +105,31 @@ impl PolicyTables {
         })
     }
 
-    /// Ports that ingress entries allow to everybody in the mesh, and deny to nobody there.
-    fn open_to_all(&self, own: u32) -> PortSet {
+    /// Ports that ingress entries allow to everybody in the mesh, and that nobody there is denied or needs mTLS for.
+    fn open_to_all(&self, own: u32, flags: u32) -> PortSet {
         let (mut allowed, mut denied) = (Vec::new(), Vec::new());
         for key in self.entries.keys().filter(|key| key.own == own) {
             if (key.direction, key.other) == (DIRECTION_INGRESS, IDENTITY_ANY) {
                 allowed.push(PortPrefix::of_key(key));
-            } else if key.direction & !DIRECTION_OUTSIDE == DIRECTION_INGRESS | DIRECTION_DENIES {
+            } else if [DIRECTION_DENIES, DIRECTION_MTLS]
+                .map(|kind| kind | DIRECTION_INGRESS)
+                .contains(&(key.direction & !DIRECTION_OUTSIDE))
+            {
                 denied.push(PortPrefix::of_key(key));
             }
         }
-        PortSet::of(&allowed).minus(&PortSet::of(&denied))
+        open_ports(flags, PortSet::of(&allowed), &PortSet::of(&denied))
     }
+}
+
+/// No tunnel of mTLS comes beside the mesh, so a strict VM has no open TCP port here.
+fn open_ports(flags: u32, allowed: PortSet, closed: &PortSet) -> PortSet {
+    let allowed = (flags & POLICED_INGRESS != 0).then_some(allowed);
+    let open = allowed.unwrap_or_else(PortSet::all).minus(closed);
+    if flags & POLICED_MTLS_STRICT == 0 {
+        return open;
+    }
+    open.minus(&PortSet::range(PolicyProtocol::Tcp.number(), (0, u16::MAX)))
 }
 
 fn to_host() -> Rule {
@@ -176,4 +192,24 @@ fn only(name: &str, open: &PortSet) -> Chain {
     chain
         .with(rules.into_iter().map(Rule::accept))
         .with([Rule::new().counter().drop()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_strict_vm_closes_tcp_and_leaves_the_rest_to_its_policies() {
+        let (none, all) = (PortSet::default(), vec![(0, u16::MAX)]);
+        let open = |flags| {
+            let open = open_ports(POLICED_MTLS | flags, none.clone(), &none);
+            [6, 17].map(|protocol| open.ranges_of(protocol))
+        };
+        assert_eq!(open(0), [all.clone(), all.clone()]);
+        assert_eq!(open(POLICED_MTLS_STRICT), [vec![], all]);
+        assert_eq!(
+            open(POLICED_MTLS_STRICT | POLICED_INGRESS),
+            [vec![], vec![]]
+        );
+    }
 }

@@ -7,8 +7,8 @@ use std::collections::{HashMap, HashSet};
 
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_DNS, OTHER_IS_BLOCK,
-    POLICED_BLOCKS, POLICED_DENIES, POLICED_DNS, POLICED_DNS_OTHER_PORTS, POLICED_PROXIED,
-    PolicedValue, PolicyKey, PolicyValue,
+    POLICED_BLOCKS, POLICED_DENIES, POLICED_DNS, POLICED_DNS_OTHER_PORTS, POLICED_MTLS,
+    POLICED_PROXIED, PolicedValue, PolicyKey, PolicyValue,
 };
 
 use crate::kernel::plan::Entries::{self, Delete, Upsert};
@@ -209,7 +209,7 @@ impl PolicyTables {
     }
 }
 
-/// Whether an entry restricts what it names: it drops it, or has the resolver check it.
+/// Whether an entry restricts what it names: it drops it, requires mTLS, or has the resolver check it.
 const fn denies(key: &PolicyKey) -> bool {
     key.direction & (DIRECTION_DENIES | DIRECTION_DNS) != 0
 }
@@ -217,8 +217,12 @@ const fn denies(key: &PolicyKey) -> bool {
 /// Flags while entries change: directions that both states judge, and the kinds of entries of either. Without such a
 /// direction there are no flags, because the programs would take each packet for the first one of its connection.
 const fn between(before: u32, after: u32) -> u32 {
-    const KINDS: u32 =
-        POLICED_PROXIED | POLICED_BLOCKS | POLICED_DENIES | POLICED_DNS | POLICED_DNS_OTHER_PORTS;
+    const KINDS: u32 = POLICED_PROXIED
+        | POLICED_BLOCKS
+        | POLICED_DENIES
+        | POLICED_DNS
+        | POLICED_DNS_OTHER_PORTS
+        | POLICED_MTLS;
     match before & after & !KINDS {
         0 => 0,
         directions => directions | ((before | after) & KINDS),

@@ -20,6 +20,7 @@ mod gateway;
 mod hosts;
 mod http;
 mod model;
+mod mtls;
 mod names;
 mod nodes;
 mod published;

@@ -4,15 +4,16 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::PolicyType;
 use clustermesh_ebpf_abi::{
-    BLOCK_BASE_BITS, BlockKey, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, DNS_PORT,
-    FlowRecord, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_ANY, IDENTITY_HOST, IDENTITY_WORLD,
-    POLICED_BLOCKS, POLICED_DENIES, POLICED_HOST, POLICED_PROXIED, POLICED_TO_HOST,
-    POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey, TrafficPath, VERDICT_AUDITED, VERDICT_FORWARDED,
-    all_of_cluster,
+    BLOCK_BASE_BITS, BlockKey, DIRECTION_DENIES, DIRECTION_MTLS, DIRECTION_OUTSIDE,
+    DIRECTION_PROXIED, DNS_PORT, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_ANY,
+    IDENTITY_HOST, IDENTITY_WORLD, MTLS_PORT, POLICED_BLOCKS, POLICED_DENIES, POLICED_HOST,
+    POLICED_MTLS, POLICED_PROXIED, POLICED_TO_HOST, POLICY_BASE_BITS, POLICY_PORT_BITS, PolicyKey,
+    TrafficPath, VERDICT_AUDITED, VERDICT_FORWARDED, all_of_cluster,
 };
 
 use super::{Attempt, PolicyTables, direction_number, policed_bit};
 use crate::kernel::tables;
+use crate::records::PROTOCOL_TCP;
 
 /// Lengths of prefixes. Fewer ranges are looked through one by one.
 const LENGTHS: usize = 129;
@@ -22,6 +23,8 @@ const LENGTHS: usize = 129;
 pub(super) enum Passage {
     Dropped,
     Direct,
+    /// As [`Self::Direct`], but a rule requires mTLS.
+    Tunnelled,
     /// The proxy evaluates its requests.
     Proxied,
 }
@@ -67,13 +70,22 @@ impl PolicyTables {
         let allows = |table: u8| {
             !(flags & POLICED_DENIES != 0 && is_named(table | DIRECTION_DENIES)) && is_named(table)
         };
-        if allows(0) {
+        if allows(0) && flags & POLICED_MTLS != 0 && is_named(DIRECTION_MTLS) {
+            Passage::Tunnelled
+        } else if allows(0) {
             Passage::Direct
         } else if flags & POLICED_PROXIED != 0 && allows(DIRECTION_PROXIED) {
             Passage::Proxied
         } else {
             Passage::Dropped
         }
+    }
+
+    /// Whether it is a tunnel of mTLS, about which no rule is asked.
+    fn is_tunnel(&self, attempt: &Attempt) -> bool {
+        let policed = self.policed.get(&attempt.own);
+        (attempt.protocol, attempt.port) == (PROTOCOL_TCP, MTLS_PORT)
+            && policed.is_some_and(|of| of.flags & POLICED_MTLS != 0)
     }
 
     /// Whether an entry of this kind names the other side with the connection's protocol and port.
@@ -118,7 +130,10 @@ impl PolicyTables {
         let attempt = Attempt::of_record(record, direction);
         if record.verdict == VERDICT_AUDITED
             && self.policed.contains_key(&attempt.own)
-            && self.passage(&attempt, tables::ip(&other)) == Passage::Direct
+            && matches!(
+                self.passage(&attempt, tables::ip(&other)),
+                Passage::Direct | Passage::Tunnelled
+            )
         {
             record.verdict = VERDICT_FORWARDED;
         }
@@ -141,7 +156,10 @@ impl PolicyTables {
             (comes_here, PolicyType::Ingress, record.source),
         ] {
             let attempt = Attempt::of_record(record, direction);
-            if is_enforced_here && !self.passes(&attempt, tables::ip(&other)) {
+            if is_enforced_here
+                && !self.is_tunnel(&attempt)
+                && !self.passes(&attempt, tables::ip(&other))
+            {
                 record.verdict = VERDICT_AUDITED;
                 record.policy_direction = direction_number(direction);
                 return;

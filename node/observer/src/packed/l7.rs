@@ -15,6 +15,8 @@ const HAS_DNS: u64 = 1 << 6;
 const HAS_KAFKA: u64 = HAS_HTTP | HAS_DNS;
 const IS_EGRESS: u64 = 1 << 7;
 const HAS_SERVER_NAME: u64 = 1 << 10;
+/// Earlier releases read its text as a server name.
+const HAS_MTLS: u64 = HAS_SERVER_NAME | HAS_HTTP;
 const HAS_DETAILS: u64 = 1 << 13;
 pub(super) const HAS_L7: u64 = HAS_HTTP | HAS_DNS | HAS_SERVER_NAME;
 
@@ -30,6 +32,7 @@ pub(super) const fn head(l7: &L7) -> u64 {
         L7Request::Dns(_) => HAS_DNS,
         L7Request::ServerName(_) => HAS_SERVER_NAME,
         L7Request::Kafka(_) => HAS_KAFKA,
+        L7Request::Mtls(_) => HAS_MTLS,
     };
     kind | bit(l7.is_egress, IS_EGRESS)
 }
@@ -46,7 +49,7 @@ impl<'a> Writer<'a> {
                     self.details(&http.details);
                 }
             }
-            L7Request::ServerName(name) => self.text(name),
+            L7Request::ServerName(text) | L7Request::Mtls(text) => self.text(text),
             L7Request::Kafka(kafka) => {
                 self.text(&kafka.api_key);
                 self.number(kafka.api_version.cast_unsigned().into());
@@ -96,7 +99,9 @@ impl<'a> Writer<'a> {
 
 impl Reader<'_> {
     pub(super) fn l7(&mut self, head: u64) -> Option<L7> {
-        let request = if head & HAS_SERVER_NAME != 0 {
+        let request = if head & HAS_L7 == HAS_MTLS {
+            L7Request::Mtls(self.text()?)
+        } else if head & HAS_SERVER_NAME != 0 {
             L7Request::ServerName(self.text()?)
         } else if head & HAS_L7 == HAS_KAFKA {
             L7Request::Kafka(KafkaRequest {

@@ -35,6 +35,8 @@ pub enum Item {
     Audit(Workload),
     /// A pod that may call Services with routes.
     Client(crate::service_routes::Client),
+    /// A part of transparent mTLS.
+    Mtls(crate::mtls::Item),
     /// A part of a gateway, or of routes between Services.
     Gateway(crate::route::Item),
 }
@@ -66,6 +68,8 @@ pub enum Event {
     ServerName(Box<RefusedName>),
     /// A Kafka request has got its verdict.
     Kafka(Box<KafkaExchange>),
+    /// A connection of mTLS was opened or refused.
+    Mtls(Box<crate::mtls::Report>),
     /// The network policies of a gateway have denied a connection or a datagram.
     Denied(DeniedConnection),
     /// Sent after each change, and every few seconds.

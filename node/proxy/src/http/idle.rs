@@ -47,6 +47,11 @@ impl Watched {
         &self.stream
     }
 
+    /// The socket without the idle timeout, for connections that may be silent for ever.
+    pub(crate) const fn unwatched(&mut self) -> &mut TcpStream {
+        &mut self.stream
+    }
+
     fn watch<T>(
         &mut self,
         context: &mut Context<'_>,

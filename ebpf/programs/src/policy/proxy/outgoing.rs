@@ -117,7 +117,7 @@ extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
 /// The identity at the destination of the packet in [`Scratch`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn proxy_receiver() -> u32 {
+pub(super) extern "C" fn proxy_receiver() -> u32 {
     Scratch::here().map_or(0, |Scratch { seen, keys, .. }| {
         keys.identity_of(&seen.packet.destination)
     })

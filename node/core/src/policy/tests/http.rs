@@ -95,7 +95,7 @@ fn plain_rules_lift_http_rules_and_denials_beat_both() {
             [Dropped, Proxied, Proxied],
         ),
         (
-            json!({"ingress": [{"toPorts": with_http("80"), "authentication": {"mode": "required"}}]}),
+            json!({"ingress": [{"toPorts": with_http("80"), "authentication": {"mode": "test-always-fail"}}]}),
             [Dropped; 3],
         ),
     ] {

@@ -29,6 +29,7 @@ impl HubbleMetrics {
             }
             L7Request::ServerName(_) => "TLS",
             L7Request::Kafka(_) => "Kafka",
+            L7Request::Mtls(_) => "mTLS",
         };
         let own = [
             ("protocol", protocol),
