@@ -5,6 +5,7 @@ pub mod encrypted;
 pub mod gateway;
 pub mod http;
 pub mod hubble;
+pub mod mtls;
 pub mod outside;
 pub mod routers;
 pub mod runtime;

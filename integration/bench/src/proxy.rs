@@ -2,6 +2,7 @@
 
 mod changes;
 mod load;
+mod mtls;
 mod references;
 mod scene;
 
@@ -19,7 +20,7 @@ use references::Reference;
 use scene::{FOUR_BACKENDS_PORT, Scene, Side, UNPROXIED_PORT};
 
 /// Rows beside those of the form `PROTOCOL-REFERENCE`, such as `h2c-haproxy`.
-const IDS: [&str; 11] = [
+const IDS: [&str; 12] = [
     "proxy-rss",
     "proxy-agent",
     "proxy-lost",
@@ -31,6 +32,7 @@ const IDS: [&str; 11] = [
     "routes-outlier",
     "routes-cpu",
     "routes-rss",
+    mtls::ID,
 ];
 const ROUTES: usize = 5_000;
 const OUTLIER_SECONDS: u64 = 10;
@@ -102,6 +104,13 @@ pub async fn run_all(
         only,
         progress,
     };
+    let mut of_mtls = Vec::new();
+    if run.wants(mtls::ID) {
+        of_mtls.push(mtls::measure(&run, programs).await?);
+    }
+    if only == [mtls::ID] {
+        return Ok(of_mtls);
+    }
     let config = LabConfig {
         agents_per_cluster: 0,
         ..LabConfig::one_cluster(2)?
@@ -121,6 +130,7 @@ pub async fn run_all(
         Ok(figures)
     });
     let mut figures = measured.await?;
+    figures.extend(of_mtls);
     figures.retain(|figure| run.wants(&figure.id));
     Ok(figures)
 }

@@ -10,6 +10,7 @@ mod http;
 mod identity;
 mod load_balancer;
 mod machines;
+mod mtls;
 mod policy;
 mod power;
 pub mod report;
@@ -83,6 +84,7 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "tracing-policy", "a TracingPolicy stops a binary in its pod before it runs, and in no other" => runtime::stopped;
     "cluster-killed", "a whole cluster loses its power under load, and comes back" => power::cluster_killed;
     "spiffe", "a pod and a VM of another cluster get SPIFFE SVIDs and verify each other" => spiffe::mutual_tls;
+    "mtls", "a namespace label gives curl and a server in another cluster mTLS" => mtls::transparent;
     "load-balancer", "a LoadBalancer address by ARP and NDP: its node loses power, another one answers" => load_balancer::l2;
     "bgp", "BIRD learns the pod CIDRs and a LoadBalancer address by BGP" => load_balancer::bgp;
     "machine", "a machine without Kubernetes joins with one command and is a backend" => machines::join;

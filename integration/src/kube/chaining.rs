@@ -27,6 +27,7 @@ const OTHER_ROWS: &[&str] = &[
     "bandwidth",
     "egress",
     "http-policy",
+    "mtls",
     "proxy-replaced",
     "reinstall",
     "nodes-replaced",

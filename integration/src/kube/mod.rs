@@ -23,6 +23,7 @@ pub mod machine;
 mod manifests;
 pub mod mcs;
 mod memory;
+mod mtls;
 mod outside;
 mod page;
 mod rows;
@@ -173,6 +174,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "spiffe",
         "a pod gets the SVID of its service account from the Workload API, and a hostNetwork pod gets none",
+    ),
+    (
+        "mtls",
+        "B's namespace is labelled for strict mTLS: A's pods reach it only while theirs has the label, too",
     ),
     (
         "runtime",
@@ -329,6 +334,7 @@ impl Scene {
             "http-policy" => http::http(self).await,
             "proxy-replaced" => http::proxy_replaced(self).await,
             "spiffe" => spiffe::spiffe(self).await,
+            "mtls" => mtls::mtls(self).await,
             "runtime" => runtime::runtime(self).await,
             "egress" => egress::egress(self).await,
             "gateway" => gateway::gateway(self).await,

@@ -11,5 +11,6 @@ mod published;
 mod runtime;
 mod tetra;
 mod traces;
+mod transparent_mtls;
 mod truth;
 mod visibility;

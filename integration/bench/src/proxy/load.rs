@@ -165,7 +165,7 @@ impl Background {
 
 impl Counts {
     /// Reads the report of either program.
-    fn read(report: &str) -> Result<Self> {
+    pub(super) fn read(report: &str) -> Result<Self> {
         let numbers = |mark: &str| {
             let line = report.lines().find(|line| line.contains(mark));
             let words = line.unwrap_or_default().split([' ', ',']);

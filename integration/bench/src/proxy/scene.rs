@@ -184,7 +184,7 @@ impl<'a> Scene<'a> {
 }
 
 /// Starts a proxy that waits for its successor after SIGTERM, as in the chart.
-async fn start_proxy(node: &Node, program: &Path) -> Result<Process> {
+pub(super) async fn start_proxy(node: &Node, program: &Path) -> Result<Process> {
     let mut command = Processor::Proxy.pin(node.command(Path::new("taskset")));
     command.arg(program).arg("--await-successor-seconds=60");
     command.arg("--run-dir").arg(node.folder().join("run"));
