@@ -67,6 +67,7 @@ clustermesh:
 
 proxy:
   # A pod on each node enforces the HTTP rules of policies: docs/guides/http-policy.md. Without it their ports are closed.
+  # With spiffe.enabled it also gives mTLS to namespaces with the label clustermesh.io/mtls: docs/guides/mtls.md.
   enabled: false
   # Time that open connections get when the proxy is replaced. WebSockets and streams that last longer are closed.
   drainSeconds: 90
