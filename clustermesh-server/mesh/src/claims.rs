@@ -251,6 +251,18 @@ pub enum ClaimError {
         /// The node.
         holder: String,
     },
+    /// The Workload names another node.
+    #[error("node {node} may not claim Workload {namespace}/{name}: its spec.node is {placed}")]
+    PlacedElsewhere {
+        /// The node that asks.
+        node: String,
+        /// Namespace.
+        namespace: String,
+        /// Name.
+        name: String,
+        /// The node that the Workload names.
+        placed: String,
+    },
     /// The node cannot be removed while its session is open.
     #[error(
         "node {0} is connected: stop its agent first; the session of a machine that died ends by itself after `session_ttl_seconds`"
@@ -290,6 +302,7 @@ impl ClaimError {
             | Self::UnderlayUnseen { .. }
             | Self::HeldByOther { .. }
             | Self::OnlyItself { .. }
+            | Self::PlacedElsewhere { .. }
             | Self::Revoked(_)
             | Self::UnknownMachine(_)
             | Self::NameOfMachine(_)

@@ -30,7 +30,8 @@ const PROTOCOLS: [&str; 3] = ["TCP", "UDP", "SCTP"];
 /// Plans the record of each address of one endpoint. The identity is that of the endpoint's Workload.
 ///
 /// # Errors
-/// An address is not the node's to give, the Workload is unknown, or another connected node runs it.
+/// An address is not the node's to give, or the Workload is unknown or names another node. One that names
+/// no node is refused while another connected node runs it.
 pub fn plan_upsert(
     reader: &dyn Reader,
     settings: &ClusterSettings,
@@ -82,25 +83,13 @@ pub(super) fn upsert(
             });
         }
     }
-    let held = Holders::read(draft, namespace, name);
-    if let Some(holder) = held
-        .0
-        .keys()
-        .find(|holder| **holder != node.name && node::is_connected(draft, holder))
-    {
-        return Err(ClaimError::NameTaken {
-            namespace: namespace.clone(),
-            name: name.clone(),
-            holder: holder.clone(),
-        });
-    }
     let workload_key = keys::workload(namespace, name);
     let Some(kv) = draft.get(&workload_key) else {
         // The Workload was deleted while its endpoint still runs. Stored records stay, but no new ones are
         // added.
         if addresses
             .iter()
-            .all(|address| is_stored(draft, node, claim, *address))
+            .all(|address| is_stored(draft, &node.name, namespace, name, *address))
         {
             return Ok(addresses);
         }
@@ -113,8 +102,10 @@ pub(super) fn upsert(
         object: format!("Workload {namespace}/{name}"),
         reason: error.to_string(),
     })?;
+    make_holder(draft, &node.name, &workload)?;
     // A concurrent Apply may give the Workload another identity.
     draft.guard(workload_key);
+    let held = Holders::read(draft, namespace, name);
     for &address in &addresses {
         let key = keys::address(address);
         let stored = draft.get(&key);
@@ -142,6 +133,45 @@ pub(super) fn upsert(
             .write(draft, namespace, name);
     }
     Ok(addresses)
+}
+
+/// Checks that a node may have the Workload's identity. The node that the Workload names takes it from all others.
+fn make_holder(
+    draft: &mut Draft<'_>,
+    node: &str,
+    workload: &StoredWorkload,
+) -> Result<(), ClaimError> {
+    let metadata = &workload.object.metadata;
+    let (namespace, name) = (&metadata.namespace, &metadata.name);
+    let held = Holders::read(draft, namespace, name);
+    let mut others = held.0.iter().filter(|(holder, _)| *holder != node);
+    match workload.object.spec.node.as_deref() {
+        Some(placed) if placed != node => Err(ClaimError::PlacedElsewhere {
+            node: node.to_owned(),
+            namespace: namespace.clone(),
+            name: name.clone(),
+            placed: placed.to_owned(),
+        }),
+        Some(_) => {
+            for (holder, addresses) in others {
+                for address in addresses {
+                    // The index may name an address that has another owner by now. That one keeps it.
+                    if is_stored(draft, holder, namespace, name, *address) {
+                        delete(draft, holder, *address)?;
+                    }
+                }
+            }
+            Ok(())
+        }
+        None => match others.find(|(holder, _)| node::is_connected(draft, holder)) {
+            Some((holder, _)) => Err(ClaimError::NameTaken {
+                namespace: namespace.clone(),
+                name: name.clone(),
+                holder: holder.clone(),
+            }),
+            None => Ok(()),
+        },
+    }
 }
 
 fn pair(node: &Node, workload: &StoredWorkload, address: IpAddr) -> IpIdentityPair {
@@ -172,14 +202,20 @@ fn pair(node: &Node, workload: &StoredWorkload, address: IpAddr) -> IpIdentityPa
     }
 }
 
-fn is_stored(reader: &dyn Reader, node: &Node, claim: &UpsertEndpoint, address: IpAddr) -> bool {
+fn is_stored(
+    reader: &dyn Reader,
+    node: &str,
+    namespace: &str,
+    name: &str,
+    address: IpAddr,
+) -> bool {
     reader
         .get(&keys::address(address))
         .and_then(|kv| IpIdentityPair::decode(&kv.value).ok())
         .is_some_and(|pair| {
-            pair.node() == Some(&node.name)
-                && pair.k8s_namespace == claim.namespace
-                && pair.k8s_pod_name == claim.name
+            pair.node() == Some(node)
+                && pair.k8s_namespace == namespace
+                && pair.k8s_pod_name == name
         })
 }
 
@@ -364,4 +400,39 @@ pub fn plan_readiness(
         txn: draft.into_txn(),
         result: (),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_api::records::SessionState;
+
+    use super::*;
+    use crate::claims::plan_session;
+    use crate::test_support::{Lab, claim, commit, with, workload};
+
+    #[test]
+    fn only_the_node_that_a_workload_names_has_its_identity() {
+        let mut lab = Lab::new();
+        let on = |node: &str| [with(&workload("db-0", &[]), "/spec/node", node.into())];
+        lab.node("n1", "192.0.2.1");
+        lab.node("n2", "192.0.2.2");
+        let plan = plan_session(&lab.reader, "n1", SessionState::Connected, "i", 15, 1);
+        commit(&mut lab.reader, plan);
+        let refusal = |lab: &Lab, node, address| {
+            let (claim, mut memo) = (claim("db-0", &[address]), NodeMemo::default());
+            let plan = plan_upsert(&lab.reader, &lab.settings, node, &mut memo, &claim);
+            plan.err().map(|error| error.to_string())
+        };
+        lab.apply(&on("n1"));
+        let refused = refusal(&lab, "n2", "10.1.1.4").unwrap();
+        assert!(refused.ends_with("its spec.node is n1"), "{refused}");
+        lab.endpoint("n1", "db-0", "10.1.0.4");
+
+        // The first node stays connected, and does not give the address up.
+        lab.apply(&on("n2"));
+        lab.endpoint("n2", "db-0", "10.1.1.4");
+        assert!(lab.reader.addresses_of("n1").is_empty());
+        assert_eq!(lab.reader.addresses_of("n2").len(), 1);
+        assert!(refusal(&lab, "n1", "10.1.0.4").is_some());
+    }
 }
