@@ -10,7 +10,9 @@ use clustermesh_api::v1::CniRequest;
 use clustermesh_ebpf::abi::{
     CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
 };
-use clustermesh_node_core::endpoints::chain::{CONFLIST, Running, appended, first_file};
+use clustermesh_node_core::endpoints::chain::{
+    CONFLIST, Running, appended, first_file, keep_followers,
+};
 use clustermesh_node_core::endpoints::cni::CONFIG_BYTES_MAX;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::kernel::tables::address;
@@ -266,10 +268,14 @@ fn keep_conflist(config: &Config) -> anyhow::Result<String> {
     let text = read(&dir.join(first)).with_context(|| format!("read {first}"))?;
     let [socket, queue] =
         [config.socket(), config.queue_dir()].map(|path| path.display().to_string());
-    let list = appended(first, &text, &socket, &queue)?;
-    let (path, wanted) = (dir.join(CONFLIST), format!("{list:#}\n"));
-    if !read(&path).is_ok_and(|held| held == wanted.as_bytes()) {
-        install(&path, wanted.as_bytes(), 0o644).with_context(|| format!("write {CONFLIST}"))?;
+    let mut list = appended(first, &text, &socket, &queue)?;
+    let path = dir.join(CONFLIST);
+    let held = read(&path).unwrap_or_default();
+    keep_followers(&mut list, &held, |_| true);
+    // Those plugins write the file in a form of their own.
+    if !serde_json::from_slice(&held).is_ok_and(|held: serde_json::Value| held == list) {
+        install(&path, format!("{list:#}\n").as_bytes(), 0o644)
+            .with_context(|| format!("write {CONFLIST}"))?;
         info!(first, path = %path.display(), "new pods get Clustermesh after the first CNI plugin");
     }
     Ok(list["name"].as_str().unwrap_or_default().to_owned())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::bgp::DRAIN_LABEL;
 use clustermesh_api::limits::MAX_LABELS_PER_OBJECT;
+use clustermesh_node_core::endpoints::chain::keep_followers;
 use clustermesh_process::TlsPaths;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
@@ -390,8 +391,12 @@ fn install_plugin(args: &NodeArgs, replaces_kube_proxy: bool) -> Result<()> {
         replace(&loopback, &plugin, 0o755)?;
     }
     let has_portmap = args.cni_bin.join("portmap").exists();
-    let list = conflist(has_portmap, replaces_kube_proxy).to_string();
-    replace(&args.cni_conf.join(CONFLIST), list.as_bytes(), 0o644)?;
+    let path = args.cni_conf.join(CONFLIST);
+    let mut list = conflist(has_portmap, replaces_kube_proxy);
+    let held = std::fs::read(&path).unwrap_or_default();
+    // An entry without its program would keep all pods from starting.
+    keep_followers(&mut list, &held, |kind| args.cni_bin.join(kind).is_file());
+    replace(&path, list.to_string().as_bytes(), 0o644)?;
     former_cni::put_aside(&args.cni_conf, CONFLIST)
 }
 
@@ -458,6 +463,15 @@ mod tests {
         assert_eq!(read()["plugins"][1]["capabilities"]["portMappings"], false);
         assert_eq!(read()["plugins"][0]["capabilities"]["portMappings"], true);
         assert_eq!(std::fs::read(&loopback).unwrap(), b"the node's own");
+
+        let mut list = read();
+        let plugins = list["plugins"].as_array_mut().unwrap();
+        plugins.extend([json!({"type": "istio-cni"}), json!({"type": "linkerd-cni"})]);
+        std::fs::write(args.cni_conf.join(CONFLIST), list.to_string()).unwrap();
+        std::fs::write(args.cni_bin.join("istio-cni"), "").unwrap();
+        install_plugin(&args, true).unwrap();
+        list["plugins"].as_array_mut().unwrap().pop();
+        assert_eq!(read(), list);
 
         let other = args.cni_conf.join("10-other.conflist");
         std::fs::write(&other, "").unwrap();

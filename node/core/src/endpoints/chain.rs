@@ -12,6 +12,8 @@ pub const CONFLIST: &str = "00-clustermesh-chained.conflist";
 const PLUGIN: &str = "clustermesh-cni";
 /// First plugins that give each pod a veth pair. `flannel` calls `bridge`.
 const FIRST_PLUGINS: [&str; 3] = ["bridge", "flannel", "ptp"];
+/// Plugins that append themselves to the configuration that the runtime uses.
+const FOLLOWERS: [&str; 2] = ["istio-cni", "linkerd-cni"];
 /// The address manager that takes addresses from the node's pod CIDR, and keeps the first one for the router.
 const HOST_LOCAL: &str = "host-local";
 
@@ -90,6 +92,25 @@ pub fn appended(file: &str, text: &[u8], socket: &str, queue_dir: &str) -> Resul
     }
     plugins.push(json!({"type": PLUGIN, "chained": true, "socket": socket, "queueDir": queue_dir}));
     Ok(list)
+}
+
+/// Appends the plugins of Istio and Linkerd to `list`, as far as they have added themselves to its earlier text `held`, and `stay`.
+///
+/// They would return by themselves. But a pod that starts meanwhile would bypass its proxy for all its life.
+pub fn keep_followers(list: &mut Value, held: &[u8], stay: impl Fn(&str) -> bool) {
+    let held: Value = serde_json::from_slice(held).unwrap_or_default();
+    let Some(plugins) = list.get_mut("plugins").and_then(Value::as_array_mut) else {
+        return;
+    };
+    let behind_ours = held["plugins"].as_array().into_iter().flatten();
+    for follower in behind_ours.skip_while(|plugin| plugin["type"] != PLUGIN) {
+        let kind = follower["type"].as_str().unwrap_or_default();
+        if FOLLOWERS.contains(&kind) && stay(kind) {
+            // Linkerd adds itself to the first plugin's file, too.
+            plugins.retain(|plugin| plugin["type"] != kind);
+            plugins.push(follower.clone());
+        }
+    }
 }
 
 fn obstacle(version: &str, plugins: &[Value]) -> Option<String> {
@@ -234,6 +255,28 @@ mod tests {
         );
         assert_eq!(single["plugins"][0]["type"], "bridge");
         assert_eq!(single["plugins"][1]["type"], PLUGIN);
+    }
+
+    #[test]
+    fn istio_and_linkerd_stay_behind_our_plugin() {
+        let first =
+            r#"{"cniVersion": "1.0.0", "plugins": [{"type": "ptp"}, {"type": "linkerd-cni"}]}"#;
+        let kinds = |held: &[&str]| -> Vec<Value> {
+            let held: Vec<_> = held.iter().map(|kind| json!({"type": kind})).collect();
+            let mut list = chained(first).unwrap();
+            keep_followers(
+                &mut list,
+                json!({"plugins": held}).to_string().as_bytes(),
+                |_| true,
+            );
+            let plugins = list["plugins"].as_array().unwrap().iter();
+            plugins.map(|plugin| plugin["type"].clone()).collect()
+        };
+        let edited = ["ptp", PLUGIN, "istio-cni", "linkerd-cni"];
+        assert_eq!(kinds(&edited), edited);
+        let plain = ["ptp", "linkerd-cni", PLUGIN];
+        assert_eq!(kinds(&plain), plain);
+        assert_eq!(kinds(&["istio-cni", PLUGIN, "tuning"]), plain);
     }
 
     #[test]
