@@ -117,6 +117,7 @@ for_test() {
     for_demo
     packages tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv systemd dbus strace
     for_resolved
+    for_haproxy
     for_monitoring
     prebuilt_tool cargo-nextest "$cargo_nextest_version" --features default-no-update
 }
@@ -192,9 +193,15 @@ for_websockets() {
 
 # Load, a backend and a reference for `make bench-proxy`.
 for_proxies() {
-    packages wrk nghttp2-client liblua5.3-0 libopentracing-c-wrapper0 libpcre2-8-0
-    unpack haproxy haproxy usr/sbin/haproxy
+    packages wrk nghttp2-client
+    for_haproxy
     unpack nginx nginx usr/sbin/nginx
+}
+
+# Also the sidecar of the lab's pods.
+for_haproxy() {
+    packages liblua5.3-0 libopentracing-c-wrapper0 libpcre2-8-0
+    unpack haproxy haproxy usr/sbin/haproxy
 }
 
 # Routers for `make test-fabric`, and references for `make bench-fabric`.

@@ -124,7 +124,9 @@ pub use service::{
 pub use service_parent::ServiceParent;
 pub use tracing_policy::{KIND_TRACING_POLICY, TracingPolicyManifest, TracingPolicySpec, tracing};
 pub use visibility::{VISIBILITY_ANNOTATION, VISIBILITY_PORTS_MAX, Visibility};
-pub use workload::{StoredWorkload, WorkloadManifest, WorkloadSpec, WorkloadStatus};
+pub use workload::{
+    SOCKET_LB_ANNOTATION, StoredWorkload, WorkloadManifest, WorkloadSpec, WorkloadStatus,
+};
 
 use crate::records::{error::DecodeError, json};
 

@@ -7,10 +7,10 @@ use clustermesh_ebpf_abi::{
     EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX,
     InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_PAGES_MAX,
     MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshKey, MeshValue, NODES_MAX,
-    NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX, OVERFLOW_MAX,
-    OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue,
-    QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX,
-    SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue, TCP_CHOICES_MAX,
+    NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeIdentityKey, NodeValue, OUTSIDE_MAX,
+    OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey,
+    PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX,
+    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue, TCP_CHOICES_MAX,
     TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
@@ -78,6 +78,7 @@ impl Spec {
                 AFFINITIES,
                 ENDPOINTS,
                 INTERFACES,
+                SIDECARS,
                 POLICED,
                 POLICIES,
                 BLOCKS,
@@ -149,12 +150,20 @@ pub(crate) const NODE_ADDRESSES: Spec = Spec::of::<Address, NodeAddressValue>(
 );
 pub(crate) const IPCACHE: Spec =
     Spec::of::<IpcacheKey, IpcacheValue>("ipcache", "IPCACHE", Kind::Trie, IPCACHE_ENTRIES_MAX);
+pub(crate) const NODE_IDENTITIES: Spec = Spec::of::<NodeIdentityKey, u32>(
+    "node_identities",
+    "NODE_IDENTITIES",
+    Kind::Trie,
+    IPCACHE_ENTRIES_MAX,
+);
 pub(crate) const MESH: Spec =
     Spec::of::<MeshKey, MeshValue>("mesh", "MESH", Kind::Trie, MESH_PREFIXES_MAX);
 pub(crate) const ENDPOINTS: Spec =
     Spec::of::<Address, EndpointValue>("endpoints", "ENDPOINTS", Kind::Hash, LOCAL_ENDPOINTS_MAX);
 pub(crate) const INTERFACES: Spec =
     Spec::of::<u32, InterfaceValue>("interfaces", "INTERFACES", Kind::Hash, LOCAL_ENDPOINTS_MAX);
+pub(crate) const SIDECARS: Spec =
+    Spec::of::<u64, u32>("sidecars", "SIDECARS", Kind::Hash, LOCAL_ENDPOINTS_MAX);
 pub(crate) const FRONTENDS: Spec =
     Spec::of::<FrontendKey, FrontendValue>("frontends", "FRONTENDS", Kind::Hash, FRONTENDS_MAX);
 pub(crate) const ROUTED: Spec =
@@ -237,14 +246,16 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 38] = [
+pub(crate) const SPECS: [Spec; 40] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
     IPCACHE,
+    NODE_IDENTITIES,
     MESH,
     ENDPOINTS,
     INTERFACES,
+    SIDECARS,
     FRONTENDS,
     ROUTED,
     BACKENDS,

@@ -11,16 +11,17 @@ use clustermesh_ebpf_abi::{
     Address, BackendKey, BackendValue, BlockKey, BlockValue, ConnectionKey, ConnectionValue,
     DropReason, EgressKey, EgressValue, EndpointValue, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
-    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, QuotaUsage, RoutedKey,
-    SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue, TRAFFIC_MOVED_SLOT,
-    TRAFFIC_XDP_SLOT, TrafficPath, TrafficValue, WireTraffic,
+    NodeIdentityKey, NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue,
+    QuotaUsage, RoutedKey, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue,
+    TRAFFIC_MOVED_SLOT, TRAFFIC_XDP_SLOT, TrafficPath, TrafficValue, WireTraffic,
 };
 
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
-    INTERFACES, IPCACHE, KEPT, MAGLEV, MAGLEV_PAGES, MESH, MOVED_PORTS, NODE_ADDRESSES, NODE_SENT,
-    NODES, NOTICES, OUTSIDE, OVERFLOW, POLICED, POLICIES, QUOTA_CEILINGS, QUOTA_SLOT_OF,
-    QUOTA_USAGE, ROUTED, SOURCE_RANGES, SOURCES, SUSPECTS, Spec, TCP_CHOICES, TRAFFIC,
+    INTERFACES, IPCACHE, KEPT, MAGLEV, MAGLEV_PAGES, MESH, MOVED_PORTS, NODE_ADDRESSES,
+    NODE_IDENTITIES, NODE_SENT, NODES, NOTICES, OUTSIDE, OVERFLOW, POLICED, POLICIES,
+    QUOTA_CEILINGS, QUOTA_SLOT_OF, QUOTA_USAGE, ROUTED, SIDECARS, SOURCE_RANGES, SOURCES, SUSPECTS,
+    Spec, TCP_CHOICES, TRAFFIC,
 };
 use crate::pins::Pins;
 use crate::sys::bpf;
@@ -39,12 +40,16 @@ pub struct Maps {
     pub node_addresses: Table<Address, NodeAddressValue>,
     /// Address prefix to identity and node.
     pub ipcache: Table<IpcacheKey, IpcacheValue>,
+    /// The identities that the ipcache has for each node.
+    pub node_identities: Table<NodeIdentityKey, u32>,
     /// Prefixes of the mesh.
     pub mesh: Table<MeshKey, MeshValue>,
     /// Local endpoints by address.
     pub endpoints: Table<Address, EndpointValue>,
     /// Addresses and identity with which an interface may send, by its index.
     pub interfaces: Table<u32, InterfaceValue>,
+    /// The cookies of the network namespaces whose sockets are not balanced.
+    pub sidecars: Table<u64, u32>,
     /// Virtual addresses.
     pub frontends: Table<FrontendKey, FrontendValue>,
     /// Backend lists.
@@ -122,9 +127,11 @@ impl Maps {
             nodes: array(pins, &NODES)?,
             node_addresses: table(pins, &NODE_ADDRESSES)?,
             ipcache: table(pins, &IPCACHE)?,
+            node_identities: table(pins, &NODE_IDENTITIES)?,
             mesh: table(pins, &MESH)?,
             endpoints: table(pins, &ENDPOINTS)?,
             interfaces: table(pins, &INTERFACES)?,
+            sidecars: table(pins, &SIDECARS)?,
             frontends: table(pins, &FRONTENDS)?,
             backends: table(pins, &BACKENDS)?,
             policed: table(pins, &POLICED)?,
@@ -166,9 +173,11 @@ impl Maps {
             nodes: ArrayTable::in_process(NODES.name, NODES.entries_max),
             node_addresses: table(&NODE_ADDRESSES),
             ipcache: table(&IPCACHE),
+            node_identities: table(&NODE_IDENTITIES),
             mesh: table(&MESH),
             endpoints: table(&ENDPOINTS),
             interfaces: table(&INTERFACES),
+            sidecars: table(&SIDECARS),
             frontends: table(&FRONTENDS),
             backends: table(&BACKENDS),
             policed: table(&POLICED),

@@ -9,8 +9,8 @@ mod vanished;
 
 pub(crate) use del_queue::{DelQueue, run as work_off_queue};
 pub(crate) use machine::is_machine;
-pub(crate) use pod::Limits;
-pub(crate) use registry::{AddRequest, EndpointError, Endpoints};
+pub(crate) use pod::{Limits, network_cookie};
+pub(crate) use registry::{AddRequest, EndpointError, Endpoints, sidecar_faults};
 pub(crate) use vanished::Vanished;
 
 #[cfg(test)]

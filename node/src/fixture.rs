@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use crate::agent::{FEATURES, parse_config};
 use crate::base::config::Config;
-use crate::base::state::{NodeFacts, StateFiles, StoredEndpoint, StoredEndpoints};
+use crate::base::state::{NodeFacts, Sidecar, StateFiles, StoredEndpoint, StoredEndpoints};
 use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
 use crate::egress::EgressFeature;
@@ -240,6 +240,7 @@ pub fn stored_pod(name: &str) -> StoredEndpoint {
         is_chained: false,
         is_limited: false,
         host_ports: Vec::new(),
+        sidecar: Sidecar::default(),
     }
 }
 

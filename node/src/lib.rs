@@ -24,6 +24,7 @@ mod fixture;
 pub mod flows;
 pub mod gateway;
 pub mod health;
+pub mod identities;
 pub mod kernel;
 pub mod lb;
 pub mod masquerade;

@@ -15,6 +15,9 @@ use crate::{
     records::identity::{CLUSTER_LABEL, Identity, NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL},
 };
 
+/// `"false"`: the workload's sockets keep their VIPs for a sidecar, and its node balances the packets that leave the pod.
+pub const SOCKET_LB_ANNOTATION: &str = "clustermesh.io/socket-lb";
+
 /// A Workload manifest.
 pub type WorkloadManifest = Object<WorkloadSpec>;
 /// The value of `clustermesh.io/workloads/v1/<ns>/<name>`.
@@ -87,6 +90,28 @@ impl WorkloadManifest {
         Identity::of_workload(cluster, &self.metadata.namespace, account, &labels)
     }
 
+    /// The value of [`SOCKET_LB_ANNOTATION`], if it has one.
+    ///
+    /// # Errors
+    /// It is no truth value.
+    pub fn socket_lb(&self) -> Result<Option<bool>, AnnotationError> {
+        let value = self.metadata.annotations.get(SOCKET_LB_ANNOTATION);
+        let parse = |value: &String| {
+            value.parse().map_err(|_| AnnotationError::Value {
+                name: SOCKET_LB_ANNOTATION.to_owned(),
+                value: value.clone(),
+                expected: "\"true\" or \"false\"",
+            })
+        };
+        value.map(parse).transpose()
+    }
+
+    /// Whether [`SOCKET_LB_ANNOTATION`] turns socket load balancing off.
+    #[must_use]
+    pub fn has_sidecar(&self) -> bool {
+        self.socket_lb() == Ok(Some(false))
+    }
+
     fn visibility(&self) -> Result<Visibility, AnnotationError> {
         let value = self.metadata.annotations.get(VISIBILITY_ANNOTATION);
         Visibility::parse(value.map_or("", String::as_str))
@@ -112,6 +137,7 @@ fn check(workload: &Object<WorkloadSpec>) -> Checked {
     // Only the server knows the cluster's name. A name of maximum length shows whether the labels always fit.
     let cluster = "c".repeat(crate::limits::MAX_CLUSTER_NAME_BYTES);
     workload.visibility().map_err(at("metadata.annotations"))?;
+    workload.socket_lb().map_err(at("metadata.annotations"))?;
     workload
         .identity(&cluster)
         .map(|_| ())

@@ -10,6 +10,7 @@ pub mod multicluster;
 mod options;
 mod pods_only;
 mod policy;
+mod sidecar;
 pub mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,6 +132,7 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
     labels.extend(policy::port_names(&spec));
     let hostname = multicluster::hostname(&spec);
     let visibility = visibility::of_pod(&pod.metadata, &spec);
+    let sidecar = sidecar::of_pod(&pod.metadata, &spec);
     let node = spec.node_name.filter(|node| !node.is_empty())?;
     let is_ready = status
         .conditions
@@ -155,6 +157,7 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
                 .map(|uid| (POD_UID_ANNOTATION.to_owned(), uid.clone()))
                 .chain(hostname)
                 .chain(visibility)
+                .chain(sidecar)
                 .collect(),
             ..metadata(&pod.metadata)
         },
@@ -171,6 +174,7 @@ pub fn in_namespace(
     visibility: Option<&str>,
 ) -> Result<Manifest, LeftOut> {
     visibility::resolve(&mut workload.metadata.annotations, visibility);
+    sidecar::resolve(&mut workload, namespace);
     workload
         .metadata
         .labels

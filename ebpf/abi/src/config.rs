@@ -45,6 +45,12 @@ pub const CONFIG_DNS: u32 = 1 << 16;
 pub const CONFIG_DNS_STANDBY: u32 = 1 << 17;
 /// [`NodeConfig::flags`]: another CNI plugin attaches this node's pods, and routes between them.
 pub const CONFIG_CHAINED: u32 = 1 << 24;
+/// [`NodeConfig::flags`]: the map of [`crate::NodeIdentityKey`] is up to date for this cluster's nodes, so their identities are checked.
+pub const CONFIG_IDENTITIES_OWN: u32 = 1 << 25;
+/// [`NodeConfig::flags`]: the same for the nodes of other clusters.
+pub const CONFIG_IDENTITIES_PEERS: u32 = 1 << 26;
+/// [`NodeConfig::flags`]: a packet that fails this check is dropped, even if it would gain nothing.
+pub const CONFIG_IDENTITIES_STRICT: u32 = 1 << 27;
 
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;

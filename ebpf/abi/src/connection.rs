@@ -64,6 +64,10 @@ pub const CONNECTION_MOVED_REPLY: u8 = 9;
 /// [`ConnectionKey::kind`]: what a client sends to a backend of another node that answers directly. It has no other side.
 /// [`ConnectionValue::ifindex`] is the index of that node.
 pub const CONNECTION_DSR: u8 = 10;
+/// [`ConnectionKey::kind`]: what a pod with a sidecar sends to a VIP.
+pub const CONNECTION_SIDECAR: u8 = 12;
+/// [`ConnectionKey::kind`]: what the backend answers.
+pub const CONNECTION_SIDECAR_REPLY: u8 = 13;
 
 /// The kind of the other entry of a translated connection.
 #[must_use]
@@ -235,4 +239,5 @@ const _: () = assert!(size_of::<ConnectionKey>() == 40 && size_of::<ConnectionVa
 const _: () = assert!(connection_other_side(CONNECTION_OF_CLIENT) == CONNECTION_OF_BACKEND);
 const _: () = assert!(connection_other_side(CONNECTION_OUTWARDS) == CONNECTION_HOMEWARDS);
 const _: () = assert!(connection_other_side(CONNECTION_MOVED) == CONNECTION_MOVED_REPLY);
+const _: () = assert!(connection_other_side(CONNECTION_SIDECAR) == CONNECTION_SIDECAR_REPLY);
 const _: () = assert!(core::mem::offset_of!(ConnectionValue, by_kind) == 48);

@@ -12,6 +12,18 @@ pub const LOCAL_ENDPOINTS_MAX: u32 = 1 << 14;
 pub const ENDPOINT_HOST: u32 = 1 << 0;
 /// [`EndpointValue::flags`]: what the pod receives passes the queue of its host end, which limits the rate.
 pub const ENDPOINT_QUEUED: u32 = 1 << 1;
+/// [`EndpointValue::flags`]: as [`INTERFACE_BALANCED`]. Replies get reverse NAT.
+pub const ENDPOINT_BALANCED: u32 = 1 << 4;
+
+/// [`InterfaceValue::flags`]: the pod's packets for a VIP get DNAT in tc. Once set it stays, for the open connections.
+pub const INTERFACE_BALANCED: u32 = 1 << 0;
+/// [`InterfaceValue::flags`]: new TCP connections get that too, because the pod's sockets keep their VIPs for a sidecar.
+pub const INTERFACE_SIDECAR: u32 = 1 << 1;
+
+/// The source address that such a pod sees if it is its own backend. Its replies must leave the pod to get reverse NAT.
+pub const HAIRPIN_V4: Address = crate::v4_mapped([169, 254, 42, 1]);
+/// The same for IPv6: `100::42:1`, of the discard-only range (RFC 6666).
+pub const HAIRPIN_V6: Address = [1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x42, 0, 1];
 
 /// A local endpoint, by its mapped address (hash map).
 #[repr(C)]
@@ -39,8 +51,8 @@ pub struct InterfaceValue {
     pub address_v6: Address,
     /// Security identity of the endpoint.
     pub identity: u32,
-    /// Zero.
-    pub reserved: u32,
+    /// `INTERFACE_*` bits.
+    pub flags: u32,
 }
 
 const _: () = assert!(size_of::<EndpointValue>() == 24 && size_of::<InterfaceValue>() == 40);

@@ -35,4 +35,22 @@ pub struct IpcacheValue {
     pub node_index: u32,
 }
 
+/// Bits of a [`NodeIdentityKey`]. All of them count.
+pub const NODE_IDENTITY_BITS: u32 = 64;
+
+/// A node, and an identity that one of its addresses has in the ipcache. The values mean nothing.
+///
+/// The map is a trie only because a hash map of the ipcache's capacity would take 16 MiB while empty.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct NodeIdentityKey {
+    /// [`NODE_IDENTITY_BITS`].
+    pub prefix_len_bits: u32,
+    /// Index into the node map.
+    pub node_index: u32,
+    /// Security identity.
+    pub identity: u32,
+}
+
+const _: () = assert!(size_of::<NodeIdentityKey>() == 12);
 const _: () = assert!(size_of::<IpcacheKey>() == 24 && size_of::<IpcacheValue>() == 8);

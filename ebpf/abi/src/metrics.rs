@@ -15,7 +15,8 @@ pub enum DropReason {
     /// A tunnel packet came from an address that belongs to no node. Check for a NAT between the nodes, and for refused
     /// records in `clustermesh-node status`.
     TunnelFromUnknownNode = 4,
-    /// A tunnel packet has an identity that its sender's cluster may not use.
+    /// A tunnel packet has the identity of a workload that its node does not run, as far as this node's records say. For a new or
+    /// relabelled pod, check that `clustermesh status` shows both nodes as converged. See docs/guides/policy.md#forged-identities.
     TunnelForgedIdentity = 5,
     /// A tunnel packet has an inner source address that does not belong to the sending node.
     TunnelForgedSource = 6,

@@ -31,6 +31,7 @@ pub mod maglev;
 pub mod moved;
 pub mod routed;
 pub mod select;
+pub mod sidecar;
 pub mod socket;
 pub mod socket_address;
 mod source_ranges;

@@ -7,13 +7,14 @@
 //! host ─ cm_host/cm_net ─▶ to_pods: marks what the host hands on; drops clear text of the mesh that came by another device
 //!                                   than the underlay's
 //!                          from_host: as from_pod, with identity 6 (remote node) or 2 (world); to its own pods 1 (host)
-//! underlay ─▶ from_network: known node? identity of its cluster? does the source live there? ─▶ decapsulate ─▶ redirect_peer
+//! underlay ─▶ from_network: known node? does the source live there? does the identity? ─▶ decapsulate ─▶ redirect_peer
 //! WireGuard ─▶ from_wireguard: the same questions. from_network drops what such a node sends in clear
 //! host ─▶ to_network ─▶ network: traffic for encrypted nodes goes into WireGuard; strict mode lets no clear text out
 //! underlay ─▶ from_network ─▶ to_pods, and back by from_pods: single packets for services (`lb`)
 //! underlay ─▶ from_driver (XDP) or from_network ─▶ tunnel: direct server return (`lb::dsr`)
 //! from_network or from_pods ─▶ external hosts, and back by from_network or from_world: egress SNAT (`egress::snat`)
 //! pod of another CNI plugin ─▶ from_chained: policies; tunnel to other clusters, else the stack ─▶ to_chained: policies ─▶ pod
+//! pod with a sidecar ─▶ from_pod: VIP to backend, and back on delivery (`lb::sidecar`)
 //! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: VIP to backend, and back
 //! ```
 //!

@@ -53,9 +53,19 @@ pub static ENDPOINTS: HashMap<Address, EndpointValue> =
 pub static INTERFACES: HashMap<u32, InterfaceValue> =
     HashMap::with_max_entries(LOCAL_ENDPOINTS_MAX, BPF_F_NO_PREALLOC);
 
+/// The cookies of the network namespaces whose sockets are not balanced. The values mean nothing.
+#[map]
+pub static SIDECARS: HashMap<u64, u32> =
+    HashMap::with_max_entries(LOCAL_ENDPOINTS_MAX, BPF_F_NO_PREALLOC);
+
 /// Address prefix to identity and node; the key in user space is `IpcacheKey`.
 #[map]
 pub static IPCACHE: LpmTrie<IpcacheData, IpcacheValue> =
+    LpmTrie::with_max_entries(IPCACHE_ENTRIES_MAX, BPF_F_NO_PREALLOC);
+
+/// The identities that each node runs; the key in user space is `NodeIdentityKey`.
+#[map]
+pub static NODE_IDENTITIES: LpmTrie<[u32; 2], u32> =
     LpmTrie::with_max_entries(IPCACHE_ENTRIES_MAX, BPF_F_NO_PREALLOC);
 
 /// Prefixes of the mesh; the key in user space is `MeshKey`.

@@ -7,6 +7,7 @@
 pub mod cleartext;
 pub mod dns;
 pub mod host;
+pub mod identity;
 pub mod mesh;
 pub mod proxy;
 
@@ -40,6 +41,7 @@ const FRAGMENT: u32 = 2;
 const MALFORMED: u32 = 3;
 const FULL: u32 = 4;
 const OVER_QUOTA: u32 = 5;
+const FORGED: u32 = 6;
 
 /// Proof that somebody asked whether a packet may enter a pod.
 pub struct Admitted(());
@@ -261,6 +263,7 @@ fn conclude(verdict: u32) -> Result<(), DropReason> {
         MALFORMED => DropReason::Malformed,
         FULL => DropReason::ConnectionsFull,
         OVER_QUOTA => DropReason::ConnectionQuota,
+        FORGED => DropReason::TunnelForgedIdentity,
         _ => DropReason::PolicyDenied,
     })
 }
@@ -299,7 +302,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
         // Without ports, the packet needs an entry for all ports, or a first fragment that has passed.
         return if !is_enforced
             || connection.has_passed(packet, is_egress)
-            || policy_allows(own, other, how, 0) != 0
+            || (policy_allows(own, other, how, 0) != 0 && identity::allows(seen, own, how, 0))
         {
             PASSES
         } else {
@@ -315,11 +318,13 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     }
     let known = connection.known(place.is_first);
     let standing = pod::standing(known.flags, place, is_egress);
-    if is_enforced
-        && standing == Standing::Request
-        && policy_allows(own, other, how, place.port.into()) == 0
-    {
-        return DENIED;
+    if is_enforced && standing == Standing::Request {
+        if policy_allows(own, other, how, place.port.into()) == 0 {
+            return DENIED;
+        }
+        if !identity::allows(seen, own, how, place.port.into()) {
+            return FORGED;
+        }
     }
     match connection.admit(place) {
         Ok(()) => {}

@@ -48,6 +48,8 @@ pub struct Seen {
     pub packet: Packet,
     /// Identity of its sender.
     pub identity: u32,
+    /// Not 0: the records do not place that identity on the sending node. See [`crate::policy::identity`].
+    pub recorded_identity: u32,
     /// Ports as they stand in the packet; 0 where there are none or flow records are off.
     pub ports: u32,
     /// See [`crate::forward::route::Next::Done`].
@@ -77,6 +79,7 @@ impl Seen {
         let seen = Self::here()?;
         seen.packet = Packet::EMPTY;
         seen.identity = 0;
+        seen.recorded_identity = 0;
         seen.ports = 0;
         seen.proxy_ifindex = 0;
         seen.is_audited = 0;

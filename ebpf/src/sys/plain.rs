@@ -8,8 +8,9 @@ use clustermesh_ebpf_abi::{
     Address, BackendKey, BackendValue, BlockKey, BlockValue, ConnectionKey, ConnectionValue,
     EgressKey, EgressValue, EndpointValue, FlowRecord, FrontendKey, FrontendValue, InterfaceValue,
     IpcacheKey, IpcacheValue, MaglevValue, MeshKey, MeshValue, NodeAddressValue, NodeConfig,
-    NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue, QuotaUsage, RoutedKey,
-    SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue, TrafficValue,
+    NodeIdentityKey, NodeValue, Notice, OutsideValue, PolicedValue, PolicyKey, PolicyValue,
+    QuotaUsage, RoutedKey, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue,
+    TrafficValue,
 };
 
 /// Plain data: what a map key or value of ours may be.
@@ -51,6 +52,7 @@ plain!(
     MeshValue,
     NodeAddressValue,
     NodeConfig,
+    NodeIdentityKey,
     NodeValue,
     Notice,
     OutsideValue,

@@ -24,5 +24,6 @@ mod peers;
 mod remote_pods;
 mod repair;
 mod service_routes;
+mod sidecars;
 mod underlay;
 mod world;

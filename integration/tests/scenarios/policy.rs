@@ -6,6 +6,7 @@ mod dns;
 mod enforcement;
 mod fqdn;
 mod http;
+mod identities;
 mod process_events;
 mod published;
 mod runtime;

@@ -32,6 +32,7 @@ use std::net::SocketAddr;
 
 use crate::change::Change;
 use crate::health::reachability::DeadNodes;
+use crate::kernel::identities::NodeIdentities;
 use crate::kernel::plan::{Plan, Step, all_keys, plan};
 use crate::kernel::tables::{Key, Tables};
 use crate::progress::{Position, Vector};
@@ -79,6 +80,7 @@ pub struct Model {
     workloads: HashMap<WorkloadName, WorkloadDeclaration>,
     wanted: Tables,
     actual: Tables,
+    node_identities: NodeIdentities,
     /// Keys that may differ.
     dirty: HashSet<Key>,
     /// Keys whose differences wait until peers are in sync.
@@ -127,6 +129,7 @@ impl Model {
             services: Services::new(&actual),
             workloads: HashMap::new(),
             wanted: Tables::default(),
+            node_identities: NodeIdentities::of(&actual.ipcache),
             actual,
             dirty: HashSet::new(),
             held: HashSet::new(),
@@ -356,7 +359,15 @@ impl Model {
 
     /// The kernel took this step.
     pub fn commit(&mut self, step: &Step) {
+        if let Step::Ipcache(entries) = step {
+            self.node_identities.commit(entries, &self.actual.ipcache);
+        }
         self.actual.commit(step);
+    }
+
+    /// The identities that the kernel's ipcache has for each node.
+    pub const fn node_identities(&mut self) -> &mut NodeIdentities {
+        &mut self.node_identities
     }
 
     /// The last plan was carried out in full: its revisions count as applied.
@@ -386,6 +397,7 @@ impl Model {
     /// The kernel's maps were replaced or read anew: everything is compared again.
     pub fn replace_actual(&mut self, actual: Tables) {
         self.services.adopt(&actual);
+        self.node_identities = NodeIdentities::of(&actual.ipcache);
         self.actual = actual;
         self.compare_all();
     }

@@ -359,4 +359,6 @@ pub struct WorkloadDeclaration {
     pub identity: Option<u32>,
     /// It stands for a pod of Kubernetes.
     pub is_of_kubernetes: bool,
+    /// Its sockets are not balanced, so that a proxy in the pod sees their VIPs.
+    pub has_sidecar: bool,
 }

@@ -12,6 +12,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::health::HealthFeature>(),
     Entry::of::<crate::lb::LbFeature>(),
     Entry::of::<crate::announce::AnnounceFeature>(),
+    Entry::of::<crate::identities::IdentitiesFeature>(),
     Entry::of::<crate::policy::PolicyFeature>(),
     Entry::of::<crate::runtime::RuntimeFeature>(),
     Entry::of::<crate::flows::FlowsFeature>(),

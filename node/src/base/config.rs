@@ -129,6 +129,9 @@ pub struct Config {
     /// With more pods in other clusters, the agent holds only those addresses that this node needs; 0 = it holds all.
     #[serde(default = "default_remote_pods_max")]
     pub remote_pods_max: u32,
+    /// Under which workloads' identities other nodes may send.
+    #[serde(default)]
+    pub identity_check: IdentityCheck,
     /// Time without a message after which the server calls this node stale, seconds.
     #[serde(default = "default_session_ttl")]
     pub session_ttl_seconds: u32,
@@ -233,6 +236,19 @@ pub enum PolicyMode {
     Enforce,
     /// They pass, and their flows say so.
     Audit,
+}
+
+/// Under which workloads' identities a node may send tunnel packets.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum IdentityCheck {
+    /// Any of its cluster.
+    Cluster,
+    /// Others than those of its own workloads gain it nothing, as long as this node has the records.
+    #[default]
+    Node,
+    /// Only those of its own workloads, always.
+    Strict,
 }
 
 /// How packets travel between nodes.
@@ -455,12 +471,12 @@ impl Config {
     }
 
     /// Returns how many pods of other clusters the agent takes before it does without some; 0 = all. Without a tunnel,
-    /// packets do not say who sends them, so that every address is needed.
+    /// packets do not say who sends them, so that every address is needed. The strict check of identities needs them, too.
     #[must_use]
     pub fn remote_pods_max(&self) -> u32 {
         match self.routing {
-            Routing::Tunnel => self.remote_pods_max,
-            Routing::Direct => 0,
+            Routing::Tunnel if self.identity_check != IdentityCheck::Strict => self.remote_pods_max,
+            Routing::Tunnel | Routing::Direct => 0,
         }
     }
 

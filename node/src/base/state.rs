@@ -90,6 +90,18 @@ pub struct StoredEndpoint {
     /// Ports of this node that lead to the pod.
     #[serde(default)]
     pub host_ports: Vec<HostPort>,
+    /// Whether its sockets are balanced.
+    #[serde(default)]
+    pub sidecar: Sidecar,
+}
+
+/// Whether a pod's sockets keep their VIPs for a proxy in the pod.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sidecar {
+    /// Its Workload asks for that.
+    pub is_wanted: bool,
+    /// The cookie of its network namespace, once it has asked; 0 if the kernel does not tell it.
+    pub cookie: u64,
 }
 
 impl StoredEndpoint {
@@ -116,6 +128,8 @@ pub struct StoredWorkload {
     pub name: String,
     pub labels: std::collections::BTreeMap<String, String>,
     pub identity: u32,
+    #[serde(default)]
+    pub has_sidecar: bool,
 }
 
 /// An identity of this cluster's pods, as ADD needs it for new ones.

@@ -119,7 +119,11 @@ impl CniService {
                 format!("waited {seconds} s; store it with `clustermesh apply`{note}"),
             ));
         };
-        let KnownWorkload { identity, labels } = known;
+        let KnownWorkload {
+            identity,
+            labels,
+            has_sidecar,
+        } = known;
         let features = self.node.features.all();
         let mut pod = Admission {
             workload: workload.clone(),
@@ -148,6 +152,7 @@ impl CniService {
             pod_uid: request.pod_uid.clone(),
             workload: workload.clone(),
             identity,
+            has_sidecar,
             mtu: self.node.signals.underlay.borrow().pod_mtu,
             segments_max: pod.segments_max,
         };
@@ -161,8 +166,8 @@ impl CniService {
         })
         .await?;
         // The labels may have changed during the waits above, when this pod was no endpoint yet.
-        let now = self.workloads.identity_of(&workload);
-        if now.is_some_and(|now| now != identity) {
+        let now = self.workloads.state_of(&workload);
+        if now.is_some_and(|now| now != (identity, has_sidecar)) {
             self.node.inputs.notify(Topic::Workloads);
         }
         for feature in &features {

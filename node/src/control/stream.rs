@@ -292,8 +292,8 @@ impl Follower {
         let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
         self.store_due.get_or_insert(due);
         let pass = self.workload_changes.begin();
-        let identity_of = |name: &_| self.workloads.identity_of(name);
-        let refreshed = self.endpoints.refresh_identities(identity_of).await;
+        let state_of = |name: &_| self.workloads.state_of(name);
+        let refreshed = self.endpoints.refresh(state_of).await;
         if refreshed.is_ok() {
             self.workload_changes.finish(pass);
         }

@@ -24,13 +24,14 @@ const BRIEF_WAIT: Duration = Duration::from_millis(500);
 pub struct KnownWorkload {
     pub identity: u32,
     pub labels: BTreeMap<String, String>,
+    pub has_sidecar: bool,
 }
 
 /// The workloads and their identities.
 pub struct Workloads {
     node: Node,
-    /// Workloads that an earlier run knew, with identities and labels.
-    cached: HashMap<WorkloadName, (u32, BTreeMap<String, String>)>,
+    /// Workloads that an earlier run knew.
+    cached: HashMap<WorkloadName, KnownWorkload>,
 }
 
 impl Workloads {
@@ -41,7 +42,12 @@ impl Workloads {
                 namespace: workload.namespace.into(),
                 name: workload.name.into(),
             };
-            (name, (workload.identity, workload.labels))
+            let known = KnownWorkload {
+                identity: workload.identity,
+                labels: workload.labels,
+                has_sidecar: workload.has_sidecar,
+            };
+            (name, known)
         });
         Ok(Self {
             node: node.clone(),
@@ -51,18 +57,24 @@ impl Workloads {
 
     /// Returns the identity of a workload. Until the records have been listed, it is that of the last run.
     pub fn identity_of(&self, workload: &WorkloadName) -> Option<u32> {
-        let listed = self
-            .node
-            .reconciler
-            .read(|model| model.workload(workload)?.identity);
-        listed.unwrap_or_else(|| self.cached.get(workload).map(|(identity, _)| *identity))
+        Some(self.state_of(workload)?.0)
+    }
+
+    /// As [`Self::identity_of`], and whether the workload has a sidecar.
+    pub fn state_of(&self, workload: &WorkloadName) -> Option<(u32, bool)> {
+        let listed = self.node.reconciler.read(|model| {
+            let known = model.workload(workload)?;
+            Some((known.identity?, known.has_sidecar))
+        });
+        let cached = || self.cached.get(workload);
+        listed.unwrap_or_else(|| cached().map(|known| (known.identity, known.has_sidecar)))
     }
 
     /// Returns the labels of a workload, as far as they are known.
     fn labels_of(&self, workload: &WorkloadName) -> BTreeMap<String, String> {
         let model = self.node.reconciler.model();
         let known = model.as_ref().and_then(|model| model.workload(workload));
-        let cached = || self.cached.get(workload).map(|(_, labels)| labels);
+        let cached = || self.cached.get(workload).map(|known| &known.labels);
         let labels = known.map(|workload| &workload.labels).or_else(cached);
         labels.cloned().unwrap_or_default()
     }
@@ -76,9 +88,13 @@ impl Workloads {
             &[BRIEF_WAIT, WORKLOAD_WAIT]
         };
         for wait in waits {
-            if let Some(identity) = self.wait_for(workload, *wait).await {
+            if let Some((identity, has_sidecar)) = self.wait_for(workload, *wait).await {
                 let labels = self.labels_of(workload);
-                return Some(KnownWorkload { identity, labels });
+                return Some(KnownWorkload {
+                    identity,
+                    labels,
+                    has_sidecar,
+                });
             }
             if let Some(known) = self.by_its_labels(workload).await {
                 return Some(known);
@@ -97,6 +113,7 @@ impl Workloads {
         );
         Some(KnownWorkload {
             identity,
+            has_sidecar: manifest.has_sidecar(),
             labels: manifest.metadata.labels,
         })
     }
@@ -121,12 +138,12 @@ impl Workloads {
         equal.map(|known| known.identity).min()
     }
 
-    async fn wait_for(&self, workload: &WorkloadName, wait: Duration) -> Option<u32> {
+    async fn wait_for(&self, workload: &WorkloadName, wait: Duration) -> Option<(u32, bool)> {
         let mut changes = self.node.inputs.subscribe(&[Topic::Workloads]);
         let known = async {
             loop {
-                if let Some(identity) = self.identity_of(workload) {
-                    return Some(identity);
+                if let Some(state) = self.state_of(workload) {
+                    return Some(state);
                 }
                 changes.changed().await.ok()?;
             }
@@ -147,6 +164,7 @@ impl Workloads {
                     name: name.name.to_string(),
                     labels: declaration.labels.clone(),
                     identity: declaration.identity?,
+                    has_sidecar: declaration.has_sidecar,
                 })
             });
             let identities = model

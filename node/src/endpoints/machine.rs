@@ -5,7 +5,7 @@ use clustermesh_ebpf::abi::IDENTITY_REMOTE_NODE;
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 
 use crate::base::config::MachineWorkload;
-use crate::base::state::StoredEndpoint;
+use crate::base::state::{Sidecar, StoredEndpoint};
 use crate::kernel::host::{HOST_DEVICE, HostPair};
 
 /// Stands in place of a container's id. No runtime uses such a short one.
@@ -47,5 +47,6 @@ pub(super) fn endpoint(
         is_chained: false,
         is_limited: false,
         host_ports: Vec::new(),
+        sidecar: Sidecar::default(),
     }
 }

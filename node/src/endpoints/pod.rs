@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use rtnetlink::Handle;
@@ -12,6 +13,15 @@ use crate::netlink::{self, NetlinkError, Rate, Route, Table, VethPair};
 /// Stands for the router at further interfaces of a pod; only its MAC address matters. It is from the discard-only
 /// range (RFC 6666).
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
+
+/// The cookie by which eBPF programs know a network namespace; 0 before Linux 5.14.
+pub async fn network_cookie(netns: &str) -> Result<u64, NetlinkError> {
+    let namespace = netlink::open_namespace(Path::new(netns))?;
+    netlink::inside(namespace, || async {
+        Ok(clustermesh_ebpf::network_cookie())
+    })
+    .await
+}
 
 /// Parameters of a pod's link.
 #[derive(Clone, Debug)]

@@ -1,6 +1,7 @@
 //! All endpoints of the node. Each is stored, entered in the kernel maps, and has its programs attached.
 
 mod chained;
+mod sidecar;
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -29,6 +30,7 @@ use crate::base::config::MachineWorkload;
 use crate::base::state::{NodeFacts, StateError, StateFiles, StoredEndpoint, StoredEndpoints};
 use crate::kernel::host::{HostPair, health_addresses};
 use crate::netlink::{self, NetlinkError};
+pub use sidecar::sidecar_faults;
 
 /// Reason why an endpoint could not be attached or detached.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +75,7 @@ pub struct AddRequest {
     pub workload: WorkloadName,
     pub pod_uid: String,
     pub identity: u32,
+    pub has_sidecar: bool,
     /// Largest packet, bytes.
     pub mtu: u32,
     /// Largest number of segments in one packet that the pod sends; `None` = the kernel's own limit.
@@ -267,6 +270,7 @@ impl Endpoints {
         }
         self.maps.interfaces.replace_all(&interfaces)?;
         self.maps.endpoints.replace_all(&wanted)?;
+        self.fill_sidecars(&stored.endpoints)?;
         Ok(())
     }
 
@@ -352,6 +356,7 @@ impl Endpoints {
             is_chained: false,
             is_limited: request.limits.receives.is_some(),
             host_ports: request.host_ports.clone(),
+            sidecar: sidecar::of(request.has_sidecar, &request.workload, &request.netns).await,
         };
         let ready = match self.map(&endpoint) {
             Ok(()) => pod::set_up(&self.handle, link.ifindex, request.mtu)
@@ -381,6 +386,7 @@ impl Endpoints {
             .map(|ip| (address(*ip), endpoint_value(endpoint)))
             .collect();
         self.maps.endpoints.upsert(&entries)?;
+        self.map_sidecar(endpoint.sidecar)?;
         if !is_machine(endpoint) {
             attach_programs(&mut self.datapath(), endpoint)?;
         }
@@ -392,6 +398,7 @@ impl Endpoints {
         self.maps.endpoints.delete(&keys)?;
         self.datapath().detach_pod(endpoint.ifindex)?;
         self.maps.interfaces.delete(&[endpoint.ifindex])?;
+        self.maps.sidecars.delete(&[endpoint.sidecar.cookie])?;
         Ok(())
     }
 
@@ -494,19 +501,20 @@ impl Endpoints {
         Ok(removed)
     }
 
-    /// Gives endpoints the present identity of their workload.
-    pub async fn refresh_identities(
+    /// Gives endpoints the present identity of their workload, and tells them whether it has a sidecar.
+    pub async fn refresh(
         &self,
-        identity_of: impl Fn(&WorkloadName) -> Option<u32>,
+        state_of: impl Fn(&WorkloadName) -> Option<(u32, bool)>,
     ) -> Result<(), EndpointError> {
         let mut stored = self.stored.lock().await;
         let mut next = stored.clone();
         let mut changed = false;
         for endpoint in &mut next.endpoints {
-            if let Some(identity) = identity_of(&endpoint.workload())
-                && identity != endpoint.identity
+            if let Some((identity, has_sidecar)) = state_of(&endpoint.workload())
+                && (identity, has_sidecar) != (endpoint.identity, endpoint.sidecar.is_wanted)
             {
                 endpoint.identity = identity;
+                sidecar::change(endpoint, has_sidecar).await;
                 match self.map(endpoint) {
                     // The container has ended and waits for its DEL. The other pods must not wait for it.
                     Err(EndpointError::Datapath(clustermesh_ebpf::Error::InterfaceGone {
@@ -584,7 +592,7 @@ fn endpoint_value(endpoint: &StoredEndpoint) -> EndpointValue {
             endpoint if is_machine(endpoint) => ENDPOINT_HOST,
             endpoint if endpoint.is_limited => ENDPOINT_QUEUED,
             _ => 0,
-        },
+        } | sidecar::endpoint_flags(endpoint.sidecar),
     }
 }
 
@@ -597,6 +605,6 @@ fn interface_value(endpoint: &StoredEndpoint) -> InterfaceValue {
         address_v4: own(true),
         address_v6: own(false),
         identity: endpoint.identity,
-        reserved: 0,
+        flags: sidecar::interface_flags(endpoint.sidecar),
     }
 }

@@ -22,7 +22,7 @@ fn a_pod_whose_interface_is_gone_keeps_no_other_from_its_new_identity() {
             endpoints: pods.into(),
             ..StoredEndpoints::default()
         });
-        endpoints.refresh_identities(|_| Some(NEW)).await.unwrap();
+        endpoints.refresh(|_| Some((NEW, false))).await.unwrap();
         let in_kernel = fixture.maps.interfaces.get(&link.index).unwrap();
         assert_eq!(in_kernel.unwrap().identity, NEW);
         assert_eq!(endpoints.watch().borrow()[1].identity, NEW);

@@ -109,6 +109,7 @@ mod tests {
                 labels: [("app".to_owned(), "cart".to_owned())].into(),
                 identity: Some(70_000),
                 is_of_kubernetes: false,
+                has_sidecar: false,
             })),
         }
     }

@@ -15,6 +15,7 @@ use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::endpoints::sidecar_faults;
 use crate::health::HealthFeature;
 use crate::kernel::sockets::Visitor;
 
@@ -82,6 +83,9 @@ impl Feature for LbFeature {
     }
 
     fn status(&self, status: &mut AgentStatusResponse) {
+        status
+            .warnings
+            .extend(sidecar_faults(&self.node.pods.borrow()));
         self.warn_of_dsr(&mut status.warnings);
         let model = self.node.reconciler.model();
         let refusing = model.iter().flat_map(|model| model.refusing());

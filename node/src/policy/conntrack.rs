@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
-    Address, CONNECTION_KEPT, CONNECTION_MOVED, CONNECTION_MOVED_REPLY, ConnectionKey,
-    ConnectionValue, KEPT_MAX, MOVED_IDLE_SECONDS, MOVED_SLOT_SCANS, connection_idle_seconds,
+    Address, CONNECTION_KEPT, CONNECTION_MOVED, CONNECTION_MOVED_REPLY, CONNECTION_SIDECAR,
+    ConnectionKey, ConnectionValue, KEPT_MAX, MOVED_IDLE_SECONDS, MOVED_SLOT_SCANS,
+    connection_idle_seconds,
 };
 use clustermesh_node_core::policy::Census;
 use clustermesh_process::Drain;
@@ -143,7 +144,12 @@ fn ended(
         let idle_seconds = connection_idle_seconds(key.protocol, key.kind, value.flags);
         let may_live = match key.is_pods() {
             true => own.contains(&key.source),
-            false if key.kind == CONNECTION_MOVED && !own.contains(&key.source) => false,
+            false
+                if matches!(key.kind, CONNECTION_MOVED | CONNECTION_SIDECAR)
+                    && !own.contains(&key.source) =>
+            {
+                false
+            }
             false => of_nat.contains(&key.of_other_side(value)),
         };
         let idle_seconds = match may_live {

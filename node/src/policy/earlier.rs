@@ -167,6 +167,7 @@ mod tests {
             name: "db-0".to_owned(),
             labels: [("app".to_owned(), "db".to_owned())].into(),
             identity: DB,
+            has_sidecar: false,
         };
         fixture.files.store_workloads(&[workload]).unwrap();
         let [ip, other] = [4, 5].map(|host| IpAddr::from([10, 1, 1, host]));

@@ -24,8 +24,8 @@ use super::{Applied, ServiceRoutesFeature};
 use crate::base::state::StoredEndpoint;
 use crate::base::ticks;
 use crate::contract::inputs::Input;
+use crate::endpoints::network_cookie;
 use crate::gateway::{Backends, Served};
-use crate::netlink;
 
 /// A VIP without routes is forgotten when two successive scans of conntrack find no connection to it.
 const SCAN_EVERY: Duration = Duration::from_secs(30);
@@ -205,7 +205,7 @@ impl Follower {
             // Without its namespace the pod has ended.
             let cookie = match self.cookies.get(&pod.ifindex).copied() {
                 Some(known) => known,
-                None => match cookie_of(&pod.netns).await {
+                None => match network_cookie(&pod.netns).await {
                     Ok(cookie) => cookie,
                     Err(_) if !Path::new(&pod.netns).exists() => continue,
                     Err(_) => 0,
@@ -273,12 +273,4 @@ impl Follower {
             .retain(|vip| !unused.contains(vip) || !self.unused.contains(vip));
         self.unused = &unused - &self.unused;
     }
-}
-
-async fn cookie_of(netns: &str) -> Result<u64, netlink::NetlinkError> {
-    let namespace = netlink::open_namespace(Path::new(netns))?;
-    netlink::inside(namespace, || async {
-        Ok(clustermesh_ebpf::network_cookie())
-    })
-    .await
 }

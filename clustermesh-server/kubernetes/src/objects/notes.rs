@@ -55,7 +55,10 @@ impl Objects {
                 })
             }
             KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY => self.unenforced(key),
-            KIND_WORKLOAD => self.ignored_visibility(key),
+            KIND_WORKLOAD => self.ignored_visibility(key).or_else(|| {
+                let error = self.pods.get(&key.name())?.socket_lb().err()?;
+                Some(format!("{error}; correct it on the pod"))
+            }),
             KIND_TRACING_POLICY => {
                 let policy = self.source(key).map(|(_, policy)| &policy.data["spec"]);
                 let note = "it applies to pods only: not to processes of the host, and not to pods with hostNetwork";

@@ -8,13 +8,13 @@ use aya_ebpf::helpers::generated::{
     bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type,
 };
 use clustermesh_ebpf_abi::{
-    DropReason, ENDPOINT_QUEUED, EndpointValue, MARK_MASK, NODE_DIRECT, NODE_ENCRYPTED,
-    NODE_NARROW, NODE_PRESENT, NODE_WITHHELD, NodeConfig, NodeValue, PROBE_MARK, TUNNEL_MAC_SOURCE,
-    TrafficPath, WireTraffic,
+    DropReason, ENDPOINT_BALANCED, ENDPOINT_QUEUED, EndpointValue, MARK_MASK, NODE_DIRECT,
+    NODE_ENCRYPTED, NODE_NARROW, NODE_PRESENT, NODE_WITHHELD, NodeConfig, NodeValue, PROBE_MARK,
+    TUNNEL_MAC_SOURCE, TrafficPath, WireTraffic,
 };
 
 use crate::forward::fib::{AF_INET, lookup};
-use crate::lb::moved;
+use crate::lb::{moved, sidecar};
 use crate::maps::NODES;
 use crate::nat::mapped;
 use crate::packet::encap::{TUNNEL_BYTES, UDP_BYTES, encapsulate, forget_segments};
@@ -67,9 +67,14 @@ pub fn to_endpoint(
     write_ethernet(frame, addresses, seen.packet.family)?;
     for_this_host(frame);
     moved::reply(frame);
-    // SAFETY: the helpers take two numbers. The field is read anew, because a stage may have written it.
+    // SAFETY: the field is read anew, because a stage may have written it.
+    let proxy_ifindex = unsafe { (&raw const seen.proxy_ifindex).read_volatile() };
+    sidecar::reply(
+        frame,
+        endpoint.flags & ENDPOINT_BALANCED != 0 && proxy_ifindex == 0,
+    );
+    // SAFETY: the helpers take two numbers.
     unsafe {
-        let proxy_ifindex = (&raw const seen.proxy_ifindex).read_volatile();
         if proxy_ifindex != 0 {
             bpf_redirect_peer(proxy_ifindex, 0);
         } else if endpoint.flags & ENDPOINT_QUEUED == 0 {
@@ -116,6 +121,19 @@ pub fn back_to_pod(frame: Frame, family: Family) -> Result<(), DropReason> {
     write_ethernet(frame, addresses, family)?;
     // SAFETY: takes two numbers.
     unsafe { bpf_redirect(frame.ifindex(), 0) };
+    Ok(())
+}
+
+/// As [`back_to_pod`], past the device's egress hook, where the policies of a chained pod would take it for a stranger's.
+///
+/// # Errors
+/// `Malformed`.
+#[inline(always)]
+pub fn into_sender(frame: Frame, family: Family) -> Result<(), DropReason> {
+    back_to_pod(frame, family)?;
+    for_this_host(frame);
+    // SAFETY: takes two numbers. The last redirect counts.
+    unsafe { bpf_redirect_peer(frame.ifindex(), 0) };
     Ok(())
 }
 

@@ -26,6 +26,7 @@ use crate::packet::frame::{
 use crate::packet::ip::{IP_OFFSET, V4_SOURCE, V6_SOURCE};
 use crate::packet::parse::{self, Family, Packet, Words};
 use crate::policy::cleartext;
+use crate::policy::identity;
 use crate::policy::mesh;
 use crate::policy::{may_enter, may_enter_machine};
 use crate::scratch::{Seen, stage};
@@ -92,7 +93,7 @@ pub fn dispatch(frame: Frame, wire: Wire, class: u32) -> Action {
     match class {
         TUNNEL => match Action::of_stage(ingress_tunnel(skb, wire as u32)) {
             Action::PASS => to_stack(frame, wire),
-            action => action,
+            action => identity::confirm(frame, action),
         },
         DIRECT => Action::of_stage(ingress_direct(skb, wire as u32)),
         HOST => to_stack(frame, wire),
@@ -298,11 +299,13 @@ fn tunnel(
     if seen.outer.congested && packet.tos & ECN_MASK == 0 {
         return Err(DropReason::TunnelMalformed);
     }
-    if !identity_allowed(config, node, seen.identity) {
+    if !is_of_cluster(config, node, seen.identity) {
         return Err(DropReason::TunnelForgedIdentity);
     }
     match ipcache(&packet.source) {
-        Some(value) if value.node_index == node_index && node_index != NODE_INDEX_LOCAL => {}
+        Some(value) if value.node_index == node_index && node_index != NODE_INDEX_LOCAL => {
+            identity::check(seen, value)?;
+        }
         None if dsr::select::is_member(config, node) && dsr::is_in_tunnel(frame, seen) => {
             wire.count(packet.length_bytes);
             return Ok(dsr::receive(frame));
@@ -386,9 +389,9 @@ fn is_whole(frame: Frame, offset: usize, length: u32, payload_bytes: u32) -> boo
             && payload_bytes <= frame.len().wrapping_sub(offset as u32))
 }
 
-/// True if a node may send with that identity, which [is one](is_identity): one of its cluster, or a reserved one.
+/// True if an identity, which [is one](is_identity), is of the node's cluster or reserved.
 #[inline(always)]
-fn identity_allowed(config: &NodeConfig, node: &NodeValue, identity: u32) -> bool {
+fn is_of_cluster(config: &NodeConfig, node: &NodeValue, identity: u32) -> bool {
     if identity <= RESERVED_IDENTITY_MAX {
         return true;
     }

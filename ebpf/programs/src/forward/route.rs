@@ -14,7 +14,7 @@ use crate::maps::{ENDPOINTS, IPCACHE, IpcacheData};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Family, Words, in_network};
 use crate::policy::mesh;
-use crate::policy::{is_own_host, may_enter};
+use crate::policy::{host, is_own_host, may_enter};
 use crate::scratch::Seen;
 use crate::verdict::Action;
 
@@ -140,7 +140,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
             Some(endpoint) => {
                 let is_external = sender != Sender::Pod && seen.identity == IDENTITY_WORLD;
                 let is_hosts = sender == Sender::Host && is_own_host(config, &packet.source);
-                if is_hosts {
+                if is_hosts || (sender == Sender::Host && host::is_ambient_probe(&packet.source)) {
                     // Policies and flow records tell it from other nodes.
                     seen.identity = IDENTITY_HOST;
                 }

@@ -13,7 +13,7 @@ use super::from_pod::may_send;
 use crate::forward::chained::{is_native, is_of_link};
 use crate::forward::deliver::{back_to_pod, to_host, to_node};
 use crate::forward::route::{Next, Sender, endpoint, forward, in_pod_cidr, ipcache};
-use crate::lb::moved;
+use crate::lb::{moved, sidecar};
 use crate::maps::{INTERFACES, NODES};
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
@@ -50,8 +50,12 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     if !may_send(interface, &seen.packet) {
         return Err(DropReason::SourceNotOwn);
     }
+    let taken = sidecar::request(frame, interface.flags);
+    if taken != Action::PASS {
+        return Ok(taken);
+    }
     moved::request(frame, seen);
-    let action = may_leave(frame, config, seen)?;
+    let action = sidecar::settle(frame, may_leave(frame, config, seen))?;
     if action != Action::PASS {
         return Ok(action);
     }
@@ -120,6 +124,7 @@ fn too_big(frame: Frame, seen: &Seen) -> Result<Action, DropReason> {
         return Err(DropReason::TooBig);
     }
     moved::reply(frame);
+    sidecar::answer(frame);
     back_to_pod(frame, seen.packet.family)?;
     Ok(Action::answer(DropReason::TooBig))
 }

@@ -6,7 +6,7 @@ use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_POD, InterfaceValue};
 
 use crate::forward::deliver::{back_to_pod, to_host};
 use crate::forward::route::{Next, Sender, forward};
-use crate::lb::moved;
+use crate::lb::{moved, sidecar};
 use crate::maps::INTERFACES;
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
@@ -48,12 +48,16 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
             if !may_send(interface, &seen.packet) {
                 return Err(DropReason::SourceNotOwn);
             }
-            let routed = proxy::route(frame, config);
-            if routed != Action::PASS {
-                return Ok(routed);
+            // Routes find no VIP in a packet that has its backend.
+            let mut taken = sidecar::request(frame, interface.flags);
+            if taken == Action::PASS {
+                taken = proxy::route(frame, config);
+            }
+            if taken != Action::PASS {
+                return Ok(taken);
             }
             moved::request(frame, seen);
-            may_leave(frame, config, seen)?
+            sidecar::settle(frame, may_leave(frame, config, seen))?
         }
         None => proxy::from_proxy(frame, config, seen),
     };
@@ -86,6 +90,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         return Err(reason);
     }
     moved::reply(frame);
+    sidecar::answer(frame);
     back_to_pod(frame, seen.packet.family)?;
     Ok(Action::answer(reason))
 }

@@ -12,12 +12,12 @@ use clustermesh_ebpf_abi::{
 use crate::egress;
 use crate::forward::chained::{is_native, is_of_link};
 use crate::forward::route::{endpoint, ipcache};
-use crate::lb::moved;
+use crate::lb::{moved, sidecar};
 use crate::maps::INTERFACES;
 use crate::packet::frame::Frame;
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse::Packet;
-use crate::policy::{cleartext, dns, is_own_host, may_enter, mesh};
+use crate::policy::{cleartext, dns, host, is_own_host, may_enter, mesh};
 use crate::scratch::Seen;
 use crate::verdict::{Action, conclude_chained, config};
 
@@ -40,10 +40,10 @@ fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
     }
     seen.read_ports(config, frame);
     // By the interface, because a bridge also delivers broadcasts.
-    let own = INTERFACES
+    let (own, flags) = INTERFACES
         .get_ptr(frame.ifindex())
-        // SAFETY: one number, read at once.
-        .map(|value| unsafe { (*value).identity })
+        // SAFETY: two numbers, read at once.
+        .map(|value| unsafe { ((*value).identity, (*value).flags) })
         .ok_or(DropReason::UnknownPod)?;
     let asker = dns::take_asker(frame, config)?;
     let is_hosts = asker == 0 && frame.came_in_on() == 0;
@@ -61,7 +61,8 @@ fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
         host_mac: [0; 6],
         flags: 0,
     };
-    may_enter(frame, config, &pod, seen, is_hosts)?;
+    let is_exempt = is_hosts && !host::is_ambient_probe(&seen.packet.source);
+    may_enter(frame, config, &pod, seen, is_exempt)?;
     // No proxy is attached on such a node, and this hook could not redirect into its namespace.
     if seen.proxy_ifindex != 0 {
         return Err(DropReason::PolicyDenied);
@@ -70,6 +71,7 @@ fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
         egress::arrived(frame, config, &seen.packet, own);
     }
     moved::reply(frame);
+    sidecar::reply(frame, flags != 0);
     Ok(Action::pass_on(if *hook == HOOK_FROM_NETWORK {
         TrafficPath::DirectIn
     } else {

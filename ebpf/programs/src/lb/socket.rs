@@ -17,7 +17,7 @@ use clustermesh_ebpf_abi::{
 use crate::features::{host_network, socket_errors};
 use crate::lb::maglev::maglev_place;
 use crate::lb::socket_address::SocketAddress;
-use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE, TCP_CHOICES};
+use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE, SIDECARS, TCP_CHOICES};
 
 /// The call goes on.
 pub const ALLOW: i32 = 1;
@@ -48,9 +48,17 @@ pub fn frontend_key(to: &SocketAddress, protocol: u32) -> FrontendKey {
 /// The frontend that a call is for. Most calls have none, and cost only this lookup and one of the node's settings.
 ///
 /// If the node replaces kube-proxy, node ports and external addresses lead to a service. `key` then becomes the key of
-/// that service.
+/// that service. Sockets of a pod with a [sidecar](super::sidecar) find none.
 #[inline(always)]
 pub fn called(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendValue> {
+    let found = find(ctx, key)?;
+    // SAFETY: the context is valid for as long as the program runs.
+    let cookie = unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) };
+    SIDECARS.get_ptr(&cookie).is_none().then_some(found)
+}
+
+#[inline(always)]
+fn find(ctx: &SockAddrContext, key: &mut FrontendKey) -> Option<FrontendValue> {
     if let Some(found) = frontend(key) {
         return (found.flags & FRONTEND_PODS_ONLY == 0 || !is_of_host(ctx)).then_some(found);
     }

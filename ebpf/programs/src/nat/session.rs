@@ -149,6 +149,12 @@ impl NatScratch {
             let place = part(mixed(hash.wrapping_add(attempt)), ports);
             u32::from(((u32::from(BALANCED_PORT_FIRST) + place) as u16).to_be())
         };
+        self.take_port(port, ifindex, now)
+    }
+
+    /// As [`Self::try_port`], for a port as it stands in a packet.
+    #[inline(always)]
+    pub fn take_port(&mut self, port: u32, ifindex: u32, now: u32) -> bool {
         self.to.ports = (self.to.ports & 0xffff_0000) | port;
         self.make_reply_key();
         if lookup(&self.reply_key, &mut self.back) {

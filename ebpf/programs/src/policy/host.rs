@@ -64,6 +64,15 @@ fn identify(config: &NodeConfig, seen: &mut Seen, is_hosts: bool) -> bool {
     true
 }
 
+/// Whether this is an address with which Istio's ambient mode masquerades the kubelet's probes. From the host itself, such a packet
+/// has the host's identity. It needs a conntrack entry all the same, because its replies go to an address of the world.
+#[inline(always)]
+pub fn is_ambient_probe(source: &Words) -> bool {
+    const V4: Words = Words::mapped(u32::from_ne_bytes([169, 254, 7, 127]));
+    const V6: Words = Words([0xfd16_9254_u32.to_be(), 0x7127_1337_u32.to_be(), !0, !0]);
+    source.equals(&V4) || source.equals(&V6)
+}
+
 /// The host's router address in the family of `address`.
 #[inline(always)]
 pub(super) fn router(config: &NodeConfig, address: &Words) -> Words {

@@ -86,7 +86,7 @@ pub fn datapath() -> Datapath {
         address_v4: addr("10.1.0.4"),
         address_v6: addr("fd10:0:0:1::4"),
         identity: POD,
-        reserved: 0,
+        flags: 0,
     };
     datapath.set_interface(LOOPBACK, &interface);
     let present = NODE_PRESENT;

@@ -311,7 +311,7 @@ fn a_machines_errors_and_echo_replies_need_a_connection_as_those_of_a_pod() {
         address_v4: addr(FAMILIES[0].host),
         address_v6: addr(FAMILIES[1].host),
         identity: MACHINE,
-        reserved: 0,
+        flags: 0,
     };
     datapath.set_interface(host_ifindex, &machine);
     datapath.set_policed(MACHINE, POLICED_INGRESS | POLICED_EGRESS);

@@ -328,7 +328,7 @@ fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings_of_nodes
         address_v4: addr(own),
         address_v6: [0; 16],
         identity: MACHINE,
-        reserved: 0,
+        flags: 0,
     };
     datapath.set_interface(host, &machine);
     datapath.allow(&PolicyKey {

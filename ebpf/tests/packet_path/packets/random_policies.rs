@@ -145,7 +145,7 @@ fn put(datapath: &Datapath, own: u32, tables: &PolicyTables) {
         address_v4: addr(V4),
         address_v6: addr(V6),
         identity: own,
-        reserved: 0,
+        flags: 0,
     };
     datapath.set_interface(LOOPBACK, &interface);
     for (key, value) in &tables.blocks {

@@ -332,7 +332,7 @@ impl Node {
                 address_v4: mapped(in_cidr(n, 4, false)),
                 address_v6: mapped(in_cidr(n, 4, true)),
                 identity: pod_identity(n),
-                reserved: 0,
+                flags: 0,
             },
         );
     }

@@ -122,6 +122,7 @@ impl Decoder {
                             .metadata
                             .annotations
                             .contains_key(POD_UID_ANNOTATION),
+                        has_sidecar: stored.object.has_sidecar(),
                         labels: stored.object.metadata.labels,
                         identity: Some(stored.status.identity).filter(|identity| *identity != 0),
                     })),

@@ -40,6 +40,7 @@ Settings that may stand above [server], with their defaults:
   node_probe_interval_ms = 300 # interval of probes of nodes with backends; dead ones leave services; 0 = never
   path_probe_seconds = 15      # interval of path MTU probes to other nodes; 0 = never
   remote_pods_max = 16384      # with more pods in other clusters, the agent holds only what it needs of them; 0 = all
+  identity_check = "node"      # a node gains nothing by the identity of a workload that it does not run; "strict": such packets are always dropped; "cluster": no check
   session_ttl_seconds = 15     # the server marks the node as stale after this time without a message
   log_format = "text"          # "text" or "json"
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rtnetlink::Handle;
 
-use super::{AddRequest, EndpointError, Endpoints, find};
+use super::{AddRequest, EndpointError, Endpoints, find, sidecar};
 use crate::base::state::StoredEndpoint;
 use crate::netlink::{self, Link};
 
@@ -23,6 +23,7 @@ impl Endpoints {
             .check_foreign(&addresses)
             .map_err(EndpointError::Unchainable)?;
         let (host, pod) = pair(&self.handle, &request, &addresses).await?;
+        let sidecar = sidecar::of(request.has_sidecar, &request.workload, &request.netns).await;
         let endpoint = StoredEndpoint {
             attachment: request.attachment,
             namespace: request.workload.namespace.to_string(),
@@ -40,6 +41,7 @@ impl Endpoints {
             is_chained: true,
             is_limited: false,
             host_ports: Vec::new(),
+            sidecar,
         };
         if find(&stored.endpoints, &endpoint.attachment).as_ref() == Some(&endpoint) {
             return Ok(endpoint);

@@ -94,7 +94,7 @@ impl NatScratch {
         self.reply_key.ports = self.datagram;
         // Egress SNAT and both sides of a service look at the same packets, and each must find only its own.
         let kind = self.packet.protocol >> 8;
-        let side = if kind <= CONNECTION_OF_BACKEND.into() || kind == CONNECTION_DSR.into() {
+        let side = if kind <= CONNECTION_OF_BACKEND.into() || kind >= CONNECTION_DSR.into() {
             kind << 24
         } else {
             0

@@ -6,7 +6,8 @@
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_l3_csum_replace, bpf_l4_csum_replace};
 use clustermesh_ebpf_abi::{
-    CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, CONNECTION_OUTWARDS, CONNECTION_STACKS,
+    CONNECTION_OF_BACKEND, CONNECTION_OF_CLIENT, CONNECTION_OUTWARDS, CONNECTION_SIDECAR,
+    CONNECTION_SIDECAR_REPLY, CONNECTION_STACKS,
 };
 
 use super::{KNOWN, fragments, is_on};
@@ -101,7 +102,11 @@ extern "C" fn snat_error(skb: *mut __sk_buff) -> u32 {
     scratch.back.destination = scratch.to.destination;
     scratch.back.source = if matches!(
         (scratch.packet.protocol >> 8) as u8,
-        CONNECTION_OUTWARDS | CONNECTION_OF_CLIENT | CONNECTION_OF_BACKEND
+        CONNECTION_OUTWARDS
+            | CONNECTION_OF_CLIENT
+            | CONNECTION_OF_BACKEND
+            | CONNECTION_SIDECAR
+            | CONNECTION_SIDECAR_REPLY
     ) {
         scratch.to.source
     } else {

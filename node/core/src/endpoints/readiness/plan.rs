@@ -118,6 +118,7 @@ mod tests {
             labels: BTreeMap::from([("app".to_owned(), "web".to_owned())]),
             identity: Some(70_000),
             is_of_kubernetes: namespace == "pods",
+            has_sidecar: false,
         };
         let endpoint = LocalEndpoint {
             workload: &workload,
