@@ -190,6 +190,34 @@ pub fn contains(frontend: &FrontendValue, wanted: &SocketAddress, tag: u32) -> O
     Some(false)
 }
 
+/// As [`contains`], where a list that is gone counts as a yes. It calls a stage, because each copy of the search costs Linux 6.1 about
+/// 13,000 verifier steps.
+#[inline(always)]
+pub fn may_contain(frontend: &FrontendValue, wanted: &SocketAddress, tag: u32) -> bool {
+    let [a, b, c, d] = wanted.address;
+    let (ab, cd) = (
+        (u64::from(a) << 32) | u64::from(b),
+        (u64::from(c) << 32) | u64::from(d),
+    );
+    let count_and_port = (u32::from(frontend.backend_count) << 16) | u32::from(wanted.port);
+    lb_may_contain(frontend.list_id, count_and_port, tag, ab, cd) != 0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_may_contain(list_id: u32, count_and_port: u32, tag: u32, ab: u64, cd: u64) -> u32 {
+    let list = FrontendValue {
+        list_id,
+        backend_count: (count_and_port >> 16) as u16,
+        flags: 0,
+    };
+    let wanted = SocketAddress {
+        address: [(ab >> 32) as u32, ab as u32, (cd >> 32) as u32, cd as u32],
+        port: count_and_port as u16,
+    };
+    (contains(&list, &wanted, tag) != Some(false)).into()
+}
+
 #[inline(always)]
 fn is_before(a: &SocketAddress, b: &SocketAddress) -> bool {
     for i in 0..4 {
