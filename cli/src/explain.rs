@@ -347,6 +347,12 @@ fn to_text(found: &Explanation) -> String {
         if !service.text.is_empty() {
             lines.push(format!("      {}", service.text));
         }
+        if service.moves_syns {
+            lines.push(
+                "      a SYN that is refused or not answered moves to another backend, if policies allow that one"
+                    .to_owned(),
+            );
+        }
     }
     let mut text = to_lines(&lines);
     if let Some(service) = found.service.as_ref().filter(|of| !of.backends.is_empty()) {
@@ -387,6 +393,7 @@ fn backends(service: &ServiceAnswer) -> Table {
             side.address.to_string(),
             match backend.used {
                 true => format!("{}%", backend.share_percent),
+                false if backend.standby => "standby".to_owned(),
                 false => "none".to_owned(),
             },
             backend.text.clone(),

@@ -222,7 +222,7 @@ impl ConnectionValue {
         self.by_kind = path;
     }
 
-    /// Of a client's entry: the list that its backend is from.
+    /// Of a UDP client's entry: the list that its backend is from. A TCP client's has the sequence number of its SYN instead.
     #[must_use]
     pub const fn list_id(&self) -> u32 {
         self.by_kind

@@ -30,6 +30,9 @@ pub const VERDICT_DROPPED: u8 = 1;
 /// The programs set it, without [`FlowRecord::policy_direction`], for a SYN that strict mTLS would drop.
 pub const VERDICT_AUDITED: u8 = 2;
 
+/// [`FlowRecord::policy_direction`] of a SYN: another backend has refused it, or has not answered.
+pub const FLOW_MOVED: u8 = 1 << 7;
+
 /// One packet as one program saw it.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +64,7 @@ pub struct FlowRecord {
     /// `VERDICT_*`.
     pub verdict: u8,
     /// Of a packet that a policy dropped, or would drop, the pod's side on which it did: [`crate::DIRECTION_INGRESS`] or
-    /// [`crate::DIRECTION_EGRESS`]; else 0.
+    /// [`crate::DIRECTION_EGRESS`]; else 0 or [`FLOW_MOVED`].
     pub policy_direction: u8,
     /// Identity of the receiver, by its address; 0 = written by programs of an earlier release.
     pub destination_identity: u32,

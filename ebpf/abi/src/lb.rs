@@ -34,12 +34,16 @@ pub const FRONTEND_HOST: u8 = 1 << 2;
 /// [`FrontendKey::reserved`]: the list is for NodePorts and external addresses. A service has it if its VIP leads to
 /// backends of this node only.
 pub const FRONTEND_EXTERNAL: u8 = 1 << 3;
+/// [`FrontendKey::reserved`]: the standby list of a frontend that has one backend. It takes the SYNs that this backend fails.
+pub const FRONTEND_STANDBY: u8 = 1 << 7;
 /// [`FrontendValue::flags`]: a client gets the same backend each time.
 pub const FRONTEND_STICKY: u16 = 1 << 0;
 /// [`FrontendValue::flags`]: sockets of the host's own network do not find it, and kube-proxy serves them.
 pub const FRONTEND_PODS_ONLY: u16 = 1 << 1;
 /// [`FrontendValue::flags`], with [`FRONTEND_HERE`]: no backend of the list is ready. Only the agent reads it.
 pub const FRONTEND_DRAINING: u16 = 1 << 2;
+/// [`FrontendValue::flags`]: another backend can take a SYN that one refuses.
+pub const FRONTEND_RETRIES: u16 = 1 << 3;
 
 /// The timeout of a session affinity whose flags name none.
 pub const AFFINITY_DEFAULT_SECONDS: u32 = 10_800;

@@ -50,9 +50,10 @@ use crate::egress::snat::{icmp, read};
 use crate::forward::deliver::PACKET_HOST;
 use crate::forward::route::endpoint;
 use crate::lb::host_snat::is_for_first;
+use crate::lb::moved::{external, refusal};
 use crate::lb::select::Selection;
 use crate::maps::CONFIG;
-use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch};
+use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::packet::frame::Frame;
 use crate::packet::ip::IP_OFFSET;
 use crate::packet::parse::{Family, Packet};
@@ -112,6 +113,8 @@ const FOUND: u32 = 1;
 const BROKEN: u32 = 2;
 const REFUSED: u32 = 3;
 const EXCLUDED: u32 = 4;
+const FIRST_SYN: u32 = 5;
+const RETRANSMISSION: u32 = 6;
 
 /// Applies NAT to a packet that leaves `cm_host`, if it is for a service.
 ///
@@ -126,7 +129,7 @@ pub fn to_backend(frame: Frame) -> Result<(), DropReason> {
         ERROR if icmp::rewrite(skb, CONNECTION_OF_CLIENT, false) != 0 => return Ok(()),
         ERROR => 0,
         LATER_FRAGMENT => snat_later_fragment(),
-        _ => lb_select(skb),
+        _ => select(skb),
     };
     if kind == FIRST_FRAGMENT {
         snat_first_fragment((found == FOUND).into());
@@ -145,6 +148,23 @@ pub fn to_backend(frame: Frame) -> Result<(), DropReason> {
     }
 }
 
+/// Finds the packet's backend. A retransmitted SYN may get another one than the first.
+#[inline(always)]
+fn select(skb: *mut __sk_buff) -> u32 {
+    match lb_select(skb) {
+        FIRST_SYN => {
+            external::moved_begin();
+            FOUND
+        }
+        RETRANSMISSION if external::continues(skb) => FOUND,
+        RETRANSMISSION => match lb_select(skb) {
+            FIRST_SYN | RETRANSMISSION => FOUND,
+            found => found,
+        },
+        found => found,
+    }
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn lb_select(skb: *mut __sk_buff) -> u32 {
@@ -155,6 +175,9 @@ extern "C" fn lb_select(skb: *mut __sk_buff) -> u32 {
     if frame.load(0, &mut scratch.dispatch).is_err() {
         return 0;
     }
+    if scratch.begins() {
+        scratch.read_syn(frame);
+    }
     // The device of the tunnel need not lead to the client.
     let came_in_on = if scratch.is_dispatched() {
         dsr::BY_ROUTES
@@ -164,6 +187,8 @@ extern "C" fn lb_select(skb: *mut __sk_buff) -> u32 {
     match scratch.select(config, came_in_on) {
         Selection::NoService => 0,
         Selection::Backend => FOUND,
+        Selection::FirstSyn => FIRST_SYN,
+        Selection::Retransmission => RETRANSMISSION,
         Selection::NoBackend => BROKEN,
         Selection::TableFull => REFUSED,
         Selection::Excluded => EXCLUDED,
@@ -220,6 +245,9 @@ fn reverse_nat(frame: Frame, is_pods: bool) -> u32 {
         LATER_FRAGMENT => snat_later_fragment(),
         _ => lb_find_reply(),
     };
+    if found == FOUND && kind == WHOLE {
+        refusal::answer_of_session(skb);
+    }
     if kind == FIRST_FRAGMENT {
         snat_first_fragment(found);
     }

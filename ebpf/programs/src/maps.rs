@@ -21,6 +21,7 @@ use clustermesh_ebpf_abi::{
     TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
 
+use crate::lb::moved::refusal::{FIRST_SYNS_MAX, FirstSyn};
 use crate::nat::NatScratch;
 use crate::packet::answer::QUOTED_V6_WORDS_MAX;
 use crate::scratch::Scratch;
@@ -248,6 +249,10 @@ pub static AFFINITIES: LruHashMap<AffinityKey, AffinityValue> =
 /// The filter of ports that moved connections have.
 #[map]
 pub static MOVED_PORTS: Array<u32> = Array::with_max_entries(MOVED_SLOTS, 0);
+
+/// The latest first SYNs, by their fingerprints. Each load of the programs has its own.
+#[map]
+pub static FIRST_SYNS: Array<FirstSyn> = Array::with_max_entries(FIRST_SYNS_MAX, 0);
 
 /// Service and backend of a connected UDP socket.
 #[btf_map]

@@ -45,6 +45,14 @@ pub struct NatScratch {
     /// `OUTSIDE_*` bits.
     pub frontend_flags: u32,
     pub backend: BackendKey,
+    /// `FRONTEND_*` bits of the service's list.
+    pub list_flags: u32,
+    /// The first and the last backend that have failed a SYN.
+    pub failed: [[u32; 4]; 2],
+    /// The sequence number of a SYN, in host order.
+    pub sequence: u32,
+    /// Not 0: the SYN has TCP Fast Open data.
+    pub has_data: u32,
     pub transport_offset: u32,
     /// The timeout of the service's session affinity; 0 = it has none.
     pub affinity_seconds: u32,

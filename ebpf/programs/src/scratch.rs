@@ -28,6 +28,8 @@ pub struct Scratch {
     pub policy_direction: u8,
     /// See [`clustermesh_ebpf_abi::FlowRecord::lost_before`].
     pub lost: u8,
+    /// Ports and destination of the SYN that was moved last, folded; 0 once it has its flow record.
+    pub moved: u32,
     pub connection: Connection,
     pub keys: Keys,
 }

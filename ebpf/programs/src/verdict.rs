@@ -5,9 +5,9 @@ pub mod repeats;
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
-    CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FlowRecord,
-    NodeConfig, SentValue, TRAFFIC_MOVED_SLOT, TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED,
-    WireTraffic,
+    CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FLOW_MOVED,
+    FlowRecord, NodeConfig, SentValue, TRAFFIC_MOVED_SLOT, TrafficPath, VERDICT_DROPPED,
+    VERDICT_FORWARDED, WireTraffic,
 };
 
 use crate::maps::{CONFIG, DROPS, FLOWS, NODE_SENT, TRAFFIC};
@@ -174,10 +174,13 @@ pub fn count_wire(kind: WireTraffic, bytes: u32) {
     count_traffic(kind as u32, bytes);
 }
 
-/// Counts a SYN that goes to another backend.
+/// Counts a SYN that goes to another backend, and marks its flow record. For an external client, the next program writes that.
 #[inline(always)]
-pub fn count_move() {
+pub fn count_move(backend: &[u32; 4], ports: u32) {
     count_traffic(TRAFFIC_MOVED_SLOT, 0);
+    if let Some(scratch) = Scratch::here() {
+        scratch.moved = backend[3] ^ ports;
+    }
 }
 
 /// Counts bytes sent to a node for the share of them that went encrypted.
@@ -247,6 +250,10 @@ fn record(
         && (path_or_reason == DropReason::PolicyDenied as u32
             || path_or_reason == DropReason::PolicyFragment as u32);
     let ports = seen.ports.to_ne_bytes();
+    let mut remark = 0;
+    if scratch.moved != 0 && scratch.moved == seen.packet.destination.0[3] ^ seen.ports {
+        (scratch.moved, remark) = (0, FLOW_MOVED);
+    }
     // SAFETY: the entry has the record's size, and every field is written. Addresses start at a multiple of 4.
     unsafe {
         (*record).time_ns = bpf_ktime_get_ns();
@@ -270,7 +277,7 @@ fn record(
         (*record).policy_direction = if is_policys {
             scratch.policy_direction
         } else {
-            0
+            remark
         };
         (*record).destination_identity = receiver;
     }

@@ -107,24 +107,45 @@ async fn before_failover(scene: &Scene) -> Result<()> {
     until_only(scene, "client-a", "pay", "web-a").await
 }
 
-/// Connects until the other cluster's backend answers; the time since the fault.
+/// Connects until the other cluster's backend answers a first SYN, so until the failed one has left; the time since the fault.
 async fn first_answer_of_b(scene: &Scene, what: &str, begun: Instant) -> Result<Measured> {
     let to = scene.service(0, "pay", false).await?;
-    let mut failed = 0;
+    let (first, mut failed) = (moved_syns(scene).await?, 0);
+    let mut moved = 0;
     let limit = Duration::from_secs(scene.seconds_max());
     while begun.elapsed() < limit {
-        let report = scene.poll("client-a", &to, 5).await?;
-        failed += report["failed"].as_u64().unwrap_or(0);
-        if report["by_name"]["web-b"].as_u64().unwrap_or(0) > 0 {
+        let probe = ["probe", "--to", &to, "--attempts=5", "--timeout-ms=15000"];
+        let report = scene.pod("client-a")?.traffic(&probe).await?;
+        let before = std::mem::replace(&mut moved, moved_syns(scene).await? - first);
+        // No mesh can save a connection that the closing listener had accepted.
+        let reset = report["errors"]["connection reset"].as_u64().unwrap_or(0);
+        failed += reset;
+        ensure!(
+            report["failed"] == reset && failed <= 1,
+            "connects failed: {report}"
+        );
+        if moved == before && report["by_name"]["web-b"] == 5 {
             promise::enforce(what, promise::ms(begun.elapsed()), CHANGE_OVER_MS_MAX)?;
             let ms = begun.elapsed().as_secs_f64() * 1e3;
             let text = format!(
-                "first answer of cluster b after {ms:.0} ms, {failed} connects failed before"
+                "the backend left after {ms:.0} ms; {moved} connects were moved before, {failed} failed"
             );
-            return Ok(Measured::new(ms, "ms to first success", text));
+            return Ok(Measured::new(ms, "ms until it left", text));
         }
     }
     anyhow::bail!("cluster b did not answer within {} s", limit.as_secs())
+}
+
+/// SYNs that the nodes of cluster `a` have moved.
+async fn moved_syns(scene: &Scene) -> Result<u64> {
+    let mut sum = 0;
+    for node in scene.lab.cluster(0).nodes() {
+        let page = node.metrics().await?;
+        let name = "clustermesh_node_moved_syns_total ";
+        let value = page.lines().find_map(|line| line.strip_prefix(name));
+        sum += value.context("no counter of moved SYNs")?.parse::<u64>()?;
+    }
+    Ok(sum)
 }
 
 async fn until_both(scene: &Scene, client: &str) -> Result<()> {

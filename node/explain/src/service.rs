@@ -8,7 +8,8 @@ use serde::Serialize;
 use crate::steps::protocol_name;
 use crate::view::View;
 use crate::world::outside;
-use crate::{Explanation, Fault, Name, Side, Target, Way, finish};
+use crate::{Explanation, Fault, Kind, Name, Side, Target, Way, finish};
+use clustermesh_ebpf_abi::FRONTEND_RETRIES;
 use clustermesh_node_core::kernel::tables;
 use clustermesh_node_core::model::SeenBackend;
 use clustermesh_node_core::records::{Affinity, Condition, ServiceDeclaration, ServiceName};
@@ -28,6 +29,8 @@ pub struct BackendAnswer {
     pub used: bool,
     /// Its share of them, percent.
     pub share_percent: usize,
+    /// It takes the SYNs that the only backend in use refuses, or does not answer.
+    pub standby: bool,
     /// Why, or why not.
     pub text: String,
 }
@@ -44,6 +47,8 @@ pub struct ServiceAnswer {
     pub port: Option<u16>,
     /// Its backends; those that are used go first.
     pub backends: Vec<BackendAnswer>,
+    /// A SYN of this sender that a backend refuses, or does not answer, moves to another one.
+    pub moves_syns: bool,
     /// Why nobody answers; empty if somebody does.
     pub text: String,
 }
@@ -78,6 +83,7 @@ impl View<'_> {
             address,
             port: None,
             backends: Vec::new(),
+            moves_syns: false,
             text: String::new(),
         };
         let mut ports = declaration.ports.iter();
@@ -90,6 +96,9 @@ impl View<'_> {
         answer.port = Some(asked.port);
         let frontend = tables::frontend_key(address, asked.port, asked.protocol);
         let has_frontend = self.model.wanted().list_of(&frontend).is_some();
+        let list = self.model.wanted().frontends.get(&frontend);
+        let is_node = from.kind == Kind::Machine && from.name.is_empty();
+        answer.moves_syns = !is_node && list.is_some_and(|of| of.flags & FRONTEND_RETRIES != 0);
         let seen = self.model.seen_backends(service, &frontend);
         let places: usize = seen.iter().map(|backend| backend.places).sum();
         answer.text = match (has_frontend, places) {
@@ -108,9 +117,11 @@ impl View<'_> {
             share_percent: (100 * backend.places + places / 2)
                 .checked_div(places)
                 .unwrap_or(0),
+            standby: backend.is_standby && answer.moves_syns,
             text: reason(declaration, backend, is_own(backend), &used),
         });
-        answer.backends = backends.collect();
+        let backends = backends.collect();
+        answer.backends = backends;
         answer.backends.sort_by_key(|backend| !backend.used);
         let used = answer.backends.iter().filter(|backend| backend.used);
         let ways: Vec<Way> = used

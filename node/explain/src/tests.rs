@@ -253,6 +253,7 @@ fn a_service_leads_to_backends_of_both_clusters_and_each_has_its_own_policies() 
         let service = found.service.as_ref().unwrap();
         assert_eq!((service.port, service.backends.len()), (Some(5432), 2));
         assert_eq!(service.backends[0].share_percent, 50);
+        assert!(service.moves_syns);
         assert_eq!(
             texts(&found.ways[0]),
             [
@@ -272,6 +273,8 @@ fn a_service_leads_to_backends_of_both_clusters_and_each_has_its_own_policies() 
         (Verdict::Allowed, 0)
     );
     assert!(found.notes.is_empty(), "{:?}", found.notes);
+    let of_node = ask(&[east(vec![])], "e2", "shop/db").unwrap();
+    assert!(!of_node.service.unwrap().moves_syns);
 }
 
 #[test]
@@ -282,6 +285,7 @@ fn an_evacuated_cluster_gets_nothing_and_the_reason_is_named() {
     };
     let found = ask(&[east(vec![order])], "shop/web-1", "shop/db").unwrap();
     let service = found.service.unwrap();
+    assert!(!service.moves_syns, "no other backend is left");
     let backends = service.backends.iter();
     let backends: Vec<_> = backends
         .map(|of| (of.side.name.as_str(), of.used, of.text.as_str()))

@@ -28,10 +28,10 @@ use clustermesh_api::hubble::flow::{
 use clustermesh_api::manifest::PolicyType;
 use clustermesh_api::records::CLUSTER_LABEL;
 use clustermesh_ebpf_abi::{
-    DIRECTION_EGRESS, DIRECTION_INGRESS, DropReason, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
-    HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_PROXY, HOOK_TO_PODS, IDENTITY_HEALTH, IDENTITY_HOST,
-    IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, TrafficPath, VERDICT_AUDITED,
-    VERDICT_DROPPED,
+    DIRECTION_EGRESS, DIRECTION_INGRESS, DropReason, FLOW_MOVED, FlowRecord, HOOK_FROM_HOST,
+    HOOK_FROM_NETWORK, HOOK_FROM_POD, HOOK_FROM_WIREGUARD, HOOK_PROXY, HOOK_TO_PODS,
+    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+    TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
 };
 
 use clustermesh_node_core::kernel::tables::ip;
@@ -155,6 +155,9 @@ pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject
             None => transport::summary(record),
         },
     };
+    if record.policy_direction == FLOW_MOVED {
+        flow.summary += "; moved from a backend that refused or did not answer";
+    }
     if let Some(l7) = &seen.l7 {
         l7.describe(&mut flow);
     }

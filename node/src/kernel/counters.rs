@@ -22,7 +22,7 @@ metrics! {
         wire_packets: Counters,
         /// Bytes to and from other nodes, by `way`: encrypted or in clear, in or out
         wire_bytes: Counters,
-        /// Unanswered SYNs that were moved to another backend
+        /// Refused or unanswered SYNs that were moved to another backend
         moved_syns: Counter,
         /// Packets of external clients that XDP has forwarded to the node of their backend
         xdp_packets: Counter,

@@ -66,6 +66,7 @@ pub fn to_endpoint(
     let addresses = unsafe { *(&raw const endpoint.pod_mac).cast::<[u32; 3]>() };
     write_ethernet(frame, addresses, seen.packet.family)?;
     for_this_host(frame);
+    moved::refusal::answer(frame, &seen.packet);
     moved::reply(frame);
     // SAFETY: the field is read anew, because a stage may have written it.
     let proxy_ifindex = unsafe { (&raw const seen.proxy_ifindex).read_volatile() };
@@ -155,6 +156,8 @@ pub fn to_host(frame: Frame, config: &NodeConfig, family: Family) -> Result<Acti
 #[inline(always)]
 pub fn to_machine(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action, DropReason> {
     let action = to_host(frame, config, seen.packet.family)?;
+    moved::refusal::answer(frame, &seen.packet);
+    moved::reply(frame);
     // SAFETY: the field is read anew, because a stage may have written it.
     let proxy_ifindex = unsafe { (&raw const seen.proxy_ifindex).read_volatile() };
     if proxy_ifindex != 0 {

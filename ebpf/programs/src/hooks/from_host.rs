@@ -11,6 +11,7 @@ use crate::forward::deliver::{redirect_to_host, to_host};
 use crate::forward::route::{Next, Sender, forward};
 use crate::lb;
 use crate::lb::host_snat::is_clients;
+use crate::lb::moved;
 use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
@@ -49,6 +50,10 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         seen.identity = asker;
         Sender::OtherIdentity
     } else if is_hosts {
+        // Not for a node: nftables has already evaluated its policies, for the first backend.
+        if seen.identity > RESERVED_IDENTITY_MAX {
+            moved::request(frame, seen);
+        }
         let action = machine_may_send(frame, config, seen)?;
         if action != Action::PASS {
             return Ok(action);
@@ -82,12 +87,17 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         Next::TooBig if seen.identity == IDENTITY_INGRESS => {
             (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig)
         }
+        // A VM's moved connection has the route of its first backend.
+        Next::TooBig if sender == Sender::Host && seen.identity > RESERVED_IDENTITY_MAX => {
+            (Why::too_big(seen.path_mtu_bytes), DropReason::TooBig)
+        }
         Next::TooBig | Next::TooBigForGateway => return Err(DropReason::TooBig),
         Next::UnknownPod => (Why::UNKNOWN_POD, DropReason::UnknownPod),
     };
     if answer::make(frame, ETHERNET_BYTES, why) != Action::PASS {
         return Err(reason);
     }
+    moved::reply(frame);
     redirect_to_host(frame, config, seen.packet.family)?;
     Ok(Action::answer(reason))
 }

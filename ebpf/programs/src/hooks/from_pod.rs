@@ -89,6 +89,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     if answer::make(frame, ETHERNET_BYTES, why) != Action::PASS {
         return Err(reason);
     }
+    moved::refusal::answer(frame, &seen.reply);
     moved::reply(frame);
     sidecar::answer(frame);
     back_to_pod(frame, seen.packet.family)?;

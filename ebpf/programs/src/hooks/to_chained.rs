@@ -70,6 +70,7 @@ fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
     if seen.identity == IDENTITY_WORLD {
         egress::arrived(frame, config, &seen.packet, own);
     }
+    moved::refusal::answer(frame, &seen.packet);
     moved::reply(frame);
     sidecar::reply(frame, flags != 0);
     Ok(Action::pass_on(if *hook == HOOK_FROM_NETWORK {

@@ -1,4 +1,7 @@
-//! Moves a pod's unanswered SYN to another backend. Such a connection has sent no data, so any backend may take it.
+//! Moves a retransmitted SYN to another backend. Such a connection has sent no data, so any backend may take it. [`refusal`] makes
+//! a client retransmit a SYN that was refused.
+//!
+//! This file is for the sockets of pods and VMs, and [`external`] for clients that get their backend by packets.
 //!
 //! The socket keeps the backend that `connect()` chose. So a moved connection is a NAT session for all its life:
 //!
@@ -12,17 +15,19 @@
 //!
 //! [`MOVED_PORTS`] spares other connections the conntrack lookups.
 
+pub mod external;
+pub mod refusal;
 mod select;
 
 use aya_ebpf::bindings::__sk_buff;
-use aya_ebpf::helpers::generated::{bpf_sk_fullsock, bpf_tcp_sock};
+use aya_ebpf::helpers::generated::{bpf_get_socket_cookie, bpf_sk_fullsock, bpf_tcp_sock};
 use clustermesh_ebpf_abi::{
     CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_MOVED, CONNECTION_MOVED_REPLY,
     CONNECTION_UNCONFIRMED, MOVED_ANY_SLOT, MOVED_IDLE_SECONDS, MOVED_SLOT_SCANS, OUTWARDS_PORTS,
     moved_slot,
 };
 
-use crate::conntrack::entry::{Value, forget, lookup, lookup_entry};
+use crate::conntrack::entry::{Key, Value, forget, lookup, lookup_entry};
 use crate::conntrack::{self, pod, quiet_seconds, seconds};
 use crate::egress::snat::{fragments, icmp};
 use crate::maps::{BEGUN, MOVED_PORTS, OVERFLOW};
@@ -33,6 +38,7 @@ use crate::packet::parse::{PROTOCOL_TCP, Words};
 use crate::packet::transport::{TCP_ACK, TCP_ACK_OFFSET, TCP_SEQUENCE_OFFSET, TCP_SYN};
 use crate::scratch::{Scratch, Seen};
 use crate::verdict::count_move;
+use refusal::Fingerprint;
 
 /// An IPv6 header, and a TCP header with all options. A longer packet is no SYN, or one with data.
 const SYN_BYTES_MAX: u32 = 100;
@@ -42,7 +48,12 @@ const STAYS: u32 = 0;
 const IS_RETRANSMITTED: u32 = 1;
 const NEEDS_PORT: u32 = 2;
 
-/// Applies NAT to a pod's packet and to `seen`, if its connection is moved now or has been. The source must have been checked.
+/// Results of [`transmission`].
+const UNMOVABLE: u32 = 0;
+const FIRST: u32 = 1;
+const LATER: u32 = 2;
+
+/// Applies NAT to a pod's or VM's packet and to `seen`, if its connection is moved now or has been. The source must have been checked.
 #[inline(always)]
 pub fn request(frame: Frame, seen: &mut Seen) {
     if seen.packet.protocol != PROTOCOL_TCP {
@@ -51,8 +62,11 @@ pub fn request(frame: Frame, seen: &mut Seen) {
     let skb = frame.skb;
     if seen.packet.length_bytes <= SYN_BYTES_MAX && pod::begins(frame, &seen.packet) {
         let outcome = moved_syn(skb);
-        if outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb)) {
-            let _ = (0..PORT_TRIES_MAX).any(|attempt| moved_settle(attempt) != 0);
+        if (outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb)))
+            && (0..PORT_TRIES_MAX).any(|attempt| moved_settle(attempt) != 0)
+            && outcome == IS_RETRANSMITTED
+        {
+            moved_count();
         }
     }
     if is_marked(MOVED_ANY_SLOT) {
@@ -60,7 +74,7 @@ pub fn request(frame: Frame, seen: &mut Seen) {
     }
 }
 
-/// Applies reverse NAT to a packet for a pod, if it is a reply of a moved connection or an ICMP error about one.
+/// Applies reverse NAT to a packet for a pod or VM, if it is a reply of a moved connection or an ICMP error about one.
 #[inline(always)]
 pub fn reply(frame: Frame) {
     let (skb, kind) = (frame.skb, CONNECTION_MOVED_REPLY);
@@ -76,23 +90,22 @@ pub fn reply(frame: Frame) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
-    let is_retransmitted = is_retransmitted(skb);
-    if !is_retransmitted && !is_marked(MOVED_ANY_SLOT) {
-        return STAYS;
-    }
     let Some(scratch) = NatScratch::here() else {
         return STAYS;
     };
     if !scratch.read(Frame { skb }, CONNECTION_MOVED) {
         return STAYS;
     }
+    let is_retransmitted = moved_transmission(skb) == LATER;
+    if !is_retransmitted && !is_marked(MOVED_ANY_SLOT) {
+        return STAYS;
+    }
     let now = seconds();
     let is_known = lookup(&scratch.packet, &mut scratch.to);
     if is_retransmitted {
-        // The backend that has not answered.
-        scratch.own = scratch.packet.destination.0;
+        scratch.failed = [scratch.packet.destination.0; 2];
         if is_known && is_alive(&scratch.to, now) {
-            scratch.own = scratch.to.destination;
+            scratch.failed[1] = scratch.to.destination;
             if scratch.lookup_other_side() && scratch.back.flags & CONNECTION_ASKED == 0 {
                 return STAYS;
             }
@@ -113,23 +126,53 @@ extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
     STAYS
 }
 
-/// Whether the packet's socket has retransmitted, and has never sent data. TCP Fast Open sends data with the first SYN only.
+/// As [`transmission`], and keeps [`refusal`]'s note of the SYN in [`NatScratch::packet`] up to date.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_transmission(skb: *mut __sk_buff) -> u32 {
+    let found = transmission(skb);
+    let Some(scratch) = NatScratch::here().filter(|_| found != UNMOVABLE) else {
+        return UNMOVABLE;
+    };
+    scratch.read_syn(Frame { skb });
+    let Key {
+        source,
+        destination,
+        ports,
+        ..
+    } = &scratch.packet;
+    let syn = Fingerprint::of(&source.0, &destination.0, *ports, scratch.sequence);
+    if found == FIRST {
+        // SAFETY: the context is valid.
+        syn.note(unsafe { bpf_get_socket_cookie(skb.cast()) });
+    } else {
+        syn.forget();
+    }
+    found
+}
+
+/// Whether the packet's socket has retransmitted. One that has sent data is [`UNMOVABLE`]: TCP Fast Open sends data with the first
+/// SYN only.
 #[inline(always)]
-fn is_retransmitted(skb: *mut __sk_buff) -> bool {
+fn transmission(skb: *mut __sk_buff) -> u32 {
     // SAFETY: the context is valid, and each pointer is checked. A packet keeps its socket across a veth pair.
     unsafe {
         let socket = (&raw const (*skb).__bindgen_anon_2.sk).read_volatile();
         if socket.is_null() {
-            return false;
+            return UNMOVABLE;
         }
         let socket = bpf_sk_fullsock(socket);
         if socket.is_null() {
-            return false;
+            return UNMOVABLE;
         }
         let tcp = bpf_tcp_sock(socket);
-        !tcp.is_null()
-            && (&raw const (*tcp).total_retrans).read_volatile() != 0
-            && (&raw const (*tcp).data_segs_out).read_volatile() == 0
+        if tcp.is_null() || (&raw const (*tcp).data_segs_out).read_volatile() != 0 {
+            UNMOVABLE
+        } else if (&raw const (*tcp).total_retrans).read_volatile() == 0 {
+            FIRST
+        } else {
+            LATER
+        }
     }
 }
 
@@ -153,8 +196,17 @@ extern "C" fn moved_settle(attempt: u32) -> u32 {
     }
     scratch.to.ifindex = 0;
     scratch.mark_ports();
-    count_move();
     scratch.note_first(now);
+    1
+}
+
+/// Counts the move to the backend in [`NatScratch::to`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_count() -> u32 {
+    if let Some(scratch) = NatScratch::here() {
+        count_move(&scratch.to.destination, scratch.to.ports);
+    }
     1
 }
 

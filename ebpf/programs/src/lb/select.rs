@@ -41,6 +41,10 @@ pub enum Selection {
     NoService,
     /// Its new addresses and ports are in [`NatScratch::to`].
     Backend,
+    /// As [`Self::Backend`], for a first SYN that another backend may take if this one refuses.
+    FirstSyn,
+    /// It retransmits the SYN of the session in [`NatScratch::to`].
+    Retransmission,
     /// The service has no backend, or no source port is free.
     NoBackend,
     /// It begins a connection while the conntrack table is full.
@@ -82,10 +86,16 @@ impl NatScratch {
                 return Selection::Excluded;
             }
             if is_known {
+                if self.is_retransmission() {
+                    return Selection::Retransmission;
+                }
                 self.forget_earlier(now);
             }
             if !self.settle(config, came_in_on, now) {
                 return Selection::NoBackend;
+            }
+            if self.can_retry() {
+                return Selection::FirstSyn;
             }
         }
         Selection::Backend
@@ -133,6 +143,7 @@ impl NatScratch {
             // SAFETY: plain numbers. Backends have a tag, which shows whether the list is the service's.
             Some(value) => unsafe {
                 self.affinity_seconds = affinity_seconds((*value).flags);
+                self.list_flags = (*value).flags.into();
                 ((*value).list_id, u32::from((*value).backend_count))
             },
             None => (0, 0),
@@ -165,14 +176,20 @@ impl NatScratch {
         } else {
             lb_choose()
         };
-        if found == 0 {
-            return false;
-        }
+        found != 0 && self.open(config, ifindex, now)
+    }
+
+    /// Opens a session to the backend in `to`. False: no port is free.
+    #[inline(always)]
+    pub(super) fn open(&mut self, config: &NodeConfig, ifindex: u32, now: u32) -> bool {
         self.choose_source(config);
         if !(0..PORT_TRIES_MAX).any(|attempt| lb_port(attempt, ifindex, now) != 0) {
             return false;
         }
         self.to.ifindex = 0;
+        if self.is_tcp() {
+            self.to.by_kind = self.syn_number();
+        }
         // Without memory the next packet finds the same backend and port.
         self.note_first(now);
         true

@@ -312,7 +312,10 @@ extern "C" fn proxy_to_pod(skb: *mut __sk_buff) -> u32 {
             Some(pod) if pod.flags & ENDPOINT_HOST == 0 => {
                 to_endpoint(frame, pod, seen, TrafficPath::Local, Admitted(()))?;
             }
-            _ => redirect_to_host(frame, config()?, seen.packet.family)?,
+            _ => {
+                redirect_to_host(frame, config()?, seen.packet.family)?;
+                crate::lb::moved::reply(frame);
+            }
         }
         Ok(Action::REDIRECTED)
     })

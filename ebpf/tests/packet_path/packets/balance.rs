@@ -2,6 +2,7 @@
 
 mod clients;
 mod dsr;
+mod moves;
 
 use std::net::IpAddr;
 

@@ -11,12 +11,12 @@ use super::policy::{comes_in, goes_out, passes, policed, port, segment};
 use crate::support::bpf::{Datapath, addr};
 use crate::support::packet::{TCP, ethernet};
 
-const ROUTER: &str = "10.1.0.1";
+pub const ROUTER: &str = "10.1.0.1";
 const UNDERLAY: &str = "192.168.1.1";
 const OTHER: &str = "10.2.0.9";
 
 /// The fixture's node as a VM with the identity [`POD`].
-fn machine(flags: u32) -> Datapath {
+pub fn machine(flags: u32) -> Datapath {
     let datapath = policed(flags);
     let own = EndpointValue {
         ifindex: LOOPBACK,

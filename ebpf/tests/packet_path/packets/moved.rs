@@ -1,8 +1,9 @@
 //! Packets of a connection that has moved to another backend. The move itself needs a real socket, so scenarios test it.
 
 use clustermesh_ebpf_abi::{
-    CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_MOVED, ConnectionKey, ConnectionValue,
-    DIRECTION_EGRESS, DropReason, MOVED_ANY_SLOT, MOVED_IDLE_SECONDS, POLICED_EGRESS, moved_slot,
+    CONFIG_POLICY, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_MOVED, ConnectionKey,
+    ConnectionValue, DIRECTION_EGRESS, DIRECTION_PROXIED, DropReason, InterfaceValue,
+    MOVED_ANY_SLOT, MOVED_IDLE_SECONDS, NodeConfig, POLICED_EGRESS, POLICED_PROXIED, moved_slot,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -10,6 +11,7 @@ use crate::support::packet::{ICMP, ICMPV6, TCP, ethernet, fix_transport, ip, pac
 
 use super::connections::now_seconds;
 use super::fixture::*;
+use super::hosts::{ROUTER, machine};
 use super::policy::{goes_out, policed, port, segment};
 
 type End = (&'static str, u16);
@@ -165,4 +167,54 @@ fn policies_evaluate_the_new_backend_and_a_forged_source_changes_no_session() {
         forged
     );
     assert_eq!(datapath.drops(DropReason::SourceNotOwn), 1);
+}
+
+#[test]
+fn a_vms_moved_connection_gets_nat_also_by_way_of_its_proxy() {
+    let [_, _, first, new] = FAMILIES[0];
+    let ends @ [vm, known_as, ..] = [(ROUTER, 40_000), (ROUTER, 20_000), first, new];
+    let request = ethernet(&checked(vm, first, ACK));
+    let (reply, restored) = (checked(new, known_as, ACK), checked(first, vm, ACK));
+
+    let datapath = machine(POLICED_EGRESS);
+    open(&datapath, ends, 0, now_seconds());
+    datapath.allow(&port(DIRECTION_EGRESS, REMOTE, TCP, first.1));
+    assert_eq!(datapath.run("from_host", &request).verdict, DROP);
+    datapath.allow(&port(DIRECTION_EGRESS, REMOTE, TCP, new.1));
+    let sent = datapath.run("from_host", &request).packet;
+    assert_eq!(sent[TUNNEL_BYTES..], checked(known_as, new, ACK));
+    assert_eq!(received(&datapath, &reply), restored);
+
+    let datapath = machine(POLICED_EGRESS | POLICED_PROXIED);
+    open(&datapath, ends, 0, now_seconds());
+    datapath.allow(&port(
+        DIRECTION_EGRESS | DIRECTION_PROXIED,
+        REMOTE,
+        TCP,
+        new.1,
+    ));
+    datapath.set_proxy(LOOPBACK + 1);
+    assert_eq!(datapath.run("from_host", &request).verdict, REDIRECT);
+    // The loopback device becomes the proxy's, and another one the VM's own.
+    datapath.set_proxy(LOOPBACK);
+    datapath.remove_interface(LOOPBACK);
+    let own = InterfaceValue {
+        address_v4: addr(ROUTER),
+        address_v6: [0; 16],
+        identity: POD,
+        ..crate::support::bpf::value_of(&[0; size_of::<InterfaceValue>()])
+    };
+    datapath.set_interface(LOOPBACK + 1, &own);
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_POLICY,
+        host_ifindex: LOOPBACK + 1,
+        ..config()
+    });
+    let answered = datapath.run("from_pod", &ethernet(&reply));
+    assert_eq!(
+        answered.packet[14..],
+        restored,
+        "{:?}",
+        datapath.all_drops()
+    );
 }

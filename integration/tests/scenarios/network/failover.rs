@@ -2,6 +2,7 @@
 //! the result.
 
 mod backends;
+mod clients;
 mod doubt;
 mod long;
 mod moved;

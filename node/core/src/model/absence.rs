@@ -11,7 +11,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use clustermesh_ebpf_abi::{BackendValue, FrontendKey};
+use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey};
 
 use super::Model;
 use crate::kernel::tables::Key;
@@ -62,7 +62,9 @@ impl Model {
         self.absence.keys = actual.keys().filter(|key| !is_of_service(key)).collect();
         let backends =
             |key: &FrontendKey| (*key, actual.backends_of(key).iter().copied().collect());
-        self.absence.frontends = actual.frontends.keys().map(backends).collect();
+        let in_use = actual.frontends.keys();
+        let in_use = in_use.filter(|key| key.reserved & FRONTEND_STANDBY == 0);
+        self.absence.frontends = in_use.map(backends).collect();
         self.absence
             .own_until_ms
             .get_or_insert(now_ms.saturating_add(ABSENCE_GRACE_MS));

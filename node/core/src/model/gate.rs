@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 
+use clustermesh_ebpf_abi::FRONTEND_STANDBY;
+
 use super::Model;
 use crate::kernel::tables::Key;
 
@@ -14,6 +16,7 @@ impl Model {
         }
         let (wanted, actual) = (&self.wanted, &self.actual);
         let is_losing = |key: &Key| match key {
+            Key::Frontend(key) if key.reserved & FRONTEND_STANDBY != 0 => false,
             Key::Frontend(key) if wanted.frontends.contains_key(key) => {
                 let (have, want) = (actual.backends_of(key), wanted.backends_of(key));
                 have.iter()

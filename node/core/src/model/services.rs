@@ -9,6 +9,7 @@ mod seen;
 mod serving;
 mod shares;
 mod sockets;
+mod standby;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;

@@ -1,9 +1,11 @@
-//! Selects the backend for an unanswered SYN. A whole node or cluster may have failed, so the farthest one of a sample wins.
+//! Selects the backend for a retransmitted SYN. A whole node or cluster may have failed, so the farthest one of a sample wins.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::bpf_get_prandom_u32;
 use aya_ebpf::helpers::generated::bpf_get_socket_cookie;
-use clustermesh_ebpf_abi::{FrontendValue, NODE_INDEX_LOCAL, frontend_tag};
+use clustermesh_ebpf_abi::{
+    ENDPOINT_HOST, FRONTEND_STANDBY, FrontendValue, NODE_INDEX_LOCAL, frontend_tag,
+};
 
 use crate::conntrack::entry::lookup;
 use crate::forward::route::{endpoint, ipcache_in};
@@ -12,6 +14,7 @@ use crate::lb::socket_address::SocketAddress;
 use crate::maps::{CONFIG, NODES, TCP_CHOICES};
 use crate::nat::NatScratch;
 use crate::packet::parse::Words;
+use crate::policy::cleartext::is_node;
 
 /// Backends that are compared. They are spread over the list, which is sorted by address, and so by cluster and node.
 const SAMPLE: u32 = 8;
@@ -19,11 +22,18 @@ const SAMPLE: u32 = 8;
 const HERE: u32 = NODE_INDEX_LOCAL;
 const OUTSIDE_THE_MESH: u32 = u32::MAX;
 
-/// Puts another backend into [`NatScratch::to`], and deletes the session to the one in [`NatScratch::own`]. False: there is none.
+/// As [`replace`], for the SYN of a socket.
 #[inline(always)]
 pub(super) fn another(skb: *mut __sk_buff) -> bool {
     let count = moved_list(skb);
-    count != 0 && moved_sticks(count) == 0 && moved_sample(count) != 0 && moved_forget() != 0
+    count != 0 && moved_sticks(count) == 0 && replace(count)
+}
+
+/// Puts a backend into [`NatScratch::to`] that has not just [failed](NatScratch::failed), and deletes the packet's session. False:
+/// neither the list in [`NatScratch::backend`] nor its standby list has one.
+#[inline(always)]
+pub(super) fn replace(count: u32) -> bool {
+    (moved_sample(count) != 0 || moved_sample(moved_standby()) != 0) && moved_forget() != 0
 }
 
 /// Finds the list of the service that the socket has connected to. Returns its length; 0 = there is none.
@@ -35,20 +45,27 @@ extern "C" fn moved_list(skb: *mut __sk_buff) -> u32 {
     let (Some(choice), Some(scratch)) = (choice, NatScratch::here()) else {
         return 0;
     };
-    let (vip, backend) = (vip_of(choice), backend_of(choice));
+    let backend = backend_of(choice);
     if !Words(backend.address).equals(&scratch.packet.destination)
         || u32::from(backend.port) != scratch.packet.ports >> 16
+        // Replies to a VM's underlay address may miss the reverse NAT.
+        || endpoint(&scratch.packet.source).is_none()
     {
         return 0;
     }
-    let [a, b, c, d] = vip.address;
-    scratch.frontend = [a, b, c, d, u32::from(vip.port) | (TCP << 16)];
-    if !scratch.find_external(true) {
-        scratch.service = scratch.frontend;
-    }
-    let (list_id, count) = scratch.list();
-    scratch.backend.list_id = list_id;
-    count
+    scratch.list_at(&vip_of(choice))
+}
+
+/// Turns to the service's standby list. Returns its length.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_standby() -> u32 {
+    let Some(scratch) = NatScratch::here() else {
+        return 0;
+    };
+    // The last byte of the key.
+    scratch.service[4] |= u32::from(FRONTEND_STANDBY) << 24;
+    scratch.take_list()
 }
 
 /// Not 0: session affinity keeps the client with its backend, because that is still in the list.
@@ -77,8 +94,8 @@ extern "C" fn moved_sample(count: u32) -> u32 {
     let Some(scratch) = NatScratch::here().filter(|_| count != 0) else {
         return 0;
     };
-    let last = scratch.locate(Words(scratch.own));
-    let first = scratch.locate(scratch.packet.destination);
+    let first = scratch.locate(Words(scratch.failed[0]));
+    let last = scratch.locate(Words(scratch.failed[1]));
     // SAFETY: a plain helper.
     let start = unsafe { bpf_get_prandom_u32() } % count;
     // The rank stands above the slot. Among equals the first one wins, which is a random one.
@@ -104,10 +121,16 @@ extern "C" fn moved_rank(slot: u32, first: u32, last: u32) -> u32 {
     }
     let address = Words(scratch.to.destination);
     // A pod drops packets that come from its own address.
-    if address.equals(&Words(scratch.own)) || address.equals(&scratch.packet.source) {
+    if address.equals(&Words(scratch.failed[1])) || address.equals(&scratch.packet.source) {
         return 0;
     }
     let location = scratch.locate(address);
+    // A VM reaches itself and other hosts outside the mesh, so their replies would miss the reverse NAT.
+    if endpoint(&scratch.packet.source).is_some_and(|client| client.flags & ENDPOINT_HOST != 0)
+        && (location == HERE || location == OUTSIDE_THE_MESH || is_node(&address))
+    {
+        return 0;
+    }
     1 + distance(location, first).min(distance(location, last))
 }
 
@@ -139,6 +162,25 @@ const fn distance(location: u32, failed: u32) -> u32 {
 }
 
 impl NatScratch {
+    /// As [`Self::take_list`], for the service that a socket reaches at that address.
+    #[inline(always)]
+    pub(super) fn list_at(&mut self, vip: &SocketAddress) -> u32 {
+        let [a, b, c, d] = vip.address;
+        self.frontend = [a, b, c, d, u32::from(vip.port) | (TCP << 16)];
+        if !self.find_external(true) {
+            self.service = self.frontend;
+        }
+        self.take_list()
+    }
+
+    /// Puts the service's list into `backend`. Returns its length; 0 = there is none.
+    #[inline(always)]
+    pub(super) fn take_list(&mut self) -> u32 {
+        let (list_id, count) = self.list();
+        self.backend.list_id = list_id;
+        count
+    }
+
     #[inline(always)]
     fn locate(&mut self, address: Words) -> u32 {
         if endpoint(&address).is_some() {

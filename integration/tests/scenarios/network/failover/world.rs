@@ -43,16 +43,19 @@ pub struct World {
 impl World {
     /// Starts backends on these nodes, by place of cluster and node. Each answers with the name of its pod, `web-aN`.
     pub async fn new(config: LabConfig, affinity: &str, backends: &[(usize, usize)]) -> Self {
-        let is_routed = config.routing_mode == RoutingMode::Direct;
-        let lab = Lab::running(config).await.unwrap();
-        if is_routed {
+        Self::of(Lab::running(config).await.unwrap(), affinity, backends).await
+    }
+
+    /// The same in a lab that runs already.
+    pub async fn of(lab: Lab, affinity: &str, backends: &[(usize, usize)]) -> Self {
+        if lab.config().routing_mode == RoutingMode::Direct {
             for cluster in lab.clusters() {
                 cluster.route_to_pods().await.unwrap();
             }
         }
         for cluster in lab.clusters() {
             let mut manifests = workload("client", "client");
-            for node in 1..=2 {
+            for node in 1..=lab.config().agents_per_cluster {
                 manifests += &workload(&format!("web-{}{node}", cluster.name()), "web");
             }
             manifests += &service(affinity, "");

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
     BACKENDS_PER_LIST_MAX, BackendValue, FRONTEND_DRAINING, FRONTEND_HERE, FRONTEND_PODS_ONLY,
-    FrontendKey, FrontendValue, affinity_flags,
+    FRONTEND_RETRIES, FrontendKey, FrontendValue, affinity_flags,
 };
 
 use super::{BACKENDS_WANTED_MAX, Choice, FRONTENDS_WANTED_MAX, Model, Origin, Part, ServiceId};
@@ -14,7 +14,9 @@ use crate::lb::external::external_list;
 use crate::lb::select::{OnDeadNodes, Wish, spread};
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
-use crate::records::{BackendEndpoint, Condition, PROTOCOL_UDP, ServiceDeclaration, ServicePort};
+use crate::records::{
+    BackendEndpoint, Condition, PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServicePort,
+};
 use crate::refused::Reason;
 
 impl Model {
@@ -51,7 +53,7 @@ impl Model {
             }
             let is_draining =
                 is_for_local_policy && choices.iter().all(|of| of.condition != Condition::Ready);
-            let (mut parts, found) = spread(choices, &Wish::of(declaration));
+            let (mut parts, found) = spread(choices.clone(), &Wish::of(declaration));
             for part in parts.iter_mut().filter(|_| declaration.own_node_first) {
                 if part.backends.iter().any(is_here) {
                     // Other clusters keep the share that their weight gives them.
@@ -70,15 +72,29 @@ impl Model {
             };
             let is_shared = self.services.is_shared(ip(&key.address));
             let is_for_pods = is_shared && declaration.is_for_pods_only;
+            let are_all_dead = list.iter().all(is_dead);
             // The records may be outdated, and kube-proxy may know where the API server has moved.
-            if is_for_pods || !list.iter().all(is_dead) {
+            if is_for_pods || !are_all_dead {
                 list.retain(|backend| !is_dead(backend));
             }
             list.sort_unstable();
             list.dedup();
+            let mut flags = declaration.affinity_seconds.map_or(0, affinity_flags);
+            if key.protocol == PROTOCOL_TCP
+                && declaration.affinity_seconds.is_none()
+                && !are_all_dead
+            {
+                let standby = match &list[..] {
+                    [only] => self.set_standby((id, &key), only, choices, declaration),
+                    _ => None,
+                };
+                kept.extend(standby);
+                if list.len() > 1 || standby.is_some() {
+                    flags |= FRONTEND_RETRIES;
+                }
+            }
             let list = self.shared_out(list, &declaration.clusters, &parts);
             let is_left = list.is_empty() && is_shared;
-            let mut flags = declaration.affinity_seconds.map_or(0, affinity_flags);
             if is_draining {
                 flags |= FRONTEND_DRAINING;
             }
@@ -206,7 +222,7 @@ impl Model {
     }
 
     /// Makes a frontend use this list; false if the maps have no room for it.
-    fn set_frontend(
+    pub(super) fn set_frontend(
         &mut self,
         id: ServiceId,
         key: FrontendKey,

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::FrontendKey;
 
+use super::standby::standby_key;
 use super::{Choice, Model};
 use crate::kernel::tables::ip;
 use crate::records::{Condition, ServiceName};
@@ -29,6 +30,8 @@ pub struct SeenBackend {
     pub is_in_own_zone: bool,
     /// Places that it has in the frontend's list; 0: it gets no new connections.
     pub places: usize,
+    /// It takes the SYNs that the only backend in use refuses, or does not answer.
+    pub is_standby: bool,
 }
 
 impl Model {
@@ -54,6 +57,7 @@ impl Model {
         };
         let choices = self.candidates(id, &declaration, port, frontend);
         let list = self.wanted.backends_of(frontend);
+        let standbys = self.wanted.backends_of(&standby_key(frontend));
         let seen = |choice: &Choice| SeenBackend {
             address: ip(&choice.value.address),
             port: u16::from_be_bytes(choice.value.port_be),
@@ -64,6 +68,9 @@ impl Model {
             rank: choice.rank,
             is_in_own_zone: choice.in_own_zone,
             places: list.iter().filter(|held| **held == choice.value).count(),
+            is_standby: standbys.iter().any(|held| {
+                (held.address, held.port_be) == (choice.value.address, choice.value.port_be)
+            }),
         };
         let mut backends: Vec<SeenBackend> = choices.iter().map(seen).collect();
         backends.sort_unstable_by_key(|backend| (backend.address, backend.port));

@@ -368,7 +368,8 @@ fn kube_proxy_serves_the_host_and_also_the_pods_while_no_backend_answers() {
     };
     let flags = |model: &mut Model| {
         settle(model);
-        model.actual().frontends.get(&key).map(|value| value.flags)
+        let value = model.actual().frontends.get(&key);
+        value.map(|value| value.flags & FRONTEND_PODS_ONLY)
     };
     assert_eq!(flags(&mut model), Some(0), "there is no kube-proxy");
     model.set_service_ranges(&[]);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use clustermesh_api::manifest::ClusterPreference;
+use clustermesh_ebpf_abi::{FRONTEND_RETRIES, FRONTEND_STANDBY};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
@@ -354,6 +355,23 @@ proptest! {
                 let differs = (found[address] - share).abs();
                 prop_assert!(differs < ROUNDED_BY, "{:?}: {:?}, not {:?}", service, found, expected);
             }
+            // A refused SYN is retried exactly if a healthy backend is left for it.
+            let key = frontend(&vip(number));
+            let standbys = model.actual().backends_of(&FrontendKey { reserved: FRONTEND_STANDBY, ..key });
+            let standbys = BTreeSet::from_iter(standbys.iter().map(|of| ip(&of.address)));
+            let is_dead = |b: &ModelBackend| world.dead.contains(&(b.cluster, b.node));
+            let all = || service.backends.iter().enumerate().map(|(pod, b)| (b.address(pod), b));
+            let rank = |b: &ModelBackend| service.clusters.rank(CLUSTERS[b.cluster]);
+            let is_in_use = |of| all().any(|(at, b)| found.contains_key(&at) && rank(b) == of);
+            let spare = all().filter(|(_, b)| is_in_use(rank(b))).filter(|(at, b)| {
+                b.condition == Ready && !is_dead(b) && !world.evacuated.contains(&b.cluster) && !found.contains_key(at)
+            });
+            let spare = BTreeSet::from_iter(spare.map(|(at, _)| at));
+            prop_assert!(standbys.is_subset(&spare), "{:?}: {:?}", service, standbys);
+            prop_assert_eq!(!standbys.is_empty(), found.len() == 1 && !spare.is_empty());
+            let lives = all().any(|(at, b)| found.contains_key(&at) && !is_dead(b));
+            let retries = model.actual().frontends[&key].flags & FRONTEND_RETRIES != 0;
+            prop_assert_eq!(retries, lives && found.len() + standbys.len() > 1);
             // The proxy gets the same list. It balances by latency within a group, so weighted clusters must not share one.
             let name = ServiceName { namespace: "shop".into(), name: format!("s{number}").as_str().into() };
             let groups = model.proxy_backends(&name, (80, crate::records::PROTOCOL_TCP), None);

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use clustermesh_ebpf_abi::{FRONTEND_RETRIES, FRONTEND_STANDBY};
+
 use super::*;
 use crate::health::reachability::{DeadNodes, NodeName};
 
@@ -80,6 +82,35 @@ fn a_backend_that_refuses_leaves_as_long_as_others_serve() {
     model.set_refusing(&at(&["10.1.0.4", "10.1.1.4", "10.2.0.4"], port));
     settle(&mut model);
     assert_eq!(backends(&model, VIP), all, "nobody else is there");
+}
+
+#[test]
+fn a_refused_syn_is_retried_only_while_another_backend_may_accept_it() {
+    let mut changes = two_clusters();
+    changes.push(slice("east", "web-e", &[("10.1.1.4", Ready)]));
+    changes.push(service(VIP, Affinity::Local));
+    let mut model = listed(changes, Tables::default());
+    let standby = FrontendKey {
+        reserved: FRONTEND_STANDBY,
+        ..frontend(VIP)
+    };
+    let mut with_refusing = |hosts: &[&str]| {
+        model.set_refusing(
+            &hosts
+                .iter()
+                .map(|host| (parse(host), 8080).into())
+                .collect(),
+        );
+        settle(&mut model);
+        let standbys = model.actual().backends_of(&standby).iter();
+        let standbys = Vec::from_iter(standbys.map(|of| (ip(&of.address), of.frontend_tag)));
+        (model.actual().frontends[&frontend(VIP)].flags, standbys)
+    };
+    let west = vec![(parse("10.2.0.4"), standby.tag())];
+    assert_eq!(with_refusing(&[]), (FRONTEND_RETRIES, west));
+    for hosts in [&["10.2.0.4"][..], &["10.1.1.4"], &["10.1.1.4", "10.2.0.4"]] {
+        assert_eq!(with_refusing(hosts), (0, vec![]), "{hosts:?}");
+    }
 }
 
 #[test]

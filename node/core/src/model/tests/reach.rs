@@ -1,7 +1,9 @@
 //! Services whose clients get backends of one node, or keep theirs.
 
 use clustermesh_api::manifest::CiliumRule;
-use clustermesh_ebpf_abi::{FRONTEND_DRAINING, FRONTEND_EXTERNAL, FRONTEND_HERE, affinity_seconds};
+use clustermesh_ebpf_abi::{
+    FRONTEND_DRAINING, FRONTEND_EXTERNAL, FRONTEND_HERE, FRONTEND_RETRIES, affinity_seconds,
+};
 
 use super::*;
 use crate::policy::CiliumRules;
@@ -101,7 +103,7 @@ fn each_traffic_policy_holds_for_its_own_clients_and_falls_back_to_terminating_b
             (value.backend_count, value.flags)
         };
         assert_eq!(backends(&model, VIRTUAL), ["10.1.0.4"]);
-        assert_eq!(list(FRONTEND_EXTERNAL), (all, 0));
+        assert_eq!(list(FRONTEND_EXTERNAL), (all, FRONTEND_RETRIES));
         assert_eq!(list(FRONTEND_EXTERNAL | FRONTEND_HERE), (1, flags));
     }
 }
