@@ -17,6 +17,7 @@ mod descriptor;
 mod egress;
 mod egress_pool;
 mod evacuation;
+mod failover;
 mod kinds;
 mod load_balancer_ip;
 mod load_balancer_pool;
@@ -78,6 +79,7 @@ pub use egress::{
 };
 pub use egress_pool::{EgressIpPoolManifest, EgressIpPoolSpec};
 pub use evacuation::{EvacuationManifest, EvacuationSpec, EvacuationStatus, StoredEvacuation};
+pub use failover::{FAILOVER_ANNOTATION, Failover};
 pub use load_balancer_ip::{
     Anycast, KIND_LOAD_BALANCER_IP, LoadBalancerIpManifest, LoadBalancerIpSpec,
     LoadBalancerIpStatus, SERVICE_NAMESPACE_LABEL, Sharing, StoredLoadBalancerIp,

@@ -1,10 +1,11 @@
-//! Load balancing beyond the backend lists: external traffic, outlier detection, and stale UDP sockets.
+//! Load balancing beyond the backend lists: external traffic, outlier detection, and connections whose backend is gone.
 
 mod config;
 mod dsr;
 mod external;
 mod feature;
 mod outliers;
+mod resets;
 mod udp_sockets;
 
 use prometheus_client::metrics::counter::Counter;
@@ -22,10 +23,12 @@ metrics! {
         refusing_backends: Gauge,
         /// Connected UDP sockets that the agent has ended because their backend was gone
         ended_sockets: Counter,
+        /// TCP connections that the agent has reset because the node of their backend was dead
+        reset_connections: Counter,
     }
 }
 
-/// The kube-proxy replacement, outlier detection, and the end of stale UDP sockets.
+/// The kube-proxy replacement, outlier detection, and the end of connections whose backend is gone.
 pub struct LbFeature {
     node: Node,
     liveness: Liveness,

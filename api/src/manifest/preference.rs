@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Annotation of a Kubernetes Service with the JSON of a [`ClusterPreference`], because such a Service has no field for
 /// it.
@@ -59,16 +59,21 @@ impl ClusterPreference {
     /// # Errors
     /// The text is not such an object, or has an unknown field.
     pub fn from_annotation(text: &str) -> Result<Self, String> {
-        let mut unknown = None;
-        let mut reader = serde_json::Deserializer::from_str(text);
-        let read = serde_ignored::deserialize(&mut reader, |field| {
-            unknown.get_or_insert(field.to_string());
-        });
-        let read = read.and_then(|read| reader.end().map(|()| read));
-        match unknown {
-            Some(field) => Err(format!("unknown field {field}")),
-            None => read.map_err(|error| error.to_string()),
-        }
+        read_annotation(text)
+    }
+}
+
+/// Reads JSON, and refuses unknown fields.
+pub(super) fn read_annotation<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let mut unknown = None;
+    let mut reader = serde_json::Deserializer::from_str(text);
+    let read = serde_ignored::deserialize(&mut reader, |field| {
+        unknown.get_or_insert(field.to_string());
+    });
+    let read = read.and_then(|read| reader.end().map(|()| read));
+    match unknown {
+        Some(field) => Err(format!("unknown field {field}")),
+        None => read.map_err(|error| error.to_string()),
     }
 }
 

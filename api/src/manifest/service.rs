@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiKind, Capabilities, Capability, ClusterPreference, Definition, Descriptor, Fault,
+    ApiKind, Capabilities, Capability, ClusterPreference, Definition, Descriptor, Failover, Fault,
     InKubernetes, KIND_SERVICE, Object, Receivers, ServiceAnnotations, ServiceCheck,
     ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution,
     TrafficPolicy, check,
@@ -87,6 +87,9 @@ pub struct ServiceSpec {
     /// Clusters that new connections of this cluster's clients go to.
     #[serde(default, skip_serializing_if = "ClusterPreference::is_empty")]
     pub clusters: ClusterPreference,
+    /// Reactions of this cluster's nodes to failing backends.
+    #[serde(default, skip_serializing_if = "Failover::is_empty")]
+    pub failover: Failover,
     /// Backends that each node prefers among these; left out: it has no preference.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traffic_distribution: Option<TrafficDistribution>,

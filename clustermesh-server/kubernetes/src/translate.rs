@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    API_VERSION, CLUSTERS_ANNOTATION, ClusterPreference, KIND_SERVICE, KIND_WORKLOAD, Manifest,
-    Metadata, NoAddress, Object, Protocol, ServiceAnnotations, ServiceEndpoints, ServiceManifest,
-    ServicePort, ServiceSpec, WorkloadManifest, WorkloadSpec,
+    API_VERSION, CLUSTERS_ANNOTATION, ClusterPreference, FAILOVER_ANNOTATION, KIND_SERVICE,
+    KIND_WORKLOAD, Manifest, Metadata, NoAddress, Object, Protocol, ServiceAnnotations,
+    ServiceEndpoints, ServiceManifest, ServicePort, ServiceSpec, WorkloadManifest, WorkloadSpec,
 };
 use clustermesh_api::names::POD_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{
@@ -201,7 +201,8 @@ pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftO
     options::check_labels(service, is_global)?;
     ServiceAnnotations::check(&annotations)
         .map_err(|fault| LeftOut::Refused(format!("metadata.annotations: {fault}")))?;
-    if backends.is_last_resort {
+    let failover = options::failover(service)?;
+    let translated = if backends.is_last_resort {
         alone::service(service, spec, annotations, backends)
     } else if is_global {
         balanced(service, spec, annotations, backends)
@@ -211,6 +212,12 @@ pub fn service(service: &Service, backends: &Backends) -> Result<Manifest, LeftO
         pods_only::service(service, spec, annotations, backends).ok_or(LeftOut::KubeProxy)
     } else {
         balanced(service, spec, annotations, backends).map_err(|_| LeftOut::KubeProxy)
+    };
+    match translated {
+        Err(LeftOut::KubeProxy) if !failover.is_empty() => Err(LeftOut::Refused(format!(
+            "annotation {FAILOVER_ANNOTATION} has no effect, because kube-proxy serves this Service; remove it, or make the Service global"
+        ))),
+        translated => translated,
     }
 }
 
@@ -347,6 +354,7 @@ fn manifest(
                 .collect(),
             external_ips,
             clusters: clusters.unwrap_or_default(),
+            failover: options::failover(service)?,
             ..options
         },
     })

@@ -109,6 +109,11 @@ enum Tool {
         #[arg(long, default_value_t = 64)]
         bytes: usize,
     },
+    /// One connection that sends nothing; prints the server's name, and then how the connection ended
+    Idle {
+        #[arg(long)]
+        to: SocketAddr,
+    },
     /// A health page: 200, and 503 after SIGUSR1
     Health {
         #[arg(long)]
@@ -236,6 +241,7 @@ async fn main() -> Result<()> {
             every_ms,
             bytes,
         } => report(&stream::stream(to, Duration::from_millis(every_ms), bytes).await?),
+        Tool::Idle { to } => stream::idle(to).await,
         Tool::Health { port } => report(&health::health(port).await?),
         Tool::Resolver {
             to,

@@ -90,6 +90,20 @@ pub async fn stream(to: SocketAddr, every: Duration, message_bytes: usize) -> Re
     Ok(report)
 }
 
+/// Opens one connection and waits for its end. Prints the server's name, and then the cause of the end.
+///
+/// # Errors
+/// When the connection cannot be opened.
+pub async fn idle(to: SocketAddr) -> Result<()> {
+    let mut lines = BufReader::new(TcpStream::connect(to).await?).lines();
+    println!("{}", lines.next_line().await?.context("no name")?);
+    match lines.next_line().await {
+        Ok(_) => println!("closed"),
+        Err(error) => println!("{}", error.kind()),
+    }
+    Ok(())
+}
+
 async fn exchange_one(
     connection: &mut BufReader<TcpStream>,
     number: u64,

@@ -389,6 +389,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
             manifest::Affinity::Remote => Affinity::Remote,
         },
         clusters: spec.clusters.clone(),
+        failover: spec.failover,
         own_zone_first: spec.traffic_distribution.is_some(),
         own_node_first: spec.traffic_distribution
             == Some(manifest::TrafficDistribution::PreferSameNode),

@@ -61,7 +61,7 @@ pub use encryption::{
 };
 pub use nodes::NODE_ADDRESSES_WANTED_MAX;
 pub use paths::{EMPTY_NODE, PathTarget};
-pub use services::{BACKENDS_WANTED_MAX, FRONTENDS_WANTED_MAX, SeenBackend};
+pub use services::{BACKENDS_WANTED_MAX, FRONTENDS_WANTED_MAX, Resets, SeenBackend};
 use sources::Sources;
 
 /// Wanted and actual state of the record-driven maps.

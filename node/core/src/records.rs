@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::{ClusterPreference, Import};
+use clustermesh_api::manifest::{ClusterPreference, Failover, Import};
 use clustermesh_api::records::NodeEgress;
 use ipnetwork::IpNetwork;
 
@@ -221,6 +221,8 @@ pub struct ServiceDeclaration {
     pub affinity: Affinity,
     /// Preferred clusters, beyond the affinity.
     pub clusters: ClusterPreference,
+    /// Reactions to failing backends.
+    pub failover: Failover,
     /// Each node prefers backends of its own zone.
     pub own_zone_first: bool,
     /// Each node prefers its own backends to those.

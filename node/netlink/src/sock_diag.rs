@@ -14,6 +14,8 @@ const DESTROY: u16 = 21;
 // linux/inet_diag.h
 /// State of connected UDP sockets, and of established TCP connections.
 const STATE_ESTABLISHED: u32 = 1;
+/// States of TCP sockets that can wait for the other end, as bits: established, FIN-WAIT-1 and -2, CLOSE-WAIT.
+const STATES_OPEN: u32 = 1 << STATE_ESTABLISHED | 1 << 4 | 1 << 5 | 1 << 8;
 /// State of TCP sockets that accept connections.
 const STATE_LISTENS: u32 = 10;
 
@@ -39,10 +41,11 @@ const NO_COOKIE: [u8; 8] = [0xff; 8];
 /// Identifies a socket as the kernel does: both ports, both addresses, device, cookie.
 type SocketId = [u8; ID_BYTES];
 
-/// A connected UDP socket.
+/// A connected socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectedSocket {
     family: u8,
+    protocol: u8,
     id: SocketId,
     /// Identifies the socket for as long as it exists.
     pub cookie: u64,
@@ -60,6 +63,13 @@ pub struct TcpConnection {
 }
 
 impl ConnectedSocket {
+    /// Returns its own end, and the other one.
+    #[must_use]
+    pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+        self.end(0, OWN_ADDRESS_AT)
+            .zip(self.end(2, PEER_ADDRESS_AT))
+    }
+
     /// Returns one end. IPv4 connections of IPv6 sockets have mapped addresses.
     fn end(&self, port_at: usize, address_at: usize) -> Option<SocketAddr> {
         let port = u16::from_be_bytes(*self.id.get(port_at..)?.first_chunk()?);
@@ -173,6 +183,14 @@ impl SocketTable {
         self.list(UDP, 1 << STATE_ESTABLISHED)
     }
 
+    /// Returns all TCP sockets that are established or half-closed.
+    ///
+    /// # Errors
+    /// The kernel gives no answer.
+    pub fn connected_tcp(&self) -> io::Result<Vec<ConnectedSocket>> {
+        self.list(TCP, STATES_OPEN)
+    }
+
     /// Returns all established TCP connections.
     ///
     /// # Errors
@@ -202,18 +220,22 @@ impl SocketTable {
         for family in [FAMILY_V4, FAMILY_V6] {
             let body = request(family, protocol, states, &[0; ID_BYTES]);
             let answers = self.ask(BY_FAMILY, DUMP, &body)?;
-            found.extend(answers.iter().filter_map(|answer| connected(answer)));
+            found.extend(
+                answers
+                    .iter()
+                    .filter_map(|answer| connected(protocol, answer)),
+            );
         }
         Ok(found)
     }
 
-    /// Ends a connected UDP socket. Its program gets errors until it connects again, the first one `ECONNABORTED` if it
+    /// Ends a connected socket. Its program gets errors until it connects again, the first one `ECONNABORTED` if it
     /// waits for an answer. It is no error if the socket is gone.
     ///
     /// # Errors
     /// The kernel cannot do that (`CONFIG_INET_DIAG_DESTROY`).
     pub fn end(&self, socket: &ConnectedSocket) -> io::Result<()> {
-        let body = request(socket.family, UDP, u32::MAX, &socket.id);
+        let body = request(socket.family, socket.protocol, u32::MAX, &socket.id);
         match self.ask(DESTROY, ACK, &body) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -281,10 +303,11 @@ fn receiver(protocol: u8, address: SocketAddr) -> SocketId {
 }
 
 /// Parses an answer.
-fn connected(answer: &[u8]) -> Option<ConnectedSocket> {
+fn connected(protocol: u8, answer: &[u8]) -> Option<ConnectedSocket> {
     let id: SocketId = *answer.get(4..)?.first_chunk()?;
     Some(ConnectedSocket {
         family: *answer.first()?,
+        protocol,
         id,
         // The cookie consists of two words, the lower one first.
         cookie: {
@@ -382,6 +405,25 @@ mod tests {
         // On older kernels only root may do that.
         if bound.is_ok() {
             assert_eq!(table.waiting(UDP, address).unwrap(), Some(0));
+        }
+    }
+
+    #[test]
+    fn a_tcp_socket_is_ended_also_while_it_is_half_closed() {
+        let table = SocketTable::open().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        for is_half_closed in [false, true] {
+            let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            if is_half_closed {
+                client.shutdown(std::net::Shutdown::Write).unwrap();
+            }
+            let ends = client.local_addr().ok().zip(client.peer_addr().ok());
+            let found = table.connected_tcp().unwrap();
+            table
+                .end(found.iter().find(|of| of.ends() == ends).unwrap())
+                .unwrap();
+            let error = client.take_error().unwrap().unwrap();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         }
     }
 

@@ -156,7 +156,8 @@ fn request(v6: bool, size_bytes: u16, asker: Asker, sequence: u16) -> Vec<u8> {
 }
 
 /// Computes the Internet checksum (RFC 1071) of an even number of bytes.
-fn checksum(bytes: &[u8]) -> u16 {
+#[must_use]
+pub fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.as_chunks::<2>().0.iter();
     let mut sum: u32 = words.map(|word| u32::from(u16::from_be_bytes(*word))).sum();
     while sum > 0xffff {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::config::LoadBalancer;
-use super::{LbFeature, LbMetrics, dsr, external, outliers, udp_sockets};
+use super::{LbFeature, LbMetrics, dsr, external, outliers, resets, udp_sockets};
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::inputs::Topic;
@@ -49,11 +49,13 @@ impl Feature for LbFeature {
         drain.spawn("lb-outliers", outliers::run(self.clone(), drain.clone()));
         match Visitor::start() {
             Ok(visitor) => {
+                let task = resets::run(self.clone(), visitor.clone(), drain.clone());
+                drain.spawn("lb-resets", task);
                 let task = udp_sockets::run(self.clone(), visitor, drain.clone());
                 drain.spawn("lb-udp-sockets", task);
             }
             Err(error) => {
-                warn!(%error, "cannot inspect sockets; connected UDP sockets keep backends that are gone");
+                warn!(%error, "cannot inspect sockets; connected UDP sockets keep backends that are gone, and no TCP connection is reset");
             }
         }
         if self.node.config.kube_proxy_replacement {
@@ -88,6 +90,13 @@ impl Feature for LbFeature {
             .extend(sidecar_faults(&self.node.pods.borrow()));
         self.warn_of_dsr(&mut status.warnings);
         let model = self.node.reconciler.model();
+        if self.node.config.node_probe_interval_ms == 0 {
+            let mut services = model.iter().flat_map(|model| model.declared_services());
+            let unserved = services.find(|(_, of)| of.failover.reset_connections);
+            status.warnings.extend(unserved.map(|(name, _)| {
+                format!("the failover settings of service {name} need probes of nodes; set node_probe_interval_ms above 0")
+            }));
+        }
         let refusing = model.iter().flat_map(|model| model.refusing());
         for backend in refusing.take(REFUSING_NAMED_MAX) {
             status.warnings.push(format!(

@@ -1,7 +1,7 @@
 //! Ends connected UDP sockets whose backend is gone, so that their programs connect again and get another one.
 //!
-//! Such a socket chose its backend once, at `connect()`, and would send everything there for ever. TCP needs no help:
-//! its connections break by themselves.
+//! Such a socket chose its backend once, at `connect()`, and would send everything there for ever. For TCP, see
+//! [`super::resets`].
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -104,7 +104,7 @@ impl LbFeature {
     }
 
     /// Returns the agent's own namespace and those of pods.
-    fn namespaces(&self) -> BTreeSet<String> {
+    pub(super) fn namespaces(&self) -> BTreeSet<String> {
         // Programs of the machine itself use services, too.
         let mut namespaces = BTreeSet::from([String::new()]);
         let endpoints = self.node.pods.borrow();

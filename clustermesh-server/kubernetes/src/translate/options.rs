@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    CLUSTERS_ANNOTATION, ServiceSpec, SessionAffinity, SessionAffinityConfig, TrafficDistribution,
-    TrafficPolicy,
+    CLUSTERS_ANNOTATION, FAILOVER_ANNOTATION, Failover, ServiceSpec, SessionAffinity,
+    SessionAffinityConfig, TrafficDistribution, TrafficPolicy,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec as KubernetesService};
 
@@ -34,6 +34,17 @@ pub(super) fn check_labels(service: &Service, is_global: bool) -> Result<(), Lef
         ))),
         true => Err(LeftOut::KubeProxy),
     }
+}
+
+/// Reads the annotation for that.
+pub(super) fn failover(service: &Service) -> Result<Failover, LeftOut> {
+    let annotations = service.metadata.annotations.as_ref();
+    let text = annotations.and_then(|all| all.get(FAILOVER_ANNOTATION));
+    text.map_or_else(
+        || Ok(Failover::default()),
+        |text| Failover::from_annotation(text),
+    )
+    .map_err(|error| LeftOut::Refused(format!("annotation {FAILOVER_ANNOTATION}: {error}")))
 }
 
 pub(super) fn traffic_policy(wanted: Option<&str>) -> TrafficPolicy {
@@ -143,7 +154,9 @@ pub fn ordinary(service: &Service) -> Service {
     let mut service = service.clone();
     if let Some(annotations) = &mut service.metadata.annotations {
         annotations.retain(|key, _| {
-            key != CLUSTERS_ANNOTATION && !ANNOTATIONS.iter().any(|prefix| key.starts_with(prefix))
+            key != CLUSTERS_ANNOTATION
+                && key != FAILOVER_ANNOTATION
+                && !ANNOTATIONS.iter().any(|prefix| key.starts_with(prefix))
         });
     }
     service

@@ -123,6 +123,35 @@ fn a_service_prefers_clusters_by_an_annotation_and_zones_by_its_field() {
 }
 
 #[test]
+fn a_service_asks_for_more_failover_by_an_annotation() {
+    let annotated =
+        |value: &str| json!({"metadata": {"annotations": {"clustermesh.io/failover": value}}});
+    let spec = translated(annotated(r#"{"resetConnections":true}"#)).spec;
+    assert!(spec.failover.reset_connections);
+    let mut local = cart(annotated(r#"{"resetConnections":true}"#));
+    local
+        .metadata
+        .annotations
+        .as_mut()
+        .unwrap()
+        .remove("service.cilium.io/global");
+    let backends = Backends {
+        is_for_kube_proxy: true,
+        ..Backends::default()
+    };
+    let left = format!("{:?}", service(&local, &backends));
+    assert!(left.contains("has no effect, because kube-proxy"), "{left}");
+    let mistaken = service(&cart(annotated(r#"{"reset":true}"#)), &Backends::default());
+    let Err(LeftOut::Refused(why)) = mistaken else {
+        panic!("{mistaken:?}");
+    };
+    assert_eq!(
+        why,
+        "annotation clustermesh.io/failover: unknown field reset"
+    );
+}
+
+#[test]
 fn a_global_service_keeps_its_addresses_and_gets_the_numbers_of_named_ports() {
     let service = translated(json!({}));
     assert_eq!(

@@ -7,6 +7,7 @@ mod doubt;
 mod long;
 mod moved;
 mod ports;
+mod resets;
 mod world;
 
 use clustermesh_integration::lab::host::{netns_path, run};

@@ -77,7 +77,8 @@ impl Model {
     }
 
     /// True if the address is known to be on a dead node.
-    pub(super) fn is_on_dead_node(&self, address: IpAddr) -> bool {
+    #[must_use]
+    pub fn is_on_dead_node(&self, address: IpAddr) -> bool {
         !self.nodes.dead.is_empty()
             && self
                 .node_of(address)

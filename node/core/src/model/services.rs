@@ -5,6 +5,7 @@ mod frontends;
 mod imports;
 mod named;
 mod reached;
+mod resets;
 mod seen;
 mod serving;
 mod shares;
@@ -28,6 +29,7 @@ use crate::records::{
 };
 
 use frontends::usable;
+pub use resets::Resets;
 pub use seen::SeenBackend;
 
 /// Frontends that are wanted at most.

@@ -1,0 +1,125 @@
+//! Resets the connections of clients that get their backend by packets.
+//!
+//! An RST needs the exact sequence number (RFC 5961), which conntrack does not have. So the agent deletes the session. The client's
+//! next packet then reaches a living backend, whose kernel answers with the right RST. A keep-alive makes an idle client send one.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clustermesh_ebpf::abi::{
+    CONNECTION_ASKED, CONNECTION_DSR, CONNECTION_ENDED, CONNECTION_OF_CLIENT, ConnectionKey,
+    FrontendKey,
+};
+use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::model::Resets;
+use clustermesh_node_core::records::PROTOCOL_TCP;
+use socket2::{Domain, Protocol, Socket, Type};
+use tracing::info;
+
+use super::{LbFeature, leads_to};
+use crate::kernel::echo::checksum;
+
+const TCP_BYTES: u8 = 20;
+const TCP_ACK: u8 = 1 << 4;
+const HOP_LIMIT: u8 = 64;
+/// Time limit for room in the send buffer.
+const SEND_TIMEOUT: Duration = Duration::from_millis(100);
+
+impl LbFeature {
+    pub(super) async fn reset_sessions(self: &Arc<Self>, due: &Resets) -> anyhow::Result<()> {
+        if !self.node.config.kube_proxy_replacement {
+            return Ok(());
+        }
+        let (lb, due) = (Arc::clone(self), due.clone());
+        tokio::task::spawn_blocking(move || lb.end_sessions(&due)).await?
+    }
+
+    fn end_sessions(&self, due: &Resets) -> anyhow::Result<()> {
+        let maps = &self.node.maps;
+        let is_clients = |key: &ConnectionKey| {
+            key.protocol == PROTOCOL_TCP
+                && matches!(key.kind, CONNECTION_OF_CLIENT | CONNECTION_DSR)
+        };
+        // A SYN without an answer moves by itself, and needs its session for that.
+        let all = maps.connections_where(is_clients)?.into_iter();
+        let answered = all.filter(|(_, value)| value.flags & CONNECTION_ASKED == 0);
+        let with_backends = answered.map(|(key, value)| ((key, value), ip(&value.destination)));
+        let (mut entries, mut open) = (Vec::new(), Vec::new());
+        for (key, value) in self.on_dead_nodes(with_backends.collect()) {
+            let named = FrontendKey {
+                address: key.destination,
+                port_be: key.destination_port_be,
+                protocol: PROTOCOL_TCP,
+                reserved: 0,
+            };
+            if leads_to(maps, due, named)? {
+                entries.push(key);
+                entries.extend((key.kind != CONNECTION_DSR).then(|| key.of_other_side(&value)));
+                open.extend((value.flags & CONNECTION_ENDED == 0).then_some(key));
+            }
+        }
+        maps.kept_connections.delete(&entries)?;
+        maps.connections.delete(&entries)?;
+        if !open.is_empty() {
+            self.metrics.reset_connections.inc_by(open.len() as u64);
+            info!(
+                count = open.len(),
+                "reset connections of external clients to dead nodes"
+            );
+        }
+        for is_v4 in [true, false] {
+            let of_family = open.iter().filter(|key| ip(&key.source).is_ipv4() == is_v4);
+            send_keep_alives(&Vec::from_iter(of_family), is_v4)
+                .context("send keep-alives to idle clients")?;
+        }
+        Ok(())
+    }
+}
+
+fn send_keep_alives(sessions: &[&ConnectionKey], is_v4: bool) -> std::io::Result<()> {
+    if sessions.is_empty() {
+        return Ok(());
+    }
+    let domain = if is_v4 { Domain::IPV4 } else { Domain::IPV6 };
+    // Such a socket receives nothing, and takes the IP header from the message.
+    let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    for session in sessions {
+        let client = SocketAddr::new(ip(&session.source), 0);
+        // A client without a route is no reason to leave out the others.
+        let _ = socket.send_to(&keep_alive(session), &client.into());
+    }
+    Ok(())
+}
+
+/// A segment from the frontend to the client. It is outside the client's window, which the client answers with an ACK (RFC 9293,
+/// 3.10.7.4).
+fn keep_alive(session: &ConnectionKey) -> Vec<u8> {
+    let (header, addresses) = match (ip(&session.destination), ip(&session.source)) {
+        // The kernel fills in the length and the checksum.
+        (IpAddr::V4(from), IpAddr::V4(to)) => (
+            vec![0x45, 0, 0, 0, 0, 0, 0x40, 0, HOP_LIMIT, PROTOCOL_TCP, 0, 0],
+            [from.octets(), to.octets()].concat(),
+        ),
+        _ => (
+            vec![0x60, 0, 0, 0, 0, TCP_BYTES, PROTOCOL_TCP, HOP_LIMIT],
+            [session.destination, session.source].concat(),
+        ),
+    };
+    let ports = [session.destination_port_be, session.source_port_be].concat();
+    let segment = |sum: u16| {
+        let control = [(TCP_BYTES / 4) << 4, TCP_ACK, 0, 0];
+        [&ports[..], &[0; 8], &control, &sum.to_be_bytes(), &[0; 2]].concat()
+    };
+    let sum = checksum(
+        &[
+            &addresses[..],
+            &[0, PROTOCOL_TCP, 0, TCP_BYTES],
+            &segment(0),
+        ]
+        .concat(),
+    );
+    [header, addresses, segment(sum)].concat()
+}
