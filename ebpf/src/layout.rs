@@ -232,6 +232,12 @@ pub(crate) const TCP_CHOICES: Spec =
     Spec::of::<u64, SocketChoice>("tcp_choices", "TCP_CHOICES", Kind::Hash, TCP_CHOICES_MAX);
 pub(crate) const SUSPECTS: Spec =
     Spec::of::<FrontendKey, u32>("suspects", "SUSPECTS", Kind::Hash, SUSPECTS_MAX);
+pub(crate) const HANDSHAKES: Spec = Spec::of::<FrontendKey, clustermesh_ebpf_abi::HandshakeCounts>(
+    "handshakes",
+    "HANDSHAKES",
+    Kind::Hash,
+    clustermesh_ebpf_abi::HANDSHAKES_MAX,
+);
 const AFFINITIES: Spec = Spec::of::<AffinityKey, AffinityValue>(
     "client_affinities",
     "AFFINITIES",
@@ -246,7 +252,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 40] = [
+pub(crate) const SPECS: [Spec; 41] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -283,6 +289,7 @@ pub(crate) const SPECS: [Spec; 40] = [
     FLOWS,
     TCP_CHOICES,
     SUSPECTS,
+    HANDSHAKES,
     AFFINITIES,
     MOVED_PORTS,
     SOCKET_CHOICES,

@@ -92,6 +92,8 @@ pub struct Maps {
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
     pub suspects: Table<FrontendKey, u32>,
+    /// The handshakes of watched backends, which are written as frontends are.
+    pub handshakes: Table<FrontendKey, clustermesh_ebpf_abi::HandshakeCounts>,
     /// The filter of ports that moved connections have.
     pub moved_ports: ArrayTable<u32>,
     config: ArrayTable<NodeConfig>,
@@ -153,6 +155,7 @@ impl Maps {
             routed: table(pins, &ROUTED)?,
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
+            handshakes: table(pins, &crate::layout::HANDSHAKES)?,
             moved_ports: array(pins, &MOVED_PORTS)?,
             config: array(pins, &CONFIG)?,
             drops: Some(Arc::new(open_checked(&pins.map(&DROPS), &DROPS)?)),
@@ -199,6 +202,7 @@ impl Maps {
             routed: table(&ROUTED),
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
+            handshakes: table(&crate::layout::HANDSHAKES),
             moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),
             config: ArrayTable::in_process(CONFIG.name, CONFIG.entries_max),
             drops: None,

@@ -2,6 +2,7 @@
 
 mod config;
 mod dsr;
+mod ejection;
 mod external;
 mod feature;
 mod outliers;
@@ -12,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
-use crate::base::metrics::metrics;
+use crate::base::metrics::{Counters, metrics};
 use crate::contract::node::Node;
 use crate::health::Liveness;
 
@@ -21,6 +22,12 @@ metrics! {
     pub struct LbMetrics in "clustermesh_node" {
         /// Backends that refuse connections although they are reported as ready; they get no new ones from this node
         refusing_backends: Gauge,
+        /// Backends that outlier detection has ejected on this node
+        ejected_backends: Gauge,
+        /// Ejections by outlier detection, by `cause`: `failures` or `latency`
+        ejections: Counters,
+        /// Backends of services with outlier detection whose handshakes are not counted, because there are more than 16,384
+        unwatched_backends: Gauge,
         /// Connected UDP sockets that the agent has ended because their backend was gone
         ended_sockets: Counter,
         /// TCP connections that the agent has reset because the node of their backend was dead

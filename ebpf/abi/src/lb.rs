@@ -20,6 +20,8 @@ pub const TCP_CHOICES_MAX: u32 = 1 << 16;
 pub const AFFINITIES_MAX: u32 = 1 << 15;
 /// Backends at which connections have failed, and that the agent has not read yet.
 pub const SUSPECTS_MAX: u32 = 1_024;
+/// Backends whose handshakes are counted.
+pub const HANDSHAKES_MAX: u32 = 1 << 14;
 /// Virtual addresses that one unconnected UDP socket remembers; beyond, the oldest is forgotten.
 pub const UDP_CHOICES_PER_SOCKET_MAX: usize = 8;
 
@@ -163,6 +165,20 @@ pub struct BackendValue {
     pub cluster_id: u16,
 }
 
+/// The outcomes of the first SYNs that this node's sockets sent to a backend (hash map, by the backend as a [`FrontendKey`]).
+///
+/// The agent makes the entries, and the programs count. CPUs that write at once may lose a count.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HandshakeCounts {
+    /// Those that got a SYN-ACK.
+    pub answered: u64,
+    /// The sum of the times that these took, microseconds.
+    pub answered_us: u64,
+    /// Those that were retransmitted, because they were lost or refused.
+    pub failed: u64,
+}
+
 /// The choice of a connected socket. Aligned so that the programs can work on words.
 ///
 /// UDP sockets have it in socket storage. TCP sockets have it in a hash map by socket cookie, whose entries are deleted
@@ -226,5 +242,6 @@ pub struct UdpSocketChoices {
 const _: () = assert!(UDP_CHOICES_PER_SOCKET_MAX.is_power_of_two());
 const _: () = assert!(size_of::<FrontendKey>() == 20 && size_of::<FrontendValue>() == 8);
 const _: () = assert!(size_of::<BackendKey>() == 8 && size_of::<BackendValue>() == 24);
+const _: () = assert!(size_of::<HandshakeCounts>() == 24);
 const _: () = assert!(size_of::<SocketChoice>() == 36 && size_of::<UdpChoice>() == 40);
 const _: () = assert!(size_of::<UdpSocketChoices>() == 40 * UDP_CHOICES_PER_SOCKET_MAX + 4);

@@ -12,13 +12,14 @@ use clustermesh_ebpf_abi::{
     AFFINITIES_MAX, Address, AffinityKey, AffinityValue, BACKENDS_MAX, BEGUN_MAX, BLOCKS_MAX,
     BackendKey, BackendValue, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue,
     DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressValue, EndpointValue, FLOW_RING_BYTES,
-    FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue,
-    KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX,
-    MOVED_SLOTS, MaglevValue, MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue,
-    NodeConfig, NodeValue, OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX,
-    POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey,
-    SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue,
-    TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    FRONTENDS_MAX, FrontendKey, FrontendValue, HANDSHAKES_MAX, HandshakeCounts,
+    IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX,
+    MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshValue,
+    NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
+    OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue,
+    QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX,
+    SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX,
+    TrafficValue, UdpSocketChoices,
 };
 
 use crate::lb::moved::refusal::{FIRST_SYNS_MAX, FirstSyn};
@@ -240,6 +241,11 @@ pub static TCP_CHOICES: HashMap<u64, SocketChoice> =
 #[map]
 pub static SUSPECTS: HashMap<FrontendKey, u32> =
     HashMap::with_max_entries(SUSPECTS_MAX, BPF_F_NO_PREALLOC);
+
+/// The handshakes of the backends that the agent watches.
+#[map]
+pub static HANDSHAKES: HashMap<FrontendKey, HandshakeCounts> =
+    HashMap::with_max_entries(HANDSHAKES_MAX, BPF_F_NO_PREALLOC);
 
 /// The backend of each client of a sticky frontend.
 #[map]

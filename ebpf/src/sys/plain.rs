@@ -44,6 +44,7 @@ plain!(
     FlowRecord,
     FrontendKey,
     FrontendValue,
+    clustermesh_ebpf_abi::HandshakeCounts,
     InterfaceValue,
     IpcacheKey,
     IpcacheValue,

@@ -35,6 +35,7 @@ use crate::health::reachability::DeadNodes;
 use crate::kernel::identities::NodeIdentities;
 use crate::kernel::plan::{Plan, Step, all_keys, plan};
 use crate::kernel::tables::{Key, Tables};
+use crate::lb::ejection::Ejected;
 use crate::progress::{Position, Vector};
 use crate::records::{
     ClusterName, ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName,
@@ -103,6 +104,8 @@ pub struct Model {
     dead_nodes: DeadNodes,
     /// TCP backends that refuse connections.
     refusing: BTreeSet<SocketAddr>,
+    /// Backends that outlier detection has ejected.
+    ejected: Ejected,
     mesh_changed: bool,
     configured_peers: Option<BTreeSet<ClusterName>>,
     wireguard: WireguardState,
@@ -147,6 +150,7 @@ impl Model {
             keeps_measured: true,
             dead_nodes: DeadNodes::default(),
             refusing: BTreeSet::new(),
+            ejected: Ejected::new(),
             mesh_changed: false,
             configured_peers: None,
             wireguard: WireguardState::default(),

@@ -1,5 +1,6 @@
 //! Load balancing as a feature of the agent.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use clustermesh_api::v1::AgentStatusResponse;
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::config::LoadBalancer;
-use super::{LbFeature, LbMetrics, dsr, external, outliers, resets, udp_sockets};
+use super::{LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, udp_sockets};
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::inputs::Topic;
@@ -19,7 +20,7 @@ use crate::endpoints::sidecar_faults;
 use crate::health::HealthFeature;
 use crate::kernel::sockets::Visitor;
 
-/// Number of refusing backends that the status names.
+/// Number of refusing backends, and of ejected ones, that the status names.
 const REFUSING_NAMED_MAX: usize = 10;
 
 #[tonic::async_trait(?Send)]
@@ -47,6 +48,7 @@ impl Lifecycle for LbFeature {
 impl Feature for LbFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         drain.spawn("lb-outliers", outliers::run(self.clone(), drain.clone()));
+        drain.spawn("lb-ejection", ejection::run(self.clone(), drain.clone()));
         match Visitor::start() {
             Ok(visitor) => {
                 let task = resets::run(self.clone(), visitor.clone(), drain.clone());
@@ -102,6 +104,18 @@ impl Feature for LbFeature {
             status.warnings.push(format!(
                 "{backend} refuses connections although it is reported as ready; new ones go to other backends. \
                  Check its program, and the agent and server that report it"
+            ));
+        }
+        let ejected = model
+            .iter()
+            .flat_map(|model| model.ejected().values().flatten());
+        for backend in BTreeSet::from_iter(ejected)
+            .into_iter()
+            .take(REFUSING_NAMED_MAX)
+        {
+            status.warnings.push(format!(
+                "{backend} is ejected, because its handshakes fail or are slow; new connections go to other backends. \
+                 Check its load, its policies, and the path to its node"
             ));
         }
     }

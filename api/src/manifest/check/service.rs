@@ -29,6 +29,7 @@ pub(in crate::manifest) fn faults(service: &Object<ServiceSpec>) -> Vec<(String,
         check_cluster_ips(spec),
         reach::check(spec),
         preference::check(service),
+        check_outlier_detection(spec),
         service_checks::check(spec),
     ]);
     checked.into_iter().filter_map(Result::err).collect()
@@ -67,6 +68,38 @@ fn check_ports(spec: &ServiceSpec) -> Vec<Checked> {
         Ok(())
     });
     ports.collect()
+}
+
+fn check_outlier_detection(spec: &ServiceSpec) -> Checked {
+    let of = spec.failover.outlier_detection.unwrap_or_default();
+    for (field, value, most, text) in [
+        (
+            "maxEjectionPercent",
+            of.max_ejection_percent.into(),
+            99,
+            "must be 1 to 99",
+        ),
+        (
+            "baseEjectionSeconds",
+            of.base_ejection_seconds,
+            3_600,
+            "must be 1 to 3600",
+        ),
+        (
+            "toleranceMilliseconds",
+            of.tolerance_milliseconds,
+            1_000,
+            "must be 1 to 1000",
+        ),
+    ] {
+        if !(1..=most).contains(&value) {
+            return Err((
+                format!("spec.failover.outlierDetection.{field}"),
+                Fault::Check(text),
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn check_families(spec: &ServiceSpec) -> Checked {

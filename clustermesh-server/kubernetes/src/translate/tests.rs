@@ -128,6 +128,20 @@ fn a_service_asks_for_more_failover_by_an_annotation() {
         |value: &str| json!({"metadata": {"annotations": {"clustermesh.io/failover": value}}});
     let spec = translated(annotated(r#"{"resetConnections":true}"#)).spec;
     assert!(spec.failover.reset_connections);
+    let spec = translated(annotated(r#"{"outlierDetection":{}}"#)).spec;
+    assert_eq!(
+        spec.failover
+            .outlier_detection
+            .unwrap()
+            .max_ejection_percent,
+        50
+    );
+    let all = annotated(r#"{"outlierDetection":{"maxEjectionPercent":100}}"#);
+    let refused = format!("{:?}", service(&cart(all), &Backends::default()));
+    assert!(
+        refused.contains("maxEjectionPercent: must be 1 to 99"),
+        "{refused}"
+    );
     let mut local = cart(annotated(r#"{"resetConnections":true}"#));
     local
         .metadata

@@ -16,6 +16,7 @@
 //! [`MOVED_PORTS`] spares other connections the conntrack lookups.
 
 pub mod external;
+mod handshakes;
 pub mod refusal;
 mod select;
 
@@ -51,7 +52,8 @@ const NEEDS_PORT: u32 = 2;
 /// Results of [`transmission`].
 const UNMOVABLE: u32 = 0;
 const FIRST: u32 = 1;
-const LATER: u32 = 2;
+const SECOND: u32 = 2;
+const LATER: u32 = 3;
 
 /// Applies NAT to a pod's or VM's packet and to `seen`, if its connection is moved now or has been. The source must have been checked.
 #[inline(always)]
@@ -96,7 +98,7 @@ extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
     if !scratch.read(Frame { skb }, CONNECTION_MOVED) {
         return STAYS;
     }
-    let is_retransmitted = moved_transmission(skb) == LATER;
+    let is_retransmitted = moved_transmission(skb) >= SECOND;
     if !is_retransmitted && !is_marked(MOVED_ANY_SLOT) {
         return STAYS;
     }
@@ -142,11 +144,15 @@ extern "C" fn moved_transmission(skb: *mut __sk_buff) -> u32 {
         ..
     } = &scratch.packet;
     let syn = Fingerprint::of(&source.0, &destination.0, *ports, scratch.sequence);
+    // SAFETY: the context is valid.
+    let cookie = unsafe { bpf_get_socket_cookie(skb.cast()) };
     if found == FIRST {
-        // SAFETY: the context is valid.
-        syn.note(unsafe { bpf_get_socket_cookie(skb.cast()) });
+        syn.note(cookie, handshakes::now_us());
     } else {
         syn.forget();
+    }
+    if found == SECOND {
+        handshakes::handshake_count(cookie, 0, 0);
     }
     found
 }
@@ -168,10 +174,12 @@ fn transmission(skb: *mut __sk_buff) -> u32 {
         let tcp = bpf_tcp_sock(socket);
         if tcp.is_null() || (&raw const (*tcp).data_segs_out).read_volatile() != 0 {
             UNMOVABLE
-        } else if (&raw const (*tcp).total_retrans).read_volatile() == 0 {
-            FIRST
         } else {
-            LATER
+            match (&raw const (*tcp).total_retrans).read_volatile() {
+                0 => FIRST,
+                1 => SECOND,
+                _ => LATER,
+            }
         }
     }
 }

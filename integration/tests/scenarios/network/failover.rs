@@ -6,6 +6,7 @@ mod clients;
 mod doubt;
 mod long;
 mod moved;
+mod paths;
 mod ports;
 mod resets;
 mod world;

@@ -1,6 +1,7 @@
 //! Services: declarations joined with the backends of every accepted cluster.
 
 mod cluster_ips;
+mod ejected;
 mod frontends;
 mod imports;
 mod named;
@@ -22,6 +23,7 @@ use smallvec::SmallVec;
 use super::Model;
 use super::sources::{OWN, SourceId, Sources};
 use crate::kernel::tables::{LIST_ID_NONE, Tables};
+use crate::lb::ejection::Watched;
 use crate::lb::select::{Candidate, OnDeadNodes};
 use crate::policy::KnownService;
 use crate::records::{
@@ -88,6 +90,8 @@ pub(super) struct Services {
     unplaced: BTreeSet<ServiceId>,
     /// Ranges whose addresses nobody but the mesh serves; `None`: all are such.
     own_ranges: Option<Vec<IpNetwork>>,
+    /// Frontends with outlier detection.
+    watched: BTreeMap<FrontendKey, Watched>,
     /// Backends of a UDP port have changed.
     has_new_udp_lists: bool,
     /// Changes with every service.

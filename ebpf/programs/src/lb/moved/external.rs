@@ -39,7 +39,7 @@ pub fn continues(skb: *mut __sk_buff) -> bool {
 #[inline(never)]
 pub extern "C" fn moved_begin() -> u32 {
     if let Some(scratch) = NatScratch::here() {
-        scratch.translated_syn().note(0);
+        scratch.translated_syn().note(0, 0);
     }
     0
 }

@@ -11,6 +11,7 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_l4_csum_replace;
 use clustermesh_ebpf_abi::{CONNECTION_MOVED_REPLY, FRONTEND_RETRIES, FrontendKey, mixed};
 
+use super::{SYN_BYTES_MAX, handshakes};
 use crate::lb::socket::{TCP, frontend_key, vip_of};
 use crate::lb::socket_address::SocketAddress;
 use crate::maps::{FIRST_SYNS, SUSPECTS, TCP_CHOICES};
@@ -32,8 +33,10 @@ const REFUSAL_TCP_BYTES: usize = 20;
 #[repr(C)]
 pub struct FirstSyn {
     /// Of its socket; 0 for a client that gets its backend by packets.
-    cookie: u64,
+    pub cookie: u64,
     fingerprint: u32,
+    /// See [`handshakes::now_us`].
+    pub sent_us: u32,
 }
 
 /// A hash of a SYN as its backend gets it.
@@ -47,15 +50,21 @@ impl Fingerprint {
     }
 
     #[inline(always)]
-    pub fn note(self, cookie: u64) {
+    pub fn note(self, cookie: u64, sent_us: u32) {
         if let Some(slot) = FIRST_SYNS.get_ptr_mut(self.0 % FIRST_SYNS_MAX) {
             // SAFETY: whole words. If two CPUs write at once, a refusal is judged by the other socket's service.
-            unsafe { ((*slot).cookie, (*slot).fingerprint) = (cookie, self.0) };
+            unsafe {
+                *slot = FirstSyn {
+                    cookie,
+                    fingerprint: self.0,
+                    sent_us,
+                }
+            };
         }
     }
 
     #[inline(always)]
-    fn find(self) -> Option<&'static FirstSyn> {
+    pub fn find(self) -> Option<&'static FirstSyn> {
         let slot = FIRST_SYNS.get(self.0 % FIRST_SYNS_MAX);
         slot.filter(|syn| syn.fingerprint == self.0)
     }
@@ -81,6 +90,9 @@ pub fn answer(frame: Frame, packet: &Packet) {
         && refusal_of_socket(frame.skb, (ETHERNET_BYTES + ip_bytes) as u32) != 0
     {
         refusal_retry(frame.skb);
+    }
+    if packet.length_bytes <= SYN_BYTES_MAX && handshakes::are_counted() {
+        handshakes::handshake_answered(frame.skb);
     }
 }
 
@@ -166,7 +178,7 @@ impl NatScratch {
 
     /// Reads `sequence` of the SYN that `packet` acknowledges.
     #[inline(always)]
-    fn read_answer(&mut self, frame: Frame) -> Fingerprint {
+    pub fn read_answer(&mut self, frame: Frame) -> Fingerprint {
         let mut acknowledged = 0_u32;
         let _ = frame.load(self.transport_offset + TCP_ACK_OFFSET, &mut acknowledged);
         self.sequence = u32::from_be(acknowledged).wrapping_sub(1);

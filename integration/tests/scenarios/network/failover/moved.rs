@@ -7,7 +7,7 @@ use super::world::{Client, World, service};
 use super::{config, nft};
 
 /// Makes a backend drop the packets that `matching` describes. Its agent's probes come from a router address, and pass.
-async fn drop_at(world: &World, client: &Client, backend: &str, hook: &str, matching: &str) {
+pub async fn drop_at(world: &World, client: &Client, backend: &str, hook: &str, matching: &str) {
     let field = if hook == "input" { "saddr" } else { "daddr" };
     let mut rules = format!(
         "add table inet lab\nflush table inet lab\nadd chain inet lab {hook} {{ type filter hook {hook} priority 0; }}\n"

@@ -37,6 +37,9 @@ impl Model {
         service.dirty = false;
         let old = std::mem::take(&mut service.frontends);
         let declaration = service.declaration.take();
+        for key in &old {
+            self.services.watched.remove(key);
+        }
         let mut kept = Vec::new();
         let mut on_dead_nodes = OnDeadNodes::None;
         for (declaration, key, port) in declaration.as_deref().into_iter().flat_map(frontends) {
@@ -79,6 +82,9 @@ impl Model {
             }
             list.sort_unstable();
             list.dedup();
+            let detection = declaration.failover.outlier_detection;
+            let detection = detection.filter(|_| key.protocol == PROTOCOL_TCP);
+            let watched = detection.map(|settings| (key, self.eject(&key, &mut list, settings)));
             let mut flags = declaration.affinity_seconds.map_or(0, affinity_flags);
             if key.protocol == PROTOCOL_TCP
                 && declaration.affinity_seconds.is_none()
@@ -103,6 +109,7 @@ impl Model {
             }
             if !is_left && self.set_frontend(id, key, list, flags) {
                 kept.push(key);
+                self.services.watched.extend(watched);
             } else {
                 self.services.owners.remove(&key);
             }

@@ -151,6 +151,34 @@ fn connections_to_a_dead_node_are_reset_once_and_only_if_their_clients_can_go_el
 }
 
 #[test]
+fn ejected_backends_leave_within_the_cap_and_stay_watched() {
+    let mut changes = two_clusters();
+    let mut asking = service(VIP, Affinity::None);
+    if let Change::Service {
+        declaration: Some(declaration),
+        ..
+    } = &mut asking
+    {
+        declaration.failover.outlier_detection = Some(Default::default());
+    }
+    changes.push(asking);
+    let mut model = listed(changes, Tables::default());
+    let ejected = [(frontend(VIP), [(parse("10.2.0.4"), 8080).into()].into())];
+    assert!(model.set_ejected(ejected.clone().into()) && !model.set_ejected(ejected.into()));
+    settle(&mut model);
+    assert_eq!(backends(&model, VIP), ["10.1.0.4", "10.1.1.4"]);
+    assert_eq!(model.watched_frontends()[&frontend(VIP)].backends.len(), 3);
+    model.apply(slice("east", "web-e", &[]));
+    settle(&mut model);
+    assert_eq!(backends(&model, VIP), ["10.2.0.4"], "the last one");
+    model.apply(slice("east", "web-e", &[("10.1.0.4", Ready)]));
+    model.apply(service(VIP, Affinity::None));
+    settle(&mut model);
+    assert_eq!(backends(&model, VIP), ["10.1.0.4", "10.2.0.4"]);
+    assert!(model.watched_frontends().is_empty());
+}
+
+#[test]
 fn a_listing_and_a_new_record_of_the_node_change_nothing_about_its_death() {
     let mut model = listed(two_clusters(), Tables::default());
     settle(&mut model);

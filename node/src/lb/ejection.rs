@@ -1,0 +1,140 @@
+//! Reads the handshakes that the eBPF programs count, and ejects outliers. It sleeps while no service has outlier detection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_ebpf::Error;
+use clustermesh_ebpf::abi::{CONFIG_HANDSHAKES, FrontendKey, HANDSHAKES_MAX, HandshakeCounts};
+use clustermesh_node_core::kernel::tables::{frontend_key, ip};
+use clustermesh_node_core::lb::ejection::{Cause, Ejections, INTERVAL_MS};
+use clustermesh_node_core::records::PROTOCOL_TCP;
+use clustermesh_process::{Drain, LastFault, Stopwatch};
+use tracing::warn;
+
+use super::LbFeature;
+use crate::base::metrics::label;
+use crate::base::ticks;
+use crate::contract::inputs::Topic;
+
+type Counts = BTreeMap<SocketAddr, HandshakeCounts>;
+
+struct Detector {
+    lb: Arc<LbFeature>,
+    core: Ejections,
+    /// The kernel's counts at the last pass.
+    counts: Counts,
+}
+
+/// Evaluates handshakes until the drain.
+pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
+    let mut changes = lb.node.inputs.subscribe(&[Topic::Maps, Topic::Services]);
+    let mut passes = ticks::every(Duration::from_millis(INTERVAL_MS));
+    let mut detector = Detector {
+        lb: Arc::clone(&lb),
+        core: Ejections::default(),
+        counts: Counts::new(),
+    };
+    let (clock, mut fault, mut is_on) = (Stopwatch::start(), LastFault::default(), true);
+    loop {
+        tokio::select! {
+            () = drain.draining() => return,
+            Ok(()) = changes.changed(), if !is_on => {
+                is_on = lb.node.reconciler.read(|model| !model.watched_frontends().is_empty()) == Some(true);
+            }
+            () = passes.tick(), if is_on => match detector.pass(clock.now_ms()) {
+                Ok(watches) => is_on = watches,
+                Err(error) if fault.raise(&error) => {
+                    warn!(%error, "cannot read the handshakes of backends; ejections stay as they are; retrying");
+                }
+                Err(_) => {}
+            },
+        }
+    }
+}
+
+impl Detector {
+    /// Returns false if nothing is watched.
+    fn pass(&mut self, now_ms: u64) -> Result<bool, Error> {
+        let lb = Arc::clone(&self.lb);
+        let Some(watched) = lb
+            .node
+            .reconciler
+            .read(|model| model.watched_frontends().clone())
+        else {
+            return Ok(true);
+        };
+        let new = self.count(
+            watched
+                .values()
+                .flat_map(|of| &of.backends)
+                .copied()
+                .collect(),
+        )?;
+        for ejection in self.core.evaluate(&watched, &new, now_ms) {
+            let cause = match ejection.cause {
+                Cause::Failures => "failures",
+                Cause::Latency => "latency",
+            };
+            lb.metrics
+                .ejections
+                .get_or_create(&label("cause", cause))
+                .inc();
+            warn!(
+                backend = %ejection.backend,
+                cause,
+                seconds = ejection.duration_ms / 1_000,
+                "ejected a backend whose handshakes are far worse than the others'; it gets no new connections for that time"
+            );
+        }
+        let ejected = self.core.ejected(now_ms);
+        let count = BTreeSet::from_iter(ejected.values().flatten()).len();
+        lb.metrics
+            .ejected_backends
+            .set(i64::try_from(count).unwrap_or(i64::MAX));
+        lb.node
+            .reconciler
+            .update(|model| model.set_ejected(ejected));
+        Ok(!watched.is_empty())
+    }
+
+    /// Makes the programs count for these backends. Returns the handshakes since the last pass.
+    fn count(&mut self, backends: BTreeSet<SocketAddr>) -> Result<Counts, Error> {
+        let (node, most) = (&self.lb.node, HANDSHAKES_MAX as usize);
+        let unwatched = i64::try_from(backends.len().saturating_sub(most)).unwrap_or(i64::MAX);
+        self.lb.metrics.unwatched_backends.set(unwatched);
+        let key = |backend: SocketAddr| frontend_key(backend.ip(), backend.port(), PROTOCOL_TCP);
+        let mut missing: BTreeSet<FrontendKey> = backends.into_iter().take(most).map(key).collect();
+        node.settings
+            .set_flag(CONFIG_HANDSHAKES, !missing.is_empty())?;
+        let (mut counts, mut stale) = (Counts::new(), Vec::new());
+        for (key, value) in node.maps.handshakes.entries()? {
+            if missing.remove(&key) {
+                counts.insert(
+                    SocketAddr::new(ip(&key.address), u16::from_be_bytes(key.port_be)),
+                    value,
+                );
+            } else {
+                stale.push(key);
+            }
+        }
+        node.maps.handshakes.delete(&stale)?;
+        let zeros = missing
+            .into_iter()
+            .map(|key| (key, HandshakeCounts::default()));
+        node.maps.handshakes.upsert(&Vec::from_iter(zeros))?;
+        // An entry that is read for the first time may be an earlier run's.
+        let before = std::mem::replace(&mut self.counts, counts);
+        let new = before.into_iter().filter_map(|(backend, before)| {
+            let now = self.counts.get(&backend)?;
+            let new = HandshakeCounts {
+                answered: now.answered.saturating_sub(before.answered),
+                answered_us: now.answered_us.saturating_sub(before.answered_us),
+                failed: now.failed.saturating_sub(before.failed),
+            };
+            Some((backend, new))
+        });
+        Ok(new.collect())
+    }
+}
