@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// it.
 pub const CLUSTERS_ANNOTATION: &str = "clustermesh.io/clusters";
 
-/// Clusters that new connections of this cluster's clients go to, as an order or as weights. Without both, the affinity
-/// decides.
+/// Clusters that new connections of this cluster's clients go to, as an order, as weights, or by their round trip. Without any of
+/// these, the affinity decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterPreference {
@@ -20,6 +20,9 @@ pub struct ClusterPreference {
     /// Each cluster gets its share. One without a weight gets connections while no other has a ready backend.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<String, u32>,
+    /// All go to this cluster, and then to the one with the lowest round trip from the client's node that has a ready backend.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub nearest: bool,
     /// Lowest part of the preferred backends that must be ready, percent. Below it, the next backends get the missing
     /// share. 0: they get connections only when no preferred one is ready.
     #[serde(skip_serializing_if = "is_zero")]
@@ -40,10 +43,11 @@ impl ClusterPreference {
     /// True if it replaces the affinity.
     #[must_use]
     pub fn names_clusters(&self) -> bool {
-        !self.order.is_empty() || !self.weights.is_empty()
+        !self.order.is_empty() || !self.weights.is_empty() || self.nearest
     }
 
-    /// The rank of a cluster. New connections go only to the clusters of the lowest rank that has a ready backend.
+    /// The rank of a cluster. New connections go only to the clusters of the lowest rank that has a ready backend. With
+    /// [`Self::nearest`], each node has ranks of its own instead.
     #[must_use]
     pub fn rank(&self, cluster: &str) -> usize {
         if self.weights.is_empty() {

@@ -162,7 +162,11 @@ fn chosen(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTree
                 },
                 on_dead_node: facts.silence.is_dead(&backend.cluster, &backend.node),
                 evacuated: facts.evacuated.contains(&backend.cluster),
-                rank: service.object.spec.clusters.rank(&backend.cluster),
+                rank: match &service.object.spec.clusters {
+                    // Nodes may differ on which other cluster is nearest.
+                    clusters if clusters.nearest => usize::from(backend.cluster != facts.own),
+                    clusters => clusters.rank(&backend.cluster),
+                },
             })
             .collect();
         let (parts, _) = spread(choices, &wish);
@@ -350,6 +354,7 @@ fn preference(service: &StoredService) -> String {
         .map(|(name, weight)| format!("{name} {weight}"))
         .collect();
     let mut text = match (clusters.order.is_empty(), weights.is_empty()) {
+        _ if clusters.nearest => "each node its nearest cluster first".to_owned(),
         (false, _) => format!("clusters in the order {}", clusters.order.join(", ")),
         (_, false) => format!("weights {}", weights.join(", ")),
         _ => format!("affinity {}", service.object.service_annotations().affinity),

@@ -34,6 +34,8 @@ pub struct Wan {
 #[derive(Debug, Default)]
 struct Shared {
     delay_us: AtomicU64,
+    /// Further delay of the frames that each device sends.
+    own_delays_us: [AtomicU64; super::CLUSTERS_MAX],
     cut: AtomicBool,
     /// Larger frames are dropped; 0: no limit.
     frame_bytes_max: AtomicUsize,
@@ -45,6 +47,12 @@ impl Wan {
     pub fn set_delay(&self, delay: Duration) {
         let micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
         self.shared.delay_us.store(micros, Ordering::Relaxed);
+    }
+
+    /// Delays what one cluster sends by so much more.
+    pub fn set_delay_from(&self, cluster: usize, delay: Duration) {
+        let micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+        self.shared.own_delays_us[cluster].store(micros, Ordering::Relaxed);
     }
 
     /// Drops all frames silently, as when a provider fails. Both ends keep their carrier.
@@ -89,7 +97,7 @@ impl Wan {
         for (place, from) in devices.iter().enumerate() {
             let mut others = devices.clone();
             others.remove(place);
-            runtime.spawn(pump(self.shared.clone(), from.clone(), others));
+            runtime.spawn(pump(self.shared.clone(), place, from.clone(), others));
         }
         let (joined, dropped) = oneshot::channel();
         std::thread::Builder::new()
@@ -113,7 +121,7 @@ pub struct Joined {
 
 type Device = Arc<AsyncFd<File>>;
 
-async fn pump(shared: Arc<Shared>, from: Device, to: Vec<Device>) {
+async fn pump(shared: Arc<Shared>, place: usize, from: Device, to: Vec<Device>) {
     let mut under_way: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     let mut buffer = vec![0; FRAME_BYTES_MAX];
     loop {
@@ -133,7 +141,9 @@ async fn pump(shared: Arc<Shared>, from: Device, to: Vec<Device>) {
                                 shared.dropped_frames.fetch_add(1, Ordering::Relaxed);
                                 continue;
                             }
-                            let delay = shared.delay_us.load(Ordering::Relaxed);
+                            let own = shared.own_delays_us.get(place);
+                            let own = own.map_or(0, |own| own.load(Ordering::Relaxed));
+                            let delay = own + shared.delay_us.load(Ordering::Relaxed);
                             if delay == 0 && under_way.is_empty() {
                                 write_frame(&shared, &to, &buffer[..length]);
                             } else {

@@ -4,6 +4,7 @@ pub mod ejection;
 pub mod external;
 pub mod forwarding;
 pub mod maglev;
+pub mod nearest;
 pub mod outliers;
 pub mod routed;
 pub mod select;

@@ -102,6 +102,8 @@ pub struct Model {
     keeps_measured: bool,
     /// Nodes that are dead by probes. [`Nodes`] has the indexes of those that have one.
     dead_nodes: DeadNodes,
+    /// Clusters by their round trip, the nearest first.
+    nearest: Vec<Box<str>>,
     /// TCP backends that refuse connections.
     refusing: BTreeSet<SocketAddr>,
     /// Backends that outlier detection has ejected.
@@ -149,6 +151,7 @@ impl Model {
             measured: HashMap::new(),
             keeps_measured: true,
             dead_nodes: DeadNodes::default(),
+            nearest: Vec::new(),
             refusing: BTreeSet::new(),
             ejected: Ejected::new(),
             mesh_changed: false,

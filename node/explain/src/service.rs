@@ -208,6 +208,9 @@ fn preference(
             "ready; it helps out while too few of the preferred backends are ready"
         }
         (true, _) if !clusters.weights.is_empty() => "ready; shared out by the service's weights",
+        (true, _) if clusters.nearest && !is_own => {
+            "ready; the sender's node uses only the nearest of these clusters"
+        }
         (true, _) if !clusters.order.is_empty() => "ready, in the first cluster of its order",
         (false, _) if clusters.names_clusters() => "the service prefers other clusters",
         (true, Affinity::Local) if is_own => "ready; affinity local prefers this cluster",

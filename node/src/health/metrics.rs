@@ -1,6 +1,11 @@
 //! Metrics of the probes of other nodes.
 
-use crate::base::metrics::{Gauges, metrics};
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+
+use crate::base::metrics::{Gauges, Labels, metrics};
 
 metrics! {
     /// Metrics of the probes of other nodes.
@@ -11,5 +16,7 @@ metrics! {
         path_black_hole: Gauges,
         /// 1 for each node that does not answer this one any more; its backends get no new connections
         dead_nodes: Gauges,
+        /// Median round trip from this node to the nodes of each `cluster`
+        cluster_round_trip_seconds: Family<Labels, Gauge<f64, AtomicU64>>,
     }
 }

@@ -13,6 +13,7 @@ use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, ReachabilityReport};
 use clustermesh_node_core::health::reachability::knocks::TcpProbe;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
+use clustermesh_node_core::lb::nearest::Nearest;
 use clustermesh_process::{Drain, Stopwatch};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ipnetwork::IpNetwork;
@@ -21,7 +22,7 @@ use tracing::{info, warn};
 
 use super::metrics::HealthMetrics;
 use crate::base::channels::send_if_new;
-use crate::base::metrics::node_labels;
+use crate::base::metrics::{label, node_labels};
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -85,6 +86,7 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
         metrics,
         clock: Stopwatch::start(),
         unstored: None,
+        nearest: Nearest::default(),
         refresh_from: Instant::now(),
     };
     let mut refreshes = ticks::every(REFRESH_EVERY);
@@ -158,6 +160,7 @@ struct Task {
     liveness: Liveness,
     metrics: HealthMetrics,
     core: Reachability,
+    nearest: Nearest,
     clock: Stopwatch,
     /// Time since which there is a change that is not stored.
     unstored: Option<Instant>,
@@ -188,6 +191,34 @@ impl Task {
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
         send_if_new(&self.liveness.gone_nodes, gone);
+        self.order_clusters(now_ms);
+    }
+
+    /// Makes services that prefer the nearest cluster follow the round trips.
+    fn order_clusters(&mut self, now_ms: u64) {
+        let (measured, metric) = (
+            self.core.round_trips(),
+            &self.metrics.cluster_round_trip_seconds,
+        );
+        for cluster in self
+            .nearest
+            .order()
+            .iter()
+            .filter(|of| !measured.contains_key(*of))
+        {
+            metric.remove(&label("cluster", cluster));
+        }
+        for (cluster, ms) in &measured {
+            let seconds = Duration::from_millis(*ms).as_secs_f64();
+            metric
+                .get_or_create(&label("cluster", cluster))
+                .set(seconds);
+        }
+        self.nearest.update(&measured, now_ms);
+        let order = self.nearest.order();
+        self.node
+            .reconciler
+            .update(|model| model.set_nearest(order));
     }
 
     /// Sends the due echo requests, and returns the due TCP probes.
@@ -311,6 +342,7 @@ mod tests {
             metrics: fixture.health.metrics.clone(),
             clock: Stopwatch::start(),
             unstored: None,
+            nearest: Nearest::default(),
             refresh_from: Instant::now(),
         }
     }

@@ -94,7 +94,8 @@ impl Feature for LbFeature {
         let model = self.node.reconciler.model();
         if self.node.config.node_probe_interval_ms == 0 {
             let mut services = model.iter().flat_map(|model| model.declared_services());
-            let unserved = services.find(|(_, of)| of.failover.reset_connections);
+            let unserved =
+                services.find(|(_, of)| of.failover.reset_connections || of.clusters.nearest);
             status.warnings.extend(unserved.map(|(name, _)| {
                 format!("the failover settings of service {name} need probes of nodes; set node_probe_interval_ms above 0")
             }));

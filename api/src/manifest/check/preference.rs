@@ -10,8 +10,7 @@ use crate::names::check_cluster_name;
 const ORDER: &str = "spec.clusters.order";
 const WEIGHTS: &str = "spec.clusters.weights";
 const MIN_READY: &str = "spec.clusters.minReadyPercent";
-const NOTHING_PREFERRED: &str =
-    "is for services that prefer clusters: set an order, weights, or the affinity local or remote";
+const NOTHING_PREFERRED: &str = "is for services that prefer clusters: set an order, weights, nearest, or the affinity local or remote";
 
 pub(super) fn check(service: &Object<ServiceSpec>) -> Checked {
     let clusters = &service.spec.clusters;
@@ -37,6 +36,9 @@ pub(super) fn check(service: &Object<ServiceSpec>) -> Checked {
     }
     if !clusters.order.is_empty() && !clusters.weights.is_empty() {
         return refuse("has an order or weights, not both");
+    }
+    if clusters.nearest && !(clusters.order.is_empty() && clusters.weights.is_empty()) {
+        return refuse("has nearest, which takes the place of an order and of weights");
     }
     at_most(ORDER, clusters.order.len(), MAX_PEERS + 1)?;
     at_most(WEIGHTS, clusters.weights.len(), MAX_PEERS + 1)?;
@@ -80,6 +82,7 @@ mod tests {
             r#"{"order":["a","b"]}"#,
             r#"{"weights":{"a":9,"b":1,"c":0}}"#,
             r#"{"order":["a"],"minReadyPercent":100}"#,
+            r#"{"nearest":true,"minReadyPercent":50}"#,
         ] {
             let manifest = read(clusters, GLOBAL).unwrap();
             assert_eq!(Manifest::from_json(&manifest.to_json()).unwrap(), manifest);
@@ -94,6 +97,8 @@ mod tests {
                 "takes the place of the affinity",
             ),
             (r#"{"order":["a"],"weights":{"a":1}}"#, GLOBAL, "not both"),
+            (r#"{"order":["a"],"nearest":true}"#, GLOBAL, "has nearest"),
+            (r#"{"nearest":true}"#, local, "place of the affinity"),
             (r#"{"order":["a","a"]}"#, GLOBAL, "a occurs twice"),
             (r#"{"order":["A b"]}"#, GLOBAL, "spec.clusters.order: "),
             (r#"{"weights":{"a":1001}}"#, GLOBAL, "must be 0 to 1000"),

@@ -14,8 +14,10 @@ use serde::{Deserialize, Serialize};
 
 pub mod gateways;
 pub mod knocks;
+mod round_trips;
 
 use knocks::TcpProbeState;
+use round_trips::Samples;
 
 /// Default time between two requests to a node that hosts backends, milliseconds.
 pub const INTERVAL_MS_DEFAULT: u64 = 300;
@@ -196,6 +198,7 @@ struct Node {
     unanswered: VecDeque<(u16, u64)>,
     /// The slowest answer of late.
     round_trip_ms: u64,
+    samples: Samples,
     deaths: u32,
     died_ms: u64,
     /// The last sign of life, or when it was first probed.
@@ -217,6 +220,7 @@ impl Node {
             due_ms: now_ms,
             unanswered: VecDeque::new(),
             round_trip_ms: 0,
+            samples: Samples::default(),
             deaths: 0,
             died_ms: 0,
         }
@@ -300,6 +304,7 @@ impl Node {
     fn answered(&mut self, took_ms: u64, now_ms: u64) -> bool {
         let took_ms = took_ms.min(ROUND_TRIP_MS_MAX);
         self.round_trip_ms = took_ms.max(self.round_trip_ms - self.round_trip_ms / 8);
+        self.samples.add(took_ms);
         self.heard_ms = now_ms;
         let hold_ms = self.hold_ms();
         if !std::mem::replace(&mut self.is_proven, true) {

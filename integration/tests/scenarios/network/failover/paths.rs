@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::scenario::until;
 
 use super::config;
@@ -60,6 +61,29 @@ async fn slow_and_lossy_backends_are_ejected_and_return() {
     until_ejected(&world, "failures").await;
     until_only(&client, &[all[0], all[2]]).await;
     patient.none_fails_since(0).await;
+    drop(client);
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_follows_the_cluster_with_the_lowest_round_trip() {
+    let config = LabConfig {
+        clusters: ["a", "b", "c"].map(str::to_owned).into(),
+        ..LabConfig::one_cluster(1).unwrap()
+    };
+    let mut world = World::new(config, "none", &[(1, 0), (2, 0)]).await;
+    let client = world.client(0, &["web-b1", "web-c1"]).await;
+    let nearest = service("none", "  clusters: {nearest: true}\n");
+    world.lab.cluster(0).apply(&nearest).await.unwrap();
+    for (delays_ms, name) in [([20, 0], "web-c1"), ([0, 20], "web-b1")] {
+        for (cluster, ms) in (1..).zip(delays_ms) {
+            world
+                .lab
+                .wan()
+                .set_delay_from(cluster, Duration::from_millis(ms));
+        }
+        until_only(&client, &[name]).await;
+    }
     drop(client);
     world.remove().await;
 }

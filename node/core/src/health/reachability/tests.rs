@@ -107,6 +107,21 @@ fn a_node_that_falls_silent_is_dead_within_one_and_a_half_seconds_and_the_others
 }
 
 #[test]
+fn the_round_trip_of_a_cluster_follows_a_lasting_change_but_no_spike() {
+    let mut world = World::new(3, 50);
+    let mut after = |ms, round_trip_ms, answers: bool| {
+        world.round_trip_ms = round_trip_ms;
+        world.run(ms, |_, _| answers);
+        world.core.round_trips().get("west").copied()
+    };
+    assert_eq!(after(200, 50, true), None);
+    assert_eq!(after(5_000, 50, true), Some(50));
+    assert_eq!(after(600, 150, true), Some(50));
+    assert_eq!(after(5_000, 150, true), Some(150));
+    assert_eq!(after(3_000, 150, false), None, "it is dead");
+}
+
+#[test]
 fn nodes_that_came_one_by_one_are_asked_together_and_no_more_often() {
     const NODES: u16 = 20;
     const INTERVALS: usize = 10;

@@ -207,7 +207,7 @@ impl Model {
             return None;
         }
         let evacuated = self.sources.is_evacuated(source);
-        let rank = service.clusters.rank(self.sources.name(source));
+        let rank = self.rank_of(self.sources.name(source), &service.clusters);
         let has_weight = !service.clusters.weights.is_empty();
         Some(move |endpoint: &BackendEndpoint, port: u16, protocol: u8| {
             (local || self.accepted_from(source, endpoint.address)).then(|| Choice {

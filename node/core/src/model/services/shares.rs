@@ -16,6 +16,28 @@ type Group = (usize, u16);
 const WEIGHT_SCALE: u64 = 1_000;
 
 impl Model {
+    /// Sets the order of clusters by their round trip. True if services may change.
+    pub fn set_nearest(&mut self, order: Vec<Box<str>>) -> bool {
+        let is_new = self.nearest != order;
+        if is_new {
+            self.nearest = order;
+            self.services.mark_declared(|of| of.clusters.nearest);
+        }
+        is_new && !self.services.dirty.is_empty()
+    }
+
+    /// The place of a cluster in a service's preference. Clusters without a measured round trip come last.
+    pub(super) fn rank_of(&self, cluster: &str, preference: &ClusterPreference) -> usize {
+        if !preference.nearest {
+            return preference.rank(cluster);
+        }
+        if cluster == &*self.settings.cluster {
+            return 0;
+        }
+        let place = self.nearest.iter().position(|of| &**of == cluster);
+        1 + place.unwrap_or(self.nearest.len())
+    }
+
     /// Returns the sorted list with repeated backends: as often as the share of their part and the weight of their
     /// cluster want it.
     pub(super) fn shared_out(
