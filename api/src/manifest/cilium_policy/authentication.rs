@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{
-    CiliumEgress, CiliumIngress, CiliumPortRule, CiliumRule, CiliumSide, cilium_label_key,
+    CiliumEgress, CiliumEntity, CiliumIngress, CiliumPortRule, CiliumRule, CiliumSide,
+    cilium_label_key,
 };
 use crate::limits::MAX_POLICY_TERMS;
 use crate::manifest::{LabelOperator, LabelRequirement, LabelSelector};
@@ -19,6 +20,11 @@ pub(super) fn is_required(authentication: Option<&Value>) -> bool {
     authentication.is_some_and(|of| of["mode"] == "required")
 }
 
+fn has_pods(entity: &CiliumEntity) -> bool {
+    use CiliumEntity::{All, Cluster, ClusterMesh};
+    matches!(entity, All | Cluster | ClusterMesh)
+}
+
 impl CiliumSide<'_> {
     /// Whether mTLS can serve the rule. Only workloads have SVIDs, and the resolver forwards queries in clear text.
     pub(super) fn can_use_mtls(&self) -> bool {
@@ -26,7 +32,8 @@ impl CiliumSide<'_> {
             || self.cidr_set.is_some()
             || self.names.is_some()
             || self.services.is_some()
-            || self.nodes.is_some();
+            || self.nodes.is_some()
+            || !self.entities.into_iter().flatten().all(has_pods);
         let mut rules = self.ports.iter().filter_map(|ports| ports.rules.as_ref());
         let is_for_dns = rules.any(|rules| !rules["dns"].is_null());
         !self.is_deny && self.icmps.is_none() && !names_addresses && !is_for_dns
@@ -211,6 +218,11 @@ mod tests {
             (json!({"toPorts": ports}), "required", "toPorts[0].ports[1]"),
             (
                 json!({"fromCIDR": ["192.0.2.0/24"]}),
+                "required",
+                "authentication",
+            ),
+            (
+                json!({"fromEntities": ["host"]}),
                 "required",
                 "authentication",
             ),
