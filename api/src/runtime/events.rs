@@ -48,13 +48,18 @@ macro_rules! with_process {
 }
 
 impl Event {
-    /// Returns the arguments of the hook and its return value, if it is a match of a policy.
+    /// Returns the arguments of the hook, its data and its return value, if it is a match of a policy.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut KprobeArgument> {
-        let (args, returned) = match self {
-            Self::ProcessKprobe(of) => (Some(&mut of.args), of.r#return.as_mut()),
+        let (args, others) = match self {
+            Self::ProcessKprobe(of) => (
+                Some(&mut of.args),
+                Some(of.data.iter_mut().chain(&mut of.r#return)),
+            ),
             event => (event.args_mut(), None),
         };
-        args.into_iter().flatten().chain(returned)
+        args.into_iter()
+            .flatten()
+            .chain(others.into_iter().flatten())
     }
 
     const fn args_mut(&mut self) -> Option<&mut Vec<KprobeArgument>> {
@@ -129,5 +134,23 @@ impl fmt::Display for crate::tetragon::RateLimitInfo {
             "{} events were lost",
             self.number_of_dropped_process_events
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Event, KprobeArgument};
+    use crate::tetragon::ProcessKprobe;
+
+    #[test]
+    fn redaction_reaches_arguments_data_and_the_return_value() {
+        let one = KprobeArgument::default;
+        let mut event = Event::ProcessKprobe(ProcessKprobe {
+            args: vec![one()],
+            data: vec![one()],
+            r#return: Some(one()),
+            ..ProcessKprobe::default()
+        });
+        assert_eq!(event.values_mut().count(), 3);
     }
 }

@@ -14,7 +14,7 @@ pub mod table;
 use table::Selectors;
 
 /// Part of the pins' path. A change of the bytes in a map raises it.
-pub const LAYOUT_VERSION: u32 = 2;
+pub const LAYOUT_VERSION: u32 = 3;
 
 /// Limit of traced pods.
 pub const PODS_MAX: u32 = 4_096;
