@@ -16,7 +16,7 @@ use clustermesh_ebpf_abi::{
 
 use super::maglev::part;
 use super::select::lb_choose;
-use super::socket::{frontend, may_contain};
+use super::socket::{contains, frontend};
 use super::socket_address::SocketAddress;
 use super::{BROKEN, FOUND, REFUSED, lb_find_reply, lb_rewrite};
 use crate::conntrack::entry::{forget, lookup};
@@ -232,7 +232,7 @@ extern "C" fn sidecar_has_backend() -> u32 {
         address: scratch.to.destination,
         port: (scratch.to.ports >> 16) as u16,
     };
-    may_contain(&list, &backend, frontend_tag(scratch.service)).into()
+    (contains(&list, &backend, frontend_tag(scratch.service)) != Some(false)).into()
 }
 
 /// Puts the Service that the packet is for into [`NatScratch::service`], as [`super::socket::called`] finds it; 0 = there is none.

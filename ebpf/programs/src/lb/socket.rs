@@ -167,55 +167,43 @@ fn backend(list_id: u32, slot: u32, tag: u32) -> Option<SocketAddress> {
     (tag_now == tag).then_some(found)
 }
 
+/// A range of slots has its first one in the upper half, and its end in the lower one. These empty ranges end a search.
+const RANGE_FOUND: u32 = 0xffff_0000;
+const RANGE_GONE: u32 = 0xfffe_0000;
+
 /// Whether `wanted` stands in the frontend's list, which is sorted; `None` = the list is not there any more.
 #[inline(always)]
 pub fn contains(frontend: &FrontendValue, wanted: &SocketAddress, tag: u32) -> Option<bool> {
-    let mut low = 0;
-    let mut high = u32::from(frontend.backend_count);
-    for _ in 0..SEARCH_STEPS_MAX {
-        if low >= high {
-            return Some(false);
-        }
-        let middle = low + (high - low) / 2;
-        let found = backend(frontend.list_id, middle, tag)?;
-        if found == *wanted {
-            return Some(true);
-        }
-        if is_before(&found, wanted) {
-            low = middle + 1;
-        } else {
-            high = middle;
-        }
-    }
-    Some(false)
-}
-
-/// As [`contains`], where a list that is gone counts as a yes. It calls a stage, because each copy of the search costs Linux 6.1 about
-/// 13,000 verifier steps.
-#[inline(always)]
-pub fn may_contain(frontend: &FrontendValue, wanted: &SocketAddress, tag: u32) -> bool {
+    let both = |upper: u32, lower: u32| (u64::from(upper) << 32) | u64::from(lower);
     let [a, b, c, d] = wanted.address;
-    let (ab, cd) = (
-        (u64::from(a) << 32) | u64::from(b),
-        (u64::from(c) << 32) | u64::from(d),
-    );
-    let count_and_port = (u32::from(frontend.backend_count) << 16) | u32::from(wanted.port);
-    lb_may_contain(frontend.list_id, count_and_port, tag, ab, cd) != 0
+    let (list, port) = (both(frontend.list_id, tag), wanted.port.into());
+    let mut range = u32::from(frontend.backend_count);
+    for _ in 0..SEARCH_STEPS_MAX {
+        if range >> 16 >= range & 0xffff {
+            break;
+        }
+        range = lb_narrow(range, list, both(a, b), both(c, d), port);
+    }
+    (range != RANGE_GONE).then_some(range == RANGE_FOUND)
 }
 
+/// Returns the half of `range` that can have the address and port. The verifier knows nothing of a stage's result, so it does not
+/// follow the bounds through every order of steps. That costs Linux 6.1 about 10,000 steps for each search.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn lb_may_contain(list_id: u32, count_and_port: u32, tag: u32, ab: u64, cd: u64) -> u32 {
-    let list = FrontendValue {
-        list_id,
-        backend_count: (count_and_port >> 16) as u16,
-        flags: 0,
-    };
+extern "C" fn lb_narrow(range: u32, list_and_tag: u64, ab: u64, cd: u64, port: u32) -> u32 {
     let wanted = SocketAddress {
         address: [(ab >> 32) as u32, ab as u32, (cd >> 32) as u32, cd as u32],
-        port: count_and_port as u16,
+        port: port as u16,
     };
-    (contains(&list, &wanted, tag) != Some(false)).into()
+    let (low, high) = (range >> 16, range & 0xffff);
+    let middle = (low + high) / 2;
+    match backend((list_and_tag >> 32) as u32, middle, list_and_tag as u32) {
+        None => RANGE_GONE,
+        Some(found) if found == wanted => RANGE_FOUND,
+        Some(found) if is_before(&found, &wanted) => ((middle + 1) << 16) | high,
+        Some(_) => (low << 16) | middle,
+    }
 }
 
 #[inline(always)]

@@ -9,7 +9,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack::entry::lookup;
 use crate::forward::route::{endpoint, ipcache_in};
-use crate::lb::socket::{TCP, backend_of, may_contain, vip_of};
+use crate::lb::socket::{TCP, backend_of, contains, vip_of};
 use crate::lb::socket_address::SocketAddress;
 use crate::maps::{CONFIG, NODES, TCP_CHOICES};
 use crate::nat::NatScratch;
@@ -84,7 +84,7 @@ extern "C" fn moved_sticks(count: u32) -> u32 {
         address: scratch.packet.destination.0,
         port: (scratch.packet.ports >> 16) as u16,
     };
-    may_contain(&list, &backend, frontend_tag(scratch.service)).into()
+    (contains(&list, &backend, frontend_tag(scratch.service)) != Some(false)).into()
 }
 
 /// Puts the slot of the best backend into [`NatScratch::backend`]; 0 = there is no other one.
