@@ -7,8 +7,14 @@ use clustermesh_integration::lab::host::run;
 use clustermesh_integration::scenario::one_cluster;
 use tokio::process::Command;
 
-/// Only the controller reads these. Its own tests take them from the guides.
-const ONLY_IN_KUBERNETES: [&str; 4] = ["Gateway", "HTTPRoute", "Ingress", "ServiceExport"];
+/// The first is cert-manager's. Only the controller reads the others, and its own tests take them from the guides.
+const ONLY_IN_KUBERNETES: [&str; 5] = [
+    "Certificate",
+    "Gateway",
+    "HTTPRoute",
+    "Ingress",
+    "ServiceExport",
+];
 
 fn top() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
