@@ -19,13 +19,13 @@ pub async fn enforced(scene: &mut Scene) -> Result<Measured> {
     let method = if scene.sabotaged() { "'.*'" } else { "GET" };
     cluster.apply(&POLICY.replace("GET", method)).await?;
     let flows = judge(scene, &api).await;
-    // Later rows count pods.
+    // Later rows count pods. The Workload stays, or the server would release its identity while a row checks that no record goes.
     drop(server);
     api.delete().await?;
     let name = format!("{NAMESPACE}/api");
-    for kind in ["ciliumnetworkpolicy", "workload"] {
-        cluster.run_cli(&["delete", kind, &name]).await?;
-    }
+    cluster
+        .run_cli(&["delete", "ciliumnetworkpolicy", &name])
+        .await?;
     cluster.wait_converged().await?;
     let flows = flows?;
     scene.flows.extend(flows.iter().map(hubble_line));
