@@ -135,7 +135,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 TYPED := deploy/sbom.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
-	integration/kube/gateway-api/build.sh integration/references/frr.sh
+	integration/kube/gateway-api/build.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
