@@ -64,7 +64,9 @@ pub fn request(frame: Frame, seen: &mut Seen) {
     let skb = frame.skb;
     if seen.packet.length_bytes <= SYN_BYTES_MAX && pod::begins(frame, &seen.packet) {
         let outcome = moved_syn(skb);
-        if (outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb)))
+        let needs_port =
+            outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb));
+        if needs_port
             && (0..PORT_TRIES_MAX).any(|attempt| moved_settle(attempt) != 0)
             && outcome == IS_RETRANSMITTED
         {
