@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 
 use crate::alarm::AlarmArgs;
 use crate::bgp::BgpArgs;
+use crate::connectivity::ConnectivityArgs;
 use crate::convert::ConvertArgs;
 use crate::dev_ca::DevCaArgs;
 use crate::egress::EgressArgs;
@@ -177,6 +178,13 @@ Examples:
   clustermesh troubleshoot west -o json | jq '.checks[] | select(.ok | not)'
   clustermesh troubleshoot west --server-config /etc/clustermesh/server.toml")]
     Troubleshoot(TroubleshootArgs),
+    /// Test Kubernetes clusters with real traffic between probe pods: pod to pod, Services, DNS, MTU, encryption, policy
+    #[command(after_help = "\
+Examples:
+  clustermesh connectivity test
+  clustermesh connectivity test --context east --to-context west --junit-file results.xml
+  clustermesh connectivity test --test mtu,encryption --node-selector pool=edge --keep")]
+    Connectivity(ConnectivityArgs),
     /// Pack what a bug report needs into one archive, without secrets
     #[command(after_help = "\
 Examples:

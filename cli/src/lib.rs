@@ -5,6 +5,7 @@ mod alarm;
 mod args;
 mod bgp;
 mod connect;
+mod connectivity;
 mod convert;
 mod dev_ca;
 mod egress;
@@ -90,6 +91,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Events(args) => events::run(global, &args).await,
         Command::Runtime(args) => runtime::run(global, &args).await,
         Command::Troubleshoot(args) => troubleshoot::run(global, &args).await,
+        Command::Connectivity(args) => connectivity::run(global, &args).await,
         Command::Sysdump(args) => sysdump::run(global, &args).await,
         Command::Ui(args) => ui::run(global, &args).await,
         Command::Explain(args) => explain::run(global, &args).await,

@@ -78,7 +78,11 @@ pub struct DisconnectArgs {
     pub no_wait: bool,
 }
 
-fn other_target(one: &Target, kubeconfig: Option<&PathBuf>, context: Option<&String>) -> Target {
+pub fn other_target(
+    one: &Target,
+    kubeconfig: Option<&PathBuf>,
+    context: Option<&String>,
+) -> Target {
     Target {
         kubeconfig: kubeconfig.or(one.kubeconfig.as_ref()).cloned(),
         context: context.cloned(),

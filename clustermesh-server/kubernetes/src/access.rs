@@ -35,6 +35,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{AUDIENCE, CA, CERTIFICATE, OPERATOR, READER, SERVER};
+pub(crate) use exec::AGENT_CONTAINER;
 pub use exec::Ended;
 pub(crate) use installation::USUAL_NAMESPACE;
 pub use installation::{Installation, NotInstalled, NotReady, wait_until_ready};

@@ -5,6 +5,7 @@
 //! ([`lease`]). [`setup`] runs before and beside server and agent in their pods.
 //! [`access`] lets `clustermesh` reach the server with a kubeconfig.
 //! [`install`] installs, upgrades and removes the chart. [`upkeep`] does what Helm cannot.
+//! [`connectivity`] tests an installation with probe pods.
 //! [`connect`] introduces two clusters to each other. [`connections`] does the same for manifests
 //! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
 //! [`gateway`] translates Ingress and Gateway API. [`fabric`] translates MetalLB's and Cilium's pools and BGP kinds.
@@ -16,6 +17,7 @@ pub mod chart;
 pub mod cluster;
 pub mod connect;
 pub mod connections;
+pub mod connectivity;
 pub mod controller;
 pub mod crds;
 pub mod custom;

@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use clustermesh_process::{LogFormat, install_crypto_provider, logging, shutdown_signal};
 use kube::Client;
 
+use crate::connectivity::probe;
 use crate::controller::{self, ControllerArgs};
 use crate::setup::{self, NodeArgs, RemoveArgs, ServerArgs, UiArgs};
 use crate::upkeep::{self, UpkeepArgs};
@@ -60,6 +61,9 @@ enum Command {
     RemoveCni(RemoveArgs),
     /// Print the manifests of the chart, for kubectl
     Manifest(ManifestArgs),
+    /// The program in the pods of `clustermesh connectivity test`
+    #[command(subcommand, hide = true)]
+    Probe(probe::Command),
 }
 
 #[derive(Debug, Subcommand)]
@@ -106,6 +110,7 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
     match &command {
         Command::Manifest(args) => return print(args),
         Command::RemoveCni(args) => return setup::remove_cni(args),
+        Command::Probe(command) => return probe::run(command).await,
         _ => {}
     }
     logging::init(LogFormat::Text)?;
@@ -145,7 +150,7 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
                 signal = shutdown_signal() => Ok(signal?),
             }
         }
-        Command::Manifest(_) | Command::RemoveCni(_) => Ok(()),
+        Command::Manifest(_) | Command::RemoveCni(_) | Command::Probe(_) => Ok(()),
     }
 }
 

@@ -1,15 +1,20 @@
-//! Runs a command in an agent's pod, for calls that an agent takes only on its Unix socket.
+//! Runs a command in a pod: in a probe pod, or beside an agent, which takes some calls only on its Unix socket.
 
-use anyhow::{Context as _, Result, bail};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{AttachParams, ListParams};
-use tokio::io::{AsyncWriteExt as _, copy, stderr, stdout};
+use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, stderr, stdout};
+use tokio::time::timeout;
 
 use super::Installation;
 use crate::cluster::NODE;
 
 /// The container that runs the agent.
-const CONTAINER: &str = "agent";
+pub(crate) const AGENT_CONTAINER: &str = "agent";
+/// Most output that is collected from one stream of a command.
+const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// How a command in a pod has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,20 +59,69 @@ impl Installation {
     /// # Errors
     /// The user may not, or the command does not run to its end.
     pub async fn run_beside_agent(&self, pod: &str, command: Vec<String>) -> Result<Ended> {
+        self.exec(
+            pod,
+            AGENT_CONTAINER,
+            command,
+            [&mut stdout(), &mut stderr()],
+            u64::MAX,
+        )
+        .await
+    }
+
+    /// Returns the standard output of a command that succeeds within `limit`.
+    pub(crate) async fn output_of(
+        &self,
+        pod: &str,
+        container: &str,
+        command: &[&str],
+        limit: Duration,
+    ) -> Result<Vec<u8>> {
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let command = command.iter().map(|word| (*word).to_owned()).collect();
+        let running = self.exec(
+            pod,
+            container,
+            command,
+            [&mut out, &mut err],
+            OUTPUT_BYTES_MAX,
+        );
+        let Ok(ended) = timeout(limit, running).await else {
+            bail!(
+                "{self}: the command in pod {pod} did not end within {} s",
+                limit.as_secs()
+            );
+        };
+        ensure!(
+            ended? == Ended::Well,
+            "{self}: the command in pod {pod} failed: {}",
+            String::from_utf8_lossy(&err).trim()
+        );
+        Ok(out)
+    }
+
+    async fn exec(
+        &self,
+        pod: &str,
+        container: &str,
+        command: Vec<String>,
+        [own_out, own_err]: [&mut (dyn AsyncWrite + Send + Unpin); 2],
+        bytes_max: u64,
+    ) -> Result<Ended> {
         let (pods, params) = (
             self.api::<Pod>(),
-            AttachParams::default().container(CONTAINER),
+            AttachParams::default().container(container),
         );
         let started = pods.exec(pod, command, &params);
         let mut process = self
             .call("get and create pods/exec", pod, None, started)
             .await?;
         let streams = (process.stdout(), process.stderr(), process.take_status());
-        let (Some(mut out), Some(mut err), Some(status)) = streams else {
+        let (Some(out), Some(err), Some(status)) = streams else {
             bail!("the command in pod {pod} has no output streams");
         };
-        let (mut own_out, mut own_err) = (stdout(), stderr());
-        tokio::try_join!(copy(&mut out, &mut own_out), copy(&mut err, &mut own_err))?;
+        let (mut out, mut err) = (out.take(bytes_max), err.take(bytes_max));
+        tokio::try_join!(copy(&mut out, own_out), copy(&mut err, own_err))?;
         tokio::try_join!(own_out.flush(), own_err.flush())?;
         let status = status
             .await
