@@ -23,6 +23,7 @@ use crate::scenario::until;
 const OWN_ROWS: &[&str] = &["first-plugin", "adopted", "unchained"];
 /// Rows about features that a chained cluster lacks, or leaves to its first plugin. The last two expect nodes without a network.
 const OTHER_ROWS: &[&str] = &[
+    "connectivity-faults",
     "server-away",
     "bandwidth",
     "egress",

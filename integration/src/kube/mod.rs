@@ -5,6 +5,7 @@ mod bandwidth;
 mod chaining;
 pub mod cluster;
 pub mod conformance;
+mod connectivity;
 pub mod control_plane;
 mod dns;
 mod egress;
@@ -148,6 +149,10 @@ const ROWS: &[(&str, &str)] = &[
         "a laptop that reaches only the API server runs the commands with a kubeconfig: a reader reads, an operator changes",
     ),
     (
+        "connectivity",
+        "`clustermesh connectivity test` passes between A and B, and cleans up",
+    ),
+    (
         "service-export",
         "B exports Services: A's pods reach them by their imports, and each port only where it is exported",
     ),
@@ -231,6 +236,10 @@ const ROWS: &[(&str, &str)] = &[
     (
         "load-balancer",
         "a LoadBalancer Service gets an address from a pool; its node is cut off, and the other one answers",
+    ),
+    (
+        "connectivity-faults",
+        "`clustermesh connectivity test` passes with DNS and encryption, fails under sabotage, and cleans up after Ctrl-C",
     ),
     (
         "node-lost",
@@ -341,6 +350,8 @@ impl Scene {
             "agents-replaced" => rows::agents_replaced(self).await,
             "global-service" => rows::global_service(self).await,
             "laptop" => laptop::laptop(self).await,
+            "connectivity" => connectivity::passes(self).await,
+            "connectivity-faults" => connectivity::faults(self).await,
             "page" => page::page(self).await,
             "server-away" => rows::server_away(self).await,
             "machine" => outside::machine(self).await,
