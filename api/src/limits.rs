@@ -22,6 +22,10 @@ pub const MAX_SESSIONS: usize = 10_000;
 pub const MAX_DEAD_NODES_NAMED: usize = 50;
 /// Services whose backends are all on dead nodes that an agent names to its server.
 pub const MAX_SERVICES_NAMED: usize = 20;
+/// Services without another backend that an agent names in a drill; it counts all of them.
+pub const MAX_DRILL_SERVICES_NAMED: usize = 100;
+/// Longest drill.
+pub const MAX_DRILL_SECONDS: u32 = 1_800;
 /// Pairs of services or workloads in one report of an agent about its flows.
 pub const MAX_FLOW_PAIRS_PER_REPORT: usize = 500;
 /// Servers know who spoke to whom in the present minute and in this many before it.

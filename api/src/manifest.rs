@@ -14,6 +14,7 @@ mod cilium_egress;
 mod cilium_policy;
 mod cluster_policy;
 mod descriptor;
+mod drill;
 mod egress;
 mod egress_pool;
 mod evacuation;
@@ -73,6 +74,7 @@ pub use cluster_policy::{
 pub use descriptor::{
     ApiKind, Crd, Definition, Descriptor, InKubernetes, Listing, Receivers, Scope,
 };
+pub use drill::{DrillManifest, DrillSpec, DrillStatus, KIND_DRILL, StoredDrill};
 pub use egress::{
     EgressGateway, EgressGatewayPolicyManifest, EgressGatewayPolicySpec, EgressGatewayPolicyStatus,
     EgressPods, PlannedGateway, StoredEgressGatewayPolicy,
@@ -152,6 +154,7 @@ kinds::kinds! {
     ProxyCertificate(ProxyCertificateManifest),
     ProxyPasswordFile(ProxyPasswordFileManifest),
     Evacuation(EvacuationManifest),
+    Drill(DrillManifest),
 }
 
 /// `apiVersion` of all kinds but those of Kubernetes.

@@ -9,6 +9,7 @@ use crate::bgp::BgpArgs;
 use crate::connectivity::ConnectivityArgs;
 use crate::convert::ConvertArgs;
 use crate::dev_ca::DevCaArgs;
+use crate::drill::DrillArgs;
 use crate::egress::EgressArgs;
 use crate::encryption::EncryptionArgs;
 use crate::evacuate::EvacuateArgs;
@@ -38,7 +39,8 @@ Exit codes:
   0  done; also `status --wait` in a cluster without nodes, which it says
   1  failed: no connection, refused by the server, a file that cannot be read,
      or `status --wait` ran out of time
-  2  wrong usage";
+  2  wrong usage
+  3  `drill` has found a service or a node that does not fail over";
 
 /// Operate a mesh of clusters.
 #[derive(Debug, Parser)]
@@ -106,6 +108,18 @@ Examples:
   clustermesh evacuate b --drain 60s && ssh b-node1 reboot
   clustermesh evacuate b --undo")]
     Evacuate(EvacuateArgs),
+    /// Make some nodes treat a cluster as dead for a while, and report how their services fail over
+    #[command(after_help = "\
+New connections of these nodes really move to other backends. No packet is dropped,
+and a service with nowhere to go keeps its backends. The drill ends by itself, also
+if this command dies. Ctrl-C or `clustermesh delete drill CLUSTER` ends it at once.
+The exit code is 3 if a service has nowhere to go, or a node does not fail over.
+
+Examples:
+  clustermesh drill b --all --dry-run
+  clustermesh drill b --node w1,w2
+  clustermesh drill b -l topology.kubernetes.io/zone=east-1a --duration 5m -o json")]
+    Drill(DrillArgs),
     /// List, add, promote, remove and replace replicas of the cluster's store
     #[command(after_help = "\
 Examples:

@@ -28,6 +28,7 @@ use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
 
 use crate::{
     connect::connect,
+    drill_notice,
     evacuate::has_applied,
     global::{GlobalArgs, Output},
     output::{self, Table, printable},
@@ -208,8 +209,9 @@ fn peer(global: &GlobalArgs, args: &ExplainArgs) -> GlobalArgs {
 }
 
 /// All that a store knows, as its agents read it.
-async fn world(client: &Client) -> Result<World> {
+pub async fn world(client: &Client) -> Result<World> {
     let status = client.mesh_status().await?;
+    drill_notice::note(&status);
     let cluster: ClusterName = status.cluster.as_str().into();
     let split = split(client, &status.cluster).await?;
     let decoder = Decoder::new(cluster.clone(), split).with_pod_names(true);

@@ -8,6 +8,8 @@ mod connect;
 mod connectivity;
 mod convert;
 mod dev_ca;
+mod drill;
+mod drill_notice;
 mod egress;
 mod encryption;
 mod evacuate;
@@ -51,6 +53,8 @@ use service::ServiceCommand;
 
 /// The command ran and failed, or what `status --wait` waited for did not come.
 const EXIT_FAILED: u8 = 1;
+/// A drill has found clients that would suffer from the loss of the cluster.
+const EXIT_DRILL_FAILED: u8 = 3;
 
 /// Runs the program with the arguments of this process.
 #[must_use]
@@ -66,7 +70,10 @@ pub async fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             output::error(&connect::explain(&global, &error));
-            ExitCode::from(EXIT_FAILED)
+            ExitCode::from(match error.is::<drill::DrillFailed>() {
+                true => EXIT_DRILL_FAILED,
+                false => EXIT_FAILED,
+            })
         }
     }
 }
@@ -82,6 +89,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Delete(args) => objects::delete(global, &args).await,
         Command::Convert(args) => convert::run(global, &args),
         Command::Evacuate(args) => evacuate::run(global, &args).await,
+        Command::Drill(args) => drill::run(global, &args).await,
         Command::Member(args) => member::run(global, &args).await,
         Command::Snapshot(args) => snapshot::run(global, &args).await,
         Command::Alarm(args) => alarm::run(global, &args).await,

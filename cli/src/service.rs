@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use crate::{
     connect::connect,
+    drill_notice,
     global::{GlobalArgs, Output},
     output,
     selector::Selected,
@@ -54,6 +55,7 @@ pub struct ServiceStatusArgs {
 pub async fn status(global: &GlobalArgs, args: &ServiceStatusArgs) -> Result<()> {
     let (namespace, name) = checked_name(&args.service)?;
     let client = connect(global).await?;
+    drill_notice::note(&client.mesh_status().await?);
     let found = Found::ask(&client, namespace, name).await?;
     match global.output {
         Output::Json => output::json(&found.to_json()),

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::{
     bgp,
     connect::{Way, connect},
-    evacuate,
+    drill_notice, evacuate,
     global::{GlobalArgs, Output, parse_duration},
     output::{self, NONE, Table},
     replicas::{self, Replica},
@@ -264,6 +264,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
         output::printable(&status.server_version)
     );
     text.push_str(&evacuate::to_text(status));
+    text.push_str(&drill_notice::to_text(status));
     text.push_str("\nPeers\n");
     if status.peers.is_empty() {
         text.push_str("  none configured\n");
@@ -512,6 +513,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
         "revision": status.revision,
         "serverVersion": status.server_version,
         "dead": Silence::of(status).to_json(),
+        "drill": drill_notice::to_json(status),
         "evacuations": status.evacuations.iter().map(evacuate::to_json).collect::<Vec<_>>(),
         "peers": status.peers.iter().map(peer).collect::<Vec<_>>(),
         "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),

@@ -59,6 +59,8 @@ impl Capability {
         "service-source-ranges",
         "loadBalancerSourceRanges of Services",
     );
+    /// Only the nodes that take part need it.
+    pub const DRILLS: Self = Self::new("drills", "failover drills");
 
     /// One that agents have only if they report its name.
     #[must_use]

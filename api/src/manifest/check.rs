@@ -145,7 +145,7 @@ pub enum Fault {
     /// A rule of a ClusterNetworkPolicy, or a part of it that is not enforced.
     #[error("{0}")]
     ClusterPolicy(&'static str),
-    /// A rule of a service's checks, of a gateway, of a route or of a BGP neighbor.
+    /// A rule of a service's checks, of a gateway, of a route, of a drill or of a BGP neighbor.
     #[error("{0}")]
     Check(&'static str),
     /// A part of a TracingPolicy that is not enforced.

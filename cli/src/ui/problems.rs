@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::services::{Service, State};
+use crate::drill_notice::some_of;
 use crate::silence::Silence;
 use crate::status::{applied, targets};
 
@@ -133,6 +134,13 @@ pub fn of_mesh(status: &MeshStatusResponse, stuck: &[Stuck]) -> Vec<Problem> {
         )
     });
     problems.extend(evacuated);
+    problems.extend(status.drill.iter().map(|drill| {
+        let (cluster, nodes) = (&drill.cluster, some_of(&drill.nodes));
+        Problem::warning(
+            format!("A drill is running: cluster {cluster} counts as dead on {nodes}."),
+            "It ends by itself, or with `clustermesh delete drill CLUSTER`.",
+        )
+    }));
     problems
 }
 

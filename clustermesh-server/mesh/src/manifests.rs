@@ -27,7 +27,7 @@ use crate::keys;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 use crate::step::{MAX_STEP_WRITES, Step};
-use crate::{egress, evacuation, load_balancer};
+use crate::{drill, egress, evacuation, load_balancer};
 
 /// Why one object of a list cannot be applied or deleted. Then the whole list is refused.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +87,9 @@ pub enum ApplyError {
         "{KIND_EVACUATION} {0}: no such cluster; `clustermesh status` lists this one and its peers"
     )]
     UnknownCluster(String),
+    /// A drill that cannot start.
+    #[error(transparent)]
+    Drill(drill::DrillError),
     /// A policy or a pool for egress gateways.
     #[error("{object}: {source}")]
     Egress {
@@ -198,6 +201,9 @@ pub fn plan_apply(
                 let cluster = order.metadata.name.clone();
                 evacuation::apply(&mut draft, settings, order, now_unix_ms)
                     .ok_or(ApplyError::UnknownCluster(cluster))
+            }
+            Manifest::Drill(order) => {
+                drill::apply(&mut draft, settings, order, now_unix_ms).map_err(ApplyError::Drill)
             }
             plain => Ok(apply_plain(&mut draft, &plain)),
         };

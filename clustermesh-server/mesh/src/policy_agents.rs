@@ -47,13 +47,16 @@ pub fn check_agents(
         let before = before.map(|before| needs_with(settings, &before));
         let needed = &needs_with(settings, &manifest) - &before.unwrap_or_default();
         // One old agent must not stop the new pods of all other nodes.
-        let only = match &manifest {
-            Manifest::Workload(workload) => workload.spec.node.as_ref(),
-            _ => None,
+        let concerns = |node: &String| match &manifest {
+            Manifest::Workload(workload) => {
+                workload.spec.node.as_ref().is_none_or(|only| only == node)
+            }
+            Manifest::Drill(drill) => drill.spec.nodes.contains(node),
+            _ => true,
         };
-        let ignoring = behind.iter().filter(|(node, missing)| {
-            only.is_none_or(|only| only == *node) && !missing.is_disjoint(&needed)
-        });
+        let ignoring = behind
+            .iter()
+            .filter(|(node, missing)| concerns(node) && !missing.is_disjoint(&needed));
         let ignoring: Vec<&str> = ignoring.map(|(node, _)| node.as_str()).collect();
         if !ignoring.is_empty() {
             let name = &manifest.metadata().name;
@@ -122,7 +125,9 @@ pub fn check_reports(
 /// The capabilities that the stored manifests need.
 #[must_use]
 pub fn needed(reader: &dyn Reader, settings: &ClusterSettings) -> Capabilities {
-    let stored = guarded().flat_map(|kind| {
+    // A drill needs nothing of the nodes that it does not name.
+    let kinds = guarded().filter(|kind| **kind != ManifestKind::Drill);
+    let stored = kinds.flat_map(|kind| {
         // Workloads are many, and only those with this label need anything.
         let label = MTLS_LABEL.as_bytes();
         let may_need = move |kv: &Kv| {

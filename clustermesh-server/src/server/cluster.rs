@@ -21,7 +21,9 @@ use crate::enrolment;
 use crate::mesh::agents::session::NodeSessionService;
 use crate::mesh::agents::stream::AgentStreamService;
 use crate::mesh::api::MeshService;
-use crate::mesh::controllers::{egress, identities, machines, own_records, services, sessions};
+use crate::mesh::controllers::{
+    drills, egress, identities, machines, own_records, services, sessions,
+};
 use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::Peering;
 use crate::mesh::planner::Planner;
@@ -344,6 +346,15 @@ fn start_controllers(
             store.clone(),
             parts.planner.clone(),
             Arc::clone(&parts.settings),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
+    tasks.spawn(
+        "drills",
+        drills::expire(
+            store.clone(),
+            parts.planner.clone(),
             metrics.controllers.clone(),
             drain.clone(),
         ),

@@ -59,6 +59,48 @@ async fn spread_of_both(scene: &Scene) -> Result<Measured> {
     Ok(Measured::new(least, "% of connects, least share", text))
 }
 
+/// `client-a` runs on the node of the drill, and `side-a` on the other one.
+pub async fn drill(scene: &mut Scene) -> Result<Measured> {
+    until_both(scene, "client-a").await?;
+    let nodes = if scene.sabotaged() { "n1,n2" } else { "n2" };
+    let a = scene.lab.cluster(0);
+    let to = scene.service(0, "cart", false).await?;
+    let words = [
+        "drill",
+        "b",
+        "--node",
+        nodes,
+        "--duration",
+        "5s",
+        "-o",
+        "json",
+    ];
+    let (printed, seen) = tokio::join!(a.run_cli(&words), async {
+        until_only(scene, "client-a", "cart", "web-a").await?;
+        let chosen = scene.probe("client-a", &to, CONNECTIONS).await?;
+        anyhow::Ok((chosen, scene.probe("side-a", &to, CONNECTIONS).await?))
+    });
+    let report: serde_json::Value = serde_json::from_str(&printed?)?;
+    let (chosen, other) = seen?;
+    ensure!(
+        chosen["by_name"]["web-a"] == CONNECTIONS,
+        "client-a: {chosen}"
+    );
+    let share = other["by_name"]["web-b"].as_f64().unwrap_or(0.0) * 100.0 / f64::from(CONNECTIONS);
+    ensure!(
+        share >= SHARE_PERCENT_MIN,
+        "side-a has left cluster b: {other}"
+    );
+    until_both(scene, "client-a").await?;
+    let ms = report["recoveryMs"]
+        .as_f64()
+        .context("no time to recover")?;
+    let text = format!(
+        "recovered after {ms:.0} ms; cluster b got 0 % from that node, {share:.0} % from the other"
+    );
+    Ok(Measured::new(ms, "ms to recover", text))
+}
+
 pub async fn failover_pod_deleted(scene: &mut Scene) -> Result<Measured> {
     before_failover(scene).await?;
     let begun = Instant::now();

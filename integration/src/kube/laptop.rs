@@ -174,7 +174,8 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
         .json(&format!("explain {NAMESPACE}/near 203.0.113.7:443"))
         .await?;
     let evacuate = format!("evacuate {}", b.name());
-    for line in [evacuate.as_str(), "vm token create"] {
+    let drill = format!("drill {} --all", b.name());
+    for line in [evacuate.as_str(), &drill, "vm token create"] {
         let Err(error) = laptop.json(line).await else {
             bail!("the reader may run `{line}`");
         };

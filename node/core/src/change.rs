@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
-    CidrGroupManifest, ManifestKind, NetworkPolicySpec, StoredEgressGatewayPolicy, StoredManifest,
-    TracingPolicyManifest,
+    CidrGroupManifest, ManifestKind, NetworkPolicySpec, StoredDrill, StoredEgressGatewayPolicy,
+    StoredManifest, TracingPolicyManifest,
 };
 use ipnetwork::IpNetwork;
 
@@ -67,6 +67,13 @@ pub enum Change {
         evacuates: Box<[ClusterName]>,
         /// Roots of its SPIFFE trust domain, if it issues SVIDs.
         spiffe_roots: Option<Roots>,
+    },
+    /// A failover drill.
+    Drill {
+        /// The cluster that counts as dead.
+        cluster: ClusterName,
+        /// The drill.
+        record: Option<Box<StoredDrill>>,
     },
     /// The operator's order about a cluster, given in this one.
     Evacuation {

@@ -53,7 +53,7 @@ use pods::Pods;
 use policies::Policies;
 use remote_pods::RemotePods;
 use routing::Routing;
-use services::Services;
+use services::{Drills, Services};
 
 pub use absence::ABSENCE_GRACE_MS;
 pub use addresses::IPCACHE_WANTED_MAX;
@@ -102,6 +102,7 @@ pub struct Model {
     keeps_measured: bool,
     /// Nodes that are dead by probes. [`Nodes`] has the indexes of those that have one.
     dead_nodes: DeadNodes,
+    drills: Drills,
     /// Clusters by their round trip, the nearest first.
     nearest: Vec<Box<str>>,
     /// TCP backends that refuse connections.
@@ -151,6 +152,7 @@ impl Model {
             measured: HashMap::new(),
             keeps_measured: true,
             dead_nodes: DeadNodes::default(),
+            drills: Drills::default(),
             nearest: Vec::new(),
             refusing: BTreeSet::new(),
             ejected: Ejected::new(),
@@ -176,6 +178,7 @@ impl Model {
         self.routing.begin_listing();
         self.services.begin_listing(&self.actual);
         self.workloads.clear();
+        self.drills.order = None;
         self.policies = Policies::default();
         self.tracing = tracing::Tracing::default();
         self.egress = Egress::default();
@@ -285,6 +288,7 @@ impl Model {
                     }
                 }
             }
+            Change::Drill { cluster, record } => self.apply_drill(cluster, record),
             Change::Evacuation {
                 cluster,
                 is_ordered,

@@ -16,6 +16,8 @@ metrics! {
         path_black_hole: Gauges,
         /// 1 for each node that does not answer this one any more; its backends get no new connections
         dead_nodes: Gauges,
+        /// 1 while a failover drill makes services on this node treat the `cluster` as dead
+        drill_active: Gauges,
         /// Median round trip from this node to the nodes of each `cluster`
         cluster_round_trip_seconds: Family<Labels, Gauge<f64, AtomicU64>>,
     }

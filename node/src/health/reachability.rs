@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
-use clustermesh_api::v1::{self, ReachabilityReport};
-use clustermesh_node_core::health::reachability::knocks::TcpProbe;
+use clustermesh_api::v1::{self, DrillReport, ReachabilityReport};
+use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_node_core::lb::nearest::Nearest;
 use clustermesh_process::{Drain, Stopwatch};
@@ -20,6 +20,7 @@ use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::drill::Drills;
 use super::metrics::HealthMetrics;
 use crate::base::channels::send_if_new;
 use crate::base::metrics::{label, node_labels};
@@ -48,7 +49,7 @@ const NAMED_MAX: usize = 10;
 /// recover sooner.
 const GONE_AFTER_MS: u64 = 5_000;
 /// Time limit for a node that was never heard to refuse a connection.
-const TCP_PROBE_WAIT: Duration = Duration::from_secs(1);
+const TCP_PROBE_WAIT: Duration = Duration::from_millis(TCP_PROBE_WAIT_MS);
 
 /// Nodes that have answered echo requests.
 pub(super) const KNOWN_NODES_FILE: &str = "known-nodes.json";
@@ -60,6 +61,8 @@ pub struct Liveness {
     pub dead_nodes: watch::Sender<DeadNodes>,
     /// Those of them that have been silent for so long that nothing should wait for them.
     pub gone_nodes: watch::Sender<DeadNodes>,
+    /// The findings of a running drill. Its dead nodes are not among those above.
+    drill: watch::Sender<Option<DrillReport>>,
 }
 
 /// Probes until the drain.
@@ -79,16 +82,12 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
     let mut applied = node.inputs.subscribe(&[Topic::Records]);
     // Each node has one at most.
     let mut tcp_probes = FuturesUnordered::new();
-    let mut task = Task {
-        core: Reachability::new(interval_ms, rand::random(), known),
+    let mut task = Task::new(
+        Reachability::new(interval_ms, rand::random(), known),
         node,
         liveness,
         metrics,
-        clock: Stopwatch::start(),
-        unstored: None,
-        nearest: Nearest::default(),
-        refresh_from: Instant::now(),
-    };
+    );
     let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut asks = tokio::time::interval(TICK);
     asks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -104,7 +103,8 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
                 for knock in task.ask(&echo, own) {
                     tcp_probes.push(tcp_probe(knock, own));
                 }
-                asks.reset_after(Duration::from_millis(task.core.pause_ms(task.clock.now_ms())));
+                let pause_ms = task.drills.poll().min(task.core.pause_ms(task.clock.now_ms()));
+                asks.reset_after(Duration::from_millis(pause_ms));
             }
             Ok(()) = changes.changed() => task.refresh(),
             // A change that comes earlier is read after a later tick.
@@ -112,6 +112,8 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
             () = refreshes.tick() => task.refresh(),
         }
     }
+    // The maps outlive the agent.
+    task.drills.end("the agent stops");
     task.store();
 }
 
@@ -125,8 +127,12 @@ pub fn report(
         return None;
     }
     let dead = liveness.dead_nodes.borrow().clone();
+    let drill = liveness.drill.borrow().clone();
     if dead.is_empty() {
-        return Some(ReachabilityReport::default());
+        return Some(ReachabilityReport {
+            drill,
+            ..ReachabilityReport::default()
+        });
     }
     let model = reconciler.model();
     let mut by_cluster: BTreeMap<&str, v1::DeadNodes> = BTreeMap::new();
@@ -152,6 +158,7 @@ pub fn report(
     Some(ReachabilityReport {
         dead: by_cluster.into_iter().map(complete).collect(),
         services_without_others: services.unwrap_or_default(),
+        drill,
     })
 }
 
@@ -160,6 +167,7 @@ struct Task {
     liveness: Liveness,
     metrics: HealthMetrics,
     core: Reachability,
+    drills: Drills,
     nearest: Nearest,
     clock: Stopwatch,
     /// Time since which there is a change that is not stored.
@@ -169,6 +177,22 @@ struct Task {
 }
 
 impl Task {
+    fn new(core: Reachability, node: Node, liveness: Liveness, metrics: HealthMetrics) -> Self {
+        let clock = Stopwatch::start();
+        let (report, active) = (liveness.drill.clone(), metrics.drill_active.clone());
+        Self {
+            drills: Drills::new(node.clone(), report, active, clock),
+            core,
+            node,
+            liveness,
+            metrics,
+            clock,
+            unstored: None,
+            nearest: Nearest::default(),
+            refresh_from: Instant::now(),
+        }
+    }
+
     /// Reads the present nodes.
     fn refresh(&mut self) {
         let begun = Instant::now();
@@ -185,6 +209,7 @@ impl Task {
         else {
             return;
         };
+        self.drills.refresh(&self.core, &targets);
         let now_ms = self.clock.now_ms();
         self.core.set_targets(targets, now_ms);
         // The model may have been replaced.
@@ -335,16 +360,12 @@ mod tests {
 
     fn task(fixture: &Fixture) -> Task {
         let known = fixture.files.read_or_default(KNOWN_NODES_FILE).unwrap();
-        Task {
-            core: Reachability::new(300, 7, known),
-            node: fixture.node.clone(),
-            liveness: fixture.health.liveness.clone(),
-            metrics: fixture.health.metrics.clone(),
-            clock: Stopwatch::start(),
-            unstored: None,
-            nearest: Nearest::default(),
-            refresh_from: Instant::now(),
-        }
+        Task::new(
+            Reachability::new(300, 7, known),
+            fixture.node.clone(),
+            fixture.health.liveness.clone(),
+            fixture.health.metrics.clone(),
+        )
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use clustermesh_api::manifest::{
-    BgpPasswordSpec, ProxyCertificateSpec, ProxyGatewaySpec, ProxyPasswordFileSpec, ProxyRouteSpec,
-    ServiceSpec, WorkloadSpec,
+    BgpPasswordSpec, DrillSpec, ProxyCertificateSpec, ProxyGatewaySpec, ProxyPasswordFileSpec,
+    ProxyRouteSpec, ServiceSpec, WorkloadSpec,
 };
 use schemars::JsonSchema;
 
@@ -65,6 +65,7 @@ fn add_rows(page: &mut String, path: &str, schema: &Value) {
 fn the_reference_of_fields_is_current() {
     let mut kinds = vec![
         ("BGPPassword", spec_of::<BgpPasswordSpec>()),
+        ("Drill", spec_of::<DrillSpec>()),
         ("ProxyCertificate", spec_of::<ProxyCertificateSpec>()),
         ("ProxyGateway", spec_of::<ProxyGatewaySpec>()),
         ("ProxyPasswordFile", spec_of::<ProxyPasswordFileSpec>()),

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_PEERS, MAX_SERVICES_NAMED, MAX_SESSIONS};
+use clustermesh_api::limits::{
+    MAX_DEAD_NODES_NAMED, MAX_DRILL_SERVICES_NAMED, MAX_PEERS, MAX_SERVICES_NAMED, MAX_SESSIONS,
+};
 use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::v1::{ReachabilityReport, ReportApplied, SendingReport};
 use clustermesh_raft::ReplicaId;
@@ -399,6 +401,13 @@ fn bounded(mut told: ReachabilityReport) -> ReachabilityReport {
     let services = &mut told.services_without_others;
     services.retain(|name| name.len() <= 2 * MAX_NAME_BYTES);
     services.truncate(MAX_SERVICES_NAMED);
+    if let Some(drill) = &mut told.drill {
+        drill
+            .stranded
+            .retain(|name| name.len() <= 2 * MAX_NAME_BYTES);
+        drill.stranded.truncate(MAX_DRILL_SERVICES_NAMED);
+        drill.stranded.shrink_to_fit();
+    }
     told
 }
 
@@ -501,11 +510,16 @@ mod tests {
             reachability: Some(ReachabilityReport {
                 dead: (0..2_000).map(|number| of(format!("c{number}"))).collect(),
                 services_without_others: vec!["x".repeat(9_000), "shop/web".into()],
+                drill: Some(clustermesh_api::v1::DrillReport {
+                    stranded: vec!["shop/web".into(); 9_000],
+                    ..Default::default()
+                }),
             }),
             ..ReportApplied::default()
         });
         let told = registry.report("w1").unwrap().reachability.unwrap();
         assert_eq!(told.dead.len(), MAX_PEERS + 1);
+        assert_eq!(told.drill.unwrap().stranded.len(), MAX_DRILL_SERVICES_NAMED);
         let named: usize = told.dead.iter().map(|of| of.nodes.len()).sum();
         assert_eq!(named, MAX_DEAD_NODES_NAMED);
         assert_eq!(told.services_without_others, ["shop/web"]);

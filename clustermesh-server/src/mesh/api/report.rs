@@ -4,11 +4,11 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
 use clustermesh_api::v1::{
-    EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
+    DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
 };
 use clustermesh_core::State;
 use clustermesh_mesh::evacuation::evacuations;
-use clustermesh_mesh::{Reader, prefix_end};
+use clustermesh_mesh::{Reader, drill, prefix_end};
 
 use super::Shared;
 use crate::mesh::reader::StateReader;
@@ -65,8 +65,21 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         peers,
         nodes,
         evacuations: evacuated(shared),
+        drill: running_drill(shared),
         ..MeshStatusResponse::default()
     }
+}
+
+fn running_drill(shared: &Shared) -> Option<DrillStatus> {
+    let stored = shared
+        .store
+        .read(|state| drill::running(&StateReader(state)))?;
+    Some(DrillStatus {
+        cluster: stored.object.metadata.name,
+        nodes: stored.object.spec.nodes.into_iter().collect(),
+        duration_seconds: stored.object.spec.duration_seconds,
+        since_unix_ms: stored.status.since_unix_ms,
+    })
 }
 
 /// Clusters that get no new connections.

@@ -4,6 +4,7 @@
 mod backends;
 mod clients;
 mod doubt;
+mod drill;
 mod long;
 mod moved;
 mod paths;

@@ -102,6 +102,13 @@ impl Decoder {
         record: Option<StoredManifest>,
     ) -> Change {
         match kind {
+            ManifestKind::Drill => Change::Drill {
+                cluster: self.name_of(&name),
+                record: match record {
+                    Some(StoredManifest::Drill(drill)) => Some(Box::new(drill)),
+                    _ => None,
+                },
+            },
             ManifestKind::Evacuation => Change::Evacuation {
                 cluster: self.name_of(&name),
                 is_ordered: record.is_some(),

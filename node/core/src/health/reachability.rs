@@ -12,6 +12,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+pub mod drill;
 pub mod gateways;
 pub mod knocks;
 mod round_trips;
@@ -188,7 +189,7 @@ impl Life {
     };
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Node {
     address: IpAddr,
     is_needed: bool,
@@ -332,7 +333,7 @@ impl Node {
 }
 
 /// The state of all other nodes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reachability {
     interval_ms: u64,
     patience: Patience,

@@ -32,7 +32,7 @@ const POD_CIDR_V6_BITS_MIN: u8 = 16;
 pub(super) struct Nodes {
     pub(super) by_name: HashMap<(SourceId, Box<str>), Node>,
     /// Names of the nodes that have an index of their own.
-    names: HashMap<u32, Box<str>>,
+    pub(super) names: HashMap<u32, Box<str>>,
     /// The nodes that have each WireGuard key. Nodes with the same key cannot be told apart.
     pub(super) keys: KeyHolders,
     /// Underlay address, as the cluster's address records name it, to index.

@@ -1,6 +1,7 @@
 //! Services: declarations joined with the backends of every accepted cluster.
 
 mod cluster_ips;
+mod drill;
 mod ejected;
 mod frontends;
 mod imports;
@@ -30,6 +31,7 @@ use crate::records::{
     Condition, EndpointGroup, ServiceDeclaration, ServiceName, SliceRecord, Zone,
 };
 
+pub(super) use drill::Drills;
 use frontends::usable;
 pub use resets::Resets;
 pub use seen::SeenBackend;

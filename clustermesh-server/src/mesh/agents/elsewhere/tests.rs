@@ -43,6 +43,7 @@ fn another_replica_knows_sessions_reports_and_ends() {
         encryption: Some(encryption.clone()),
         reachability: Some(ReachabilityReport {
             services_without_others: vec!["shop/web".into()],
+            drill: None,
             ..Default::default()
         }),
         sending: Some(SendingReport {

@@ -8,6 +8,8 @@ use std::net::IpAddr;
 
 use super::{EAGER_MAX, Life, NodeName, Reachability, SPARE_INTERVALS};
 
+/// Time limit for a node to refuse the connection, milliseconds.
+pub const TCP_PROBE_WAIT_MS: u64 = 1_000;
 /// TCP probes in a row without a sign of life that make a death.
 const LOST_MIN: u32 = 3;
 /// Unanswered echo requests before the first TCP probe.
@@ -25,11 +27,11 @@ pub struct TcpProbe {
 }
 
 /// The state of these TCP probes for one node.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct TcpProbeState {
     /// `None`: the node may refuse nothing.
     pub(super) door: Option<IpAddr>,
-    is_running: bool,
+    pub(super) is_running: bool,
     due_ms: u64,
     lost: u32,
 }

@@ -11,7 +11,7 @@ const SAMPLES_MAX: usize = 9;
 const SAMPLES_MIN: usize = 5;
 
 /// The times of a node's latest answers, milliseconds.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Samples {
     latest_ms: [u16; SAMPLES_MAX],
     count: usize,

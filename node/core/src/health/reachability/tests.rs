@@ -323,3 +323,49 @@ fn a_process_may_rest_while_all_nodes_answer_and_learns_of_a_death_as_soon() {
         assert!(world.now_ms - begun_ms < 2_000);
     }
 }
+
+fn drill_of(cluster: &str, world: &World) -> drill::Drill {
+    let order = drill::Order {
+        cluster: cluster.into(),
+        since_unix_ms: 1,
+        duration_seconds: 10,
+    };
+    drill::Drill::new(order, &world.core, drill::Usage::default(), world.now_ms)
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::prelude::ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn a_drill_finds_each_node_dead_when_an_outage_would(nodes in 1..80_u16, round_trip_ms in 0..400_u64, before_ms in 2_000..4_000_u64) {
+        let mut world = World::new(nodes, round_trip_ms);
+        world.run(before_ms, |_, _| true);
+        let (mut drill, mut of_other) = (drill_of("west", &world), drill_of("north", &world));
+        let begun_ms = world.now_ms;
+        world.answers.clear();
+        while !drill.is_over(world.now_ms) {
+            world.tick(|_, _| false);
+            drill.poll(world.now_ms);
+            of_other.poll(world.now_ms);
+            assert_eq!(drill.dead(), world.core.dead());
+            assert!(of_other.dead().is_empty());
+        }
+        assert_eq!(drill.dead().iter().count(), usize::from(nodes));
+        assert_eq!(world.now_ms - begun_ms, 10_000);
+    }
+}
+
+#[test]
+fn a_drill_finds_a_node_that_never_answered_only_by_tcp_probes() {
+    let mut drill = drill_of("west", &World::new(0, 0));
+    let with_door = Target {
+        door: Some(address(0)),
+        ..target(1, true)
+    };
+    drill.set_targets(&[with_door, target(2, true)], 0);
+    for now_ms in (0..10_000).step_by(50) {
+        drill.poll(now_ms);
+        assert!(now_ms > 4_000 || drill.dead().is_empty());
+    }
+    assert_eq!(Vec::from_iter(drill.dead().iter()), [("west", "w1")]);
+}

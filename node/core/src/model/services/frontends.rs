@@ -191,6 +191,7 @@ impl Model {
                 "no address record of that cluster names it".to_owned(),
             );
         }
+        self.mark_drilled(&mut choices);
         choices
     }
 

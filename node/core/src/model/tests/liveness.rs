@@ -211,3 +211,49 @@ fn nodes_with_backends_of_declared_services_are_needed() {
     assert_eq!(seen, [("e2", true), ("w1", true), ("w2", false)]);
     assert_eq!(targets[0].address, parse("10.1.1.1"));
 }
+
+#[test]
+fn a_drill_moves_a_service_only_while_a_living_backend_takes_over() {
+    let mut changes = two_clusters();
+    changes.push(slice("east", "web-e", &[("10.1.1.4", Ready)]));
+    let mut model = listed(changes, Tables::default());
+    settle(&mut model);
+    let usage = |model: &Model| {
+        let usage = model.usage_of(&"west".into(), model.actual());
+        (usage.services.len(), usage.is_failing_over)
+    };
+    assert_eq!(usage(&model), (1, true));
+    // Node names repeat in other clusters.
+    model.set_drilled_nodes(dead(&[("west", "w1"), ("west", "e2")]));
+    assert_eq!(usage(&model), (1, true), "the maps have not followed");
+    settle(&mut model);
+    assert_eq!(backends(&model, VIP), ["10.1.1.4"]);
+    assert_eq!(usage(&model), (0, false));
+    assert!(!model.is_on_dead_node(parse("10.2.0.4")));
+    model.set_dead_nodes(&dead(&[("east", "e2")]));
+    settle(&mut model);
+    assert_eq!(backends(&model, VIP), ["10.2.0.4"]);
+    assert_eq!(usage(&model), (1, false));
+    assert_eq!(model.services_on_dead_nodes().count(), 0);
+}
+
+#[test]
+fn a_drill_starts_once_on_its_nodes_and_never_from_a_listing() {
+    let drill = |node: &str| {
+        let json = serde_json::json!({"apiVersion": "clustermesh.io/v1", "kind": "Drill", "metadata": {"name": "west"},
+            "spec": {"nodes": [node], "durationSeconds": 5}, "status": {}});
+        Change::Drill {
+            cluster: "west".into(),
+            record: serde_json::from_value(json).unwrap(),
+        }
+    };
+    let mut model = listed(vec![drill("e1")], Tables::default());
+    assert!(model.drill().is_some() && model.take_new_drill().is_none());
+    model.apply(drill("e2"));
+    assert!(model.drill().is_none() && model.take_new_drill().is_none());
+    model.apply(drill("e1"));
+    assert!(model.take_new_drill().is_some() && model.take_new_drill().is_none());
+    model.begin_listing();
+    model.end_listing();
+    assert!(model.drill().is_none());
+}
