@@ -5,6 +5,7 @@ pub(crate) mod cni;
 pub mod command;
 pub mod servers;
 pub(crate) mod session;
+pub(crate) mod stale_addresses;
 pub(crate) mod stream;
 pub mod uninstall;
 pub(crate) mod workloads;

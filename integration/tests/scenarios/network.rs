@@ -25,5 +25,6 @@ mod remote_pods;
 mod repair;
 mod service_routes;
 mod sidecars;
+mod stale_addresses;
 mod underlay;
 mod world;

@@ -12,7 +12,7 @@ use super::handles::Handles;
 use super::local_api::AgentService;
 use crate::base::root_socket::serve_grpc;
 use crate::control::cni::CniService;
-use crate::control::{chaining, servers, session};
+use crate::control::{chaining, servers, session, stale_addresses};
 use crate::endpoints::readiness;
 
 /// Starts the tasks. They end with the drain.
@@ -34,6 +34,9 @@ pub(super) fn start(
     if node.config.chaining.enabled {
         drain.spawn("chaining", chaining::run(cni.clone(), drain.clone()));
     }
+    let cleaning =
+        stale_addresses::run(node.clone(), Arc::clone(&handles.endpoints), drain.clone());
+    drain.spawn("stale-addresses", cleaning);
     let agent = AgentService {
         node: node.clone(),
         attach_mode: handles.attach_mode,

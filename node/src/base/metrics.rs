@@ -34,6 +34,8 @@ metrics! {
         warnings: Gauge,
         /// Pods of the first CNI plugin that are not adopted, and faults of its configuration; see `clustermesh-node status`
         chaining_faults: Gauge,
+        /// Addresses of deleted pods that no other Workload gets, because the server's records may still name them
+        stale_addresses: Gauge,
         /// 1 while programs and maps of an earlier layout are in use
         takeover_pending: Gauge,
         /// Time of one round of map calls

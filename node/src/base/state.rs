@@ -326,14 +326,14 @@ mod tests {
         };
         let mut stored = StoredEndpoints::default();
         stored.ipam.set_ranges("10.1.0.0/24".parse().ok(), None);
-        let given = stored.ipam.allocate(&attachment, 7).unwrap();
+        let given = stored.ipam.allocate(&attachment, "w", 7).unwrap();
         StateFiles::open(dir.path())
             .unwrap()
             .store_endpoints(&stored)
             .unwrap();
         let mut read = StateFiles::open(dir.path()).unwrap().endpoints().unwrap();
         assert_eq!(read, stored);
-        assert_eq!(read.ipam.allocate(&attachment, 8).unwrap(), given);
+        assert_eq!(read.ipam.allocate(&attachment, "w", 8).unwrap(), given);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod chained;
 mod sidecar;
+mod stale;
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -96,6 +97,8 @@ pub struct Endpoints {
     /// The Workload that the machine itself represents, if any.
     machine: Option<MachineWorkload>,
     stored: tokio::sync::Mutex<StoredEndpoints>,
+    /// Held while conntrack entries are deleted. It is taken after `stored`.
+    flushing: tokio::sync::Mutex<()>,
     /// List for other tasks, replaced after each change.
     shown: watch::Sender<Arc<Vec<StoredEndpoint>>>,
 }
@@ -118,6 +121,7 @@ impl Endpoints {
             handle,
             machine,
             stored: tokio::sync::Mutex::new(stored),
+            flushing: tokio::sync::Mutex::default(),
             shown,
         })
     }
@@ -165,6 +169,7 @@ impl Endpoints {
                         "endpoint is gone: its interface was removed while no agent ran"
                     );
                     next.ipam.release(&endpoint.attachment, unix_ms());
+                    stale::mark(&mut next, &endpoint);
                 }
             }
         }
@@ -293,12 +298,14 @@ impl Endpoints {
         }
         check_ports(&stored.endpoints, &request.host_ports)?;
         let mut next = stored.clone();
-        if let Err(error) = next.ipam.allocate(&request.attachment, unix_ms()) {
-            // The allocator has learnt how long released addresses must still rest.
-            stored.ipam = next.ipam;
-            return Err(error.into());
-        }
+        let workload = request.workload.to_string();
+        let addresses = next
+            .ipam
+            .allocate(&request.attachment, &workload, unix_ms());
+        // The allocator has learnt how long released addresses must still rest.
+        let addresses = addresses.inspect_err(|_| stored.ipam = next.ipam.clone())?;
         self.store(&next).await?;
+        self.reuse(next.ipam.take_stale(&addresses)).await?;
         match self.attach(&request, &next).await {
             Ok(endpoint) => {
                 next.endpoints.push(endpoint.clone());
@@ -308,6 +315,7 @@ impl Endpoints {
             }
             Err(error) => {
                 next.ipam.release(&request.attachment, unix_ms());
+                next.ipam.mark_stale(&addresses, &workload);
                 if let Err(state) = self.store(&next).await {
                     warn!(error = %state, "an address of a failed ADD stays allocated until the next start");
                 }
@@ -428,6 +436,9 @@ impl Endpoints {
         let mut next = stored.clone();
         next.endpoints.retain(|e| &e.attachment != attachment);
         next.ipam.release(attachment, unix_ms());
+        if let Some(held) = &held {
+            stale::mark(&mut next, held);
+        }
         self.store(&next).await?;
         self.commit(stored, next);
         Ok(())

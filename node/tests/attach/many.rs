@@ -128,9 +128,9 @@ fn a_range_that_is_used_up_is_named_and_disturbs_no_container() {
     };
     refused("10.1.0.0/29 is exhausted: 3 addresses in use");
     assert!(machine.ping("10.1.0.6").status.success());
-    // An address rests for a minute before another container gets it.
+    // No server confirms that its records have dropped the address.
     assert!(containers.call(&machine, "DEL", 0).0);
-    refused("2 addresses in use, 1 released");
+    refused("2 addresses in use, 0 released less than 5 s ago, 1 of deleted pods");
     assert_eq!(endpoints(&machine).len(), 2);
 }
 

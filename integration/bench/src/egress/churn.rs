@@ -21,7 +21,7 @@ use clustermesh_integration::scenario::{NAMESPACE, workload};
 
 const CONNECTIONS: u64 = 1_000_000;
 const PODS: usize = 500;
-/// A node has 251 addresses, and each rests for a minute after its pod has ended.
+/// A node has 251 addresses, and each rests for up to a minute after its pod has ended.
 const POD_EVERY: Duration = Duration::from_millis(260);
 /// Length of one run of the client, milliseconds.
 const RUN_MILLIS: &str = "2000";

@@ -1,5 +1,8 @@
 //! Addresses of local pods: which are given out, to whom, and which must rest.
 //!
+//! The address of a deleted pod is *stale* while records or conntrack entries may still name it. Then it rests, so that other
+//! nodes and clusters learn of that.
+//!
 //! The caller stores [`Ipam`] durably before it uses what [`Ipam::allocate`] gave.
 
 use std::collections::{BTreeMap, HashSet};
@@ -14,8 +17,10 @@ pub const OFFSET_ROUTER: u32 = 1;
 pub const OFFSET_HEALTH: u32 = 2;
 /// Place of the first pod; the one before is kept for later use.
 pub const OFFSET_FIRST_POD: u32 = 4;
-/// An address is not given out again for so long after its release, milliseconds.
+/// An address rests for so long while its range has others, milliseconds.
 pub const REUSE_AFTER_MS: u64 = 60_000;
+/// Shortest rest, milliseconds. Records reach other clusters within a fraction of it.
+pub const REST_MIN_MS: u64 = 5_000;
 /// Addresses of one range that are given out, however large it is.
 pub const ADDRESSES_PER_RANGE_MAX: u32 = 1 << 16;
 
@@ -31,10 +36,11 @@ pub struct Attachment {
 /// Why an address could not be given out.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IpamError {
-    /// Every address of the range is in use or resting.
+    /// Every address of the range is in use, resting or stale.
     #[error(
-        "pod CIDR {cidr} is exhausted: {used} addresses in use, {resting} released less than {} s ago",
-        REUSE_AFTER_MS / 1000
+        "pod CIDR {cidr} is exhausted: {used} addresses in use, {resting} released less than {} s ago, {stale} of deleted pods \
+         that the server's records may still name",
+        REST_MIN_MS / 1000
     )]
     Exhausted {
         /// The range.
@@ -43,6 +49,8 @@ pub enum IpamError {
         used: usize,
         /// Addresses that rest.
         resting: usize,
+        /// Addresses that are stale.
+        stale: usize,
     },
     /// The node has no pod CIDR.
     #[error("this node has no pod CIDR yet: it gets one with its first session to the server")]
@@ -58,8 +66,11 @@ pub struct Ipam {
     pub cidr_v6: Option<IpNetwork>,
     #[serde(with = "as_list")]
     allocations: BTreeMap<Attachment, Vec<IpAddr>>,
-    /// Address → wall clock of its release, milliseconds since 1970.
+    /// Address → wall clock at which its rest began, milliseconds since 1970.
     released: BTreeMap<IpAddr, u64>,
+    /// Stale address → namespace and name of the Workload that had it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    stale: BTreeMap<IpAddr, String>,
     next_v4: u32,
     next_v6: u32,
 }
@@ -73,22 +84,23 @@ impl Ipam {
 
     /// The addresses of an attachment: those that it has, or new ones, one of each family.
     ///
+    /// A stale address goes only to the `workload` that had it, so that pods can restart while the server is down.
+    ///
     /// # Errors
     /// No range, or no free address in one; nothing is allocated then.
     pub fn allocate(
         &mut self,
         attachment: &Attachment,
+        workload: &str,
         now_ms: u64,
     ) -> Result<Vec<IpAddr>, IpamError> {
         if let Some(held) = self.allocations.get(attachment) {
             return Ok(held.clone());
         }
-        self.released.retain(|_, at| {
-            // The clock was set back: how long it has rested is not known, so it rests from now on.
-            *at = (*at).min(now_ms);
-            now_ms - *at < REUSE_AFTER_MS
-        });
-        let picked = self.ranges().map(|range| self.pick(range));
+        self.end_rests(now_ms);
+        let picked = self
+            .ranges()
+            .map(|range| self.pick(range, workload, now_ms));
         let picked = picked.collect::<Result<Vec<_>, _>>()?;
         if picked.is_empty() {
             return Err(IpamError::NoRange);
@@ -99,6 +111,7 @@ impl Ipam {
                 IpAddr::V4(_) => self.next_v4 = offset + 1,
                 IpAddr::V6(_) => self.next_v6 = offset + 1,
             }
+            self.released.remove(&ip);
             addresses.push(ip);
         }
         self.allocations
@@ -106,13 +119,46 @@ impl Ipam {
         Ok(addresses)
     }
 
-    /// Releases an attachment's addresses, and returns them. They rest for [`REUSE_AFTER_MS`].
+    /// Releases an attachment's addresses, and returns them. Their rest begins.
     pub fn release(&mut self, attachment: &Attachment, now_ms: u64) -> Vec<IpAddr> {
         let addresses = self.allocations.remove(attachment).unwrap_or_default();
         for ip in &addresses {
             self.released.insert(*ip, now_ms);
         }
         addresses
+    }
+
+    /// Notes that a pod of `workload` had these addresses. They may be from another allocator.
+    pub fn mark_stale(&mut self, addresses: &[IpAddr], workload: &str) {
+        self.stale
+            .extend(addresses.iter().map(|ip| (*ip, workload.to_owned())));
+    }
+
+    /// The stale addresses.
+    pub fn stale(&self) -> impl Iterator<Item = IpAddr> {
+        self.stale.keys().copied()
+    }
+
+    /// Notes that a pod has these addresses again. Returns those that were stale.
+    pub fn take_stale(&mut self, addresses: &[IpAddr]) -> HashSet<IpAddr> {
+        let all = addresses.iter().copied();
+        all.filter(|ip| self.stale.remove(ip).is_some()).collect()
+    }
+
+    /// Notes that nothing names these stale addresses any more. Their rest begins anew.
+    pub fn mark_clean(&mut self, addresses: &[IpAddr], now_ms: u64) {
+        self.end_rests(now_ms);
+        let clean = self.take_stale(addresses);
+        self.released
+            .extend(clean.into_iter().map(|ip| (ip, now_ms)));
+    }
+
+    fn end_rests(&mut self, now_ms: u64) {
+        self.released.retain(|_, at| {
+            // The clock was set back: how long it has rested is not known, so it rests from now on.
+            *at = (*at).min(now_ms);
+            now_ms - *at < REUSE_AFTER_MS
+        });
     }
 
     /// Checks addresses that another allocator has given to one pod.
@@ -171,7 +217,13 @@ impl Ipam {
     }
 
     /// The next free offset and address after the last allocation, so that reuse is as late as possible.
-    fn pick(&self, range: IpNetwork) -> Result<(u32, IpAddr), IpamError> {
+    /// If all rest, it is the one that has rested longest.
+    fn pick(
+        &self,
+        range: IpNetwork,
+        workload: &str,
+        now_ms: u64,
+    ) -> Result<(u32, IpAddr), IpamError> {
         let in_use: HashSet<IpAddr> = self.allocations.values().flatten().copied().collect();
         let end = usable_end(range);
         let span = end.saturating_sub(OFFSET_FIRST_POD);
@@ -181,18 +233,33 @@ impl Ipam {
             self.next_v6
         };
         let start = next.max(OFFSET_FIRST_POD) - OFFSET_FIRST_POD;
+        let mut rested = Vec::new();
         for step in 0..span {
             let offset = OFFSET_FIRST_POD + start.wrapping_add(step) % span;
-            let free = |ip: &IpAddr| !in_use.contains(ip) && !self.released.contains_key(ip);
-            if let Some(ip) = nth(range, offset).filter(free) {
-                return Ok((offset, ip));
+            let Some(ip) = nth(range, offset).filter(|ip| !in_use.contains(ip)) else {
+                continue;
+            };
+            match (self.released.get(&ip), self.stale.get(&ip)) {
+                (None, last) if last.is_none_or(|last| last == workload) => {
+                    return Ok((offset, ip));
+                }
+                (Some(at), None) if now_ms - at >= REST_MIN_MS => rested.push((*at, offset, ip)),
+                _ => {}
             }
         }
+        if let Some((_, offset, ip)) = rested.into_iter().min() {
+            return Ok((offset, ip));
+        }
+        let resting = self
+            .released
+            .keys()
+            .filter(|ip| !self.stale.contains_key(ip));
         let is_inside = |ip: &&IpAddr| range.contains(**ip);
         Err(IpamError::Exhausted {
             cidr: range,
             used: in_use.iter().filter(is_inside).count(),
-            resting: self.released.keys().filter(is_inside).count(),
+            resting: resting.filter(is_inside).count(),
+            stale: self.stale.keys().filter(is_inside).count(),
         })
     }
 }

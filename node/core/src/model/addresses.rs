@@ -89,6 +89,9 @@ impl Model {
     ) {
         let key = ipcache_key(prefix);
         let Some(owner) = owner else {
+            if self.wanted.ipcache.contains_key(&key) {
+                self.note_deleted(prefix.ip());
+            }
             self.drop_key(key, source, Origin::Record(None));
             return;
         };

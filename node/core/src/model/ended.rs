@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use super::Model;
+use super::{Model, addresses::IPCACHE_WANTED_MAX};
 
 /// Addresses that endpoints of this node have, or had. The allocator bounds how many there are.
 #[derive(Default)]
@@ -12,6 +12,8 @@ pub(super) struct OwnPods {
     ended: HashSet<IpAddr>,
     /// Backends on other nodes that have no pod, as these nodes say.
     absent: HashSet<IpAddr>,
+    /// Addresses of pods on other nodes whose records were deleted.
+    deleted: HashSet<IpAddr>,
 }
 
 impl Model {
@@ -39,6 +41,30 @@ impl Model {
         let changed = &self.own_pods.absent ^ &absent;
         self.own_pods.absent = absent;
         self.services.mark_changed_backends(&changed)
+    }
+
+    /// Returns those of the addresses that no record gives to a pod or lists as a backend.
+    #[must_use]
+    pub fn unrecorded(&self, mut addresses: HashSet<IpAddr>) -> HashSet<IpAddr> {
+        addresses.retain(|ip| self.source_of_pod(*ip).is_none());
+        if !addresses.is_empty() {
+            for backend in self.services.backends_in_use() {
+                addresses.remove(&backend);
+            }
+        }
+        addresses
+    }
+
+    pub(super) fn note_deleted(&mut self, address: IpAddr) {
+        // Only a model whose caller never takes them gets that far.
+        if self.own_pods.deleted.len() < IPCACHE_WANTED_MAX {
+            self.own_pods.deleted.insert(address);
+        }
+    }
+
+    /// Returns the addresses of other nodes' pods whose records were deleted since the last call.
+    pub fn take_deleted_pods(&mut self) -> HashSet<IpAddr> {
+        std::mem::take(&mut self.own_pods.deleted)
     }
 
     /// True if a pod had the address, and nobody has it now.

@@ -61,10 +61,15 @@ impl Endpoints {
             .filter(is_replaced)
             .cloned()
             .collect();
+        let is_same_pod = replaced.iter().any(|held| held.ifindex == endpoint.ifindex);
         for held in replaced {
             self.remove(&mut stored, &held.attachment).await?;
         }
         let mut next = stored.clone();
+        let stale = next.ipam.take_stale(&endpoint.addresses);
+        if !is_same_pod {
+            self.reuse(stale).await?;
+        }
         next.endpoints.push(endpoint.clone());
         // Stored first: the next start would detach the programs of a pod that it does not know.
         self.store(&next).await?;

@@ -73,3 +73,18 @@ fn a_backend_whose_node_has_no_such_pod_leaves_until_there_is_one() {
     settle(&mut model);
     assert_eq!(backends(&model, VIP), ["10.1.0.4", "10.1.1.4", "10.2.0.4"]);
 }
+
+#[test]
+fn an_address_is_recorded_until_its_pod_and_its_backends_are_gone() {
+    let mut model = listed(two_clusters(), Tables::default());
+    model.apply(pod("east", "10.1.1.9", 1 << 16 | 300, "192.0.2.2"));
+    let both = addresses(&["10.1.1.4", "10.1.1.9"]);
+    assert_eq!(model.unrecorded(both.clone()), addresses(&[]));
+    model.apply(no_pod("east", "10.1.1.4"));
+    model.apply(no_pod("east", "10.1.1.9"));
+    assert_eq!(model.unrecorded(both.clone()), addresses(&["10.1.1.9"]));
+    model.apply(slice("east", "web-e", &[]));
+    assert_eq!(model.unrecorded(both.clone()), both);
+    assert_eq!(model.take_deleted_pods(), both);
+    assert_eq!(model.take_deleted_pods(), addresses(&[]));
+}

@@ -1,0 +1,57 @@
+//! Frees the addresses of deleted pods once the records have dropped them.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clustermesh_node_core::endpoints::ipam::REST_MIN_MS;
+use clustermesh_process::Drain;
+use tracing::warn;
+
+use crate::contract::node::Node;
+use crate::endpoints::Endpoints;
+
+/// Shortest and longest pause between two passes.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+// Other nodes begin their pass before the address is used again.
+const _: () = assert!(PAUSE_MAX.as_secs() * 1_000 < REST_MIN_MS);
+/// A pause is this many times as long as the pass before it. In a large mesh, some pod ends all the time.
+const PAUSE_PER_PASS: u32 = 50;
+
+/// Runs until the drain.
+pub async fn run(node: Node, endpoints: Arc<Endpoints>, drain: Drain) {
+    let mut pause = PAUSE_MIN;
+    let unrecorded = |stale| {
+        // The first plugin does not wait for the records.
+        if node.config.chaining.enabled {
+            return stale;
+        }
+        let found = node.reconciler.read(|model| model.unrecorded(stale));
+        found.unwrap_or_default()
+    };
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = drain.draining() => return,
+        }
+        let started = Instant::now();
+        let remote = node
+            .reconciler
+            .model()
+            .as_mut()
+            .map_or_else(HashSet::new, |model| model.take_deleted_pods());
+        match endpoints.clean_stale(unrecorded, &remote).await {
+            Ok(left) => {
+                _ = node
+                    .metrics
+                    .stale_addresses
+                    .set(i64::try_from(left).unwrap_or(i64::MAX))
+            }
+            Err(error) => {
+                warn!(%error, "cannot delete the conntrack entries of deleted pods; this node's addresses stay unused until that works")
+            }
+        }
+        pause = (started.elapsed() * PAUSE_PER_PASS).clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+}
