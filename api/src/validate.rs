@@ -235,7 +235,7 @@ impl Claimant<'_> {
         within("addresses", node.ip_addresses.len(), MAX_ADDRESSES_PER_NODE)?;
         within(
             "pod CIDRs",
-            node.pod_cidrs().count(),
+            node.pod_cidrs().chain(node.pod_networks()).count(),
             MAX_POD_CIDRS_PER_NODE,
         )
     }

@@ -537,6 +537,12 @@ impl Config {
             if peer.allow_overlap
                 && let Some(cluster) = &self.cluster
             {
+                if !cluster.pod_networks.is_empty() {
+                    return Err((
+                        key("allow_overlap"),
+                        "addresses of cluster.pod_networks cannot be mapped".to_owned(),
+                    ));
+                }
                 // The peer's own id is not known yet.
                 StandIns::new(cluster.pod_cidrs(), cluster.id, cluster.id)
                     .map_err(|error| (key("allow_overlap"), error.to_string()))?;

@@ -21,6 +21,7 @@ pub(crate) fn settings() -> ClusterSettings {
         id: 1,
         split: IdentitySplit::Clusters255,
         pod_cidrs: vec![cidr("10.1.0.0/16"), cidr("fd01::/48")],
+        pod_networks: Vec::new(),
         node_mask_v4: 24,
         node_mask_v6: 64,
         service_cidrs: vec![cidr("10.96.1.0/24"), cidr("fd00:96:1::/112")],

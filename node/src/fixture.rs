@@ -212,6 +212,7 @@ impl Fixture {
             pod_cidr_v4: Some("10.1.1.0/24".parse().unwrap()),
             pod_cidr_v6: None,
             is_chained: false,
+            pod_networks: Vec::new(),
             cluster_pod_cidrs: vec!["10.1.0.0/16".parse().unwrap()],
             service_cidrs: vec!["10.101.0.0/16".parse().unwrap()],
         }

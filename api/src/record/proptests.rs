@@ -63,6 +63,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         reduced: true,
         other_addresses: vec![[192, 0, 2, 77].into()],
         chained: true,
+        pod_networks: vec![Cidr("172.30.0.0/16".parse().unwrap())],
         nat_address: Some([203, 0, 113, 7].into()),
         device_address: None,
         stand_in: true,
@@ -132,7 +133,10 @@ fn any_pair() -> impl Strategy<Value = IpIdentityPair> {
                 k8s_pod_name: names.2,
                 k8s_service_account: names.3,
                 named_ports,
-                extension: node.map(|node| IpExtension { node }),
+                extension: node.map(|node| IpExtension {
+                    node,
+                    outside_pod_cidr: true,
+                }),
             },
         )
 }

@@ -215,6 +215,7 @@ fn the_extension_of_an_address_names_its_machine() {
         "192.0.2.1".parse().ok(),
     );
     pair.extension = Some(IpExtension {
+        outside_pod_cidr: false,
         node: "w1".to_owned(),
     });
     let text = String::from_utf8(pair.encode().to_vec()).unwrap();

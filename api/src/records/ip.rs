@@ -89,6 +89,9 @@ pub struct NamedPort {
 pub struct IpExtension {
     /// Name of the machine that holds the address.
     pub node: String,
+    /// The address is in no pod CIDR of that machine, so only this record leads there.
+    #[serde(skip_serializing_if = "json::is_default")]
+    pub outside_pod_cidr: bool,
 }
 
 impl IpIdentityPair {

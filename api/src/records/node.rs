@@ -136,6 +136,9 @@ pub struct NodeExtension {
     /// Another CNI plugin gives its pods their addresses, and routes between the cluster's nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub chained: bool,
+    /// Networks from which its pods have single addresses, as in a VPC. Other hosts have addresses there too. The server sets them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pod_networks: Vec<Cidr>,
     /// The address from which its connections come, as the server sees it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nat_address: Option<IpAddr>,
@@ -266,6 +269,14 @@ impl Node {
             .chain(self.ipv6_alloc_cidr)
             .chain(self.ipv4_secondary_alloc_cidrs.iter().copied())
             .chain(self.ipv6_secondary_alloc_cidrs.iter().copied())
+    }
+
+    /// See [`NodeExtension::pod_networks`].
+    pub fn pod_networks(&self) -> impl Iterator<Item = Cidr> + '_ {
+        self.extension
+            .iter()
+            .flat_map(|own| &own.pod_networks)
+            .copied()
     }
 
     /// The end of the tunnel to this machine in one address family, chosen as Cilium does: InternalIP, then ExternalIP,

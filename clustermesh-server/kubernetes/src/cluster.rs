@@ -327,8 +327,9 @@ pub(crate) async fn facts(client: &Client, namespace: &str) -> Result<Facts> {
     Ok(Facts {
         name,
         id: value("id")?.parse::<u32>().context("id")?,
-        pod_cidrs: value("podCIDRs")?
-            .split(',')
+        pod_cidrs: std::iter::once(value("podCIDRs")?)
+            .chain(data.get("podNetworks"))
+            .flat_map(|list| list.split(','))
             .map(|cidr| {
                 cidr.trim()
                     .parse::<IpNetwork>()

@@ -2,6 +2,7 @@
 
 mod endpoint;
 mod node;
+mod pod_network;
 mod sync;
 mod underlay;
 mod wireguard;
@@ -215,6 +216,18 @@ pub enum ClaimError {
         /// Name.
         name: String,
     },
+    /// A pod cannot have a node's address.
+    #[error(
+        "node {node} may not claim {address} for a pod: it is the address of node {holder}. If that is gone, run `clustermesh delete node {holder}`"
+    )]
+    AddressOfNode {
+        /// The node that asks.
+        node: String,
+        /// The address.
+        address: IpAddr,
+        /// The node that has it.
+        holder: String,
+    },
     /// The address record belongs to another node.
     #[error("node {node} may not change {address}: it is held by node {holder}")]
     HeldByOther {
@@ -300,6 +313,7 @@ impl ClaimError {
             | Self::NotOwned { .. }
             | Self::ReservedAddress { .. }
             | Self::UnderlayUnseen { .. }
+            | Self::AddressOfNode { .. }
             | Self::HeldByOther { .. }
             | Self::OnlyItself { .. }
             | Self::PlacedElsewhere { .. }

@@ -195,7 +195,7 @@ mod tests {
                     Step::Address(ip, node) => {
                         let address: IpAddr = format!("10.1.0.{ip}").parse().unwrap();
                         let pair = |node: u8| IpIdentityPair {
-                            extension: Some(clustermesh_api::records::IpExtension { node: format!("n{node}") }),
+                            extension: Some(clustermesh_api::records::IpExtension { outside_pod_cidr: false, node: format!("n{node}") }),
                             ..IpIdentityPair::new(address, 70_000, None)
                         };
                         (format!("{OWN_ADDRESSES_PREFIX}{address}"), node.map(|node| pair(node).encode()))

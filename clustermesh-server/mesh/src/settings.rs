@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::IdentitySplit;
+use clustermesh_api::v1::Hello;
 use clustermesh_api::validate::{ClusterError, check_cluster};
 use ipnetwork::IpNetwork;
 
@@ -26,6 +27,8 @@ pub struct ClusterSettings {
     pub split: IdentitySplit,
     /// Ranges from which nodes get their pod CIDRs.
     pub pod_cidrs: Vec<IpNetwork>,
+    /// Networks from which another CNI plugin gives pods single addresses. Nodes and other hosts have addresses there too.
+    pub pod_networks: Vec<IpNetwork>,
     /// Prefix length of a node's IPv4 pod CIDR, bits.
     pub node_mask_v4: u8,
     /// Prefix length of a node's IPv6 pod CIDR, bits.
@@ -86,17 +89,23 @@ impl ClusterSettings {
     /// A bad name or id, overlapping ranges, or a node mask that does not fit its pod CIDR.
     pub fn checked(mut self) -> Result<Self, SettingsError> {
         check_cluster(&self.name, self.id, self.split)?;
-        let total = self.pod_cidrs.len() + self.service_cidrs.len();
+        let total = self.pod_cidrs.len() + self.service_cidrs.len() + self.pod_networks.len();
         if total > MAX_CIDRS_PER_CLUSTER {
             return Err(SettingsError::TooMany(total));
         }
-        for cidr in self.pod_cidrs.iter_mut().chain(&mut self.service_cidrs) {
+        for cidr in self
+            .pod_cidrs
+            .iter_mut()
+            .chain(&mut self.service_cidrs)
+            .chain(&mut self.pod_networks)
+        {
             *cidr = canonical(*cidr);
         }
         let all: Vec<_> = self
             .pod_cidrs
             .iter()
             .chain(&self.service_cidrs)
+            .chain(&self.pod_networks)
             .copied()
             .collect();
         for (index, a) in all.iter().enumerate() {
@@ -138,6 +147,15 @@ impl ClusterSettings {
         networks.any(|network| network.contains(address))
     }
 
+    /// The pod networks of a node. One whose pods have addresses of a pod CIDR has none.
+    #[must_use]
+    pub fn pod_networks_of(&self, hello: &Hello) -> &[IpNetwork] {
+        match hello.chained && hello.pod_cidrs_held.is_empty() {
+            true => &self.pod_networks,
+            false => &[],
+        }
+    }
+
     /// Pod CIDRs of one family, in the order of the settings.
     pub fn pod_cidrs(&self, family: Family) -> impl Iterator<Item = IpNetwork> + '_ {
         self.pod_cidrs
@@ -173,6 +191,7 @@ pub(crate) fn example() -> ClusterSettings {
         id: 1,
         split: IdentitySplit::Clusters255,
         pod_cidrs: vec!["10.1.0.0/16".parse().unwrap(), "fd01::/48".parse().unwrap()],
+        pod_networks: Vec::new(),
         node_mask_v4: 24,
         node_mask_v6: 64,
         service_cidrs: vec![

@@ -27,6 +27,9 @@ pub struct ClusterConfig {
     pub pod_cidr_v4: Option<Ipv4Network>,
     /// Range that nodes' IPv6 pod CIDRs are cut from.
     pub pod_cidr_v6: Option<Ipv6Network>,
+    /// Networks from which another CNI plugin gives pods single addresses, such as the subnets of a VPC.
+    #[serde(default)]
+    pub pod_networks: Vec<Ipv4Network>,
     /// Prefix length of a node's IPv4 pod CIDR.
     #[serde(default = "default_node_mask_size_v4")]
     pub node_mask_size_v4: u8,
@@ -82,6 +85,12 @@ impl ClusterConfig {
             split: IdentitySplit::try_from(self.max_connected_clusters)
                 .map_err(ClusterError::from)?,
             pod_cidrs: self.pod_cidrs().collect(),
+            pod_networks: self
+                .pod_networks
+                .iter()
+                .copied()
+                .map(IpNetwork::V4)
+                .collect(),
             node_mask_v4: self.node_mask_size_v4,
             node_mask_v6: self.node_mask_size_v6,
             service_cidrs: self.service_cidrs().collect(),
@@ -104,6 +113,11 @@ impl ClusterConfig {
                 _,
             ))) => "cluster.max_connected_clusters",
             SettingsError::Cluster(ClusterError::Number(_)) => "cluster.id",
+            SettingsError::Overlap(_, IpNetwork::V4(later))
+                if self.pod_networks.contains(later) =>
+            {
+                "cluster.pod_networks"
+            }
             SettingsError::Overlap(..) | SettingsError::TooMany(_) => "cluster.service_cidr",
             SettingsError::NodeMask { cidr, .. } if cidr.is_ipv4() => "cluster.node_mask_size_v4",
             SettingsError::NodeMask { .. } => "cluster.node_mask_size_v6",

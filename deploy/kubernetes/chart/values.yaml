@@ -6,6 +6,8 @@ cluster:
   # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); a second family
   # follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
   podCIDR: 10.244.0.0/16
+  # Behind aws-vpc-cni: the IPv4 subnets of the pods, separated by commas. `podCIDR` is then an unused range outside the VPC.
+  podNetworks: ""
 
 # The image of all pods, from `make image`
 image: clustermesh:latest

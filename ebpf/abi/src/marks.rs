@@ -132,6 +132,8 @@ pub const ROUTE_TABLE_INTERFACES_COUNT: u8 = 64;
 
 /// Priority of our routing rules: after the table of the host's own addresses (0), before the main table (32766).
 pub const RULE_PRIORITY: u32 = 3_000;
+/// Priority of the rule for [`ROUTE_TABLE_FIRST`] behind aws-vpc-cni: before its rules by mark (1024) and by source (1536).
+pub const RULE_PRIORITY_VPC: u32 = 1_000;
 /// Priority of the rule for [`ROUTE_TABLE_SIZES`]: directly before the main table, so that other programs' rules come first.
 pub const RULE_PRIORITY_SIZES: u32 = 32_765;
 
@@ -203,7 +205,11 @@ const _: () = {
         LAST_FREE_TABLE,
     );
     assert_disjoint_ranges(
-        &[(RULE_PRIORITY, 1), (RULE_PRIORITY_SIZES, 1)],
+        &[
+            (RULE_PRIORITY_VPC, 1),
+            (RULE_PRIORITY, 1),
+            (RULE_PRIORITY_SIZES, 1),
+        ],
         MAIN_RULE_PRIORITY - 1,
     );
 };

@@ -198,7 +198,11 @@ pub async fn all_reach_all(pods: &[Pod]) -> Result<()> {
     Ok(())
 }
 
-async fn reaches(from: &Pod, to: &Pod, v6: bool) -> Result<()> {
+/// As [`all_reach_all`], for one pair of pods and one family.
+///
+/// # Errors
+/// When something is not answered.
+pub async fn reaches(from: &Pod, to: &Pod, v6: bool) -> Result<()> {
     let address = to.address(v6)?;
     // The first long request may be answered by "packet too big", because the path has become narrower.
     for (bytes, interval) in [("56", "0.01"), (FRAGMENTED_BYTES, "0.1")] {

@@ -185,6 +185,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         health: present([node.ipv4_health_ip, node.ipv6_health_ip]),
         ingress: present([node.ipv4_ingress_ip, node.ipv6_ingress_ip]),
         pod_cidrs: node.pod_cidrs().map(|cidr| cidr.0).collect(),
+        pod_networks: node.pod_networks().map(|cidr| cidr.0).collect(),
         // Cilium writes the same value whether or not a node encrypts its host traffic.
         host_in_clear: has_own_ports && !keys.is_empty() && node.encryption_key == 0,
         tunnel_port: node.extension.as_ref().map_or(0, |own| own.tunnel_port),

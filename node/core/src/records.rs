@@ -62,6 +62,8 @@ pub struct NodeRecord {
     pub ingress: Vec<IpAddr>,
     /// Pod CIDRs.
     pub pod_cidrs: Vec<IpNetwork>,
+    /// Networks from which its pods have single addresses. Its pod CIDRs then hold only its router addresses.
+    pub pod_networks: Vec<IpNetwork>,
     /// WireGuard keys: the present one, and while keys change the next; empty = it does not encrypt.
     pub keys: Vec<NodeKey>,
     /// By its record it encrypts its pods' traffic, and not that of its host.

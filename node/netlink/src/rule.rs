@@ -17,12 +17,18 @@ use super::route::{PROTOCOL, Table};
 
 pub use by_source::SourceRules;
 
-/// Adds or removes the rule for [`Table::First`].
+/// Adds the rule for [`Table::First`] with this priority, or removes it.
 ///
 /// # Errors
 /// The kernel refused it, or has no rules (`EOPNOTSUPP`).
-pub async fn set_first_table(handle: &Handle, wanted: bool) -> Result<(), NetlinkError> {
-    set_table(handle, Table::First, RULE_PRIORITY, wanted.then_some(&[])).await
+pub async fn set_first_table(handle: &Handle, priority: Option<u32>) -> Result<(), NetlinkError> {
+    set_table(
+        handle,
+        Table::First,
+        priority.unwrap_or_default(),
+        priority.and(Some(&[])),
+    )
+    .await
 }
 
 /// Adds or removes the rule for [`Table::Sizes`]. It applies to packets with none of the mark's bits.
@@ -306,7 +312,9 @@ mod tests {
             let ours = ours(&handle, IpVersion::V6).await.unwrap();
             assert!(ours.is_empty(), "{ours:?}");
             for (wanted, rules) in [(true, 5), (true, 5), (false, 4), (false, 4)] {
-                set_first_table(&handle, wanted).await.unwrap();
+                set_first_table(&handle, wanted.then_some(RULE_PRIORITY))
+                    .await
+                    .unwrap();
                 assert_eq!(count().await, rules);
             }
         });

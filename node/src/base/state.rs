@@ -52,6 +52,9 @@ pub struct NodeFacts {
     /// True if another CNI plugin attaches the pods. The node has no health address then.
     #[serde(default)]
     pub is_chained: bool,
+    /// Networks from which that plugin gives pods single addresses. The pod CIDRs then hold only the router addresses.
+    #[serde(default)]
+    pub pod_networks: Vec<IpNetwork>,
 }
 
 /// A pod of this node.

@@ -239,6 +239,11 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
     if node.config.chaining.enabled && !welcome.chained {
         bail!("the server is too old for chaining: upgrade it");
     }
+    if welcome.chained && node.config.pod_cidrs.is_empty() && welcome.pod_networks.is_empty() {
+        bail!(
+            "chaining needs the ranges of the first plugin's addresses: set pod_cidrs here, or cluster.pod_networks on the server"
+        );
+    }
     let one = |text: &str| -> anyhow::Result<Option<IpNetwork>> {
         if text.is_empty() {
             return Ok(None);
@@ -255,6 +260,7 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
         pod_cidr_v4: one(&welcome.pod_cidr_v4)?,
         pod_cidr_v6: one(&welcome.pod_cidr_v6)?,
         is_chained: welcome.chained,
+        pod_networks: all(&welcome.pod_networks, "pod network of the Welcome")?,
         cluster_pod_cidrs: all(
             &welcome.cluster_pod_cidrs,
             "cluster pod CIDR of the Welcome",

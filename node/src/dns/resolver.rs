@@ -329,6 +329,7 @@ impl Resolver for AgentResolver {
         let is_served = facts.as_ref().is_some_and(|facts| {
             let own = facts.pod_cidr_v4.iter().chain(&facts.pod_cidr_v6);
             own.chain(&facts.cluster_pod_cidrs)
+                .chain(&facts.pod_networks)
                 .any(|range| range.contains(client))
         });
         if !is_served {

@@ -151,6 +151,7 @@ impl Endpoints {
         let mut stored = self.stored.lock().await;
         let mut next = stored.clone();
         next.ipam.set_ranges(facts.pod_cidr_v4, facts.pod_cidr_v6);
+        next.ipam.pod_networks.clone_from(&facts.pod_networks);
         let mut kept = Vec::new();
         let before = next.endpoints.iter().find(|held| is_machine(held)).cloned();
         next.endpoints.retain(|held| !is_machine(held));

@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
-use super::rules::{STANDBY, TABLE, members_of, rules, standby};
+use super::rules::{STANDBY, TABLE, before_vpc_snat, members_of, rules, standby};
 use crate::base::metrics::metrics;
 use crate::base::ticks;
 use crate::contract::feature::Feature;
@@ -127,8 +127,13 @@ impl MasqueradeFeature {
                 continue;
             };
             let devices = node.signals.underlay.borrow().device_names();
+            let mut table = rules(&facts, routed, &devices, dns_port, ports.as_ref());
+            table.chains.extend(before_vpc_snat(
+                &facts,
+                &node.signals.underlay.borrow().addresses,
+            ));
             let wanted = Wanted::Split {
-                rules: &rules(&facts, routed, &devices, dns_port, ports.as_ref()),
+                rules: &table,
                 elements: members.as_ref().map(<[_; 2]>::as_slice),
             };
             let outcome = keeper.keep(wanted).await;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use clustermesh_ebpf::abi::{EGRESS_MARK_BIT, TRANSLATED_MARK_BIT};
+use clustermesh_ebpf::abi::{EGRESS_MARK_BIT, MARK_MASK, TRANSLATED_MARK_BIT, WIREGUARD_MARK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
@@ -19,6 +19,8 @@ pub const TABLE: TableId = TableId::inet("clustermesh");
 pub const STANDBY: TableId = TableId::inet("clustermesh_standby ").owned();
 /// After the rules of other programs, such as kube-proxy's (100). Packets get no second SNAT after theirs.
 const PRIORITY: i32 = 110;
+/// Before those rules.
+const BEFORE_OTHERS: i32 = 90;
 /// Before conntrack puts fragments together (-400).
 const BEFORE_CONNTRACK: i32 = -450;
 /// After DNAT (-100), which also reverses masquerading.
@@ -105,6 +107,25 @@ pub fn standby(
     rules(facts, routed, &[], None, ports).behind(STANDBY, &["chosen", "postrouting"])
 }
 
+/// The chain that keeps the mesh's packets from aws-vpc-cni's SNAT. That gives all traffic that leaves the VPC's ranges the node's
+/// address and a random port. `underlay` are the node's addresses.
+pub fn before_vpc_snat(facts: &NodeFacts, underlay: &[IpAddr]) -> Option<Chain> {
+    // Replies to any other source would bypass the tunnel. This includes pods that ask another node's resolver.
+    let routers = ipam_of(facts).routers().into_iter();
+    let into_mesh = routers
+        .filter(IpAddr::is_ipv4)
+        .map(|router| Rule::new().oif(HOST_DEVICE).snat(router));
+    // Only the first SNAT counts, so one that changes nothing keeps WireGuard's port.
+    let wireguard = underlay.iter().filter(|own| own.is_ipv4()).map(|own| {
+        Rule::new()
+            .mark(MARK_MASK, &[WIREGUARD_MARK])
+            .address(Source, *own)
+            .snat(*own)
+    });
+    let chain = Chain::nat("vpc", Hook::Postrouting, BEFORE_OTHERS);
+    (!facts.pod_networks.is_empty()).then(|| chain.with(into_mesh.chain(wireguard)))
+}
+
 /// The chains that set [`TRANSLATED_MARK_BIT`] where the underlay is a bridge. A packet that was addressed to a pod on
 /// the wire does not get it, so the datapath checks that one as on any other device.
 fn bridged(facts: &NodeFacts, underlay: &[String]) -> [Chain; 2] {
@@ -186,6 +207,7 @@ mod tests {
             pod_cidr_v4: pods.parse().ok(),
             pod_cidr_v6: "fd0c:1::/64".parse().ok(),
             is_chained: false,
+            pod_networks: Vec::new(),
             cluster_pod_cidrs: Vec::new(),
             service_cidrs: ["10.96.0.0/12", "fd60::/112"]
                 .map(|text| text.parse().unwrap())

@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_node_core::endpoints::chain::{CONFLIST, Refusal, Running, appended, first_file};
+use clustermesh_node_core::endpoints::chain::{
+    AWS_VPC_CNI, CONFLIST, Refusal, Running, appended, first_file,
+};
 use clustermesh_node_core::endpoints::ipam::Ipam;
 use ipnetwork::IpNetwork;
 use toml::{Table, Value};
@@ -21,10 +23,14 @@ pub(super) fn is_on(settings: &Table) -> bool {
 }
 
 /// Refuses a node whose CNI configuration does not fit the settings. On a new node, the first plugin may come after us.
-pub(super) async fn wait_for_plugin(settings: &Table, conf_dir: &Path) -> Result<()> {
+pub(super) async fn wait_for_plugin(
+    settings: &Table,
+    conf_dir: &Path,
+    networks: &[IpNetwork],
+) -> Result<()> {
     let what = "the configuration of another CNI plugin, because cni.chaining is set";
     wait(what, || async {
-        match check_plugin(settings, conf_dir) {
+        match check_plugin(settings, conf_dir, networks) {
             Err(error) if error.downcast_ref::<Refusal>() == Some(&Refusal::Missing) => Ok(None),
             checked => checked.map(Some),
         }
@@ -32,9 +38,13 @@ pub(super) async fn wait_for_plugin(settings: &Table, conf_dir: &Path) -> Result
     .await
 }
 
-fn check_plugin(settings: &Table, conf_dir: &Path) -> Result<()> {
+fn check_plugin(settings: &Table, conf_dir: &Path, networks: &[IpNetwork]) -> Result<()> {
     let is_chained = conf_dir.join(CONFLIST).exists();
     if !is_on(settings) {
+        ensure!(
+            networks.is_empty(),
+            "cluster.podNetworks needs cni.chaining=true"
+        );
         ensure!(
             !is_chained,
             "this node runs Clustermesh behind another CNI plugin. Set cni.chaining=true, or uninstall first"
@@ -48,36 +58,58 @@ fn check_plugin(settings: &Table, conf_dir: &Path) -> Result<()> {
     let check = || -> Result<()> {
         let names = names_in(conf_dir);
         let first = first_file(names.iter().map(String::as_str))?;
-        appended(first, &std::fs::read(conf_dir.join(first))?, "", "")?;
-        Ok(())
+        let list = appended(first, &std::fs::read(conf_dir.join(first))?, "", "")?;
+        match (
+            list["plugins"][0]["type"] == AWS_VPC_CNI,
+            networks.is_empty(),
+        ) {
+            (true, true) => bail!(
+                "{first}: pods have addresses of the VPC. Set cluster.podNetworks to their subnets"
+            ),
+            (false, false) => bail!(
+                "{first}: pods have addresses of the Node's pod CIDR. Leave cluster.podNetworks empty"
+            ),
+            _ => Ok(()),
+        }
     };
     check().context("cannot chain Clustermesh behind this node's CNI plugin")
 }
 
-/// Adds the directories to the agent's settings. Refuses a node whose pods do not have addresses of its `pod_cidrs`.
-pub(super) fn configure(settings: &mut Table, conf_dir: &Path, pod_cidrs: &[String]) -> Result<()> {
+/// Adds the directories to the agent's settings. Refuses a node whose pods do not have addresses of its `pod_cidrs`,
+/// or of the cluster's pod `networks` if it has some.
+pub(super) fn configure(
+    settings: &mut Table,
+    conf_dir: &Path,
+    pod_cidrs: &[String],
+    networks: &[IpNetwork],
+) -> Result<()> {
     if !is_on(settings) {
         return Ok(());
     }
     let chaining = section(settings, "chaining")?;
     chaining.insert("conf_dir".to_owned(), path_value(conf_dir));
     chaining.insert("results_dir".to_owned(), path_value(Path::new(RESULTS_DIR)));
-    check_addresses(Path::new(RESULTS_DIR), pod_cidrs)
+    if !networks.is_empty() {
+        // aws-vpc-cni ignores a pod CIDR that the Node may have.
+        settings.remove("pod_cidrs");
+    }
+    check_addresses(Path::new(RESULTS_DIR), pod_cidrs, networks)
 }
 
 /// Other networks may have results too, so one pod that fits is enough.
-fn check_addresses(results_dir: &Path, pod_cidrs: &[String]) -> Result<()> {
+fn check_addresses(results_dir: &Path, pod_cidrs: &[String], networks: &[IpNetwork]) -> Result<()> {
     let cidrs: Vec<IpNetwork> = pod_cidrs
         .iter()
         .filter_map(|text| text.parse().ok())
         .collect();
     ensure!(
-        !cidrs.is_empty(),
+        !cidrs.is_empty() || !networks.is_empty(),
         "chaining needs the Node's spec.podCIDR, and it has none. Let kube-controller-manager allocate them (--allocate-node-cidrs)"
     );
     let of_family = |v4| cidrs.iter().copied().find(|cidr| cidr.is_ipv4() == v4);
     let mut ipam = Ipam::default();
     ipam.set_ranges(of_family(true), of_family(false));
+    ipam.pod_networks = networks.to_vec();
     let mut refusal = None;
     for name in names_in(results_dir) {
         let text = std::fs::read(results_dir.join(name)).unwrap_or_default();
@@ -92,6 +124,9 @@ fn check_addresses(results_dir: &Path, pod_cidrs: &[String]) -> Result<()> {
         }
     }
     match refusal {
+        Some(refusal) if !networks.is_empty() => {
+            bail!("cluster.podNetworks must list the IPv4 subnets of all pods; {refusal}")
+        }
         Some(refusal) => bail!(
             "chaining needs a first plugin that takes addresses from the Node's pod CIDRs, {}; {refusal}",
             pod_cidrs.join(" and ")
@@ -118,7 +153,8 @@ mod tests {
             "chaining.enabled = true".parse::<Table>().unwrap(),
             Table::new(),
         );
-        let refusal = |settings| format!("{:#}", check_plugin(settings, dir.path()).unwrap_err());
+        let refusal =
+            |settings| format!("{:#}", check_plugin(settings, dir.path(), &[]).unwrap_err());
         let write = |name: &str, kind: &str| {
             let text = format!(r#"{{"cniVersion": "1.0.0", "name": "net", "type": "{kind}"}}"#);
             std::fs::write(dir.path().join(name), text).unwrap();
@@ -127,8 +163,14 @@ mod tests {
         write("10-net.conf", "ipvlan");
         assert!(refusal(&on).contains("10-net.conf: the first plugin is \"ipvlan\""));
         write("10-net.conf", "ptp");
-        check_plugin(&on, dir.path()).unwrap();
-        check_plugin(&off, dir.path()).unwrap();
+        check_plugin(&on, dir.path(), &[]).unwrap();
+        check_plugin(&off, dir.path(), &[]).unwrap();
+        let vpc = ["10.7.0.0/16".parse().unwrap()];
+        assert!(check_plugin(&on, dir.path(), &vpc).is_err());
+        write("10-net.conf", AWS_VPC_CNI);
+        assert!(refusal(&on).contains("Set cluster.podNetworks"));
+        check_plugin(&on, dir.path(), &vpc).unwrap();
+        assert!(check_plugin(&off, dir.path(), &vpc).is_err());
         write(CONFLIST, "ptp");
         assert!(refusal(&off).contains("cni.chaining=true"));
     }
@@ -136,8 +178,8 @@ mod tests {
     #[test]
     fn a_node_is_refused_if_its_pods_have_other_addresses() {
         let dir = tempfile::tempdir().unwrap();
-        let check = |cidr: &str| check_addresses(dir.path(), &[cidr.to_owned()]);
-        assert!(check_addresses(dir.path(), &[]).is_err());
+        let check = |cidr: &str| check_addresses(dir.path(), &[cidr.to_owned()], &[]);
+        assert!(check_addresses(dir.path(), &[], &[]).is_err());
         check("10.1.0.0/24").unwrap();
         let result = r#"{"containerId": "c", "ifName": "eth0", "networkName": "net", "cniArgs": [["K8S_POD_NAMESPACE", "shop"],
             ["K8S_POD_NAME", "web"]], "result": {"ips": [{"address": "10.7.0.2/24"}]}}"#;
@@ -145,5 +187,13 @@ mod tests {
         check("10.7.0.0/24").unwrap();
         let error = check("10.1.0.0/24").unwrap_err().to_string();
         assert!(error.contains("shop/web: 10.7.0.2 is outside"), "{error}");
+        let check = |cidr: &str| check_addresses(dir.path(), &[], &[cidr.parse().unwrap()]);
+        check("10.7.0.0/16").unwrap();
+        assert!(
+            check("10.8.0.0/16")
+                .unwrap_err()
+                .to_string()
+                .contains("podNetworks")
+        );
     }
 }

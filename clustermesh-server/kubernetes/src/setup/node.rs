@@ -50,6 +50,9 @@ pub struct NodeArgs {
     /// Number of the cluster. If it or the name has changed, what the node's kernel has of before is removed
     #[arg(long, value_name = "NUMBER", env = "CLUSTER_ID")]
     pub cluster_id: Option<u32>,
+    /// Networks from which another CNI plugin gives pods single addresses, separated by commas
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub pod_networks: Vec<ipnetwork::IpNetwork>,
     /// Port of the cluster's server
     #[arg(long, value_name = "PORT", default_value_t = 12379)]
     pub port: u16,
@@ -124,7 +127,12 @@ pub fn remove_cni(args: &RemoveArgs) -> Result<()> {
 /// # Errors
 /// Kubernetes does not answer and there is nothing from an earlier start, or a file cannot be written.
 pub async fn node(client: &Client, args: &NodeArgs) -> Result<()> {
-    chaining::wait_for_plugin(&settings(&args.settings)?, &args.cni_conf).await?;
+    chaining::wait_for_plugin(
+        &settings(&args.settings)?,
+        &args.cni_conf,
+        &args.pod_networks,
+    )
+    .await?;
     mount_bpffs(&args.bpffs)?;
     let path = configuration_path(args);
     // Settings of the cluster's earlier name lead nowhere.
@@ -299,7 +307,12 @@ fn configuration(
     table.insert("state_dir".to_owned(), path_value(&args.state_dir));
     table.insert("bpffs".to_owned(), path_value(&args.bpffs));
     table.insert("pod_cidrs".to_owned(), list(cluster::pod_cidrs(node)));
-    chaining::configure(&mut table, &args.cni_conf, &cluster::pod_cidrs(node))?;
+    chaining::configure(
+        &mut table,
+        &args.cni_conf,
+        &cluster::pod_cidrs(node),
+        &args.pod_networks,
+    )?;
     let node_ips = cluster::internal_addresses(node).into_iter();
     let node_ips = list(node_ips.map(|address| address.to_string()).collect());
     table.entry("node_ips").or_insert(node_ips);
@@ -416,6 +429,7 @@ mod tests {
 
     fn args(dir: &Path) -> NodeArgs {
         NodeArgs {
+            pod_networks: Vec::new(),
             cluster: "east".to_owned(),
             cluster_id: Some(1),
             port: 12379,

@@ -31,6 +31,9 @@ pub struct ServerArgs {
     /// Range of the cluster's pods; one of another family may follow a comma
     #[arg(long, value_name = "CIDR", required = true, value_delimiter = ',')]
     pub pod_cidr: Vec<String>,
+    /// Networks from which another CNI plugin gives pods single addresses, separated by commas
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub pod_networks: Vec<ipnetwork::IpNetwork>,
     /// Replicas, each on a node of its own: 1, 3 or 5
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub replicas: usize,
@@ -207,6 +210,10 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
         };
         cluster.insert(key.to_owned(), Value::String(cidr.clone()));
     }
+    if !args.pod_networks.is_empty() {
+        let networks = args.pod_networks.iter().map(|cidr| cidr.to_string().into());
+        cluster.insert("pod_networks".to_owned(), Value::Array(networks.collect()));
+    }
     if is_new {
         // Nobody has to come back first.
         cluster.insert("settle_seconds".to_owned(), Value::Integer(0));
@@ -265,6 +272,7 @@ mod tests {
         let args = ServerArgs {
             cluster: "east".to_owned(),
             cluster_id: 1,
+            pod_networks: vec!["172.30.0.0/16".parse().unwrap()],
             pod_cidr: vec!["10.1.0.0/16".to_owned(), "fd01::/48".to_owned()],
             replicas: 3,
             peer_port: 12380,
@@ -305,6 +313,10 @@ mod tests {
         let table: Table = table.to_string().parse().unwrap();
         assert_eq!(table["quota_bytes"].as_integer(), Some(1));
         assert_eq!(table["cluster"]["node_mask_size_v4"].as_integer(), Some(26));
+        assert_eq!(
+            table["cluster"]["pod_networks"][0].as_str(),
+            Some("172.30.0.0/16")
+        );
         assert_eq!(table["cluster"]["pod_cidr_v6"].as_str(), Some("fd01::/48"));
         assert_eq!(table["cluster"]["settle_seconds"].as_integer(), Some(0));
         assert_eq!(table["tls"]["cert"].as_str(), Some("/out/server.crt"));

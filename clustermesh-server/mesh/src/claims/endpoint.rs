@@ -1,4 +1,4 @@
-//! Endpoints of a machine: address records under its own pod CIDRs, and their readiness.
+//! Endpoints of a machine: address records in its pod CIDRs or pod networks, and their readiness.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,7 @@ use clustermesh_api::records::{
 };
 use clustermesh_api::v1::{DeleteEndpoint, ReportReadiness, UpsertEndpoint};
 
-use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, ROUTER_INDEX, node, parse_all};
+use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, ROUTER_INDEX, node, parse_all, pod_network};
 use crate::address::{bounds, number};
 use crate::allocate::Plan;
 use crate::draft::Draft;
@@ -74,7 +74,11 @@ pub(super) fn upsert(
         }
     } else {
         for address in &addresses {
-            check_owned(node, *address)?;
+            if pod_network::contains(node, *address) {
+                pod_network::check(draft, node, *address)?;
+            } else {
+                check_owned(node, *address)?;
+            }
         }
         if is_reserved(draft, namespace, name) && !is_displaced(draft, namespace, name) {
             return Err(ClaimError::WorkloadOfMachine {
@@ -105,25 +109,26 @@ pub(super) fn upsert(
     make_holder(draft, &node.name, &workload)?;
     // A concurrent Apply may give the Workload another identity.
     draft.guard(workload_key);
-    let held = Holders::read(draft, namespace, name);
     for &address in &addresses {
         let key = keys::address(address);
         let stored = draft.get(&key);
         draft.guard(key.clone());
         if let Some(old) = stored.and_then(|kv| IpIdentityPair::decode(&kv.value).ok())
-            && (&old.k8s_namespace, &old.k8s_pod_name) != (namespace, name)
+            && let holder = old.node().unwrap_or(&node.name)
+            && (&old.k8s_namespace, &old.k8s_pod_name, holder) != (namespace, name, &node.name)
         {
             Holders::remove(
                 draft,
                 &old.k8s_namespace,
                 &old.k8s_pod_name,
-                &node.name,
+                holder,
                 address,
             );
-            draft.delete(keys::readiness(&node.name, address));
+            draft.delete(keys::readiness(holder, address));
         }
         draft.put(key, pair(node, &workload, address).encode());
     }
+    let held = Holders::read(draft, namespace, name);
     let all_known = held
         .0
         .get(&node.name)
@@ -191,6 +196,7 @@ fn pair(node: &Node, workload: &StoredWorkload, address: IpAddr) -> IpIdentityPa
             .unwrap_or_default(),
         extension: Some(IpExtension {
             node: node.name.clone(),
+            outside_pod_cidr: pod_network::contains(node, address),
         }),
         // Cilium's nodes decide by this field whether to encrypt. Ours decide by the node's record.
         key: if node.wireguard_pub_key.is_empty() {
@@ -250,6 +256,7 @@ fn check_owned(node: &Node, address: IpAddr) -> Result<(), ClaimError> {
             address,
             cidrs: node
                 .pod_cidrs()
+                .chain(node.pod_networks())
                 .map(|cidr| cidr.to_string())
                 .collect::<Vec<_>>()
                 .join(", "),

@@ -124,6 +124,8 @@ pub fn plan_hello_from(
             .filter(|address| !is_unusable(*address));
         if machine.is_none() {
             extension.other_addresses = others(reader, settings, hello, &underlay);
+            let networks = settings.pod_networks_of(hello).iter();
+            extension.pod_networks = networks.copied().map(Cidr).collect();
         }
         extension.egress = hello.egress.as_ref().map(|report| Box::new(egress(report)));
     }

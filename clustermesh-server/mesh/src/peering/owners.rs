@@ -47,6 +47,7 @@ impl CidrOwners {
             .pod_cidrs
             .iter()
             .chain(&settings.service_cidrs)
+            .chain(&settings.pod_networks)
             .map(|cidr| (*cidr, settings.name.clone()))
             .collect();
         Self {

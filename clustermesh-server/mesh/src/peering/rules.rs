@@ -321,6 +321,7 @@ impl Rules {
             .map(IpNetwork::from);
         let ranges: Vec<IpNetwork> = node
             .pod_cidrs()
+            .chain(node.pod_networks())
             .map(|cidr| cidr.0)
             .chain(underlay)
             .collect();
@@ -398,7 +399,10 @@ impl Rules {
             setting,
             cluster: self.peer.cluster.clone(),
         };
-        let mut pod_cidrs = node.pod_cidrs().map(|cidr| cidr.0);
+        let mut pod_cidrs = node
+            .pod_cidrs()
+            .chain(node.pod_networks())
+            .map(|cidr| cidr.0);
         if !agreed.pod_cidrs.is_empty()
             && let Some(range) = pod_cidrs.find(|range| !is_for_pods(*range))
         {

@@ -26,9 +26,11 @@ struct Held<'a> {
 struct Holder<'a> {
     #[serde(borrow)]
     node: &'a str,
+    #[serde(rename = "outsidePodCidr")]
+    outside_pod_cidr: bool,
 }
 
-/// Whether the record is the address of another cluster's pod, in the pod CIDR of its node. Our servers give pods no
+/// Whether the record is the address of another cluster's pod, in the pod CIDR of its node. Our servers mark all
 /// others. They name the node in the record, which Cilium does not. A machine that is itself a workload has its own
 /// name, and its address is in no pod CIDR.
 #[must_use]
@@ -38,8 +40,9 @@ pub fn is_behind_its_node(key: &[u8], value: &[u8]) -> bool {
     }
     // The agent judges what cannot be read.
     let held: Held<'_> = serde_json::from_slice(value).unwrap_or_default();
-    held.extension
-        .is_some_and(|holder| !holder.node.is_empty() && holder.node != held.pod)
+    held.extension.is_some_and(|holder| {
+        !holder.node.is_empty() && holder.node != held.pod && !holder.outside_pod_cidr
+    })
 }
 
 /// Whether a listing leaves out addresses for an agent that takes `most` of other clusters' pods; 0 = all.
@@ -72,6 +75,7 @@ mod tests {
         let mut pair = IpIdentityPair::new(IpAddr::from([10, 2, 0, 4]), 131_500, Some(host));
         pod.clone_into(&mut pair.k8s_pod_name);
         pair.extension = node.map(|node| IpExtension {
+            outside_pod_cidr: false,
             node: node.to_owned(),
         });
         pair.encode().to_vec()
@@ -85,6 +89,9 @@ mod tests {
         assert!(!is_left_out("cart-0", None), "Cilium's");
         assert!(!is_left_out("cart-0", Some("")));
         let pod = record("cart-0", Some("w1"));
+        let mut single = IpIdentityPair::decode(&pod).unwrap();
+        single.extension.as_mut().unwrap().outside_pod_cidr = true;
+        assert!(!is_behind_its_node(KEY.as_bytes(), &single.encode()));
         let own = b"cilium/state/ip/v1/default/10.1.0.4";
         assert!(!is_behind_its_node(own, &pod));
         assert!(!is_behind_its_node(KEY.as_bytes(), b"{"));

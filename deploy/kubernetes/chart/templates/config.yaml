@@ -10,6 +10,9 @@ data:
   name: {{ .Values.cluster.name | quote }}
   id: {{ .Values.cluster.id | quote }}
   podCIDRs: {{ .Values.cluster.podCIDR | quote }}
+  {{- if .Values.cluster.podNetworks }}
+  podNetworks: {{ .Values.cluster.podNetworks | quote }}
+  {{- end }}
   port: {{ .Values.server.port | quote }}
   enrolmentPort: {{ .Values.machines.port | quote }}
   server.toml: |

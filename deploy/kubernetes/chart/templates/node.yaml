@@ -54,6 +54,9 @@ spec:
             - --cluster={{ .Values.cluster.name }}
             - --port={{ .Values.server.port }}
             - --enrolment-port={{ .Values.machines.port }}
+            {{- if .Values.cluster.podNetworks }}
+            - --pod-networks={{ .Values.cluster.podNetworks }}
+            {{- end }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}

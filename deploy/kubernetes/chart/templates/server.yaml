@@ -60,6 +60,9 @@ spec:
             - --cluster={{ .Values.cluster.name }}
             - --cluster-id={{ .Values.cluster.id }}
             - --pod-cidr={{ .Values.cluster.podCIDR }}
+            {{- if .Values.cluster.podNetworks }}
+            - --pod-networks={{ .Values.cluster.podNetworks }}
+            {{- end }}
             - --port={{ .Values.server.port }}
             - --peer-port={{ .Values.server.peerPort }}
             - --replicas={{ .Values.server.replicas }}

@@ -77,6 +77,10 @@ fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, D
     }
     let node_index = ipcache(destination).map_or(NODE_INDEX_LOCAL, |value| value.node_index);
     if node_index == NODE_INDEX_LOCAL {
+        // Pods of a VPC are in no pod CIDR. A redirect would skip kube-proxy's reverse NAT.
+        if endpoint(destination).is_some() {
+            return Ok(Action::PASS);
+        }
         return to_outside(frame, config, seen);
     }
     if is_native(node_index) {

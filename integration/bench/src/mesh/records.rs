@@ -144,6 +144,7 @@ impl Cluster {
         NAMESPACE.clone_into(&mut pair.k8s_namespace);
         pod.clone_into(&mut pair.k8s_pod_name);
         pair.extension = Some(IpExtension {
+            outside_pod_cidr: false,
             node: node_name(node),
         });
         (bytes_of(&key), pair.encode())

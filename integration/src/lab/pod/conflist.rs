@@ -11,6 +11,8 @@ use super::Pod;
 pub const PLUGINS: &str = "/usr/lib/cni";
 /// The node's CNI configuration, in its directory.
 pub const CONF_DIR: &str = "net.d";
+/// Further plugins, in the node's directory.
+pub const BIN_DIR: &str = "plugins";
 /// The results of ADD, in the node's directory.
 pub const RESULTS_DIR: &str = "results";
 
@@ -72,8 +74,10 @@ impl Pod {
 
     async fn call_listed(&self, verb: &str, plugin: Value) -> Result<Value> {
         let name = plugin["type"].as_str().context("a plugin without a type")?;
+        let own = self.node.folder.join(BIN_DIR);
         let dir = match name {
             "clustermesh-cni" => self.node.binaries.as_path(),
+            _ if own.join(name).exists() => &own,
             _ => Path::new(PLUGINS),
         };
         let answer = self

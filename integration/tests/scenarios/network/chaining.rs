@@ -1,5 +1,7 @@
 //! Cluster A runs `ptp` on one node and `bridge` on the other. Clustermesh comes, serves its pods, and goes again.
 
+mod vpc;
+
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -136,10 +138,7 @@ async fn policies_are_enforced(lab: &Lab, pods: &[Pod], strangers: &[Pod]) -> Re
         }
         drops.check(node.traffic_command(), &to, true).await?;
     }
-    let to = format!("[{}]:{PORT}", pods[1].address(true)?);
-    Drops::at(a.node(1).bpffs())
-        .check_pod(&strangers[0], &to, false)
-        .await
+    Ok(())
 }
 
 /// The copy follows the first plugin's file, and outlasts a damaged one. A new pod has its policy from the start.
@@ -262,6 +261,10 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     let ping = async || pods[0].ping_within(to, seconds).await.map(drop);
     a.node(1).flow_record(is_wanted, ping).await?;
     policies_are_enforced(lab, &pods, &strangers).await?;
+    let to_v6 = format!("[{}]:{PORT}", pods[1].address(true)?);
+    Drops::at(a.node(1).bpffs())
+        .check_pod(&strangers[0], &to_v6, false)
+        .await?;
     // The policy admits nothing from that server but replies.
     watched.write_all(b"!")?;
     let event = watcher.read_exact(&mut [0]);

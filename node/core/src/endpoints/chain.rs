@@ -11,7 +11,9 @@ pub const CONFLIST: &str = "00-clustermesh-chained.conflist";
 /// Name of our plugin.
 const PLUGIN: &str = "clustermesh-cni";
 /// First plugins that give each pod a veth pair. `flannel` calls `bridge`.
-const FIRST_PLUGINS: [&str; 3] = ["bridge", "flannel", "ptp"];
+const FIRST_PLUGINS: [&str; 4] = [AWS_VPC_CNI, "bridge", "flannel", "ptp"];
+/// The plugin that gives pods single addresses of a VPC.
+pub const AWS_VPC_CNI: &str = "aws-cni";
 /// Plugins that append themselves to the configuration that the runtime uses.
 const FOLLOWERS: [&str; 2] = ["istio-cni", "linkerd-cni"];
 /// The address manager that takes addresses from the node's pod CIDR, and keeps the first one for the router.
@@ -124,9 +126,11 @@ fn obstacle(version: &str, plugins: &[Value]) -> Option<String> {
         "Cilium's eBPF programs forward these pods' packets, past ours. Connect that cluster as a Cilium peer instead".to_owned()
     } else if !FIRST_PLUGINS.contains(&kind) {
         format!(
-            "the first plugin is {kind:?}. Chaining needs a veth pair for each pod and addresses from the node's pod CIDR, as {} give",
+            "the first plugin is {kind:?}. Chaining needs a veth pair for each pod and known routes, as {} give",
             FIRST_PLUGINS.join(", ")
         )
+    } else if plugins.iter().any(adds_egress_interface) {
+        "aws-vpc-cni gives pods a second interface for the other IP family, which would bypass policies. Chaining needs an IPv4 cluster without ENABLE_V6_EGRESS".to_owned()
     } else if ipam != HOST_LOCAL {
         format!(
             "pods get their addresses from {ipam:?}. Chaining needs {HOST_LOCAL}, with the node's pod CIDR"
@@ -139,6 +143,13 @@ fn obstacle(version: &str, plugins: &[Value]) -> Option<String> {
     } else {
         return None;
     })
+}
+
+fn adds_egress_interface(plugin: &Value) -> bool {
+    matches!(
+        plugin["type"].as_str(),
+        Some("egress-cni" | "egress-v4-cni")
+    ) && plugin["enabled"] == "true"
 }
 
 /// A pod that the first plugin has attached.
@@ -282,13 +293,21 @@ mod tests {
     #[test]
     fn configurations_that_cannot_work_are_refused_with_the_reason() {
         let list = |plugins: &str| format!(r#"{{"cniVersion": "1.0.0", "plugins": [{plugins}]}}"#);
+        chained(&list(
+            r#"{"type": "aws-cni"}, {"type": "egress-cni", "enabled": "false"}"#,
+        ))
+        .unwrap();
         for (text, reason) in [
             (
                 list(r#"{"type": "ptp"}, {"type": "cilium-cni"}"#),
                 "Cilium peer",
             ),
             (list(r#"{"type": "clustermesh-cni"}"#), "already"),
-            (list(r#"{"type": "aws-cni"}"#), "\"aws-cni\""),
+            (list(r#"{"type": "calico"}"#), "\"calico\""),
+            (
+                list(r#"{"type": "aws-cni"}, {"type": "egress-cni", "enabled": "true"}"#),
+                "second interface",
+            ),
             (list(r#"{"type": "macvlan"}"#), "veth pair"),
             (
                 list(r#"{"type": "bridge", "ipam": {"type": "dhcp"}}"#),

@@ -64,6 +64,9 @@ pub struct Ipam {
     pub cidr_v4: Option<IpNetwork>,
     /// IPv6 pod CIDR of this node.
     pub cidr_v6: Option<IpNetwork>,
+    /// Networks from which another allocator gives out single addresses, in place of the pod CIDRs.
+    #[serde(skip)]
+    pub pod_networks: Vec<IpNetwork>,
     #[serde(with = "as_list")]
     allocations: BTreeMap<Attachment, Vec<IpAddr>>,
     /// Address → wall clock at which its rest began, milliseconds since 1970.
@@ -166,6 +169,13 @@ impl Ipam {
     /// # Errors
     /// Says why the mesh cannot use one of them.
     pub fn check_foreign(&self, addresses: &[IpAddr]) -> Result<(), String> {
+        if !self.pod_networks.is_empty() {
+            return match addresses {
+                [ip] if self.pod_networks.iter().any(|of| of.contains(*ip)) => Ok(()),
+                [ip] => Err(format!("{ip} is outside the cluster's pod networks")),
+                _ => Err("the pod has several addresses".to_owned()),
+            };
+        }
         for ip in addresses {
             let Some(range) = self.ranges().find(|range| range.contains(*ip)) else {
                 return Err(format!("{ip} is outside this node's pod CIDRs"));

@@ -11,6 +11,7 @@ use ipnetwork::IpNetwork;
 
 use super::Model;
 use super::claims::{Claim, Claims};
+use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
 use crate::records::AddressOwner;
@@ -124,6 +125,14 @@ impl Model {
             );
         }
         self.resolve_address(key);
+        // Own pods have no entry that would change, and only this record shows that the backend is local.
+        let address = prefix.ip();
+        if !self.listing
+            && self.host_of(&claim) == Some(NODE_INDEX_LOCAL)
+            && self.is_in_pod_network(address)
+        {
+            self.services.mark_backends(|backend| backend == address);
+        }
     }
 
     pub(super) fn claim_node_address(
@@ -187,6 +196,7 @@ impl Model {
 
     fn set_address(&mut self, key: IpcacheKey) {
         let address = ip(&key.address);
+        let had_route = self.has_own_route(&key);
         let changed = match self.winner(&key) {
             Some(value)
                 if self.has_room_for_addresses() || self.wanted.ipcache.contains_key(&key) =>
@@ -209,6 +219,7 @@ impl Model {
             }
         };
         if changed {
+            self.pod_cidrs_changed |= had_route || self.has_own_route(&key);
             // A machine's router address gets the identity of its workload after the node is known.
             let mut claims = self.addresses.claims.of(&key).iter();
             self.policies.have_nodes_changed |=
@@ -218,6 +229,51 @@ impl Model {
             self.mark_if_ended(address);
             self.mark_backends_in(key);
         }
+    }
+
+    fn has_own_route(&self, key: &IpcacheKey) -> bool {
+        let nodes = &self.nodes.routed_by_pod;
+        !nodes.is_empty()
+            && self
+                .wanted
+                .ipcache
+                .get(key)
+                .is_some_and(|of| nodes.contains(&of.node_index))
+    }
+
+    /// The addresses that a node's pods have in its pod networks.
+    pub(super) fn single_pods(&self, node: RemoteNode<'_>) -> impl Iterator<Item = IpAddr> {
+        let hosts = node.record.underlay.iter();
+        let keys = hosts.filter_map(move |host| self.addresses.by_host.get(&(node.source, *host)));
+        keys.flatten()
+            .map(|key| ip(&key.address))
+            .filter(move |address| {
+                // A route to a node's address would lead the tunnel into itself.
+                self.node_of(*address) == Some(node.index)
+                    && !node.record.underlay.contains(address)
+                    && node
+                        .record
+                        .pod_networks
+                        .iter()
+                        .any(|of| of.contains(*address))
+            })
+    }
+
+    /// Whether a record gives the address to a pod of this node.
+    pub(super) fn is_own_pod(&self, address: IpAddr) -> bool {
+        let mut claims = self.addresses.claims.of(&host_key(address)).iter();
+        claims.any(|claim| self.host_of(claim) == Some(NODE_INDEX_LOCAL))
+    }
+
+    /// Whether the address is in a pod network of this node.
+    fn is_in_pod_network(&self, address: IpAddr) -> bool {
+        let own = self.nodes.get(OWN, &self.settings.node);
+        own.is_some_and(|own| {
+            own.record
+                .pod_networks
+                .iter()
+                .any(|of| of.contains(address))
+        })
     }
 
     /// The claim that counts: valid, and its node known. Addresses of this node's pods are

@@ -42,6 +42,8 @@ pub(super) struct Nodes {
     address_places: Places<(AddressRank, Address)>,
     /// Nodes for which no index was free.
     waiting: BTreeSet<(SourceId, Box<str>)>,
+    /// Indexes of the nodes whose pods each need a route of the host.
+    pub(super) routed_by_pod: HashSet<u32>,
     /// Indexes of dead nodes.
     pub(super) dead: HashSet<u32>,
     /// This node itself is behind a NAT, by its own record.
@@ -136,15 +138,22 @@ impl Model {
     }
 
     /// Pod CIDRs of other nodes with the node's cluster, sorted: what the host must route into the mesh.
+    /// A pod with an address of a pod network counts as a CIDR of its own.
     #[must_use]
     pub fn remote_pod_cidrs(&self) -> Vec<(IpNetwork, u16)> {
         let mut cidrs: Vec<(IpNetwork, u16)> = Vec::new();
-        let nodes = self.remote_nodes();
-        for node in nodes.filter(|node| !self.is_native(node.source, node.record)) {
+        for node in self.remote_nodes() {
+            // A VPC has no routes to the nodes' router addresses.
+            if self.is_native(node.source, node.record) && node.record.pod_networks.is_empty() {
+                continue;
+            }
             let value = self.wanted.nodes.get(&node.index);
             let mtu_bytes = value.map_or(0, |value| value.path_mtu_bytes);
             let ranges = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
             cidrs.extend(ranges.map(|cidr| (*cidr, mtu_bytes)));
+            if self.nodes.routed_by_pod.contains(&node.index) {
+                cidrs.extend(self.single_pods(node).map(|ip| (ip.into(), mtu_bytes)));
+            }
         }
         // Of one that two nodes claim, the smaller size.
         cidrs.sort_unstable();
@@ -345,6 +354,11 @@ impl Model {
         self.policies.have_nodes_changed = true;
         self.nodes.names.insert(index, name.clone());
         self.note_index(source, &name, index);
+        if record.pod_networks.is_empty() || self.is_native(source, &record) {
+            self.nodes.routed_by_pod.remove(&index);
+        } else {
+            self.nodes.routed_by_pod.insert(index);
+        }
         for (place, ip) in record.underlay.iter().enumerate() {
             let mut addresses = record.underlay.iter();
             let first_of_family = addresses.position(|held| held.is_ipv4() == ip.is_ipv4());
@@ -392,6 +406,7 @@ impl Model {
             self.wanted.nodes.remove(&index);
             self.nodes.names.remove(&index);
             self.nodes.dead.remove(&index);
+            self.nodes.routed_by_pod.remove(&index);
             self.dirty.insert(tables::Key::Node(index));
             self.pod_cidrs_changed = true;
             self.nodes_changed = true;

@@ -34,11 +34,6 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
     if !config.chaining.enabled {
         return Ok(());
     }
-    if config.pod_cidrs.is_empty() {
-        bail!(
-            "chaining needs pod_cidrs: the ranges from which the first plugin takes this node's addresses"
-        );
-    }
     let encrypts_own = config.encryption.for_model().covers(&config.cluster, true);
     let masquerades = config.masquerade == Masquerade::On || !config.masquerade_except.is_empty();
     let conflicts = [

@@ -213,7 +213,7 @@ pub async fn remove(handle: &Handle) -> anyhow::Result<()> {
     let removed = removed.and(netlink::set_unreachable(handle, LOOPBACK_DEVICE, &[]).await);
     let removed = removed.and(unseal(handle).await);
     let removed = removed.and(netlink::limit_sizes(handle, &BTreeMap::new()).await);
-    if let Err(error) = removed.and(netlink::set_first_table(handle, false).await) {
+    if let Err(error) = removed.and(netlink::set_first_table(handle, None).await) {
         warn!(%error, "routing rules for {HOST_DEVICE} may be left");
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use clustermesh_ebpf::abi::{RULE_PRIORITY, RULE_PRIORITY_VPC};
 use clustermesh_node_core::endpoints::ipam::Ipam;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
@@ -167,7 +168,11 @@ pub async fn put_back(
     let forwards = ensure_forwarding(handle, has_pods).await;
     // Clouds and machines with several uplinks have rules that choose routes by a packet's source. Without this table
     // the host would answer pods by a network card.
-    let first = netlink::set_first_table(handle, true).await;
+    let priority = match facts.pod_networks.is_empty() {
+        true => RULE_PRIORITY,
+        false => RULE_PRIORITY_VPC,
+    };
+    let first = netlink::set_first_table(handle, Some(priority)).await;
     // Without this rule, packets of pods to a VIP without a service would leave by the host's routes, in
     // clear.
     let from = if has_programs {

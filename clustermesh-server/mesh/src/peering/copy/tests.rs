@@ -426,6 +426,31 @@ fn of_a_service_with_backends_elsewhere_those_of_its_cluster_are_taken() {
 }
 
 #[test]
+fn a_peers_pod_network_is_checked_like_a_pod_cidr() {
+    let refusals = |network: &str, agreed: &str| {
+        let (mut state, mut owners) = c2();
+        if let Ok(agreed) = agreed.parse() {
+            let mut confined = peer("c2", 2);
+            confined.ranges.pod_cidrs = vec![agreed];
+            state = PeerCopyState::new(confined);
+        }
+        let record = json!({"Name": "n1", "Cluster": "c2", "ClusterID": 2,
+            "IPAddresses": [{"Type": "InternalIP", "IP": "192.0.2.21"}],
+            "clustermesh.io": {"podNetworks": [{"IP": network, "Mask": "////AA=="}]}});
+        let events = [
+            put("cilium/state/nodes/v1/c2/n1", record),
+            ip("192.0.2.100", ID, "192.0.2.21"),
+        ];
+        state.ingest(&mut owners, &events);
+        reasons(&state).join(" ")
+    };
+    assert_eq!(refusals("192.0.2.0", "192.0.0.0/16"), "");
+    assert_eq!(refusals("192.0.3.0", ""), "not-owned");
+    assert!(refusals("192.0.2.0", "10.2.0.0/16").contains("not-agreed"));
+    assert!(refusals("10.1.0.0", "").contains("overlap"));
+}
+
+#[test]
 fn pods_of_a_peer_with_the_same_range_are_known_by_stand_ins() {
     let all = StandIns::new(example().pod_cidrs, 1, 2).unwrap();
     let peer = Peer {

@@ -275,6 +275,11 @@ impl SessionTask {
             cluster_id: settings.id,
             max_connected_clusters: settings.split.max_cluster_id(),
             chained: hello.chained,
+            pod_networks: settings
+                .pod_networks_of(hello)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             pod_cidr_v4: text(cidrs.v4),
             pod_cidr_v6: text(cidrs.v6),
             cluster_pod_cidrs: settings.pod_cidrs.iter().map(ToString::to_string).collect(),

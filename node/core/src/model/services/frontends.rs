@@ -298,6 +298,7 @@ impl Model {
             || record.is_some_and(|record| {
                 record.underlay.contains(&address)
                     || record.pod_cidrs.iter().any(|cidr| cidr.contains(address))
+                    || (!record.pod_networks.is_empty() && self.is_own_pod(address))
             })
     }
 

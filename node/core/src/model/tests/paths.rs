@@ -62,6 +62,28 @@ fn a_chained_node_leaves_routes_to_its_chained_neighbours_to_the_first_plugin() 
 }
 
 #[test]
+fn the_host_has_a_route_for_each_pod_in_a_peers_pod_network() {
+    let node = Change::Node {
+        cluster: cluster("west"),
+        name: "w1".into(),
+        node: Some(Box::new(NodeRecord {
+            underlay: vec![parse("192.0.2.21")],
+            pod_networks: vec!["192.0.2.16/28".parse().unwrap()],
+            ..NodeRecord::default()
+        })),
+    };
+    let mut model = listed(vec![config("west", 2), node], Tables::default());
+    model.take_pod_cidrs_changed();
+    for address in ["192.0.2.21", "192.0.2.22", "192.0.2.99"] {
+        model.apply(pod("west", address, WEST_ID << 16 | 300, "192.0.2.21"));
+    }
+    assert!(model.take_pod_cidrs_changed());
+    assert_eq!(ranges(&model), [("192.0.2.22/32".to_owned(), 1450)]);
+    model.apply(no_pod("west", "192.0.2.22"));
+    assert!(model.take_pod_cidrs_changed() && ranges(&model).is_empty());
+}
+
+#[test]
 fn what_is_found_is_written_and_outlives_a_restart_until_more_is_proven() {
     let mut model = listed(world(), Tables::default());
     settle(&mut model);
