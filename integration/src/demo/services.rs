@@ -7,8 +7,9 @@ use nix::sys::signal::Signal;
 
 use super::report::Measured;
 use super::scene::Scene;
+use crate::lab::process::Process;
 use crate::promise;
-use crate::scenario::WAIT;
+use crate::scenario::{self, WAIT};
 
 /// Connections of the spread check.
 const CONNECTIONS: u32 = 200;
@@ -71,16 +72,28 @@ pub async fn drill(scene: &mut Scene) -> Result<Measured> {
         "--node",
         nodes,
         "--duration",
-        "5s",
+        "5m",
         "-o",
         "json",
     ];
-    let (printed, seen) = tokio::join!(a.run_cli(&words), async {
-        until_only(scene, "client-a", "cart", "web-a").await?;
+    let log = a.node(0).folder().join("drill.log");
+    std::fs::write(&log, "")?;
+    let command = Process::start("drill", &mut a.cli(&words)?, &log)?;
+    let done = format!("{0} of {0} nodes", nodes.split(',').count());
+    let seen = async {
+        scenario::until("the nodes have failed over", || async {
+            Ok(std::fs::read_to_string(&log)?.contains(&done).then_some(()))
+        })
+        .await?;
         let chosen = scene.probe("client-a", &to, CONNECTIONS).await?;
         anyhow::Ok((chosen, scene.probe("side-a", &to, CONNECTIONS).await?))
-    });
-    let report: serde_json::Value = serde_json::from_str(&printed?)?;
+    }
+    .await;
+    let ended = command.stop(Signal::SIGINT).await?;
+    let printed = std::fs::read_to_string(&log)?;
+    ensure!(ended.success(), "{printed}");
+    let report: serde_json::Value =
+        serde_json::from_str(&printed[printed.find('{').context("no report")?..])?;
     let (chosen, other) = seen?;
     ensure!(
         chosen["by_name"]["web-a"] == CONNECTIONS,

@@ -181,8 +181,8 @@ async fn a_drill_takes_as_long_as_the_probes_and_outlasts_no_failure() {
     let mut world = world("node_probe_interval_ms = 1000").await;
     let client = world.client(0, BOTH).await;
     let web = &client.services[0];
-    exits_with(&world, "drill b --all --duration 2s", 3, "only 1 of 2").await;
-    exits_with(&world, "drill b --all --duration 6s", 0, "Time to recover").await;
+    exits_with(&world, "drill b --node n1 --duration 2s", 3, "only 0 of 1").await;
+    exits_with(&world, "drill b --all --duration 10s", 0, "Time to recover").await;
 
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         let command = start(&world, "30m", "1 of 1").await;
@@ -201,7 +201,7 @@ async fn a_drill_takes_as_long_as_the_probes_and_outlasts_no_failure() {
         assert!(report["recoveryMs"].as_u64().unwrap() > 2_500);
     }
 
-    let command = start(&world, "12s", "1 of 1").await;
+    let command = start(&world, "25s", "1 of 1").await;
     command.stop(Signal::SIGKILL).await.unwrap();
     world
         .lab

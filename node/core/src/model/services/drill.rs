@@ -86,14 +86,18 @@ impl Model {
         })
     }
 
-    /// Marks the drilled backends as dead if another one is ready. So a real failure during a drill still fails over to them.
+    /// Marks the drilled backends as dead if one of another cluster is ready. So a real failure during a drill still fails over to them.
     pub(super) fn mark_drilled(&self, choices: &mut [Choice]) {
-        let is_drilled = |of: &Choice| self.is_drilled(ip(&of.value.address));
-        let takes_over =
-            |of: &Choice| of.condition == Condition::Ready && !of.on_dead_node && !is_drilled(of);
-        if !self.drills.dead.is_empty() && choices.iter().any(takes_over) {
+        let Some((cluster, _)) = self.drills.dead.iter().next() else {
+            return;
+        };
+        let id = self.sources.id_of(&cluster.into());
+        let takes_over = |of: &Choice| {
+            of.condition == Condition::Ready && !of.on_dead_node && Some(of.value.cluster_id) != id
+        };
+        if choices.iter().any(takes_over) {
             for choice in choices {
-                choice.on_dead_node |= is_drilled(choice);
+                choice.on_dead_node |= self.is_drilled(ip(&choice.value.address));
             }
         }
     }
