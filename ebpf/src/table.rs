@@ -202,6 +202,23 @@ impl<K: Plain, V: Plain> Table<K, V> {
         Ok(entries)
     }
 
+    /// Keys of the chosen entries; walks the map without a copy of it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`].
+    pub fn keys_where(&self, is_chosen: impl Fn(&K, &V) -> bool) -> Result<Vec<K>, Error> {
+        let mut found = Vec::new();
+        self.walk(|keys, values| {
+            let chosen = keys
+                .iter()
+                .zip(values)
+                .filter(|(key, value)| is_chosen(key, value));
+            found.extend(chosen.map(|(key, _)| *key));
+        })?;
+        Ok(found)
+    }
+
     /// Number of entries; walks the map.
     ///
     /// # Errors

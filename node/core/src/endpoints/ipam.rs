@@ -250,14 +250,18 @@ impl Ipam {
                 continue;
             };
             match (self.released.get(&ip), self.stale.get(&ip)) {
-                (None, last) if last.is_none_or(|last| last == workload) => {
-                    return Ok((offset, ip));
+                (None, None) => return Ok((offset, ip)),
+                // A stale address comes last, because the pod must wait for its conntrack flush.
+                (at, last)
+                    if last.is_none_or(|last| last == workload)
+                        && at.is_none_or(|at| now_ms - at >= REST_MIN_MS) =>
+                {
+                    rested.push((last.is_some(), at.copied(), offset, ip));
                 }
-                (Some(at), None) if now_ms - at >= REST_MIN_MS => rested.push((*at, offset, ip)),
                 _ => {}
             }
         }
-        if let Some((_, offset, ip)) = rested.into_iter().min() {
+        if let Some((_, _, offset, ip)) = rested.into_iter().min() {
             return Ok((offset, ip));
         }
         let resting = self

@@ -90,10 +90,12 @@ impl Model {
     ) {
         let key = ipcache_key(prefix);
         let Some(owner) = owner else {
-            if self.wanted.ipcache.contains_key(&key) {
+            let was_known = self.wanted.ipcache.contains_key(&key);
+            self.drop_key(key, source, Origin::Record(None));
+            // Another claim may keep the address alive.
+            if was_known && !self.wanted.ipcache.contains_key(&key) {
                 self.note_deleted(prefix.ip());
             }
-            self.drop_key(key, source, Origin::Record(None));
             return;
         };
         let claim = AddressClaim {

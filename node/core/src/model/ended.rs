@@ -46,6 +46,10 @@ impl Model {
     /// Returns those of the addresses that no record gives to a pod or lists as a backend.
     #[must_use]
     pub fn unrecorded(&self, mut addresses: HashSet<IpAddr>) -> HashSet<IpAddr> {
+        // Other nodes still keep the records that a new store lacks.
+        if self.awaits_own_records() {
+            return HashSet::new();
+        }
         addresses.retain(|ip| self.source_of_pod(*ip).is_none());
         if !addresses.is_empty() {
             for backend in self.services.backends_in_use() {

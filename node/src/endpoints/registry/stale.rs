@@ -28,7 +28,7 @@ impl Endpoints {
     ) -> Result<usize, EndpointError> {
         let stored = self.stored.lock().await;
         let (stale, flushing) = (stored.ipam.stale().collect(), self.flushing.lock().await);
-        // Large tables take long. Only an ADD that gets a stale address has to wait.
+        // Large tables take long. CNI calls wait only behind an ADD that gets a stale address.
         drop(stored);
         let own = choose(stale);
         if !own.is_empty() || !remote.is_empty() {
@@ -62,9 +62,7 @@ impl Endpoints {
             }
         }
         for table in tables {
-            let entries = table.entries()?.into_iter();
-            let stale = entries.filter(|(key, value)| is_stale(key, value, own, remote));
-            table.delete(&stale.map(|(key, _)| key).collect::<Vec<_>>())?;
+            table.delete(&table.keys_where(|key, value| is_stale(key, value, own, remote))?)?;
         }
         Ok(())
     }
