@@ -15,13 +15,15 @@ use super::manifests::NAMESPACE;
 use super::rows::{PRODUCT_NAMESPACE, clusters, seconds};
 use super::{Scene, family};
 use crate::demo::Measured;
-use crate::lab::host::{command_in, run, run_unchecked};
+use crate::lab::host::{command_in, patience, run};
 use crate::lab::process::Process;
-use crate::scenario::until;
+use crate::scenario::{until, until_after};
 
 const OF_TESTS: &str = "namespaces --selector=clustermesh.io/connectivity-test";
 /// Only pods of this namespace get a cluster DNS.
 const WITH_DNS: &str = "with-dns";
+/// Only ends a hang of the command, or of its pods' deletion.
+const SECONDS_MAX: u64 = 600;
 /// For runs in which checks are to fail.
 const IMPATIENT: &str = "--check-timeout=15s";
 
@@ -37,7 +39,9 @@ fn command(scene: &Scene, flags: &str) -> Result<Command> {
 
 /// Runs the command, and checks that its exit code agrees with its report.
 async fn report(scene: &Scene, flags: &str) -> Result<Value> {
-    let output = run_unchecked(command(scene, flags)?.arg("--output=json")).await?;
+    let mut command = command(scene, flags)?;
+    let running = command.arg("--output=json").kill_on_drop(true).output();
+    let output = tokio::time::timeout(patience(SECONDS_MAX), running).await??;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     let report: Value = serde_json::from_slice(&output.stdout).context(said)?;
     let is_good = report["failed"] == 0 && report["errors"] == json!([]);
@@ -74,7 +78,7 @@ fn expect(report: &Value, result: &str, expected: &str) -> Result<()> {
 
 async fn until_clean(scene: &Scene) -> Result<()> {
     for cluster in &scene.clusters {
-        until("the test's namespaces are gone", || async {
+        until_after(SECONDS_MAX, "the test's namespaces are gone", || async {
             let left = cluster
                 .kubectl(&format!("get {OF_TESTS} --output=name"))
                 .await?;
@@ -109,20 +113,17 @@ pub async fn passes(scene: &Scene) -> Result<Measured> {
     expect(&report, "skipped", &skipped)?;
     let xml = std::fs::read_to_string(junit)?;
     ensure!(report["ok"] == xml.matches("<system-out>").count(), "{xml}");
-    for cluster in &scene.clusters {
-        let left = cluster
-            .kubectl(&format!(
-                "get {OF_TESTS} --field-selector=status.phase=Active"
-            ))
-            .await?;
-        ensure!(left.is_empty(), "not deleted: {left}");
-    }
+    until_clean(scene).await?;
     Ok(measured)
 }
 
 /// Leaves the clusters broken.
 pub async fn faults(scene: &Scene) -> Result<Measured> {
     let ([a, b], begun) = (clusters(scene)?, Instant::now());
+    ensure!(
+        scene.tools.tests.is_none(),
+        "this row needs kubelets without clusterDNS; omit CONFORMANCE=1"
+    );
     // Without their path probes, agents do not repair a black hole.
     let encrypted = "path_probe_seconds = 0\nencryption.mode = \"all\"\n";
     let secret = format!(

@@ -184,11 +184,14 @@ async fn attempt(probe: &Probe) -> Result<(Verdict, String)> {
                     .context("the allowed port fails")
             };
             check_control().await?;
-            ensure!(
-                connect(*to).await.is_err(),
-                "{to} accepts a pod that the policy does not admit"
-            );
-            check_control().await?;
+            // The check is retried, and one lost handshake among the retries is no denial.
+            for _ in 0..3 {
+                ensure!(
+                    connect(*to).await.is_err(),
+                    "{to} accepts a pod that the policy does not admit"
+                );
+                check_control().await?;
+            }
             format!("{to} is blocked, and port {} answers", control.port())
         }
     };

@@ -13,7 +13,7 @@ use super::manifests::{self, PROBE, PROGRAM, PodState, RUN_LABEL, items, name_of
 use super::plan::{Cluster, GLOBAL_SERVICE, Pod, Probe, Role, SERVICE};
 use super::probe::Outcome;
 use super::{Run, encryption};
-use crate::access::{AGENT_CONTAINER, Installation, wait_until_ready};
+use crate::access::{AGENT_CONTAINER, Installation, NotReady, wait_until_ready};
 use crate::cluster::{self, NODE};
 
 /// Most objects of one list, and so the most nodes to choose from.
@@ -111,11 +111,16 @@ impl<'a> Site<'a> {
             self.create("pods", pod).await?;
         }
         let running = || async {
-            self.running(Role::Client).await?;
-            Ok((
-                self.running(Role::Neighbour).await?,
-                self.running(Role::Server).await?,
-            ))
+            let pods = tokio::join!(
+                self.running(Role::Client),
+                self.running(Role::Neighbour),
+                self.running(Role::Server)
+            );
+            match pods {
+                // A pod that is still starting must not hide one that has failed.
+                (_, Err(error), _) | (_, _, Err(error)) if !error.is::<NotReady>() => Err(error),
+                (client, neighbour, server) => client.and_then(|_| Ok((neighbour?, server?))),
+            }
         };
         let (neighbour, server) =
             wait_until_ready(self.run.request.start_timeout, self.run.say, running).await?;
