@@ -29,7 +29,7 @@ pub const CONNECTION_ASKED: u32 = 1 << 1;
 pub const CONNECTION_ENDED: u32 = 1 << 2;
 /// [`ConnectionValue::flags`]: the entry is in the map of open TCP connections.
 pub const CONNECTION_KEPT: u32 = 1 << 3;
-/// [`ConnectionValue::flags`]: a pod has reset its connection through this gateway. Its port is free at once.
+/// [`ConnectionValue::flags`]: a pod has reset its connection through this gateway. See [`with_reset`].
 pub const CONNECTION_RESET: u32 = 1 << 4;
 /// [`ConnectionValue::flags`]: the connection is the host's stack's. A packet that looks like a client's answers a connection that this
 /// node has begun, or netfilter translates what leaves by this gateway.
@@ -107,6 +107,36 @@ pub const fn connection_idle_seconds(protocol: u8, kind: u8, flags: u32) -> u32 
         UDP | ICMP | ICMPV6 => SHORT_SECONDS,
         _ => OTHER_SECONDS,
     }
+}
+
+/// The upper half of the flags has the time of a reset, in ticks of 2^24 ns. That wraps long after [`PORT_REST_SECONDS`].
+const RESET_TIME_SHIFT: u32 = 16;
+const RESET_TICK_BITS: u32 = 24;
+/// 117 to 134 ms.
+const RESET_REST_TICKS: u32 = 8;
+
+#[inline(always)]
+const fn reset_time(now_ns: u64) -> u32 {
+    (((now_ns >> RESET_TICK_BITS) & 0xffff) as u32) << RESET_TIME_SHIFT
+}
+
+/// Notes a pod's RST and its time in [`ConnectionValue::flags`].
+#[must_use]
+#[inline(always)]
+pub const fn with_reset(flags: u32, now_ns: u64) -> u32 {
+    (flags & ((1 << RESET_TIME_SHIFT) - 1)) | CONNECTION_RESET | reset_time(now_ns)
+}
+
+/// Whether a connection was reset long enough ago for another one to get its SNAT port.
+///
+/// A reset leaves no TIME-WAIT, but the server may still have the RST in its socket's backlog. A SYN with the same ports would be queued
+/// behind it, and be discarded with the socket. The client would then wait a second for its retransmission.
+#[must_use]
+#[inline(always)]
+pub const fn has_rested_after_reset(flags: u32, now_ns: u64) -> bool {
+    let then = flags >> RESET_TIME_SHIFT << RESET_TIME_SHIFT;
+    flags & CONNECTION_RESET != 0
+        && reset_time(now_ns).wrapping_sub(then) >= RESET_REST_TICKS << RESET_TIME_SHIFT
 }
 
 /// Spreads bits that differ over the whole word (the last steps of MurmurHash3).
@@ -206,7 +236,7 @@ pub struct ConnectionValue {
     pub seen_seconds: u32,
     /// One of [`Self::egress_path`], [`Self::list_id`] and [`Self::unreported_bytes`], by the key's kind. No kind needs two.
     pub by_kind: u32,
-    /// `CONNECTION_*` bits.
+    /// `CONNECTION_*` bits, and the time of [a reset](with_reset).
     pub flags: u32,
 }
 
@@ -241,3 +271,22 @@ const _: () = assert!(connection_other_side(CONNECTION_OUTWARDS) == CONNECTION_H
 const _: () = assert!(connection_other_side(CONNECTION_MOVED) == CONNECTION_MOVED_REPLY);
 const _: () = assert!(connection_other_side(CONNECTION_SIDECAR) == CONNECTION_SIDECAR_REPLY);
 const _: () = assert!(core::mem::offset_of!(ConnectionValue, by_kind) == 48);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_rests_briefly_after_its_latest_reset() {
+        const MS: u64 = 1_000_000;
+        // The last one is just before the time wraps.
+        for at in [500 * MS, 86_400_007 * MS, (1 << 40) - 1] {
+            let flags = with_reset(with_reset(CONNECTION_ENDED, at - 300 * MS), at);
+            assert_eq!(flags & 0xffff, CONNECTION_ENDED | CONNECTION_RESET);
+            let rested =
+                [0, 117, 135, 60_000].map(|ms| has_rested_after_reset(flags, at + ms * MS));
+            assert_eq!(rested, [false, false, true, true]);
+            assert!(!has_rested_after_reset(CONNECTION_ENDED, at));
+        }
+    }
+}

@@ -72,6 +72,12 @@ pub fn quiet_seconds(seen_seconds: u32, now_seconds: u32) -> u32 {
 /// Since the machine started.
 #[inline(always)]
 pub fn seconds() -> u32 {
+    (nanoseconds() / NANOSECONDS) as u32
+}
+
+/// Since the machine started.
+#[inline(always)]
+pub fn nanoseconds() -> u64 {
     // SAFETY: takes nothing.
-    (unsafe { bpf_ktime_get_ns() } / NANOSECONDS) as u32
+    unsafe { bpf_ktime_get_ns() }
 }

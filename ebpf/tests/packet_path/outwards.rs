@@ -1,8 +1,9 @@
 //! Real traffic of a pod of node 2 to a server outside, by way of node 1 as its egress gateway. Netfilter translates nothing here.
 
+use std::collections::HashMap;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aya::maps::RingBuf;
 use clustermesh_ebpf_abi::{
@@ -214,6 +215,33 @@ fn connections_get_the_gateways_address_and_a_port_each() {
         seen.dedup();
         assert_eq!(seen.len(), open.len(), "two connections have one port");
     }
+}
+
+#[test]
+fn a_port_rests_after_a_reset() {
+    let world = World::new();
+    let (listener, target) = world.listen(SERVERS[0]);
+    inside(&world.home.pod, || {
+        let mut resets = HashMap::new();
+        // Over a hundred of them hash to a port that an earlier one had.
+        for _ in 0..2_000 {
+            let client = TcpStream::connect_timeout(&target, PATIENCE).expect("connect");
+            let (mut server, seen) = listener.accept().expect("accept");
+            // Closing with unread data sends an RST.
+            server.write_all(&[0]).expect("write");
+            client.peek(&mut [0]).expect("peek");
+            let own = client.local_addr().expect("own address");
+            if let Some((earlier, at)) = resets.insert(seen, (own, Instant::now())) {
+                // A busy machine only makes this longer.
+                let rest = at.elapsed();
+                assert!(
+                    earlier == own || rest.as_millis() >= 100,
+                    "{seen} came again after {rest:?}"
+                );
+            }
+            drop(client);
+        }
+    });
 }
 
 #[test]

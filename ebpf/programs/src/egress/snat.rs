@@ -30,12 +30,12 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::helpers::generated::{bpf_fib_lookup, bpf_redirect, bpf_redirect_neigh};
 use clustermesh_ebpf_abi::{
-    CONFIG_EGRESS_FAST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_OUTWARDS, CONNECTION_RESET,
-    CONNECTION_STACKS, DropReason, EGRESS_MARK_BIT, NOTICE_ENDED, connection_idle_seconds,
+    CONFIG_EGRESS_FAST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_OUTWARDS, CONNECTION_STACKS,
+    DropReason, EGRESS_MARK_BIT, NOTICE_ENDED, connection_idle_seconds, with_reset,
 };
 
 use crate::conntrack::entry::{Value, forget, note};
-use crate::conntrack::{quiet_seconds, seconds};
+use crate::conntrack::{nanoseconds, quiet_seconds, seconds};
 use crate::forward::fib::{AF_INET, AF_INET6};
 use crate::maps::CONFIG;
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
@@ -271,7 +271,7 @@ impl NatScratch {
         if !self.lookup_other_side() || self.has_expired(&self.back, now) {
             return false;
         }
-        let mut end = self.end();
+        let end = self.end();
         if end != 0 && self.back.flags & CONNECTION_ENDED == 0 {
             self.report(
                 NOTICE_ENDED,
@@ -280,7 +280,7 @@ impl NatScratch {
             );
         }
         if self.tcp_flags & TCP_RST != 0 {
-            end |= CONNECTION_RESET;
+            self.back.flags = with_reset(self.back.flags, nanoseconds());
         }
         // A single question with its answer keeps its port for a short time only.
         if !self.is_tcp() {

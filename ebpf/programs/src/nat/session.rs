@@ -5,8 +5,9 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use clustermesh_ebpf_abi::{
-    BALANCED_PORT_FIRST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_KEPT, CONNECTION_RESET,
-    CONNECTION_UNCONFIRMED, connection_idle_seconds, connection_other_side, mixed,
+    BALANCED_PORT_FIRST, CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_KEPT,
+    CONNECTION_UNCONFIRMED, connection_idle_seconds, connection_other_side, has_rested_after_reset,
+    mixed,
 };
 
 use crate::conntrack;
@@ -190,7 +191,7 @@ impl NatScratch {
     #[inline(always)]
     fn is_over(&self, now: u32) -> bool {
         let (protocol, flags) = (self.reply_key.protocol, self.back.flags);
-        flags & CONNECTION_RESET != 0
+        has_rested_after_reset(flags, conntrack::nanoseconds())
             || conntrack::quiet_seconds(self.back.seen_seconds, now)
                 > connection_idle_seconds(protocol as u8, (protocol >> 8) as u8, flags)
     }
