@@ -277,8 +277,9 @@ async fn start_dns(scene: &Scene, place: usize) -> Result<Process> {
             format!("search {WITH_DNS}.svc.cluster.local\nnameserver {address}\n"),
         )?;
     }
+    // This CoreDNS is no pod. Through kube-proxy it would ask from the node's underlay address, which the resolvers do not serve.
     let get = format!(
-        "get service clustermesh-dns --namespace={PRODUCT_NAMESPACE} --output=jsonpath={{.spec.clusterIP}}"
+        "get endpointslice clustermesh-dns --namespace={PRODUCT_NAMESPACE} --output=jsonpath={{.endpoints[*].addresses[0]}}"
     );
     let resolver = cluster.kubectl(&get).await?;
     let (kubeconfig, context) = (cluster.kubeconfig().display(), cluster.name());
