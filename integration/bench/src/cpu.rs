@@ -22,6 +22,25 @@ pub(super) fn time(process: Pid) -> Result<Duration> {
     Ok(total)
 }
 
+/// CPU time of the whole machine so far. Packets are handled in softirqs, which belong to no process.
+///
+/// # Errors
+/// When `/proc/stat` cannot be read.
+pub(super) fn of_machine() -> Result<Duration> {
+    let stat = std::fs::read_to_string("/proc/stat").context("/proc/stat")?;
+    busy(&stat).context("/proc/stat has an unknown format")
+}
+
+/// The first line of `/proc/stat` counts in hundredths of a second (proc_stat(5)).
+fn busy(stat: &str) -> Option<Duration> {
+    let words = stat.split_whitespace().skip(1);
+    let ticks: Vec<u64> = words.map_while(|word| word.parse().ok()).collect();
+    let [user, nice, system, _idle, _iowait, irq, softirq] = ticks.first_chunk()?;
+    Some(Duration::from_millis(
+        (user + nice + system + irq + softirq) * 10,
+    ))
+}
+
 /// Resident memory of a process, MiB.
 ///
 /// # Errors
@@ -55,6 +74,13 @@ mod tests {
             Some(Duration::from_micros(1_500))
         );
         assert_eq!(on_cpu("\n"), None);
+    }
+
+    #[test]
+    fn idle_and_stolen_time_are_not_the_machines_work() {
+        let stat = "cpu  1 2 4 1000 2000 8 16 4000 0 0\ncpu0 1 2\n";
+        assert_eq!(busy(stat), Some(Duration::from_millis(310)));
+        assert_eq!(busy("cpu  1 2\ncpu0 1 2 3 4 5 6"), None);
     }
 
     #[test]

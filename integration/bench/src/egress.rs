@@ -9,8 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::Wanted;
-use super::lb::connect_for;
-use super::services::BACKEND_PORT;
+use super::lb::connection_rates;
 use super::tunnel::{self, Measure, Pair};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
 use clustermesh_integration::lab::cluster::Cluster;
@@ -74,6 +73,7 @@ async fn measure(
             client: pod.netns().to_owned(),
             server: home.router_netns().to_owned(),
             address: ADDRESSES[0].to_owned(),
+            cgroup: None,
         };
         let kernel = masqueraded(lab, &ours).await?;
         figures.extend(through(lab, &[ours, kernel], rounds, progress).await?);
@@ -168,26 +168,7 @@ async fn through(
     let tcp = tunnel::interleave(pairs, rounds, "egress TCP", progress, Measure::Tcp).await;
     tunnel::stop_servers(servers).await;
     let tcp = tcp?;
-    let mut rates = [Series::new(), Series::new()];
-    let target = [format!("{}:{BACKEND_PORT}", ADDRESSES[0])];
-    for round in 0..rounds {
-        for turn in 0..pairs.len() {
-            let place = (round + turn) % pairs.len();
-            let Pair {
-                name,
-                client,
-                server,
-                ..
-            } = &pairs[place];
-            progress(&format!(
-                "egress connections: round {} of {rounds}, {name}",
-                round + 1
-            ));
-            let rate = connect_for(lab.folder(), server, (client, None), &target).await;
-            let rate = rate.with_context(|| format!("measuring {name}"))?;
-            rates[place].push(rate.per_second);
-        }
-    }
+    let rates = connection_rates(lab.folder(), pairs, rounds, progress).await?;
     let kernel = "kernel VXLAN and masquerading";
     let named = |id, row, unit| Named { id, row, unit };
     Ok(vec![

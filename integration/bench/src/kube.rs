@@ -1,7 +1,8 @@
-//! Kubernetes on the product: how soon a pod has its network and is reached from another cluster. Then Services beside
-//! kube-proxy, new routes beside Traefik, and an API server on our store against one on etcd.
+//! Kubernetes on the product: how soon a pod has its network and is reached from another cluster. Then Services and a lost node
+//! beside kube-proxy, new routes beside Traefik, and an API server on our store against one on etcd.
 
 mod api;
+mod node_loss;
 mod pods;
 mod routes;
 mod services;
@@ -50,7 +51,11 @@ impl Options {
 pub async fn run_all(options: &Options, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
     let only = &options.only;
     for name in only {
-        let mut known = pods::IDS.iter().chain(&services::IDS).chain(&api::IDS);
+        let mut known = pods::IDS
+            .iter()
+            .chain(&services::IDS)
+            .chain(&api::IDS)
+            .chain(&node_loss::IDS);
         let is_known = known.any(|id| id == name) || name == routes::ID;
         ensure!(is_known, "no row is named {name}");
     }
@@ -61,6 +66,9 @@ pub async fn run_all(options: &Options, progress: &dyn Fn(&str)) -> Result<Vec<F
     }
     if services::IDS.into_iter().any(is_wanted) {
         figures.extend(services::run_all(options, progress).await?);
+    }
+    if node_loss::IDS.into_iter().any(is_wanted) {
+        figures.extend(node_loss::run_all(options, progress).await?);
     }
     if api::IDS.into_iter().any(is_wanted) {
         figures.extend(api::run_all(options, progress).await?);

@@ -16,6 +16,7 @@ use tokio::process::Command;
 use super::kube_proxy;
 use super::services::{BACKEND_PORT, PORT, SERVICES, Services, VIRTUAL_CIDR, client};
 use super::site::{Site, at};
+use super::tunnel::Pair;
 use super::{Wanted, real_time};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, against};
 use clustermesh_integration::lab::host::{command_in, run};
@@ -277,6 +278,33 @@ async fn load(command: &mut Command) -> Result<()> {
         bail!("{shown} failed ({}): {error}", output.status);
     }
     Ok(())
+}
+
+/// New connections per second of each pair, in interleaved rounds.
+pub(super) async fn connection_rates(
+    folder: &Path,
+    pairs: &[Pair],
+    rounds: usize,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Series>> {
+    let mut rates = vec![Series::new(); pairs.len()];
+    for round in 0..rounds {
+        for turn in 0..pairs.len() {
+            let place = (round + turn) % pairs.len();
+            let pair = &pairs[place];
+            let client = (pair.client.as_str(), pair.cgroup.as_deref());
+            let target = at(pair.address.parse()?, BACKEND_PORT);
+            let rate = connect_for(folder, &pair.server, client, &[target]).await;
+            let rate = rate.context(pair.name)?.per_second;
+            progress(&format!(
+                "connections: round {} of {rounds}, {}: {rate:.0}/s",
+                round + 1,
+                pair.name
+            ));
+            rates[place].push(rate);
+        }
+    }
+    Ok(rates)
 }
 
 /// Connects from a client, which is a namespace and a cgroup, to a server in another one, by the `targets` in turn.

@@ -14,6 +14,7 @@ pub mod preload;
 pub mod program;
 pub mod propagate;
 pub mod proxy;
+pub mod release;
 pub mod runtime;
 mod services;
 mod site;
@@ -50,11 +51,13 @@ pub enum Suite {
     Egress,
     /// Records of flows.
     Flows,
+    /// Healthy connections, against the last release.
+    Release,
 }
 
 impl Suite {
     /// All suites, in the order in which they run.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Program,
         Self::Lb,
         Self::Tunnel,
@@ -62,6 +65,7 @@ impl Suite {
         Self::Policy,
         Self::Egress,
         Self::Flows,
+        Self::Release,
     ];
 
     /// Name of the suite and of its file.
@@ -75,6 +79,7 @@ impl Suite {
             Self::Policy => "policy",
             Self::Egress => "egress",
             Self::Flows => "flows",
+            Self::Release => "release",
         }
     }
 
@@ -89,6 +94,7 @@ impl Suite {
             Self::Policy => &policy::IDS,
             Self::Egress => &egress::IDS,
             Self::Flows => &flows::IDS,
+            Self::Release => &release::IDS,
         }
     }
 
@@ -98,7 +104,7 @@ impl Suite {
         match self {
             Self::Program | Self::Propagate => &[],
             Self::Lb => &[("iptables-legacy-restore", "iptables"), ("nft", "nftables")],
-            Self::Tunnel | Self::Policy | Self::Egress => {
+            Self::Tunnel | Self::Policy | Self::Egress | Self::Release => {
                 &[("iperf3", "iperf3"), ("ss", "iproute2")]
             }
             Self::Flows => &[("iperf3", "iperf3"), ("ss", "iproute2"), ("curl", "curl")],
@@ -123,6 +129,7 @@ impl Suite {
             Self::Policy => policy::run_all(rounds, progress).await?,
             Self::Egress => egress::run_all(rounds, wanted, progress).await?,
             Self::Flows => flows::run_all(rounds, wanted, progress).await?,
+            Self::Release => release::run_all(rounds, progress).await?,
         };
         Ok(figures
             .into_iter()

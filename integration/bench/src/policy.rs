@@ -3,7 +3,7 @@
 //! Two clusters of two nodes are alike, but only the first one has policies, and 10,000 identities.
 
 use std::fmt::Write as _;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -38,8 +38,6 @@ const POLICIES: usize = 1_000;
 const MANIFESTS: usize = 100;
 /// Longest wait until the load is in the kernels.
 const LOADED_SECONDS_MAX: u64 = 120;
-/// Port of the server to which connections are made.
-const PORT: u16 = 8_080;
 /// Changes of one round, one after the other. Each allows another port.
 const CHANGES: u16 = 100;
 /// First port that a change allows.
@@ -77,7 +75,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     let servers = start_servers(lab, &pairs).await?;
     let tcp = interleave(&pairs, rounds, "policy: TCP", progress, Measure::Tcp).await?;
     stop_servers(servers).await;
-    let rate = connection_rates(lab, &pairs, rounds, progress).await?;
+    let rate = lb::connection_rates(lab.folder(), &pairs, rounds, progress).await?;
     let [mut change, mut selected, mut free, mut rss] = [(); 4].map(|()| Series::new());
     for round in 1..=rounds {
         progress(&format!("policy: round {round} of {rounds}, changes"));
@@ -147,7 +145,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
 }
 
 /// A client and a server on the two nodes of a cluster.
-async fn pods(cluster: &Cluster, name: &'static str) -> Result<(Pair, [Pod; 2])> {
+pub(super) async fn pods(cluster: &Cluster, name: &'static str) -> Result<(Pair, [Pod; 2])> {
     let names = ["client", "server"];
     let manifests: String = names.iter().map(|name| workload(name, name)).collect();
     cluster.apply(&manifests).await?;
@@ -211,28 +209,6 @@ fn policy(name: &str, is_for_server: bool, rule: &str) -> String {
          policyTypes: [{kind}]\n  {list}: [{rule}]\n---\n"
     );
     text
-}
-
-async fn connection_rates(
-    lab: &Lab,
-    pairs: &[Pair],
-    rounds: usize,
-    progress: &dyn Fn(&str),
-) -> Result<Vec<Series>> {
-    let mut rates = vec![Series::new(); pairs.len()];
-    for round in 0..rounds {
-        for turn in 0..pairs.len() {
-            let place = (round + turn) % pairs.len();
-            let pair = &pairs[place];
-            let what = format!("policy: connections: round {} of {rounds}", round + 1);
-            progress(&format!("{what}, {}", pair.name));
-            let target = SocketAddr::new(pair.address.parse()?, PORT).to_string();
-            let client = (pair.client.as_str(), None);
-            let rate = lb::connect_for(lab.folder(), &pair.server, client, &[target]).await;
-            rates[place].push(rate.with_context(|| pair.name)?.per_second);
-        }
-    }
-    Ok(rates)
 }
 
 /// Changes one policy again and again. Returns the 99th percentile of the times until the kernel of the pod's node had

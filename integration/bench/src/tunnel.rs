@@ -1,12 +1,12 @@
 //! Pod to pod across nodes: our tunnel and direct routing against the kernel's VXLAN and plain routing.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::{Wanted, real_time};
+use super::{Wanted, cpu, real_time};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, against};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run, sh};
 use clustermesh_integration::lab::pod::Pod;
@@ -14,9 +14,11 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
 
 /// Rows of this suite.
-pub const IDS: [&str; 5] = [
+pub const IDS: [&str; 7] = [
     "tunnel-tcp",
+    "tunnel-tcp-cpu",
     "tunnel-pps",
+    "tunnel-pps-cpu",
     "tunnel-plain",
     "tunnel-nooffload",
     "direct-tcp",
@@ -38,6 +40,8 @@ pub(super) struct Pair {
     pub(super) server: String,
     /// Of the server.
     pub(super) address: String,
+    /// Of a client that connects to a VIP.
+    pub(super) cgroup: Option<PathBuf>,
 }
 
 impl Pair {
@@ -48,6 +52,7 @@ impl Pair {
             client: client.netns().to_owned(),
             server: server.netns().to_owned(),
             address: server.address(false)?.to_owned(),
+            cgroup: None,
         })
     }
 }
@@ -104,8 +109,9 @@ async fn tunnel_rows(
     let pairs = [ours, vxlan, plain];
     let servers = start_servers(lab, &pairs).await?;
 
-    let tcp = interleave(&pairs, rounds, "tunnel TCP", progress, Measure::Tcp).await?;
-    let pps = interleave(&pairs[..2], rounds, "tunnel UDP", progress, Measure::Udp64).await?;
+    let (tcp, tcp_cpu) = with_costs(&pairs, rounds, "tunnel TCP", progress, Measure::Tcp).await?;
+    let (pps, pps_cpu) =
+        with_costs(&pairs[..2], rounds, "tunnel UDP", progress, Measure::Udp64).await?;
     no_offload(lab).await?;
     let slow = interleave(
         &pairs[..2],
@@ -126,7 +132,7 @@ async fn tunnel_rows(
         &tcp[0],
         kernel,
         &tcp[1],
-        Target::RatioAtLeast(1.08),
+        Target::RatioAtLeast(1.2),
     ));
     figures.push(against(
         named("tunnel-pps", "the same, UDP 64 B", "kpps"),
@@ -144,8 +150,28 @@ async fn tunnel_rows(
         &tcp[0],
         "plain kernel routing",
         &tcp[2],
-        Target::RatioAtLeast(0.95),
+        Target::RatioAtLeast(1.0),
     ));
+    for (id, row, costs) in [
+        (
+            "tunnel-tcp-cpu",
+            "the machine's processor time for a segment of that stream",
+            tcp_cpu,
+        ),
+        (
+            "tunnel-pps-cpu",
+            "the same for a UDP packet of 64 B",
+            pps_cpu,
+        ),
+    ] {
+        figures.push(against(
+            named(id, row, "ns"),
+            &costs[0],
+            kernel,
+            &costs[1],
+            Target::Report,
+        ));
+    }
     figures.push(against(
         named(
             "tunnel-nooffload",
@@ -269,6 +295,7 @@ pub(super) async fn bare_pair(lab: &Lab, kind: &'static str) -> Result<Pair> {
         client,
         server,
         address: format!("10.{net}.2.2"),
+        cgroup: None,
     })
 }
 
@@ -346,7 +373,19 @@ pub(super) async fn interleave(
     progress: &dyn Fn(&str),
     measure: Measure,
 ) -> Result<Vec<Series>> {
-    let mut series = vec![Vec::new(); pairs.len()];
+    Ok(with_costs(pairs, rounds, what, progress, measure).await?.0)
+}
+
+/// The rates of each pair, and the machine's processor time for each packet that arrived, ns.
+pub(super) async fn with_costs(
+    pairs: &[Pair],
+    rounds: usize,
+    what: &str,
+    progress: &dyn Fn(&str),
+    measure: Measure,
+) -> Result<(Vec<Series>, Vec<Series>)> {
+    let mut rates = vec![Vec::new(); pairs.len()];
+    let mut costs = rates.clone();
     for round in 0..rounds {
         // Each round begins with another contender, so that none always runs after the same one.
         for turn in 0..pairs.len() {
@@ -357,13 +396,18 @@ pub(super) async fn interleave(
                 round + 1,
                 pair.name
             ));
-            series[place].push(measure_once(pair, measure).await?);
+            let before = cpu::of_machine()?;
+            let (rate, packets) = measure_once(pair, measure).await?;
+            let busy = cpu::of_machine()?.saturating_sub(before);
+            rates[place].push(rate);
+            costs[place].push(busy.as_secs_f64() * 1e9 / packets);
         }
     }
-    Ok(series)
+    Ok((rates, costs))
 }
 
-async fn measure_once(pair: &Pair, measure: Measure) -> Result<f64> {
+/// The rate, and the packets that arrived. TCP's are counted as the segments that a wire would carry.
+async fn measure_once(pair: &Pair, measure: Measure) -> Result<(f64, f64)> {
     let mut command = real_time(&pair.client, None, Path::new("iperf3"));
     command.args(["-c", &pair.address, "-p", PORT, "-t", MEASURE_SECONDS, "-J"]);
     if matches!(measure, Measure::Udp64) {
@@ -371,20 +415,18 @@ async fn measure_once(pair: &Pair, measure: Measure) -> Result<f64> {
     }
     let output = run(command.stderr(Stdio::inherit())).await?;
     let report: Value = serde_json::from_slice(&output.stdout)?;
-    let end = &report["end"];
-    match measure {
-        Measure::Tcp => end["sum_received"]["bits_per_second"]
-            .as_f64()
-            .map(|bits| bits / 1e9),
+    let number = |path: &str| {
+        let found = report.pointer(path).and_then(Value::as_f64);
+        found.with_context(|| format!("iperf3's report of {} lacks {path}: {report}", pair.name))
+    };
+    Ok(match measure {
+        Measure::Tcp => (
+            number("/end/sum_received/bits_per_second")? / 1e9,
+            number("/end/sum_received/bytes")? / number("/start/tcp_mss_default")?,
+        ),
         Measure::Udp64 => {
-            let sum = &end["sum"];
-            let (packets, lost) = (sum["packets"].as_f64(), sum["lost_packets"].as_f64());
-            let seconds = sum["seconds"].as_f64();
-            packets
-                .zip(lost)
-                .zip(seconds)
-                .map(|((packets, lost), seconds)| (packets - lost) / seconds / 1e3)
+            let packets = number("/end/sum/packets")? - number("/end/sum/lost_packets")?;
+            (packets / number("/end/sum/seconds")? / 1e3, packets)
         }
-    }
-    .with_context(|| format!("iperf3's report of {}: {report}", pair.name))
+    })
 }

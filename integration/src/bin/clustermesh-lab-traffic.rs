@@ -98,6 +98,9 @@ enum Tool {
         every_ms: u64,
         #[arg(long, default_value_t = 1000)]
         timeout_ms: u64,
+        /// End after this time, without a signal
+        #[arg(long)]
+        seconds: Option<u64>,
     },
     /// One long-lived connection
     Stream {
@@ -229,12 +232,14 @@ async fn main() -> Result<()> {
             to,
             every_ms,
             timeout_ms,
+            seconds,
         } => {
             let (every, timeout) = (
                 Duration::from_millis(every_ms),
                 Duration::from_millis(timeout_ms),
             );
-            report(&dial::dial(to, every, timeout).await?)
+            let time = seconds.map_or(Duration::MAX, Duration::from_secs);
+            report(&dial::dial(to, every, timeout, time).await?)
         }
         Tool::Stream {
             to,

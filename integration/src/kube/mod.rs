@@ -239,7 +239,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "connectivity-faults",
-        "`clustermesh connectivity test` passes with DNS and encryption, fails under sabotage, and cleans up after Ctrl-C",
+        "`clustermesh connectivity test` passes with DNS and encryption, fails under sabotage, and cleans up after Ctrl-C; no row can follow",
     ),
     (
         "node-lost",
@@ -323,7 +323,11 @@ impl Scene {
         rows
     }
 
-    async fn check_one(&mut self, id: &str) -> Result<Measured> {
+    /// Checks one row, whatever has run before.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub async fn check_one(&mut self, id: &str) -> Result<Measured> {
         match id {
             "up" => rows::up(self).await,
             "first-plugin" => chaining::first_plugin(self).await,

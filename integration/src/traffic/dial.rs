@@ -90,12 +90,18 @@ impl Outcomes {
     }
 }
 
-/// Opens a connection every `every` until SIGTERM, then waits for those that are under way.
+/// Opens a connection every `every` until SIGTERM or until `time` has passed, then waits for those that are under way.
 ///
 /// # Errors
 /// When the signal handler cannot be installed.
-pub async fn dial(to: SocketAddr, every: Duration, attempt_timeout: Duration) -> Result<Outcomes> {
+pub async fn dial(
+    to: SocketAddr,
+    every: Duration,
+    attempt_timeout: Duration,
+    time: Duration,
+) -> Result<Outcomes> {
     let mut end = end_signal()?;
+    let mut over = std::pin::pin!(tokio::time::sleep(time));
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut under_way = JoinSet::new();
@@ -104,6 +110,7 @@ pub async fn dial(to: SocketAddr, every: Duration, attempt_timeout: Duration) ->
     loop {
         tokio::select! {
             _ = end.recv() => break,
+            () = &mut over => break,
             _ = ticks.tick() => {
                 under_way.spawn(attempt(to, attempt_timeout));
             }
