@@ -11,6 +11,9 @@ KEEP ?= 0
 export PROPTEST_RNG_SEED ?= 1
 # Says what a long step does and how long it took.
 STEP := @deploy/step.sh
+# All checkouts compile in one copy of the sources, so that only changed content is compiled again.
+SYNCED := deploy/synced.sh
+CARGO := $(SYNCED) cargo
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui image \
@@ -35,7 +38,7 @@ demo-kube: setup-demo #! Two Kubernetes clusters on this machine, joined, a serv
 	$(if $(OWN_TESTS),$(STEP) "building etcd" integration/references/build.sh)
 	$(STEP) "getting Kubernetes" $(KUBERNETES)
 	$(if $(OWN_TESTS),$(STEP) "building its tests" integration/kube/conformance/build.sh)
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-demo-kube)
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-demo-kube)
 	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube \
 		--programs "$$($(KUBERNETES))" $(if $(OWN_TESTS),--tests "$$(integration/kube/conformance/build.sh)") \
 		$(if $(ONLY),--only $(ONLY)) $(if $(filter 1,$(KEEP)),--keep)
@@ -50,7 +53,7 @@ kube-conformance: setup-demo ## Kubernetes' own tests of the network on a cluste
 	$(STEP) "building etcd" integration/references/build.sh
 	$(STEP) "building Kubernetes" integration/kube/build.sh
 	$(STEP) "building its tests" integration/kube/conformance/build.sh
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-kube-conformance)
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-kube-conformance)
 	$(STEP) "running the tests" $(IN_VM) $(CARGO_TARGET_DIR)/debug/clustermesh-kube-conformance \
 		--programs "$$(integration/kube/build.sh)" --tests "$$(integration/kube/conformance/build.sh)" \
 		$(if $(filter 1,$(POLICY)),--policy) $(if $(filter 1,$(SERVICES)),--services) \
@@ -61,7 +64,7 @@ gateway-conformance: setup-demo ## Gateway API's conformance suite on a cluster 
 	$(STEP) "getting Kubernetes" integration/kube/build.sh prebuilt
 	$(STEP) "getting CoreDNS with all plugins; this needs micromamba" deploy/conda.sh coredns=1.8.4
 	$(STEP) "building the suite" integration/kube/gateway-api/build.sh
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-kube-conformance)
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-kube-conformance)
 	$(STEP) "running the suite" $(CARGO_TARGET_DIR)/debug/clustermesh-kube-conformance --programs "$$(integration/kube/build.sh prebuilt)" \
 		--gateway-api "$$(integration/kube/gateway-api/build.sh)" --coredns "$$(deploy/conda.sh coredns=1.8.4)" $(if $(ONLY),--only "$(ONLY)")
 
@@ -70,7 +73,7 @@ kube-mcs: setup-demo ## The Multi-Cluster Services API on two clusters of the la
 	$(STEP) "getting Kubernetes" integration/kube/build.sh prebuilt
 	$(STEP) "getting CoreDNS with all plugins; this needs micromamba" deploy/conda.sh coredns=1.8.4
 	$(STEP) "building the present CoreDNS" integration/kube/conformance/build.sh
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-demo-kube)
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS) $(LAB) clustermesh-demo-kube)
 	$(STEP) "running the checks" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube --only attach \
 		--programs "$$(integration/kube/build.sh prebuilt)" --mcs "$$(integration/kube/conformance/build.sh)"
 
@@ -113,12 +116,12 @@ WORKSPACE := --locked --workspace --exclude clustermesh-ebpf-programs
 # everything but the crates that know the layout, and is put aside before the normal build takes its place.
 PROFILE ?= dev
 BUILT := $(CARGO_TARGET_DIR)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
-LAYOUT_NEXT := cargo build --profile $(PROFILE) $(WORKSPACE) --features clustermesh-node/layout-next --bin clustermesh-node
+LAYOUT_NEXT := $(CARGO) build --profile $(PROFILE) $(WORKSPACE) --features clustermesh-node/layout-next --bin clustermesh-node
 define build
 	$(STEP) "building the agent with another map layout, to replace one by the other" $(LAYOUT_NEXT)
 	@mkdir -p $(BUILT)/layout-next
 	@cp $(BUILT)/clustermesh-node $(BUILT)/layout-next/
-	$(STEP) "building $(1)" cargo build --profile $(PROFILE) $(WORKSPACE) $(2)
+	$(STEP) "building $(1)" $(CARGO) build --profile $(PROFILE) $(WORKSPACE) $(2)
 endef
 build: setup-demo ## Build all programs (PROFILE=release)
 	$(call build,all programs,--bins)
@@ -129,21 +132,22 @@ KUBE_CLIENTS := clustermesh clustermesh-kubernetes clustermesh-server
 # What the lab's pods run.
 LAB := clustermesh-lab-traffic
 demo-programs: setup-demo ## Build only the programs that the demo uses
-	$(STEP) "building the programs" cargo build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/websockets/echo.py
-SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
+SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
+CLIPPY := $(SYNCED) integration/clippy.sh
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
 	@cargo fmt --all --check
-	$(STEP) "clippy" cargo clippy $(WORKSPACE) --all-targets -- -D warnings
-	$(STEP) "clippy on the eBPF programs" cargo clippy --locked -p clustermesh-ebpf-programs -p clustermesh-ebpf-runtime \
-		--features clustermesh-ebpf-runtime/programs --profile ebpf -- -D warnings
-	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc $(WORKSPACE) --no-deps --quiet
+	$(STEP) "clippy" $(CLIPPY) $(WORKSPACE) --all-targets
+	$(STEP) "clippy on the eBPF programs" $(CLIPPY) --locked -p clustermesh-ebpf-programs -p clustermesh-ebpf-runtime \
+		--features clustermesh-ebpf-runtime/programs --profile ebpf
+	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(WORKSPACE) --no-deps --quiet
 	@integration/wording.py --self-test && integration/wording.py
 	@integration/links.py --self-test && integration/links.py
 	@integration/imports.py --self-test && integration/imports.py
@@ -152,7 +156,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
 
 # integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
-NEXTEST := cargo nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
+NEXTEST := $(CARGO) nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
 AREAS := egress encryption fabric kafka kube machines network package policy store upgrade
 # No test of the gate needs the benchmarks.
 GATE := $(WORKSPACE) --exclude clustermesh-bench
@@ -183,7 +187,7 @@ area-kafka: setup-kafka
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE) --no-print-directory gateway-conformance && \
 	$(foreach row,cloud srv6,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
-	cargo test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
+	$(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
 $(AREAS:%=area-%): area-%: setup-test build
 	$(STEP) "tests of $*" $(NEXTEST) $(WORKSPACE) --profile $*
 	@$(MORE)
@@ -198,9 +202,9 @@ promises: setup-test build ## Every promised time, alone on the machine: median 
 	@integration/promises.sh $(or $(TRIALS),20) $(BUILT)/clustermesh-demo '$(NEXTEST) $(WORKSPACE) --profile promises'
 
 test-all: test $(AREAS:%=test-%) test-loaded promises ## The gate, all areas, the gate under load, promises, then new seeds and longer runs
-	$(STEP) "examples in the documentation" cargo test --quiet $(WORKSPACE) --doc
-	$(STEP) "property tests with new seeds" env -u PROPTEST_RNG_SEED cargo test --quiet $(WORKSPACE) --lib
-	$(STEP) "failover in all combinations" cargo test --quiet $(WORKSPACE) --test scenarios failover::long -- --ignored --test-threads=1
+	$(STEP) "examples in the documentation" $(CARGO) test --quiet $(WORKSPACE) --doc
+	$(STEP) "property tests with new seeds" env -u PROPTEST_RNG_SEED $(CARGO) test --quiet $(WORKSPACE) --lib
+	$(STEP) "failover in all combinations" $(CARGO) test --quiet $(WORKSPACE) --test scenarios failover::long -- --ignored --test-threads=1
 	$(STEP) "Cilium's clustermesh-apiserver as a peer" $(MAKE) --no-print-directory cilium
 	$(STEP) "the AWS driver against moto" $(MAKE) --no-print-directory moto
 	$(STEP) "random operations on etcd and on ours" $(MAKE) --no-print-directory differential SEEDS=500
@@ -211,17 +215,17 @@ test-all: test $(AREAS:%=test-%) test-loaded promises ## The gate, all areas, th
 	$(STEP) "Kubernetes' own tests of network policies" $(MAKE) --no-print-directory kube-conformance POLICY=1
 
 differential: setup build ## Random operations on etcd and on ours, answers compared (SEEDS=n, or SEED=n again)
-	@$(if $(SEED),SEED=$(SEED)) SEEDS=$(or $(SEEDS),50) cargo test $(WORKSPACE) --test scenarios store::differential -- --nocapture
+	@$(if $(SEED),SEED=$(SEED)) SEEDS=$(or $(SEEDS),50) $(CARGO) test $(WORKSPACE) --test scenarios store::differential -- --nocapture
 
-sim: ## Simulated groups of replicas, seed after seed (SEEDS=1000 SEED=1 STEPS=60 JOBS=all processors)
-	@cargo build --locked --release -p clustermesh-sim
+sim: setup-demo ## Simulated groups of replicas, seed after seed (SEEDS=1000 SEED=1 STEPS=60 JOBS=all processors)
+	@$(CARGO) build --locked --release -p clustermesh-sim
 	@$(CARGO_TARGET_DIR)/release/clustermesh-sim --seed $(or $(SEED),1) --seeds $(or $(SEEDS),1000) --steps $(or $(STEPS),60) $(if $(JOBS),--jobs $(JOBS))
 
 faults: setup build ## Faults under load with real processes (ONLY=leader_alone: one scenario)
-	@cargo test $(WORKSPACE) --test scenarios -- --nocapture $(or $(ONLY),store::faults)
+	@$(CARGO) test $(WORKSPACE) --test scenarios -- --nocapture $(or $(ONLY),store::faults)
 
-power: ## Power cuts under the Raft log on a FUSE disk (CUTS=1000 SEED=1)
-	@cargo build $(WORKSPACE) --bin clustermesh-power
+power: setup-demo ## Power cuts under the Raft log on a FUSE disk (CUTS=1000 SEED=1)
+	@$(CARGO) build $(WORKSPACE) --bin clustermesh-power
 	@$(CARGO_TARGET_DIR)/debug/clustermesh-power cuts --cuts $(or $(CUTS),1000) --seed $(or $(SEED),1)
 
 WHOSE ?= ours
@@ -233,12 +237,12 @@ judged-1 judged-3: judged-%:
 
 truth: setup build ## Truth tables of network policies: compared with cyclonus, then each cell tried by a connection (JUDGE=0: only tried)
 	$(if $(filter 0,$(JUDGE)),,$(STEP) "comparing the tables with cyclonus" integration/truth/tables.py --judge)
-	@TABLES=all cargo test $(WORKSPACE) --test scenarios policy::truth -- --nocapture
+	@TABLES=all $(CARGO) test $(WORKSPACE) --test scenarios policy::truth -- --nocapture
 
-fuzz: ## Random inputs for everything that reads bytes of others (TARGET=name, otherwise all; SECONDS=60 for each)
-	@for target in $(or $(TARGET),$(notdir $(wildcard fuzz/corpus/*))); do fuzz/run.sh $$target $(or $(SECONDS),60); done
+fuzz: setup-demo ## Random inputs for everything that reads bytes of others (TARGET=name, otherwise all; SECONDS=60 for each)
+	@for target in $(or $(TARGET),$(notdir $(wildcard fuzz/corpus/*))); do $(SYNCED) fuzz/run.sh $$target $(or $(SECONDS),60); done
 
-RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/deploy/static-cni.sh cargo build --release $(WORKSPACE)
+RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(abspath $(CARGO_TARGET_DIR))/sources/deploy/static-cni.sh $(CARGO) build --release $(WORKSPACE)
 dist: setup-demo ## Pack programs, units and sample configurations for machines without sources into dist/, with checksums and an SBOM
 	$(STEP) "building optimised programs" $(RELEASE) $(addprefix --bin ,$(PRODUCT))
 	@deploy/dist.sh $(CARGO_TARGET_DIR)/release dist
@@ -263,39 +267,39 @@ hubble: setup-demo ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten
 	$(STEP) "building an OpenTelemetry collector" integration/hubble/build.sh collector
 	$(call build,all programs,--bins)
 	@HUBBLE_PROGRAMS="$$(integration/hubble/build.sh)" COLLECTOR="$$(integration/hubble/build.sh collector)/collector" \
-		cargo test $(WORKSPACE) --test scenarios -- --ignored --nocapture network::observe policy::traces
+		$(CARGO) test $(WORKSPACE) --test scenarios -- --ignored --nocapture network::observe policy::traces
 
 ui: setup-demo ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=DIR)
 	@deploy/setup.sh browser
 	@integration/ui/browser.py $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 	$(call build,all programs,--bins)
-	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) cargo test $(WORKSPACE) --test scenarios network::page -- --ignored --nocapture
+	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) $(CARGO) test $(WORKSPACE) --test scenarios network::page -- --ignored --nocapture
 
 cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten minutes to build it and Kubernetes, once)
 	$(STEP) "building Cilium's clustermesh-apiserver" integration/hubble/build.sh clustermesh-apiserver
 	$(STEP) "building Kubernetes" integration/kube/build.sh
 	@export CILIUM_PROGRAMS="$$(integration/hubble/build.sh clustermesh-apiserver)" KUBE_PROGRAMS="$$(integration/kube/build.sh)"; \
-		cargo test $(WORKSPACE) --test scenarios network::cilium -- --ignored --nocapture
+		$(CARGO) test $(WORKSPACE) --test scenarios network::cilium -- --ignored --nocapture
 
 moto: setup-demo ## The AWS driver against moto's EC2
 	@deploy/setup.sh moto
 	@MOTO_PYTHON=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/clouds/bin/python \
-		cargo test $(WORKSPACE) --test drivers moto -- --ignored
+		$(CARGO) test $(WORKSPACE) --test drivers moto -- --ignored
 
 KERNELS ?= 5.10 6.1 6.12
-kernels: ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test
-	@$(if $(ONLY),ONLY=$(ONLY)) integration/kernels/check $(KERNELS)
+kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test
+	@$(if $(ONLY),ONLY=$(ONLY)) $(SYNCED) integration/kernels/check $(KERNELS)
 
 count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR; KERNEL=6.1: in a VM); not part of test
-	@integration/kernels/count-policies "$(POLICIES)" $(KERNEL)
+	@$(SYNCED) integration/kernels/count-policies "$(abspath $(POLICIES))" $(KERNEL)
 
 bench: setup ## Figures beside other products, as ratios (ROUNDS=7, ONLY=policy,tunnel-tcp)
-	@cargo build $(WORKSPACE) --release --bins
+	@$(CARGO) build $(WORKSPACE) --release --bins
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 REPLICAS ?= 3
 ROUNDS ?= 3
-STORE_BINS := cargo build --locked --release -p clustermesh-server -p clustermesh-cli -p clustermesh-integration -p clustermesh-bench --bins
+STORE_BINS := $(CARGO) build --locked --release -p clustermesh-server -p clustermesh-cli -p clustermesh-integration -p clustermesh-bench --bins
 bench-store: setup ## The store against etcd, as ratios (REPLICAS=1 or 3, ROUNDS=3, ONLY=put-64,get-lin)
 	@integration/references/debian.sh
 	@$(STORE_BINS)
@@ -311,33 +315,33 @@ soak: setup ## Disk and memory of the store over many puts on the same keys (PUT
 
 bench-kube: setup ## Kubernetes: networks of new pods, Services beside kube-proxy, and its API server on our store against etcd (ROUNDS=3, ONLY=cni-add,api-list)
 	$(STEP) "building Kubernetes" integration/kube/build.sh
-	@cargo build $(WORKSPACE) --release --bins
+	@$(CARGO) build $(WORKSPACE) --release --bins
 	@deploy/setup.sh kube
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the row of Traefik is left out: it needs micromamba" >&2; \
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench-kube --kubernetes "$$(integration/kube/build.sh)" \
 		$${traefik:+--traefik "$$traefik/traefik"} --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 bench-encryption: setup ## Our WireGuard device against wireguard-go and boringtun, as ratios (ROUNDS=5, ONLY=wg-go,wg-rotate)
-	@cargo build $(WORKSPACE) --release --bins
+	@$(CARGO) build $(WORKSPACE) --release --bins
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-encryption $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-vm: setup ## Machines outside Kubernetes: joining, at rest, dying, moving (ROUNDS=3, ONLY=vm-serves,vm-moved)
-	@cargo build $(WORKSPACE) --release --bins
+	@$(CARGO) build $(WORKSPACE) --release --bins
 	@ulimit -n $$(ulimit -H -n); \
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench-vm $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 # Only the two programs whose processor time counts are optimised.
 bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=1000000)
-	$(STEP) "building the lab" cargo build $(WORKSPACE) $(addprefix --bin clustermesh-,cni server node lab-traffic bench-runtime) --bin clustermesh
-	$(STEP) "building optimised programs" cargo build --release $(WORKSPACE) --bin clustermesh-runtime
+	$(STEP) "building the lab" $(CARGO) build $(WORKSPACE) $(addprefix --bin clustermesh-,cni server node lab-traffic bench-runtime) --bin clustermesh
+	$(STEP) "building optimised programs" $(CARGO) build --release $(WORKSPACE) --bin clustermesh-runtime
 	@$(CARGO_TARGET_DIR)/debug/clustermesh-bench-runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
 bench-proxy: TOOLS = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools
 bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=5, ONLY=http1-haproxy,routes-cpu)
 	@deploy/setup.sh proxies
-	$(STEP) "building the lab" cargo build $(WORKSPACE) $(addprefix --bin ,clustermesh clustermesh-cni clustermesh-server clustermesh-bench-proxy)
-	$(STEP) "building optimised programs" cargo build --release $(WORKSPACE) --bin clustermesh-proxy --bin clustermesh-node
+	$(STEP) "building the lab" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,clustermesh clustermesh-cni clustermesh-server clustermesh-bench-proxy)
+	$(STEP) "building optimised programs" $(CARGO) build --release $(WORKSPACE) --bin clustermesh-proxy --bin clustermesh-node
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the rows of Traefik are left out: it needs micromamba" >&2; \
 		envoy=$$(command -v envoy || true); \
 		$(CARGO_TARGET_DIR)/debug/clustermesh-bench-proxy \
@@ -347,7 +351,7 @@ bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an inst
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-fabric: setup-demo setup-fabric ## The balancer, BGP, L2 failover and NAT64 against nftables, GoBGP, keepalived and tayga (ROUNDS=3, ONLY=bgp-time,l2-failover)
-	$(STEP) "building optimised programs" cargo build --release $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-bench-fabric)
+	$(STEP) "building optimised programs" $(CARGO) build --release $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-bench-fabric)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-fabric --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 clean: ## Remove build output and whatever a killed lab left behind

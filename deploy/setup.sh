@@ -79,7 +79,7 @@ for_build() {
     # The kernel programs need a compiler with the sources of core. A rustup nightly with rust-src does as well.
     local compiler=/usr/bin/rustc nightly llvm
     nightly=$(rustup run nightly rustc --print sysroot 2>/dev/null || true)
-    packages build-essential
+    packages build-essential rsync
     if [ -n "$nightly" ] && [ -d "$nightly/lib/rustlib/src/rust/library" ]; then
         [ -x "$compiler" ] || compiler=$nightly/bin/rustc
     else
