@@ -15,7 +15,7 @@ STEP := @deploy/step.sh
 SYNCED := deploy/synced.sh
 CARGO := $(SYNCED) cargo
 
-.PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build demo-programs test-programs reference lint test test-changed test-loaded test-all \
+.PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui image \
 	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
@@ -112,19 +112,16 @@ older: setup-demo ## Build the programs of the released commits, from which upgr
 
 WORKSPACE := --locked --workspace --exclude clustermesh-ebpf-programs
 
-# First the agent with another map layout, for what is checked of replacing one build by another; it shares
-# everything but the crates that know the layout, and is put aside before the normal build takes its place.
 PROFILE ?= dev
 BUILT := $(CARGO_TARGET_DIR)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
-LAYOUT_NEXT := $(CARGO) build --profile $(PROFILE) $(WORKSPACE) --features clustermesh-node/layout-next --bin clustermesh-node
-define build
-	$(STEP) "building the agent with another map layout, to replace one by the other" $(LAYOUT_NEXT)
-	@mkdir -p $(BUILT)/layout-next
-	@cp $(BUILT)/clustermesh-node $(BUILT)/layout-next/
-	$(STEP) "building $(1)" $(CARGO) build --profile $(PROFILE) $(WORKSPACE) $(2)
-endef
 build: setup-demo ## Build all programs (PROFILE=release)
-	$(call build,all programs,--bins)
+	$(STEP) "building all programs" $(if $(filter release,$(PROFILE)),$(RELEASE),$(CARGO) build --profile $(PROFILE) $(WORKSPACE)) --bins
+
+# An agent with another map layout, for the scenarios that replace one by the other. It shares all crates that do not know the layout.
+layout-next: setup-demo
+	$(STEP) "building the agent with another map layout" env CARGO_BUILD_BUILD_DIR=$(abspath $(CARGO_TARGET_DIR)) \
+		$(CARGO) build $(WORKSPACE) --target-dir $(abspath $(CARGO_TARGET_DIR))/layout-next --features clustermesh-node/layout-next --bin clustermesh-node
+	@install -D -t $(BUILT)/layout-next $(CARGO_TARGET_DIR)/layout-next/debug/clustermesh-node
 
 PRODUCT := clustermesh-server clustermesh-proxy clustermesh-node clustermesh-bgp clustermesh-cni clustermesh-wireguard clustermesh-runtime clustermesh-vm clustermesh
 # What users of Kubernetes, or its lab, run outside the image.
@@ -167,10 +164,24 @@ reference: test-programs ## Rewrite the generated pages of docs/reference, and t
 	@UPDATE=1 $(NEXTEST) $(GATE) -E 'test(the_reference_pages) | test(/^crds::/)'
 
 test-programs: setup-test ## Build the programs and tests of the gate
-	$(call build,the programs and their tests,--exclude clustermesh-bench --bins --tests)
+	$(STEP) "building the programs and their tests" $(CARGO) build $(GATE) --bins --tests
 
 test: test-programs #! The gate: unit, property and packet tests, and the main scenarios in network namespaces
 	$(STEP) "running the tests" $(RUN_GATE)
+
+# integration/features/Cargo.toml says why that package is selected, too.
+ONE_CRATE = --locked -p clustermesh-features -p clustermesh-$(patsubst clustermesh-%,%,$(or $(P),$(error name a crate, such as P=node-core)))
+check: setup-demo ## Clippy and the unit tests of one crate (P=node-core; ONLY=policy: the tests with that in their names)
+	$(STEP) "clippy" $(CLIPPY) $(ONE_CRATE) --tests
+	$(STEP) "unit tests" $(CARGO) test --quiet $(ONE_CRATE) $(if $(filter %cni %multicall,$(P)),--bins,--lib) $(ONLY)
+
+# The other programs are unlinked first, so that a scenario cannot start one of an earlier build.
+scenario: STARTED = clustermesh $(addprefix clustermesh-,server node cni wireguard $(WITH)) $(LAB)
+scenario: setup-test ## The scenarios with ONLY in their names; builds server, agent and CLI (WITH="proxy bgp runtime vm kubernetes": further programs)
+	@$(SYNCED) rm -f $(addprefix $(abspath $(BUILT))/,$(filter-out $(STARTED),$(PRODUCT) $(KUBE_CLIENTS)))
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(STARTED))
+	@$(NEXTEST) --locked -p clustermesh-features -p clustermesh-integration --test scenarios --ignore-default-filter \
+		$(or $(ONLY),$(error name a scenario, such as ONLY=a_new_pod))
 
 test-loaded: test-programs ## The gate beside busy loops, where it must pass, too (LOOPS=8)
 	$(STEP) "running the tests beside busy loops" integration/busy.sh $(or $(LOOPS),8) $(RUN_GATE)
@@ -180,6 +191,7 @@ $(AREAS:%=test-%): test-%:
 
 # Each area builds only what it needs.
 area-encryption area-machines area-network area-policy area-store: references
+area-encryption area-network: layout-next
 area-policy: http-clients
 area-egress area-store area-upgrade: older
 area-fabric: setup-fabric
@@ -195,7 +207,7 @@ $(AREAS:%=area-%): area-%: setup-test build
 test-changed: ## The areas whose inputs have changed since their last pass
 	@integration/areas.sh stale | sed 's/^/test-/' | xargs -r $(MAKE) --no-print-directory -k
 
-test-%: setup-test references http-clients build
+test-%: setup-test references http-clients layout-next build
 	$(NEXTEST) $(WORKSPACE) --ignore-default-filter -E 'test($*) | (binary(/^($*|scenarios)$$/) - binary(scenarios))'
 
 promises: setup-test build ## Every promised time, alone on the machine: median and worst of 20 trials (TRIALS=n)
@@ -261,18 +273,16 @@ image: setup-demo ## Build the container image into dist/, as a file for ctr and
 	@mkdir -p dist
 	@ARCH=$(ARCH) deploy/image/build.sh $(CARGO_TARGET_DIR)$(TARGET:%=/%)/release dist/clustermesh-image$(CROSS:%=-%).tar $(IMAGE_NAME)
 
-hubble: setup-demo ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten minutes to build them, once)
+hubble: build ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten minutes to build them, once)
 	@deploy/setup.sh test go
 	$(STEP) "building hubble" integration/hubble/build.sh
 	$(STEP) "building an OpenTelemetry collector" integration/hubble/build.sh collector
-	$(call build,all programs,--bins)
 	@HUBBLE_PROGRAMS="$$(integration/hubble/build.sh)" COLLECTOR="$$(integration/hubble/build.sh collector)/collector" \
 		$(CARGO) test $(WORKSPACE) --test scenarios -- --ignored --nocapture network::observe policy::traces
 
-ui: setup-demo ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=DIR)
+ui: build ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=DIR)
 	@deploy/setup.sh browser
 	@integration/ui/browser.py $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
-	$(call build,all programs,--bins)
 	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) $(CARGO) test $(WORKSPACE) --test scenarios network::page -- --ignored --nocapture
 
 cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten minutes to build it and Kubernetes, once)

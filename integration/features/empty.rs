@@ -1,0 +1,3 @@
+//! Cargo demands one target of every package.
+
+fn main() {}
