@@ -115,7 +115,7 @@ WORKSPACE := --locked --workspace --exclude clustermesh-ebpf-programs
 PROFILE ?= dev
 BUILT := $(CARGO_TARGET_DIR)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 build: setup-demo ## Build all programs (PROFILE=release)
-	$(STEP) "building all programs" $(if $(filter release,$(PROFILE)),$(RELEASE),$(CARGO) build --profile $(PROFILE) $(WORKSPACE)) --bins
+	$(STEP) "building all programs" $(if $(filter release,$(PROFILE)),$(RELEASE) $(BENCHMARKS),$(CARGO) build --profile $(PROFILE) $(WORKSPACE)) --bins
 
 # An agent with another map layout, for the scenarios that replace one by the other. It shares all crates that do not know the layout.
 layout-next: setup-demo
@@ -135,7 +135,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 TYPED := deploy/sbom.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
-	integration/kube/gateway-api/build.sh integration/references/frr.sh integration/kernels/count-policies
+	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
@@ -150,6 +150,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@integration/imports.py --self-test && integration/imports.py
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
+	$(STEP) "cargo features" integration/features/check.sh "$(WORKSPACE)" "$(SHIPPED)" "$(SHIPPED) $(BENCHMARKS)"
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
 
 # integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
@@ -254,7 +255,12 @@ truth: setup build ## Truth tables of network policies: compared with cyclonus, 
 fuzz: setup-demo ## Random inputs for everything that reads bytes of others (TARGET=name, otherwise all; SECONDS=60 for each)
 	@for target in $(or $(TARGET),$(notdir $(wildcard fuzz/corpus/*))); do $(SYNCED) fuzz/run.sh $$target $(or $(SECONDS),60); done
 
-RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(abspath $(CARGO_TARGET_DIR))/sources/deploy/static-cni.sh $(CARGO) build --release $(WORKSPACE)
+# The one optimised build, for packages, image and benchmarks. Selecting the workspace would enable the features of its tests.
+SHIPPED := --locked $(addprefix -p clustermesh-,bgp cli cni encryption kubernetes multicall node proxy runtime server vm-agent)
+BENCHMARKS := -p clustermesh-bench -p clustermesh-integration
+RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(abspath $(CARGO_TARGET_DIR))/sources/deploy/static-cni.sh $(CARGO) build --release $(SHIPPED)
+# Builds the shipped programs and the named benchmarks.
+optimised = $(STEP) "building optimised programs" $(RELEASE) $(BENCHMARKS) $(addprefix --bin ,$(PRODUCT) $(LAB) $(1))
 dist: setup-demo ## Pack programs, units and sample configurations for machines without sources into dist/, with checksums and an SBOM
 	$(STEP) "building optimised programs" $(RELEASE) $(addprefix --bin ,$(PRODUCT))
 	@deploy/dist.sh $(CARGO_TARGET_DIR)/release dist
@@ -304,64 +310,60 @@ count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR
 	@$(SYNCED) integration/kernels/count-policies "$(abspath $(POLICIES))" $(KERNEL)
 
 bench: setup ## Figures beside other products, as ratios (ROUNDS=7, ONLY=policy,tunnel-tcp)
-	@$(CARGO) build $(WORKSPACE) --release --bins
+	$(call optimised,clustermesh-bench)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 REPLICAS ?= 3
 ROUNDS ?= 3
-STORE_BINS := $(CARGO) build --locked --release -p clustermesh-server -p clustermesh-cli -p clustermesh-integration -p clustermesh-bench --bins
 bench-store: setup ## The store against etcd, as ratios (REPLICAS=1 or 3, ROUNDS=3, ONLY=put-64,get-lin)
 	@integration/references/debian.sh
-	@$(STORE_BINS)
+	$(call optimised,clustermesh-bench-store)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-store --replicas $(REPLICAS) --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, processor time (SIZE=small or full, SECONDS=600)
-	@$(STORE_BINS)
+	$(call optimised,clustermesh-bench-mesh clustermesh-bench-agent)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
 
 soak: setup ## Disk and memory of the store over many puts on the same keys (PUTS=10000000)
-	@$(STORE_BINS)
+	$(call optimised,clustermesh-soak)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-soak --puts $(or $(PUTS),10000000)
 
 bench-kube: setup ## Kubernetes: networks of new pods, Services beside kube-proxy, and its API server on our store against etcd (ROUNDS=3, ONLY=cni-add,api-list)
 	$(STEP) "building Kubernetes" integration/kube/build.sh
-	@$(CARGO) build $(WORKSPACE) --release --bins
+	$(call optimised,clustermesh-bench-kube $(IMAGE) $(KUBE_CLIENTS))
 	@deploy/setup.sh kube
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the row of Traefik is left out: it needs micromamba" >&2; \
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench-kube --kubernetes "$$(integration/kube/build.sh)" \
 		$${traefik:+--traefik "$$traefik/traefik"} --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 bench-encryption: setup ## Our WireGuard device against wireguard-go and boringtun, as ratios (ROUNDS=5, ONLY=wg-go,wg-rotate)
-	@$(CARGO) build $(WORKSPACE) --release --bins
+	$(call optimised,clustermesh-bench-encryption)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-encryption $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-vm: setup ## Machines outside Kubernetes: joining, at rest, dying, moving (ROUNDS=3, ONLY=vm-serves,vm-moved)
-	@$(CARGO) build $(WORKSPACE) --release --bins
+	$(call optimised,clustermesh-bench-vm)
 	@ulimit -n $$(ulimit -H -n); \
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench-vm $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
-# Only the two programs whose processor time counts are optimised.
 bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=1000000)
-	$(STEP) "building the lab" $(CARGO) build $(WORKSPACE) $(addprefix --bin clustermesh-,cni server node lab-traffic bench-runtime) --bin clustermesh
-	$(STEP) "building optimised programs" $(CARGO) build --release $(WORKSPACE) --bin clustermesh-runtime
-	@$(CARGO_TARGET_DIR)/debug/clustermesh-bench-runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
+	$(call optimised,clustermesh-bench-runtime)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
 bench-proxy: TOOLS = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools
 bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=5, ONLY=http1-haproxy,routes-cpu)
 	@deploy/setup.sh proxies
-	$(STEP) "building the lab" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,clustermesh clustermesh-cni clustermesh-server clustermesh-bench-proxy)
-	$(STEP) "building optimised programs" $(CARGO) build --release $(WORKSPACE) --bin clustermesh-proxy --bin clustermesh-node
+	$(call optimised,clustermesh-bench-proxy)
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the rows of Traefik are left out: it needs micromamba" >&2; \
 		envoy=$$(command -v envoy || true); \
-		$(CARGO_TARGET_DIR)/debug/clustermesh-bench-proxy \
+		$(CARGO_TARGET_DIR)/release/clustermesh-bench-proxy \
 		--proxy $(CARGO_TARGET_DIR)/release/clustermesh-proxy --agent $(CARGO_TARGET_DIR)/release/clustermesh-node \
 		--nginx $(TOOLS)/nginx/usr/sbin/nginx --haproxy $(TOOLS)/haproxy/usr/sbin/haproxy \
 		$${traefik:+--traefik "$$traefik/traefik"} $${envoy:+--envoy "$$envoy"} \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-fabric: setup-demo setup-fabric ## The balancer, BGP, L2 failover and NAT64 against nftables, GoBGP, keepalived and tayga (ROUNDS=3, ONLY=bgp-time,l2-failover)
-	$(STEP) "building optimised programs" $(CARGO) build --release $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-bench-fabric)
+	$(call optimised,clustermesh-bench-fabric $(KUBE_CLIENTS))
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-fabric --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 clean: ## Remove build output and whatever a killed lab left behind

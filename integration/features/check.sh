@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Checks the cargo features of the builds that must share their compiled crates, and that releases have no test features.
+# Usage: check.sh WORKSPACE RELEASE BENCHMARKS    each is one argument with cargo's selection of packages
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+# Prints `PACKAGE VERSION [(PATH)] FEATURE` for each enabled feature.
+# Usage: features EDGES SELECTION
+features() {
+    local selection
+    read -ra selection <<<"$2"
+    cargo tree --quiet --edges "$1" --prefix none --format '{p}|{f}|' "${selection[@]}" |
+        awk -F '|' 'NF { count = split($2, names, ","); for (i = 1; i <= count; i++) print $1, names[i] }' | sort -u
+}
+
+status=0
+# Usage: refuse LINES MESSAGE
+refuse() {
+    [ -z "$1" ] || { printf '%s:\n%s\n' "$2" "$1" >&2 && status=1; }
+}
+
+workspace=$(features normal,build,dev "$1")
+unified=$(features normal,build "--locked -p clustermesh-features")
+release=$(features normal,build "$2")
+benchmarks=$(features normal,build "$3")
+
+refuse "$(comm -23 <(echo "$workspace") <(echo "$unified"))" \
+    "'make check' would compile these crates again; enable the features in integration/features/Cargo.toml"
+# A new feature of ours counts as one for tests until it is named here.
+refuse "$(awk '/^clustermesh-/ && $NF != "grpc" || $NF ~ /^test/' <<<"$release")" \
+    "release programs have test features; enable them only in dev-dependencies"
+refuse "$(comm -13 <(echo "$release") <(echo "$benchmarks"))" \
+    "benchmarks would measure other programs than the released ones, because they enable these features"
+exit "$status"
