@@ -20,6 +20,7 @@ mod generated;
 
 pub mod address;
 pub mod bgp;
+pub mod defaults;
 pub mod hubble_json;
 pub mod identity_split;
 pub mod keys;

@@ -11,6 +11,7 @@ use super::{
     json::{self, is_default, null_is_default},
     spiffe::SpiffeTrust,
 };
+use crate::defaults::{ChangedDefault, NewDefaults};
 
 /// A cluster's id and what its store can do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,9 @@ pub struct ClusterConfigExtension {
     /// Selectors in the rules of the cluster's policies mean its own pods and nodes, unless they name a cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub policy_default_local_cluster: bool,
+    /// The changed defaults that the cluster has adopted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub new_defaults: NewDefaults,
     /// In a copy: pods have stand-in addresses where their range is the reader's own too.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_ins: bool,
@@ -161,6 +165,18 @@ impl ClusterConfig {
     /// Sets [`Self::policy_default_local_cluster`].
     pub fn set_policy_default_local_cluster(&mut self, is_local: bool) {
         self.extend(|extension| extension.policy_default_local_cluster = is_local);
+    }
+
+    /// Whether the cluster has the new behaviour of a changed default.
+    #[must_use]
+    pub fn has_default(&self, default: ChangedDefault) -> bool {
+        let extension = self.extension.as_ref();
+        extension.is_some_and(|held| held.new_defaults.has(default))
+    }
+
+    /// Sets the defaults for which [`Self::has_default`] is true.
+    pub fn set_new_defaults(&mut self, defaults: NewDefaults) {
+        self.extend(|extension| extension.new_defaults = defaults);
     }
 
     /// Whether pods in this copy have stand-in addresses where their range is the reader's own too.

@@ -1,0 +1,103 @@
+//! Defaults that have changed since a release. A cluster keeps those with which it was created, until a setting ends them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// A behaviour that new clusters have, and upgraded ones only on request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub enum ChangedDefault {
+    /// Policy rules for external addresses match nothing inside the mesh.
+    StrictPolicyPeers,
+}
+
+impl ChangedDefault {
+    /// All that this release knows.
+    pub const ALL: &[Self] = &[Self::StrictPolicyPeers];
+
+    /// Its key in the server's `[cluster.defaults]`, and its name in the store.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::StrictPolicyPeers => "strict_policy_peers",
+        }
+    }
+
+    /// The behaviour of a cluster without it, for `status`.
+    #[must_use]
+    pub const fn old_behaviour(self) -> &'static str {
+        match self {
+            Self::StrictPolicyPeers => {
+                "policy rules for external addresses can also open the API server, nodes and pods"
+            }
+        }
+    }
+}
+
+impl TryFrom<String> for ChangedDefault {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        let found = Self::ALL.iter().find(|one| one.name() == name);
+        found.copied().ok_or_else(|| {
+            let known = Vec::from_iter(Self::ALL.iter().map(|one| one.name())).join(", ");
+            format!("unknown default `{name}`, expected one of: {known}")
+        })
+    }
+}
+
+/// An operator's choices: `true` for the new behaviour, `false` for the old one.
+pub type DefaultOverrides = BTreeMap<ChangedDefault, bool>;
+
+/// The changed defaults that a cluster has adopted. Names of later releases are kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NewDefaults(BTreeSet<String>);
+
+impl NewDefaults {
+    /// The defaults after a server's start. `stored` is `None` in a new cluster.
+    #[must_use]
+    pub fn resolve(stored: Option<Self>, overrides: &DefaultOverrides) -> Self {
+        let all = ChangedDefault::ALL.iter().map(|one| one.name().to_owned());
+        let Self(mut names) = stored.unwrap_or_else(|| Self(all.collect()));
+        for (default, is_new) in overrides {
+            if *is_new {
+                names.insert(default.name().to_owned());
+            } else {
+                names.remove(default.name());
+            }
+        }
+        Self(names)
+    }
+
+    /// Whether the cluster has the new behaviour.
+    #[must_use]
+    pub fn has(&self, default: ChangedDefault) -> bool {
+        self.0.contains(default.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_keeps_its_defaults_until_a_setting_changes_them() {
+        let restarted = |stored| NewDefaults::resolve(stored, &DefaultOverrides::new());
+        for &default in ChangedDefault::ALL {
+            assert!(restarted(None).has(default));
+            assert!(!restarted(Some(NewDefaults::default())).has(default));
+            for stored in [None, Some(NewDefaults::default()), Some(restarted(None))] {
+                for is_new in [false, true] {
+                    let chosen = NewDefaults::resolve(stored.clone(), &[(default, is_new)].into());
+                    assert_eq!(restarted(Some(chosen)).has(default), is_new);
+                }
+            }
+        }
+        let later = NewDefaults(["later".to_owned()].into());
+        assert_eq!(restarted(Some(later.clone())), later);
+        let refusal = ChangedDefault::try_from("later".to_owned()).unwrap_err();
+        assert!(refusal.contains("strict_policy_peers"), "{refusal}");
+    }
+}
