@@ -13,6 +13,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tracing::debug;
 
 use crate::drain::Drain;
@@ -31,7 +32,8 @@ pub type HealthCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 /// The pages; clones share what they show.
 #[derive(Clone)]
 pub struct AdminPages {
-    registry: Arc<Registry>,
+    /// `None` before the process has registered its metrics.
+    registry: Option<Arc<Registry>>,
     startup: Startup,
     health: HealthCheck,
     liveness: HealthCheck,
@@ -50,7 +52,7 @@ impl AdminPages {
     #[must_use]
     pub fn new(registry: Arc<Registry>, startup: Startup, health: HealthCheck) -> Self {
         Self {
-            registry,
+            registry: Some(registry),
             startup,
             health,
             liveness: Arc::new(|| Ok(())),
@@ -89,8 +91,11 @@ impl AdminPages {
     }
 
     fn metrics(&self) -> Response<Full<Bytes>> {
+        let Some(registry) = &self.registry else {
+            return self.readyz();
+        };
         let mut out = String::new();
-        match prometheus_client::encoding::text::encode(&mut out, &self.registry) {
+        match prometheus_client::encoding::text::encode(&mut out, registry) {
             Ok(()) => typed(
                 StatusCode::OK,
                 "application/openmetrics-text; version=1.0.0; charset=utf-8",
@@ -177,6 +182,32 @@ impl AdminServer {
         })
     }
 
+    /// Answers at `address` during `work`, a slow step of the start: `/livez` succeeds, and all other pages fail. The address
+    /// is free again afterwards.
+    pub async fn during<T>(
+        address: SocketAddr,
+        step: &'static str,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let startup = Startup::new();
+        let _unready = startup.token(step);
+        let pages = AdminPages {
+            registry: None,
+            startup,
+            health: Arc::new(move || Err(format!("waiting for: {step}"))),
+            liveness: Arc::new(|| Ok(())),
+        };
+        // A task, because `work` may block its thread.
+        let mut serving = JoinSet::new();
+        // The later `bind` reports an error. `work` may find the better reason, such as a second instance.
+        if let Ok(server) = Self::bind(address, pages).await {
+            serving.spawn(server.serve_until_dropped());
+        }
+        let done = work.await;
+        serving.shutdown().await;
+        done
+    }
+
     /// The bound address.
     ///
     /// # Errors
@@ -187,6 +218,13 @@ impl AdminServer {
 
     /// Serves until the drain is over: health and metrics are wanted most while a process ends.
     pub async fn serve(self, drain: DrainEnd) {
+        tokio::select! {
+            () = self.serve_until_dropped() => {}
+            () = drain.0.forced() => {}
+        }
+    }
+
+    async fn serve_until_dropped(self) {
         let listener = Listener::queueing("the admin port", self.listener, MAX_ADMIN_CONNECTIONS);
         let serve = listener.serve_until_dropped(|stream, _| {
             let pages = self.pages.clone();
@@ -206,10 +244,7 @@ impl AdminServer {
                 }
             }
         });
-        tokio::select! {
-            () = serve => {}
-            () = drain.0.forced() => {}
-        }
+        serve.await;
     }
 }
 
@@ -295,6 +330,33 @@ mod tests {
             pages.respond(&Method::POST, "/health").unwrap().status(),
             StatusCode::METHOD_NOT_ALLOWED
         );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_start_that_blocks_its_thread_is_live_and_not_ready() {
+        // Reserves the port without listening.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = reserved.local_addr().unwrap();
+        let work = async {
+            ["livez", "readyz", "health", "metrics"].map(|page| {
+                let mut stream = std::net::TcpStream::connect(address).unwrap();
+                let request = format!("GET /{page} HTTP/1.0\r\n\r\n");
+                std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
+                std::io::read_to_string(stream).unwrap()
+            })
+        };
+        let [live, others @ ..] = AdminServer::during(address, "store", work).await;
+        assert!(live.contains(" 200 OK"), "{live}");
+        for answer in others {
+            assert!(
+                answer.contains(" 503 ") && answer.contains("waiting for: store"),
+                "{answer}"
+            );
+        }
+        let pages = pages(&Startup::new(), Ok(()));
+        AdminServer::bind(address, pages).await.unwrap();
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@ pub mod memory;
 mod metrics;
 pub mod notify;
 pub mod permits;
+pub mod readiness;
 pub mod retry;
 mod rlimit;
 pub mod startup;
