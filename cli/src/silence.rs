@@ -162,7 +162,7 @@ pub mod tests {
             reachability: Some(ReachabilityReport {
                 dead: dead.collect(),
                 services_without_others: vec!["shop/cart".to_owned()],
-                drill: None,
+                ..ReachabilityReport::default()
             }),
             ..NodeStatus::default()
         }

@@ -63,6 +63,8 @@ pub struct Liveness {
     pub gone_nodes: watch::Sender<DeadNodes>,
     /// The findings of a running drill. Its dead nodes are not among those above.
     drill: watch::Sender<Option<DrillReport>>,
+    /// Clusters that packets reach.
+    answering: watch::Sender<Vec<String>>,
 }
 
 /// Probes until the drain.
@@ -128,8 +130,10 @@ pub fn report(
     }
     let dead = liveness.dead_nodes.borrow().clone();
     let drill = liveness.drill.borrow().clone();
+    let answering = liveness.answering.borrow().clone();
     if dead.is_empty() {
         return Some(ReachabilityReport {
+            answering,
             drill,
             ..ReachabilityReport::default()
         });
@@ -159,6 +163,7 @@ pub fn report(
         dead: by_cluster.into_iter().map(complete).collect(),
         services_without_others: services.unwrap_or_default(),
         drill,
+        answering,
     })
 }
 
@@ -272,6 +277,10 @@ impl Task {
         self.node
             .reconciler
             .update(|model| model.set_dead_nodes(&dead));
+        let answering = self.core.answering();
+        if self.liveness.answering.send_replace(answering.clone()) != answering {
+            self.node.inputs.report_again();
+        }
         let before = self.liveness.dead_nodes.borrow().clone();
         if dead == before {
             return;

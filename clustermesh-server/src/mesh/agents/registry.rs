@@ -405,6 +405,9 @@ fn bounded(mut told: ReachabilityReport) -> ReachabilityReport {
         of.nodes.truncate(room);
         room -= of.nodes.len();
     }
+    told.answering.retain(|name| name.len() <= MAX_NAME_BYTES);
+    told.answering.truncate(MAX_PEERS + 1);
+    told.answering.shrink_to_fit();
     let services = &mut told.services_without_others;
     services.retain(|name| name.len() <= 2 * MAX_NAME_BYTES);
     services.truncate(MAX_SERVICES_NAMED);
@@ -518,6 +521,7 @@ mod tests {
             reachability: Some(ReachabilityReport {
                 dead: (0..2_000).map(|number| of(format!("c{number}"))).collect(),
                 services_without_others: vec!["x".repeat(9_000), "shop/web".into()],
+                answering: vec!["c".into(); 9_000],
                 drill: Some(clustermesh_api::v1::DrillReport {
                     stranded: vec!["shop/web".into(); 9_000],
                     ..Default::default()
@@ -527,6 +531,7 @@ mod tests {
         });
         let told = registry.report("w1").unwrap().reachability.unwrap();
         assert_eq!(told.dead.len(), MAX_PEERS + 1);
+        assert_eq!(told.answering.len(), MAX_PEERS + 1);
         assert_eq!(told.drill.unwrap().stranded.len(), MAX_DRILL_SERVICES_NAMED);
         let named: usize = told.dead.iter().map(|of| of.nodes.len()).sum();
         assert_eq!(named, MAX_DEAD_NODES_NAMED);

@@ -537,6 +537,17 @@ impl Reachability {
         self.gone(0, 0)
     }
 
+    /// The clusters with a living node that has answered since it became a target, sorted.
+    #[must_use]
+    pub fn answering(&self) -> Vec<String> {
+        let heard = self.nodes.iter().filter(|(_, node)| {
+            !node.is_dead() && (!node.samples.is_empty() || node.knocking.has_refused)
+        });
+        let mut clusters: Vec<&str> = heard.map(|(name, _)| &*name.cluster).collect();
+        clusters.dedup();
+        clusters.into_iter().map(str::to_owned).collect()
+    }
+
     /// The dead nodes that have given no sign of life for so long: unlike a path that flaps.
     #[must_use]
     pub fn gone(&self, silence_ms: u64, now_ms: u64) -> DeadNodes {

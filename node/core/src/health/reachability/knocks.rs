@@ -32,6 +32,7 @@ pub(super) struct TcpProbeState {
     /// `None`: the node may refuse nothing.
     pub(super) door: Option<IpAddr>,
     pub(super) is_running: bool,
+    pub(super) has_refused: bool,
     due_ms: u64,
     lost: u32,
 }
@@ -76,6 +77,7 @@ impl Reachability {
         match refused {
             Some(true) => {
                 knocking.lost = 0;
+                knocking.has_refused = true;
                 node.heard_ms = now_ms;
                 if node.is_dead() {
                     node.life = Life::Unproven;
@@ -154,6 +156,23 @@ mod tests {
         assert!(!run(&mut core, 40_000, 45_000, Some(true)));
         // A try that could not be made means nothing.
         assert!(!run(&mut core, 45_000, 90_000, None));
+    }
+
+    #[test]
+    fn a_cluster_answers_only_by_evidence_of_this_run() {
+        let mut core = core(Vec::new());
+        run(&mut core, 0, 5_000, None);
+        assert!(core.answering().is_empty());
+        run(&mut core, 5_000, 10_000, Some(true));
+        assert_eq!(core.answering(), ["west"]);
+        run(&mut core, 10_000, 20_000, Some(false));
+        assert!(core.answering().is_empty());
+
+        let mut first = self::core(Vec::new());
+        let probe = first.poll(0).pop().unwrap();
+        first.answered(probe.sequence, 1);
+        assert_eq!(first.answering(), ["west"]);
+        assert!(self::core(first.known()).answering().is_empty());
     }
 
     #[test]

@@ -24,6 +24,10 @@ impl Samples {
         self.count = SAMPLES_MAX.min(self.count + 1);
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     fn median_ms(&self) -> Option<u16> {
         let mut latest_ms = self.latest_ms;
         median(
