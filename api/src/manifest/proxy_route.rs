@@ -118,12 +118,15 @@ pub struct RouteRule {
     /// Services that get copies of requests.
     #[serde(skip_serializing_if = "is_default")]
     pub mirrors: Vec<RouteMirror>,
-    /// Longest wait for the response's headers, with all retries. Left out: five minutes; 0: no limit.
+    /// Longest wait for the response's headers, with the upload and all retries. Left out or 0: no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: Option<u64>,
     /// The same for each try. Left out or 0: no limit of its own.
     #[serde(skip_serializing_if = "is_default")]
     pub backend_timeout_ms: Option<u64>,
+    /// Longest time without progress of the upload, until the response's headers. Left out: five minutes, unless `timeoutMs` is set; 0: no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub idle_timeout_ms: Option<u64>,
     /// Left out: only requests that are safe to repeat are retried, and never for their status.
     #[serde(skip_serializing_if = "is_default")]
     pub retry: Option<RouteRetry>,
