@@ -64,7 +64,7 @@ pub const DIRECTION_OUTSIDE: u8 = 1 << 6;
 /// Bits of [`PolicyKey::direction`] that no other entry combines: the connection must use mTLS.
 ///
 /// Entries with [`IDENTITY_ANY`] as [`PolicyKey::own`] list the identities with a label for mTLS, once for all pods of the node.
-/// Strict ones have [`DIRECTION_INGRESS`], and permissive ones [`DIRECTION_EGRESS`].
+/// Strict ones have [`DIRECTION_INGRESS`]. All with which a tunnel can work have [`DIRECTION_EGRESS`].
 pub const DIRECTION_MTLS: u8 = DIRECTION_DENIES | DIRECTION_OBSERVED;
 
 /// Bit of [`PolicyKey::direction`]: if another entry allows the packet, it is redirected to the node's resolver.

@@ -7,7 +7,7 @@ use clustermesh_ebpf_abi::{
     proxy_mark,
 };
 
-use crate::support::bpf::Datapath;
+use crate::support::bpf::{Datapath, addr};
 use crate::support::packet::{TCP, UDP, ethernet, packet, tunnelled, udp};
 
 use super::fixture::*;
@@ -179,4 +179,38 @@ fn port_15008_of_other_pods_is_an_ordinary_one() {
     datapath.set_proxy(PROXY_IFINDEX);
     assert_eq!(received(&datapath, (40_000, MTLS_PORT), SYN), Clear);
     assert_eq!(sent(&datapath, (40_000, MTLS_PORT), SYN), Clear);
+}
+
+#[test]
+fn a_strict_client_sends_nothing_to_a_pod_without_a_record() {
+    for (flags, unknown) in [(STRICT, REFUSED), (PERMISSIVE, Clear)] {
+        let datapath = policed(flags);
+        datapath.set_proxy(PROXY_IFINDEX);
+        label_peer(&datapath, DIRECTION_EGRESS);
+        for (own, cidr, peer, outside) in [
+            (V4, "10.2.0.0", PEER, OUTSIDE),
+            (V6, "fd10:0:0:2::", "fd10:0:0:2::9", "2001:db8::7"),
+        ] {
+            let connect = |to| {
+                let syn = segment((own, 40_000), (to, 80), SYN);
+                fate(&datapath, "from_pod", &ethernet(&syn))
+            };
+            datapath.set_ipcache(addr(cidr), 120, IDENTITY_WORLD, 2);
+            assert_eq!(connect(peer), unknown);
+            assert_eq!(connect(outside), Clear);
+            datapath.set_ipcache(addr(peer), 128, REMOTE, 2);
+            assert_eq!(connect(peer), INTO_TUNNEL, "the retransmission");
+        }
+    }
+}
+
+#[test]
+fn a_permissive_server_refuses_clear_text_from_a_strict_client_that_can_tunnel() {
+    for (flags, expected) in [(PERMISSIVE, REFUSED), (MEMBER, Clear)] {
+        let datapath = policed(flags);
+        label_peer(&datapath, DIRECTION_INGRESS);
+        assert_eq!(received(&datapath, (40_000, 80), SYN), Clear, "no SVIDs");
+        label_peer(&datapath, DIRECTION_EGRESS);
+        assert_eq!(received(&datapath, (40_001, 80), SYN), expected);
+    }
 }

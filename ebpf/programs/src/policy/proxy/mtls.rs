@@ -15,16 +15,16 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_MTLS, CONNECTION_ASKED, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_EGRESS,
     DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, ENDPOINT_HOST, HOOK_PROXY, IDENTITY_ANY,
-    IDENTITY_HOST, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT,
-    POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, RESERVED_IDENTITY_MAX,
-    TrafficPath, identity_of_proxy_mark, mtls_tunnel_mark, proxy_mark,
+    IDENTITY_HOST, IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_LABELLED,
+    POLICED_MTLS_STRICT, POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT,
+    RESERVED_IDENTITY_MAX, TrafficPath, identity_of_proxy_mark, mtls_tunnel_mark, proxy_mark,
 };
 
 use super::outgoing::{proxy_receiver, socket_mark};
 use super::{device, with_tcp, workload_at};
 use crate::conntrack::pod::{self, Connection};
 use crate::forward::deliver::{to_endpoint, to_machine, to_proxy};
-use crate::forward::route::endpoint;
+use crate::forward::route::{endpoint, ipcache_in};
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::policy::dns::is_redirected;
@@ -76,6 +76,9 @@ extern "C" fn mtls_leave(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
                 return Err(DropReason::MtlsPort);
             }
             if role == SERVER || mtls_is_due(own, other, how) == 0 {
+                if role != SERVER && mtls_lacks_server(how) != 0 {
+                    return Err(DropReason::MtlsRequired);
+                }
                 if place.is_first {
                     mtls_forget();
                 }
@@ -130,7 +133,9 @@ extern "C" fn mtls_enter(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
         }
         let place = connection.find_tcp(frame, &seen.packet, false)?;
         if place.is_first && place.port != MTLS_PORT.to_be() {
-            if refuses_clear_text(connection, own, other, how) {
+            if refuses_clear_text(connection, own, other, how)
+                || mtls_was_due(mtls_sender(), how) != 0
+            {
                 return Err(DropReason::MtlsRequired);
             }
             mtls_forget();
@@ -326,6 +331,44 @@ extern "C" fn mtls_is_due(own: u32, other: u32, how: u32) -> u32 {
     let may_do_without = how & POLICED_MTLS_STRICT == 0 && (!place.is_first || device() == 0);
     key.direction_protocol_port = what(DIRECTION_EGRESS, place.port);
     (!may_do_without && has_entry(key)).into()
+}
+
+/// Not 0: a strict pod sends into a node's pod CIDR, to an address without a record. The pod there may have the label.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn mtls_lacks_server(how: u32) -> u32 {
+    if how & POLICED_MTLS_STRICT == 0 {
+        return 0;
+    }
+    let Some(Scratch { seen, keys, .. }) = Scratch::here() else {
+        return 1;
+    };
+    let server = &seen.packet.destination;
+    let known = ipcache_in(&mut keys.address, server);
+    (known.is_some_and(|of| of.identity == IDENTITY_WORLD) && endpoint(server).is_none()).into()
+}
+
+/// Not 0: `client` is strict, and should have opened a tunnel to this labelled pod. Its node has no record of the pod, or a stale one.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn mtls_was_due(client: u32, how: u32) -> u32 {
+    if how & POLICED_MTLS_LABELLED == 0 {
+        return 0;
+    }
+    let Some(Scratch { keys, .. }) = Scratch::here() else {
+        return 1;
+    };
+    let key = &mut keys.policy;
+    key.prefix_len_bits = POLICY_PORT_BITS;
+    key.own = IDENTITY_ANY;
+    key.other = client;
+    // The first entry says that it is strict, and the second that a tunnel can work.
+    key.direction_protocol_port = what(DIRECTION_INGRESS, 0);
+    if !has_entry(key) {
+        return 0;
+    }
+    key.direction_protocol_port = what(DIRECTION_EGRESS, 0);
+    has_entry(key).into()
 }
 
 #[inline(always)]

@@ -154,20 +154,24 @@ impl Mtls {
             ids.extend(subject.spiffe_id().map(|id| (*identity, id)));
             // A permissive server gets clear text where no tunnel can work.
             let can_tunnel = self.has_svids && records.issues_svids(subject.cluster());
-            let direction = match subject.mtls_mode() {
-                Some(MtlsMode::Strict) => DIRECTION_INGRESS,
-                Some(MtlsMode::Permissive) if can_tunnel => DIRECTION_EGRESS,
+            let directions: &[u8] = match subject.mtls_mode() {
+                // By both entries, a permissive server refuses clear text from this identity.
+                Some(MtlsMode::Strict) if can_tunnel => &[DIRECTION_INGRESS, DIRECTION_EGRESS],
+                Some(MtlsMode::Strict) => &[DIRECTION_INGRESS],
+                Some(MtlsMode::Permissive) if can_tunnel => &[DIRECTION_EGRESS],
                 _ => continue,
             };
-            let key = PolicyKey {
-                prefix_len_bits: POLICY_BASE_BITS,
-                own: IDENTITY_ANY,
-                other: *identity,
-                direction: direction | DIRECTION_MTLS,
-                protocol: 0,
-                port_be: [0; 2],
-            };
-            compiled.tables.entries.insert(key, PolicyValue::ALLOW);
+            for direction in directions {
+                let key = PolicyKey {
+                    prefix_len_bits: POLICY_BASE_BITS,
+                    own: IDENTITY_ANY,
+                    other: *identity,
+                    direction: direction | DIRECTION_MTLS,
+                    protocol: 0,
+                    port_be: [0; 2],
+                };
+                compiled.tables.entries.insert(key, PolicyValue::ALLOW);
+            }
         }
         compiled.spiffe_ids = ids;
     }

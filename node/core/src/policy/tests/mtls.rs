@@ -86,7 +86,7 @@ fn labelled_identities_share_one_list_and_other_nodes_get_nothing() {
     assert_eq!(of_api.tables.policed[&API].flags & strict, strict);
     assert_eq!(
         required(&of_api, IDENTITY_ANY),
-        [(IN, API, 0), (OUT, REMOTE, 0)].into()
+        [(IN, API, 0), (OUT, API, 0), (OUT, REMOTE, 0)].into()
     );
     assert_eq!(
         Vec::from_iter(of_api.spiffe_ids.values()),
@@ -95,7 +95,7 @@ fn labelled_identities_share_one_list_and_other_nodes_get_nothing() {
             "spiffe://west/ns/shop/sa/web"
         ]
     );
-    for (issuers, listed) in [(&["east", "west"][..], 2), (&["east"], 1), (&["west"], 1)] {
+    for (issuers, listed) in [(&["east", "west"][..], 3), (&["east"], 2), (&["west"], 1)] {
         records.issuers = Some(issuers.iter().map(|&name| name.to_owned()).collect());
         let list = required(&compiled(&records, API), IDENTITY_ANY);
         assert!(list.len() == listed && list.contains(&(IN, API, 0)));
