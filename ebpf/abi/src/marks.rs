@@ -7,6 +7,7 @@
 //! | 13 | [`FORWARDED_MARK_BIT`] |
 //! | 16 to 23 | [`EGRESS_ADDRESS_MASK`] |
 //! | 24 | [`TRANSLATED_MARK_BIT`] |
+//! | 25 | [`DNAT_ONLY_MARK_BIT`] |
 //! | 27 | [`PRIMARY_MARK_BIT`] |
 //!
 //! With [`DNS_UPSTREAM_MARK`], bits 16 to 31 hold an identity instead.
@@ -69,6 +70,9 @@ pub const HOMEWARDS_MARK: u32 = EGRESS_MARK_BIT | EGRESS_ADDRESS_MASK;
 /// masqueraded pod then has the pod's address already, as a forged packet would. The agent's masquerade table sets
 /// the bit, and `from_network` clears it.
 pub const TRANSLATED_MARK_BIT: u32 = 1 << 24;
+
+/// Bit in the mark of packets for a service that have got a backend on this node, and have kept the client's address.
+pub const DNAT_ONLY_MARK_BIT: u32 = 1 << 25;
 
 /// Bit in the mark of pods' packets to which netfilter will give the node's address. They skip [`ROUTE_TABLE_CLOUD`].
 pub const PRIMARY_MARK_BIT: u32 = 1 << 27;
@@ -186,6 +190,7 @@ const _: () = {
         KUBERNETES_MARK_BITS,
         EGRESS_ADDRESS_MASK,
         TRANSLATED_MARK_BIT,
+        DNAT_ONLY_MARK_BIT,
         PRIMARY_MARK_BIT,
     ]);
     assert_disjoint_ranges(

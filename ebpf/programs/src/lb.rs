@@ -15,6 +15,8 @@
 //! this node's pods, which no pod has, is the SNAT address, so that their replies leave by `cm_host`. Each connection
 //! has two entries in the conntrack table, one for the packets of each side: see [`crate::nat::session`].
 //!
+//! This host as a local backend of an external client needs no SNAT: see [`host_backend`].
+//!
 //! TCP and UDP, with their fragments and ICMP errors. Packets with IP options or other extension headers are left to the host's stack.
 //!
 //! Egress SNAT uses the same sessions, and has the stages for fragments and ICMP errors: see [`crate::egress::snat`].
@@ -26,6 +28,7 @@
 pub mod affinity;
 pub mod dsr;
 mod host;
+pub mod host_backend;
 pub mod host_snat;
 pub mod maglev;
 pub mod moved;
@@ -98,6 +101,8 @@ fn redirect(frame: Frame, config: &NodeConfig, is_inside: bool) -> bool {
         unsafe { bpf_redirect(config.host_ifindex, 0) };
     } else if kind == FIRST_FRAGMENT {
         snat_first_fragment(0);
+    } else if kind == WHOLE && !is_inside {
+        host_backend::lb_direct();
     }
     found != 0
 }
@@ -126,7 +131,10 @@ pub fn to_backend(frame: Frame) -> Result<(), DropReason> {
     let kind = read(skb, CONNECTION_OF_CLIENT);
     let found = match kind {
         0 => 0,
-        ERROR if icmp::rewrite(skb, CONNECTION_OF_CLIENT, false) != 0 => return Ok(()),
+        ERROR if icmp::rewrite(skb, CONNECTION_OF_CLIENT, false) != 0 => {
+            host_backend::lb_mark(skb);
+            return Ok(());
+        }
         ERROR => 0,
         LATER_FRAGMENT => snat_later_fragment(),
         _ => select(skb),
@@ -135,6 +143,7 @@ pub fn to_backend(frame: Frame) -> Result<(), DropReason> {
         snat_first_fragment((found == FOUND).into());
     }
     match if found == FOUND {
+        host_backend::lb_mark(skb);
         lb_rewrite(skb)
     } else {
         found
@@ -214,10 +223,10 @@ pub fn from_pods(frame: Frame) -> Action {
     if config.flags & CONFIG_BALANCE == 0 {
         return Action::PASS;
     }
-    match reverse_nat(frame, true) {
+    match to_client(frame, true) {
         FOUND => Action::REDIRECTED,
         BROKEN => Action::IGNORE,
-        _ if redirect(frame, config, true) => Action::REDIRECTED,
+        _ if !host_backend::is_marked(frame) && redirect(frame, config, true) => Action::REDIRECTED,
         _ => Action::PASS,
     }
 }
@@ -228,10 +237,19 @@ pub fn from_pods(frame: Frame) -> Action {
 pub fn from_stack(frame: Frame) -> bool {
     match CONFIG.get(0) {
         Some(config) if config.flags & CONFIG_BALANCE != 0 => {
-            is_for_first(frame, config) && reverse_nat(frame, false) == FOUND
+            is_for_first(frame, config) && to_client(frame, false) == FOUND
         }
         _ => false,
     }
+}
+
+#[inline(always)]
+fn to_client(frame: Frame, is_pods: bool) -> u32 {
+    let found = reverse_nat(frame, is_pods);
+    if found == FOUND {
+        lb_send_reply(frame.skb);
+    }
+    found
 }
 
 /// `is_pods`: see [`icmp::rewrite`].
@@ -253,9 +271,6 @@ fn reverse_nat(frame: Frame, is_pods: bool) -> u32 {
     }
     if found == FOUND && kind != ERROR {
         found = lb_rewrite(skb);
-    }
-    if found == FOUND {
-        lb_send_reply(skb);
     }
     found
 }

@@ -227,6 +227,73 @@ fn backends_of_this_node_see_the_clients_own_address() {
     }
 }
 
+#[test]
+fn the_host_as_a_local_backend_sees_the_clients_own_address() {
+    let mut world = World::new();
+    sysctl(&world.a.host, "net/ipv4/conf/cm_host/rp_filter", "2");
+    // At the node port, the backend is its own frontend.
+    for (v6, port) in [
+        (false, BACKEND_PORT),
+        (true, BACKEND_PORT),
+        (false, NODE_PORT),
+    ] {
+        world.turn(v6);
+        world.open(OUTSIDE_LOCAL);
+        let host = SocketAddr::new(underlay(1, v6), port);
+        for protocol in [TCP, UDP] {
+            let local = FrontendKey {
+                reserved: FRONTEND_HERE,
+                ..world.service(protocol)
+            };
+            let backends = [(mapped(host.ip()), port)];
+            world
+                .a
+                .datapath
+                .set_service(&local, protocol.into(), &backends);
+        }
+        let listener = inside(&world.a.host, || TcpListener::bind(host)).expect("bind");
+        for from in [&world.client, &world.b.host] {
+            let mut client = world
+                .connect(from, world.entrance())
+                .unwrap_or_else(|error| panic!("{from} to {host}: {error}; {}", world.drops()));
+            let mut server = accept(&listener).expect("accept");
+            assert_eq!(
+                server.peer_addr().expect("peer"),
+                client.local_addr().expect("own")
+            );
+            talks(&mut client, &mut server);
+        }
+        for from in [&world.client, &world.b.pod] {
+            transfer_to(from, &listener, world.entrance(), TRANSFER_BYTES)
+                .unwrap_or_else(|error| panic!("{from} to {host}: {error}; {}", world.drops()));
+        }
+
+        let any = if v6 { "[::]:0" } else { "0.0.0.0:0" };
+        let client = inside(&world.client, || UdpSocket::bind(any)).expect("bind");
+        client.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        client.connect(world.entrance()).expect("connect");
+        client.send(b"anybody?").expect("send");
+        let error = client.recv(&mut [0; 16]).expect_err("nobody listens");
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{host}");
+        let server = inside(&world.a.host, || UdpSocket::bind(host)).expect("bind");
+        server.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        // Fragments through the service. Then the same port of the client asks the backend directly.
+        for (target, bytes) in [(world.entrance(), 5_000), (host, 5)] {
+            let mut buffer = vec![7; bytes];
+            client.connect(target).expect("connect");
+            client.send(&buffer).expect("send");
+            let own = client.local_addr().expect("own");
+            assert_eq!(
+                server.recv_from(&mut buffer).ok(),
+                Some((bytes, own)),
+                "{target}"
+            );
+            server.send_to(&buffer, own).expect("answer");
+            assert_eq!(client.recv(&mut buffer).ok(), Some(bytes), "{target}");
+        }
+    }
+}
+
 /// Calls `check` with a UDP socket that is connected to the NodePort, and the number of the backend's node.
 fn with_each_udp_client(check: impl Fn(&World, &UdpSocket, u8, &str)) {
     let mut world = World::new();

@@ -76,7 +76,9 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         Next::Done => return Ok(seen.action),
         Next::Host | Next::EgressSnat => return to_host(frame, config, seen.packet.family),
         // For a service whose backend is this host or outside the mesh.
-        Next::Elsewhere if is_clients(config, &seen.packet) => {
+        Next::Elsewhere
+            if lb::host_backend::is_marked(frame) || is_clients(config, &seen.packet) =>
+        {
             return to_host(frame, config, seen.packet.family);
         }
         // The host's stack would only send it here again.

@@ -4,6 +4,7 @@
 //! WireGuard if nodes are encrypted too. It also sees misrouted packets; strict mode drops them.
 //!
 //! On an egress gateway it applies SNAT to the host's ICMP errors about replies for pods.
+//! With the kube-proxy replacement it applies reverse NAT to the host's replies: see [`host_backend`].
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
@@ -12,16 +13,20 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::egress::snat::icmp;
+use crate::lb::host_backend;
 use crate::packet::frame::Frame;
 use crate::packet::parse;
 use crate::policy::cleartext;
 use crate::scratch::Seen;
-use crate::verdict::{Action, conclude, config};
+use crate::verdict::{Action, conclude, config, uncounted};
 
 /// Entry point.
 #[classifier]
 pub fn to_network(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
+    if host_backend::reply(frame) {
+        return uncounted(Action::REDIRECTED);
+    }
     icmp::of_host(frame);
     let outcome = handle(frame);
     conclude(HOOK_TO_NETWORK, Action::of(outcome))

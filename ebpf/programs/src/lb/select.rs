@@ -15,12 +15,13 @@ use crate::lb::dsr::select::{dsr_is_external, dsr_named};
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::maglev::maglev_place;
 use crate::lb::source_ranges::lb_admits;
-use crate::maps::{BACKENDS, FRONTENDS, OUTSIDE};
+use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE};
 use crate::nat::NatScratch;
 use crate::nat::session::PORT_TRIES_MAX;
 use crate::nat64;
 use crate::packet::parse::Words;
 use crate::policy::cleartext::is_node;
+use crate::policy::is_own_host;
 
 /// Attempts to read a list that user space replaces and deletes meanwhile.
 const LIST_LOOKUPS_MAX: u32 = 2;
@@ -183,7 +184,7 @@ impl NatScratch {
     /// Opens a session to the backend in `to`. False: no port is free.
     #[inline(always)]
     pub(super) fn open(&mut self, config: &NodeConfig, ifindex: u32, now: u32) -> bool {
-        self.choose_source(config);
+        self.choose_source(config, ifindex);
         if !(0..PORT_TRIES_MAX).any(|attempt| lb_port(attempt, ifindex, now) != 0) {
             return false;
         }
@@ -198,15 +199,16 @@ impl NatScratch {
 
     /// Decides whose address the backend sees.
     #[inline(always)]
-    fn choose_source(&mut self, config: &NodeConfig) {
+    fn choose_source(&mut self, config: &NodeConfig, ifindex: u32) {
         let backend = Words(self.to.destination);
         let is_in_mesh = endpoint(&backend).is_some()
             || ipcache_in(&mut self.address, &backend).is_some()
             || nat64::is_translated(&backend);
         self.keeps_client = 0;
-        if !is_in_mesh {
+        if !is_in_mesh && lb_host_sees_client(ifindex) == 0 {
             self.to.source = first_of_pods(config, self.is_v6 == 0).0;
-        } else if self.is_dispatched()
+        } else if !is_in_mesh
+            || self.is_dispatched()
             || (self.frontend_flags & OUTSIDE_LOCAL != 0 && self.replies_come_by())
             || (self.frontend_flags & OUTSIDE_DSR != 0
                 && self.has_local_pod()
@@ -281,6 +283,22 @@ impl NatScratch {
 #[inline(never)]
 pub(super) extern "C" fn lb_choose() -> u32 {
     NatScratch::here().map_or(0, |scratch| scratch.choose().into())
+}
+
+/// Not 0: a backend that is no pod is this host, and its replies to the client will pass `to_network`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn lb_host_sees_client(came_in_on: u32) -> u32 {
+    let (Some(scratch), Some(config)) = (NatScratch::here(), CONFIG.get(0)) else {
+        return 0;
+    };
+    let sees_client = scratch.frontend_flags & OUTSIDE_LOCAL != 0
+        && came_in_on != config.host_ifindex
+        && !scratch.is_dispatched()
+        // `cm_host` has `accept_local`, so the stack would believe this forgery.
+        && !is_own_host(config, &scratch.packet.source)
+        && scratch.replies_come_by();
+    sees_client.into()
 }
 
 /// One attempt to take a source port; 0 = it is taken. As a stage, the verifier walks it once for all attempts.

@@ -212,6 +212,7 @@ impl Node {
     pub fn balance(&mut self) {
         self.attach("cm_host", "to_pods", TcAttachType::Egress);
         self.attach("cm_host", "from_pods", TcAttachType::Ingress);
+        self.attach("eth0", "to_network", TcAttachType::Egress);
         self.configure(CONFIG_BALANCE);
     }
 

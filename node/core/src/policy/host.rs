@@ -9,7 +9,7 @@ use clustermesh_api::manifest::{
     CiliumEntity, CiliumRule, CiliumSide, LabelSelector, PolicyPort, PolicyProtocol, PolicyType,
     PortNumberOrName,
 };
-use clustermesh_ebpf_abi::{DNS_UPSTREAM_MARK, MARK_MASK};
+use clustermesh_ebpf_abi::{DNAT_ONLY_MARK_BIT, DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
 use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
@@ -296,6 +296,10 @@ fn always_let_in(host: &Host<'_>) -> Vec<Rule> {
         rule().ports(&[Udp], Destination, &[68, 546]),
         rule().ports(&[Udp], Destination, host.udp_ports),
         rule().ports(&[Tcp], Destination, host.relay_port.as_slice()),
+        // Clients of a Service whose backend is this host. With SNAT they count as its pods.
+        rule()
+            .iif(host.pod_devices)
+            .mark(DNAT_ONLY_MARK_BIT, &[DNAT_ONLY_MARK_BIT]),
     ]);
     let from_pods = |pods: &IpNetwork| rule().iif(host.pod_devices).address(Source, *pods);
     all.extend(host.pods.iter().map(from_pods));

@@ -14,13 +14,18 @@ impl MainLoop {
         self.handles.encryption.guards_uplinks()
     }
 
+    /// Whether every uplink needs `to_network`. The host's replies to a Service's clients may leave by any of them.
+    fn needs_all_uplinks(&self) -> bool {
+        self.is_guarded() || self.node.config.kube_proxy_replacement
+    }
+
     fn is_gateway(&self) -> bool {
         *self.handles.egress.is_fast_gateway.borrow()
     }
 
     /// Looks for devices that lead off the machine, and gives them their programs.
     pub(super) async fn guard_ways_out(&mut self) -> anyhow::Result<()> {
-        if !self.is_guarded() && !self.is_gateway() && !self.has_gateway_programs {
+        if !self.needs_all_uplinks() && !self.is_gateway() && !self.has_gateway_programs {
             return Ok(());
         }
         let is_chained = self.node.config.chaining.enabled;
@@ -70,8 +75,9 @@ impl MainLoop {
             ways_in.extend(self.ways_out.iter().filter(is_way_in));
         }
         let mut ways_out = Vec::new();
-        if is_guarded || is_gateway {
-            let others = if is_guarded { &self.ways_out } else { &ways_in };
+        let needs_all = self.needs_all_uplinks();
+        if needs_all || is_gateway {
+            let others = if needs_all { &self.ways_out } else { &ways_in };
             ways_out.extend(underlay.iter().chain(others));
             ways_out.sort_unstable();
             ways_out.dedup();
