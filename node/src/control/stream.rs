@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
+use clustermesh_api::keys::HEARTBEAT_KEY;
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
 use clustermesh_client::Client;
@@ -44,6 +46,8 @@ pub struct Follower {
     cluster: ClusterName,
     store_id: u64,
     revision: i64,
+    /// The store's heartbeat record as of `revision`. The server recognises its own history by it.
+    store_heartbeat: Option<KeyValue>,
     listing: bool,
     /// Id of the store that the kernel's entries are from, if it is known.
     held_store: Option<u64>,
@@ -87,6 +91,7 @@ impl Follower {
             decoder,
             store_id: 0,
             revision: 0,
+            store_heartbeat: None,
             listing: true,
             over_entries,
             peers: None,
@@ -156,6 +161,7 @@ impl Follower {
             remote_pods_max,
             lacks_remote_pods: self.lacks_remote_pods,
             takes_watermarks: true,
+            heartbeat: self.store_heartbeat.clone(),
         });
         let mut stream = tokio::time::timeout(ANSWER_WAIT, watch)
             .await
@@ -311,9 +317,17 @@ impl Follower {
         let Some(model) = guard.as_mut() else {
             bail!("internal error: records arrived before the agent was ready for them");
         };
-        let mut take = |key: &[u8], value: Option<&[u8]>| match self.decoder.decode(key, value) {
-            Ok(change) => model.apply(change),
-            Err(refusal) => model.refused().record(refusal),
+        let mut take = |kv: &KeyValue, is_put: bool| {
+            if kv.key == HEARTBEAT_KEY.as_bytes() {
+                self.store_heartbeat = is_put.then(|| kv.clone());
+            }
+            match self
+                .decoder
+                .decode(&kv.key, is_put.then_some(&kv.value[..]))
+            {
+                Ok(change) => model.apply(change),
+                Err(refusal) => model.refused().record(refusal),
+            }
         };
         match message.message {
             Some(Message::Start(start)) => {
@@ -335,7 +349,18 @@ impl Follower {
                 self.peers = start.peers_known.then(|| names.collect());
                 let peers = self.peers.as_ref();
                 model.set_configured_peers(peers.map(|peers| peers.iter().cloned().collect()));
+                if start.rolled_back {
+                    warn!(
+                        "the server's store has lost changes, as after a disk rollback; treating it as a new store"
+                    );
+                    self.held_store = None;
+                    // No store has the id 0.
+                    if let Err(error) = self.node.files.store_store_id(0) {
+                        warn!(%error, "cannot note the rollback; a restart would delete the entries that the store lacks");
+                    }
+                }
                 if start.full_listing {
+                    self.store_heartbeat = None;
                     model.begin_listing();
                     model.set_lacks_remote_pods(start.lacks_remote_pods);
                     self.lacks_remote_pods = start.lacks_remote_pods;
@@ -348,7 +373,7 @@ impl Follower {
             }
             Some(Message::Listing(listing)) => {
                 for kv in &listing.kvs {
-                    take(&kv.key, Some(&kv.value));
+                    take(kv, true);
                 }
                 if listing.last {
                     model.end_listing();
@@ -359,8 +384,7 @@ impl Follower {
             Some(Message::Events(events)) => {
                 for event in &events.events {
                     let Some(kv) = &event.kv else { continue };
-                    let put = event.r#type() == EventType::Put;
-                    take(&kv.key, put.then_some(kv.value.as_ref()));
+                    take(kv, event.r#type() == EventType::Put);
                 }
                 self.revision = events.revision;
             }

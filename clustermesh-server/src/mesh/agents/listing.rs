@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{
-    ALLOC_PREFIX, CILIUM_PREFIX, OWN_PREFIX, READINESS_PREFIX, SESSIONS_PREFIX,
+    ALLOC_PREFIX, CILIUM_PREFIX, HEARTBEAT_KEY, OWN_PREFIX, READINESS_PREFIX, SESSIONS_PREFIX,
 };
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::manifest::{ManifestKind, Receivers};
@@ -50,7 +50,30 @@ pub fn visible_ranges() -> Vec<KeyRange> {
     ranges
 }
 
-/// Whether the stream can go on where the agent stopped: same store, nothing after that place compacted, and no record
+/// Whether the store has lost changes that the agent holds, and has kept its id.
+///
+/// Each server writes the heartbeat when it starts. So two histories differ in it from the revision at which they part.
+#[must_use]
+pub fn is_rolled_back(state: &State, request: &AgentWatchRequest) -> bool {
+    request.store_id == state.cluster_id()
+        && request.resume_after_revision > 0
+        && (request.resume_after_revision > state.revision()
+            || has_same_heartbeat(state, request) == Some(false))
+}
+
+/// `None` if the agent names no heartbeat, or if its revision is compacted.
+fn has_same_heartbeat(state: &State, request: &AgentWatchRequest) -> Option<bool> {
+    let held = request.heartbeat.as_ref()?;
+    let then = state.range_page(&RangeRequest {
+        key: HEARTBEAT_KEY.into(),
+        revision: request.resume_after_revision,
+        ..RangeRequest::default()
+    });
+    let is_same = |kv: &KeyValue| kv.mod_revision == held.mod_revision && kv.value == held.value;
+    Some(then.ok()?.kvs.first().is_some_and(is_same))
+}
+
+/// Whether the stream can go on where the agent stopped: same history, nothing after that place compacted, and no record
 /// needed that was left out before.
 #[must_use]
 pub fn can_resume(state: &State, request: &AgentWatchRequest) -> bool {
@@ -58,6 +81,7 @@ pub fn can_resume(state: &State, request: &AgentWatchRequest) -> bool {
         && request.resume_after_revision > 0
         && request.resume_after_revision <= state.revision()
         && request.resume_after_revision + 1 >= state.compact_revision()
+        && (request.heartbeat.is_none() || has_same_heartbeat(state, request) == Some(true))
         && !have_slices_ended(state, request.resume_after_revision)
 }
 

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 use crate::auth::{Caller, Role};
 use crate::config::Config;
 use crate::etcd::status::kv_status;
-use crate::mesh::agents::listing::{ListingPlace, can_resume, visible_ranges};
+use crate::mesh::agents::listing::{ListingPlace, can_resume, is_rolled_back, visible_ranges};
 use crate::mesh::agents::message::{AgentCodec, AgentMessage, Changes};
 use crate::mesh::agents::node_view::{NodeView, Told};
 use crate::mesh::agents::places::Places;
@@ -183,6 +183,7 @@ impl AgentStreamService {
             peers_known: true,
             peers: peers.clone(),
             lacks_remote_pods: node.as_ref().is_some_and(NodeView::lacks_remote_pods),
+            rolled_back: self.store.read(|state| is_rolled_back(state, &request)),
         };
         let (messages, stream) = mpsc::channel(AGENT_QUEUE_MESSAGES);
         let outgoing = Outgoing {

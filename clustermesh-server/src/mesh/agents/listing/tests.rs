@@ -220,3 +220,35 @@ fn agents_get_only_the_manifests_that_they_use() {
     }
     assert!(is_visible(ManifestKind::Workload) && !is_visible(ManifestKind::PeerView));
 }
+
+proptest! {
+    /// In each list of changes, `true` is a heartbeat.
+    #[test]
+    fn an_agent_resumes_exactly_if_the_store_has_lost_none_of_its_changes(
+        shared in prop::collection::vec(any::<bool>(), 0..6),
+        lost in prop::collection::vec(any::<bool>(), 0..6),
+        later in prop::collection::vec(any::<bool>(), 0..12),
+    ) {
+        let write = |state: &mut State, changes: &[bool], time: &str| {
+            for is_beat in changes {
+                put(state, if *is_beat { HEARTBEAT_KEY } else { "cilium/a" }, time.as_bytes());
+            }
+        };
+        let (mut first, mut second) = (state(), state());
+        for state in [&mut first, &mut second] {
+            write(state, &[true], "1");
+            write(state, &shared, "2");
+        }
+        write(&mut first, &lost, "3");
+        write(&mut second, &[true], "4");
+        write(&mut second, &later, "5");
+        let request = AgentWatchRequest {
+            store_id: 7,
+            resume_after_revision: first.revision(),
+            heartbeat: first.get(HEARTBEAT_KEY.as_bytes()),
+            ..AgentWatchRequest::default()
+        };
+        prop_assert_eq!(can_resume(&second, &request), lost.is_empty());
+        prop_assert_eq!(is_rolled_back(&second, &request), !lost.is_empty());
+    }
+}
