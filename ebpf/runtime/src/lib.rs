@@ -1,6 +1,7 @@
 //! Maps, records and the verdict of runtime security, shared by its eBPF programs (`programs/`) and user space.
 //!
 //! **Pods.** `PODS` maps the ID of a pod's cgroup to the ID of its plan, or to 0. The programs ignore all other cgroups.
+//! Policies skip the container runtime's processes there: see `programs/origin.rs`.
 //!
 //! **Policies are data.** A plan has a [`table::Table`] for each [`point`] at which one of its policies looks.
 //!
@@ -40,6 +41,9 @@ pub const ARGUMENT_BYTES_MAX: usize = 2_816;
 
 /// Size of the path of a cgroup, with its NUL. A longer one loses its end.
 pub const CGROUP_BYTES: usize = 128;
+
+/// Length of the ID of a container or sandbox, in hexadecimal digits.
+pub const CONTAINER_ID_BYTES: usize = 64;
 
 /// A path. A record has only the used part of `text`.
 #[repr(C)]
@@ -144,7 +148,7 @@ const _: () = assert!(size_of::<Header>() == 72 && size_of::<Facts>() == 56);
 
 /// Index in `COUNTERS`: records that did not fit into the ring buffer, or into their pod's share of it.
 pub const LOST: u32 = 0;
-/// Index in `COUNTERS`: processes that did not fit into `PROCESSES`.
+/// Index in `COUNTERS`: processes that did not fit into `PROCESSES` or `MARKS`.
 pub const UNTRACKED: u32 = 1;
 /// Index in `COUNTERS`: killed processes.
 pub const KILLED: u32 = 2;
@@ -180,6 +184,7 @@ fields! {
     TaskExitCode: task_struct.exit_code,
     TaskThread: task_struct.pid,
     TaskLogin: task_struct.loginuid,
+    TaskFlags: task_struct.flags,
     CredentialsUid: cred.uid,
     SignalLive: signal_struct.live,
     SignalExitCode: signal_struct.group_exit_code,
@@ -187,6 +192,9 @@ fields! {
     MemoryArguments: mm_struct.arg_start,
     MemoryArgumentsEnd: mm_struct.arg_end,
     FsDirectory: fs_struct.pwd,
+    FsRoot: fs_struct.root,
+    FsInExec: fs_struct.in_exec,
+    FileFlags: file.f_flags,
     FilePath: file.f_path,
     PathMount: path.mnt,
     PathDentry: path.dentry,

@@ -13,11 +13,13 @@ use aya::programs::{BtfTracePoint, CgroupAttachMode, Iter, Program, ProgramError
 use aya::{Btf, Ebpf, EbpfLoader, Endianness};
 use clustermesh_ebpf_runtime::table::{Hits, KEY_BYTES};
 use clustermesh_ebpf_runtime::{
-    COUNTER_NAMES, LAYOUT_VERSION, PROCESS_BYTES, PROCESSES_MAX, UNIFIED,
+    CONTAINER_ID_BYTES, COUNTER_NAMES, LAYOUT_VERSION, PROCESS_BYTES, PROCESSES_MAX, UNIFIED,
 };
 use clustermesh_runtime_core::btf::{COMPAT, KernelLayout};
 use clustermesh_runtime_core::record::Process;
 use clustermesh_runtime_core::table::Plan;
+use nix::libc::{SYS_execve, SYS_execveat};
+use nix::time::{ClockId, clock_gettime};
 use tracing::warn;
 
 use crate::bpf::{self, StoredTable};
@@ -29,8 +31,11 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("CLUSTERMESH_BPF_OBJECT"
 
 const ERROR_BYTES_MAX: usize = 4_096;
 pub const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
-const PINNED_MAPS: [&str; 7] = [
+const PINNED_MAPS: [&str; 10] = [
     "PODS",
+    "TRACED_SINCE",
+    "SANDBOXES",
+    "MARKS",
     "SOCKETS",
     "TABLES",
     "PATHS",
@@ -45,6 +50,9 @@ const HOOKS: [(&str, &str); 3] = [
     ("on_fork", "sched_process_fork"),
 ];
 
+/// In `TRACED_SINCE` until the pod is in `PODS`. No mark counts yet, but a running sandbox or monitor is exempt.
+const NOT_YET: u64 = u64::MAX;
+
 pub type Ring = RingBuf<MapData>;
 
 /// The attached programs and their maps. Dropping it detaches nothing.
@@ -53,6 +61,8 @@ pub struct Datapath {
     programs: Ebpf,
     pins: PathBuf,
     pods: HashMap<MapData, u64, u64>,
+    traced_since: HashMap<MapData, u64, u64>,
+    sandboxes: HashMap<MapData, [u8; CONTAINER_ID_BYTES], u64>,
     tables: HashMap<MapData, [u64; 2], StoredTable>,
     paths: LpmTrie<MapData, [u8; KEY_BYTES], Hits>,
     counters: PerCpuArray<MapData, u64>,
@@ -73,11 +83,17 @@ impl Datapath {
             false => Some(UNIFIED),
         };
         let controller = controller.context("the kernel's BTF has no cgroup controller pids")?;
+        let exec_starts: [u32; 3] = [
+            SYS_execve.try_into()?,
+            SYS_execveat.try_into()?,
+            layout.file_open.unwrap_or(u32::MAX),
+        ];
         let mut loader = EbpfLoader::new();
         loader
             .btf(None)
             .override_global("OFFSETS", layout.offsets.as_slice(), true)
             .override_global("ANCESTOR_IDS", &has_ancestor_ids, true)
+            .override_global("EXEC_STARTS", exec_starts.as_slice(), true)
             .override_global("COMPAT", &COMPAT, true)
             .override_global("CONTROLLER", &controller, true);
         for name in PINNED_MAPS {
@@ -115,6 +131,8 @@ impl Datapath {
         let ring = take("RECORDS")?.try_into()?;
         let datapath = Self {
             pods: take("PODS")?.try_into()?,
+            traced_since: take("TRACED_SINCE")?.try_into()?,
+            sandboxes: take("SANDBOXES")?.try_into()?,
             tables: take("TABLES")?.try_into()?,
             paths: take("PATHS")?.try_into()?,
             counters: take("COUNTERS")?.try_into()?,
@@ -209,6 +227,37 @@ impl Datapath {
         Ok(())
     }
 
+    /// Exempts the sandbox and the container runtime from a pod's policies. Call it before [`Self::set_pod`], and
+    /// [`Self::keep_sandboxes`] afterwards.
+    pub fn add_sandbox(&mut self, cgroup: u64, id: &str) -> Result<()> {
+        if self.pods.get(&cgroup, 0).is_err() || self.traced_since.get(&cgroup, 0).is_err() {
+            self.traced_since.insert(cgroup, NOT_YET, 0)?;
+        }
+        if let Ok(id) = <[u8; CONTAINER_ID_BYTES]>::try_from(id.as_bytes())
+            && self.sandboxes.get(&id, 0).ok() != Some(cgroup)
+        {
+            self.sandboxes.insert(id, cgroup, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Records the time from which new pods are traced. Deletes all other sandboxes, and the times of untraced pods.
+    pub fn keep_sandboxes(&mut self, ids: &BTreeSet<&str>) -> Result<()> {
+        for (cgroup, since) in self.traced_since.iter().collect::<Result<Vec<_>, _>>()? {
+            if self.pods.get(&cgroup, 0).is_err() {
+                self.traced_since.remove(&cgroup)?;
+            } else if since == NOT_YET {
+                self.traced_since.insert(cgroup, monotonic_ns()?, 0)?;
+            }
+        }
+        for id in self.sandboxes.keys().collect::<Result<Vec<_>, _>>()? {
+            if !std::str::from_utf8(&id).is_ok_and(|id| ids.contains(id)) {
+                self.sandboxes.remove(&id)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Makes the programs learn the processes that already run in traced pods.
     pub fn seed(&mut self) -> Result<()> {
         iterate(program(&mut self.programs, "seed")?.try_into()?)
@@ -254,6 +303,12 @@ impl Datapath {
             .filter_map(|(_, program)| Some(program.fd().ok()?.as_fd().as_raw_fd()));
         fixed.filter_map(bpf::misses).sum::<u64>() + self.probes.skipped()
     }
+}
+
+/// Reads the clock of the eBPF programs.
+pub fn monotonic_ns() -> Result<u64> {
+    let now = std::time::Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?);
+    Ok(now.as_nanos().try_into()?)
 }
 
 fn iterate(seed: &mut Iter) -> Result<()> {

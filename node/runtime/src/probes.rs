@@ -112,7 +112,7 @@ impl Probes {
             skipped_of_detached: 0,
         };
         fs::create_dir_all(&probes.pins)?;
-        let trial = layout.trial_gate.context("it has no security hooks");
+        let trial = layout.file_open.context("it has no security hooks");
         match trial.and_then(|function| probes.load(GATE | function)) {
             Ok(_) => probes.is_full = true,
             Err(error) => {

@@ -1,5 +1,6 @@
 //! TracingPolicies in the running kernel, at whichever level it has. `make kernels` runs them at the full level.
 
+mod containers;
 mod events;
 mod sandbox;
 mod sockets;

@@ -16,12 +16,11 @@ use clustermesh_runtime_core::clients::Clients;
 use clustermesh_runtime_core::events::Names;
 use clustermesh_runtime_core::record::{Process, Record};
 use clustermesh_runtime_core::table::Plan;
-use nix::time::{ClockId, clock_gettime};
 use tracing::warn;
 
 use crate::cgroups::{Cgroup, Hierarchy};
 use crate::containers;
-use crate::datapath::{Datapath, Ring};
+use crate::datapath::{Datapath, Ring, monotonic_ns};
 use crate::policies::{Fitted, Loaded, blame, states, status};
 use crate::service::Shared;
 
@@ -51,11 +50,6 @@ pub struct Tracer {
     policies: Vec<TracingPolicyStatus>,
     report: Report,
     announced: u64,
-}
-
-fn monotonic_ns() -> Result<u64> {
-    let now = std::time::Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?);
-    Ok(now.as_nanos().try_into()?)
 }
 
 /// Counts the grace down for those that are not in use. Returns whether one has expired.
@@ -153,6 +147,7 @@ impl Tracer {
         let known = self.find_cgroups(&pods);
         let mut faults = BTreeMap::new();
         let (before, mut wanted) = (self.traced.clone(), BTreeSet::new());
+        let sandboxes = BTreeSet::from_iter(pods.iter().map(|&(_, pod)| pod.sandbox.as_str()));
         for (key, pod) in pods {
             let cgroup = self.cgroups.get(key).cloned();
             wanted.extend(cgroup.as_ref().map(|cgroup| cgroup.id));
@@ -181,6 +176,7 @@ impl Tracer {
                 self.retired_tables.insert(*table, GRACE_TICKS);
             }
         }
+        self.datapath.keep_sandboxes(&sandboxes)?;
         self.datapath
             .keep_points(&self.traced.values().copied().collect())?;
         if is_first || self.traced.keys().any(|id| !before.contains_key(id)) {
@@ -239,7 +235,7 @@ impl Tracer {
         self.names.set_pod(cgroup.id, cgroup.uid, pod);
         let mut policies = Vec::from_iter(all.iter_mut().filter(|of| of.selects(pod)));
         let plan = Plan::new(policies.iter().filter_map(|of| of.policy.clone()).collect());
-        if let Err(error) = self.switch(cgroup.id, &plan) {
+        if let Err(error) = self.switch(pod, cgroup.id, &plan) {
             self.has_garbage = true;
             let fault =
                 format!("it keeps its earlier policies, because an eBPF map is full: {error:#}");
@@ -266,7 +262,10 @@ impl Tracer {
         Some(fault)
     }
 
-    fn switch(&mut self, cgroup: u64, plan: &Plan) -> Result<()> {
+    fn switch(&mut self, pod: &Pod, cgroup: u64, plan: &Plan) -> Result<()> {
+        if !pod.is_machine {
+            self.datapath.add_sandbox(cgroup, &pod.sandbox)?;
+        }
         if self.traced.get(&cgroup) != Some(&plan.id) {
             self.datapath.add_table(plan)?;
             self.datapath.set_pod(cgroup, Some(plan.id))?;

@@ -10,6 +10,7 @@ use clustermesh_ebpf_runtime::{EXEC, EXECUTED, EXIT, Field, NAMESPACES, NO_ARGUM
 
 use crate::kernel::{argument, assign, half, now_ns, pod_of, word};
 use crate::maps::{ON_EXEC, ON_EXIT, ON_FORK, PODS, PROCESSES, SEED, Scratch};
+use crate::origin::{mark_exec, mark_fork, unmark};
 use crate::policy::judge;
 use crate::privileges::{find_host, note_host_namespace, note_privileges};
 use crate::process::{describe, locate, read_arguments, recall, remember, report};
@@ -17,10 +18,12 @@ use crate::process::{describe, locate, read_arguments, recall, remember, report}
 #[btf_tracepoint(function = "sched_process_exec")]
 pub fn on_exec(context: BtfTracePointContext) -> i32 {
     let task = argument(context.as_ptr(), 0);
+    let is_exempt = mark_exec(task, argument(context.as_ptr(), 2)) != 0;
     let pod = pod_of(task);
     // SAFETY: the value of a map.
     if let Some(&plan) = unsafe { PODS.get(&pod) }
         && handle_exec(task) != 0
+        && !is_exempt
         && plan != 0
         && let Some(scratch) = Scratch::of(ON_EXEC)
     {
@@ -71,7 +74,11 @@ pub extern "C" fn handle_exec(task: u64) -> u32 {
 pub fn on_fork(context: BtfTracePointContext) -> i32 {
     let (parent, child) = (argument(context.as_ptr(), 0), argument(context.as_ptr(), 1));
     let is_thread = word(child, Field::TaskLeader) != child;
-    let pod = if is_thread { 0 } else { pod_of(child) };
+    if is_thread {
+        return 0;
+    }
+    mark_fork(parent, child);
+    let pod = pod_of(child);
     let Some(scratch) = Scratch::of(ON_FORK).filter(|_| pod != 0) else {
         return 0;
     };
@@ -108,6 +115,7 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
     let Some(scratch) = Scratch::of(ON_EXIT).filter(|_| is_last_thread) else {
         return 0;
     };
+    unmark(pid);
     // Two threads can both seem to be the last. Only one of them deletes the entry.
     if recall(scratch, pid).is_none() || PROCESSES.remove(&pid).is_err() {
         return 0;

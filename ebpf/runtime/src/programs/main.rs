@@ -28,6 +28,7 @@ mod fetch;
 mod hooks;
 mod kernel;
 mod maps;
+mod origin;
 mod path;
 mod points;
 mod policy;

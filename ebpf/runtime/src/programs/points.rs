@@ -10,6 +10,7 @@ use clustermesh_ebpf_runtime::{Field, LOST, point};
 use crate::fetch::{AF_INET, AF_INET6};
 use crate::kernel::{argument, current_task, fresh, half, pod_of, word, word_at};
 use crate::maps::{PODS, SYSCALLS, Scratch, TABLES, claim, count, release};
+use crate::origin::is_exempt;
 use crate::policy::judge;
 use crate::sockets::{is_of_caller, owner_of};
 
@@ -137,7 +138,10 @@ fn visit(context: *mut c_void, point: u64, owner: u64) -> u32 {
     };
     scratch.context = context as u64;
     scratch.owner = owner;
-    let error = judge(slot, pod, plan, point);
+    let error = match is_exempt(slot, pod, point) {
+        0 => judge(slot, pod, plan, point),
+        _ => 0,
+    };
     release(slot);
     error
 }

@@ -44,8 +44,8 @@ pub struct KernelLayout {
     pub pids_controller: Option<u32>,
     /// IDs of the tracepoints `sys_enter` and `sys_exit`.
     pub syscall_tracepoints: [Option<u32>; 2],
-    /// ID of a function on which the loader can try a gate.
-    pub trial_gate: Option<u32>,
+    /// ID of `security_file_open`, on which the loader also tries a gate.
+    pub file_open: Option<u32>,
 }
 
 impl KernelLayout {
@@ -77,7 +77,7 @@ impl KernelLayout {
             has_ancestor_ids: ancestor_ids.is_some(),
             syscall_tracepoints: ["sys_enter", "sys_exit"]
                 .map(|name| Some(btf.tracepoint(name)?.id)),
-            trial_gate: btf
+            file_open: btf
                 .function("security_file_open")
                 .map(|function| function.id),
             pids_controller: btf.enumerator("cgroup_subsys_id", "pids_cgrp_id"),

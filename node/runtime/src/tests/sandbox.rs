@@ -126,13 +126,28 @@ impl Sandbox {
         states(&loaded).into_values().collect()
     }
 
+    /// Makes the pod one of a container runtime. Until then policies skip no process, as on a VM.
+    pub fn name_sandbox(&mut self, id: &str) {
+        let cgroup = fs::metadata(&self.hierarchy.root).unwrap().ino();
+        self.datapath().add_sandbox(cgroup, id).unwrap();
+        self.datapath().keep_sandboxes(&[id].into()).unwrap();
+    }
+
+    pub fn directory(&self) -> &Path {
+        self.files.path()
+    }
+
+    /// `$POD` is the pod's cgroup.
+    pub fn command(&self, line: &str) -> Command {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", line]).current_dir(&self.files);
+        shell.env("POD", &self.hierarchy.root);
+        shell
+    }
+
     /// Runs a line of `sh` outside the pod. Returns its status, which is 137 after SIGKILL.
     pub fn outside(&self, line: &str) -> i32 {
-        let status = Command::new("sh")
-            .args(["-c", line])
-            .current_dir(&self.files)
-            .status()
-            .unwrap();
+        let status = self.command(line).status().unwrap();
         status
             .code()
             .unwrap_or_else(|| 128 + status.signal().unwrap())
@@ -140,10 +155,14 @@ impl Sandbox {
 
     /// The same within the pod. Also returns each match as `ACTION HOOK ARGUMENTS`.
     pub fn run(&mut self, line: &str) -> (i32, Vec<String>) {
-        let status = self.outside(&format!(
-            "echo $$ >{}/container/cgroup.procs && {{ {line}\n}}",
-            self.hierarchy.root.display()
-        ));
+        self.observe(&format!(
+            "echo $$ >$POD/container/cgroup.procs && {{ {line}\n}}"
+        ))
+    }
+
+    /// The same for a line that begins outside the pod.
+    pub fn observe(&mut self, line: &str) -> (i32, Vec<String>) {
+        let status = self.outside(line);
         self.records.clear();
         self.arguments.clear();
         while let Some(bytes) = self.running.as_mut().and_then(|(_, ring)| ring.next()) {
@@ -201,7 +220,8 @@ pub fn check_verifier_steps() {
 impl Drop for Sandbox {
     fn drop(&mut self) {
         let _ = umount(&self.files.path().join("pins"));
-        let _ = fs::remove_dir(self.hierarchy.root.join("container"));
-        let _ = fs::remove_dir(&self.hierarchy.root);
+        // A failed test may leave a container behind.
+        let _ = fs::write(self.hierarchy.root.join("cgroup.kill"), "1");
+        let _ = self.command(r#"find "$POD" -type d -delete"#).output();
     }
 }
