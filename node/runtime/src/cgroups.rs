@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clustermesh_api::runtime::Pod;
-use clustermesh_runtime_core::cgroup::{container_id, pod_uid};
+use clustermesh_runtime_core::cgroup::{container_id, pod_uid, stray_pod_uid};
 use nix::sys::statfs::{CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, statfs};
 
 /// Limit of levels below the root. kubelet uses three, and two more with a `cgroupRoot`.
@@ -36,6 +36,10 @@ impl Cgroup {
     pub fn exists(&self) -> bool {
         fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.id)
     }
+
+    pub fn has_children(&self) -> bool {
+        children(&self.path).next().is_some()
+    }
 }
 
 /// The result of a search.
@@ -43,12 +47,21 @@ impl Cgroup {
 pub struct Found {
     by_uid: HashMap<String, Cgroup>,
     by_container: HashMap<String, Cgroup>,
+    /// Cgroups that may be containers, by their pod's UID or else by their own ID.
+    containers: HashMap<String, PathBuf>,
 }
 
 impl Found {
     pub fn of(&self, pod: &Pod) -> Option<&Cgroup> {
         let by_uid = self.by_uid.get(&pod.uid);
         by_uid.or_else(|| self.by_container.get(&pod.sandbox))
+    }
+
+    /// Returns a container of the pod that lies outside the pod's cgroup.
+    pub fn stray(&self, pod: &Pod, cgroup: &Cgroup) -> Option<PathBuf> {
+        let names = [&cgroup.uid, &pod.sandbox].into_iter();
+        let mut paths = names.filter_map(|name| self.containers.get(name));
+        paths.find(|path| !path.starts_with(&cgroup.path)).cloned()
     }
 }
 
@@ -88,12 +101,23 @@ impl Hierarchy {
                 break;
             };
             for (name, path, id) in children(&directory) {
+                if let Some(uid) = stray_pod_uid(&name) {
+                    found.containers.insert(uid, path);
+                    continue;
+                }
                 let Some(uid) = pod_uid(&name) else {
+                    // CRI-O's monitor has its container's ID, and may lie anywhere.
+                    if !name.starts_with("crio-conmon-") {
+                        found
+                            .containers
+                            .insert(container_id(&name).to_owned(), path.clone());
+                    }
                     open.extend((depth < DEPTH_MAX).then_some((path, depth + 1)));
                     continue;
                 };
                 let cgroup = Cgroup { id, uid, path };
-                for (name, ..) in children(&cgroup.path) {
+                for (name, path, _) in children(&cgroup.path) {
+                    found.containers.insert(cgroup.uid.clone(), path);
                     let container = found.by_container.entry(container_id(&name).to_owned());
                     container.or_insert_with(|| cgroup.clone());
                 }
@@ -117,6 +141,40 @@ fn children(directory: &Path) -> impl Iterator<Item = (String, PathBuf, u64)> + 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_outside_its_pod_is_found() {
+        let (uid, other) = ("a".repeat(32), "b".repeat(32));
+        let slice = format!("kubepods-pod{uid}.slice");
+        let pod = Pod {
+            uid: uid.clone(),
+            sandbox: "c0de".to_owned(),
+            ..Pod::default()
+        };
+        for (path, is_stray) in [
+            (format!("system.slice/{slice}:cri-containerd:f00d"), true),
+            (format!("kubepods/pod{uid}/f00d"), true),
+            ("system.slice/docker-c0de.scope".to_owned(), true),
+            ("system.slice/crio-conmon-c0de.scope".to_owned(), false),
+            (format!("{slice}/crio-c0de.scope"), false),
+            (format!("pod{other}/f00d/{slice}:crio:c0de"), false),
+            (format!("kubepods-pod{other}.slice:crio:f00d/c0de"), false),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let path = root.path().join(path);
+            fs::create_dir_all(root.path().join(&slice)).unwrap();
+            fs::create_dir_all(&path).unwrap();
+            let hierarchy = Hierarchy {
+                root: root.path().to_owned(),
+                is_v1: false,
+            };
+            let found = hierarchy.search();
+            assert_eq!(
+                found.stray(&pod, found.of(&pod).unwrap()),
+                is_stray.then_some(path)
+            );
+        }
+    }
 
     #[test]
     fn a_pod_is_found_by_its_uid_or_its_sandbox_but_not_within_another_pod() {

@@ -26,6 +26,8 @@ use crate::service::Shared;
 
 /// Ticks for which a replaced table stays, and the name of a deleted pod. Programs and waiting records still use them.
 const GRACE_TICKS: u32 = 10;
+/// Ticks between two searches for containers outside their pods.
+const STRAY_TICKS: u32 = 5;
 /// A smaller change of the clock is ignored, so that a process keeps its start time.
 const CLOCK_STEP_NS: u64 = 50_000_000;
 
@@ -38,6 +40,10 @@ pub struct Tracer {
     entries: Arc<Entries<Item>>,
     /// By the pods' keys in the feed.
     cgroups: BTreeMap<String, Cgroup>,
+    /// A container that lies outside its pod's cgroup, by the ID of that.
+    strays: BTreeMap<u64, PathBuf>,
+    /// Since the last search for those.
+    stray_ticks: u32,
     /// The contents of `PODS`.
     traced: BTreeMap<u64, u64>,
     names: Names,
@@ -74,6 +80,8 @@ impl Tracer {
             shared,
             entries: Arc::default(),
             cgroups: BTreeMap::new(),
+            strays: BTreeMap::new(),
+            stray_ticks: 0,
             names: Names::default(),
             retired_pods: BTreeMap::new(),
             retired_tables: BTreeMap::new(),
@@ -216,6 +224,22 @@ impl Tracer {
         known
     }
 
+    /// Updates `strays`. Containers appear only after CNI ADD. It searches only while the cgroup of some pod has none.
+    fn find_strays(&mut self) {
+        let mut found = None;
+        self.strays.clear();
+        for (key, entry) in self.entries.iter() {
+            if let (Item::Pod(pod), Some(cgroup)) = (&entry.value, self.cgroups.get(key))
+                && !pod.is_machine
+                && !cgroup.has_children()
+            {
+                let found = found.get_or_insert_with(|| self.hierarchy.search());
+                self.strays
+                    .extend(found.stray(pod, cgroup).map(|path| (cgroup.id, path)));
+            }
+        }
+    }
+
     fn untraced(&self, pod: &Pod, policies: &mut [Loaded<'_>]) -> String {
         let root = self.hierarchy.root.display();
         let fault = format!(
@@ -239,6 +263,15 @@ impl Tracer {
             self.has_garbage = true;
             let fault =
                 format!("it keeps its earlier policies, because an eBPF map is full: {error:#}");
+            blame(policies, pod, &fault);
+            return Some(fault);
+        }
+        if let Some(path) = self.strays.get(&cgroup.id) {
+            let fault = format!(
+                "it is not traced, because its container {} lies outside the pod's cgroup; give kubelet and the container runtime the same cgroup driver",
+                path.display()
+            );
+            self.names.plans.insert(plan.id, plan);
             blame(policies, pod, &fault);
             return Some(fault);
         }
@@ -326,7 +359,12 @@ impl Tracer {
         if std::mem::take(&mut self.has_garbage) {
             self.datapath.keep_tables(&tables)?;
         }
-        if self.report.pods.values().any(Option::is_some) || self.fitted.is_due(Instant::now()) {
+        self.stray_ticks = (self.stray_ticks + 1) % STRAY_TICKS;
+        if self.stray_ticks == 0 {
+            self.find_strays();
+        }
+        let has_faults = self.report.pods.values().any(Option::is_some) || !self.strays.is_empty();
+        if has_faults || self.fitted.is_due(Instant::now()) {
             return self.apply(Arc::clone(&self.entries));
         }
         self.publish();

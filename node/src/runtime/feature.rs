@@ -39,6 +39,8 @@ use crate::endpoints::is_machine;
 const STATE_FILE: &str = "runtime.json";
 /// Time that CNI ADD waits until the pod is traced.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
+/// Limit of further pods that a fault names. The log of `clustermesh-runtime` has all.
+const NAMED_PODS_MAX: usize = 16;
 const NOT_RUNNING: &str = "clustermesh-runtime is not running, so changes of pods and TracingPolicies have no effect; see its log";
 
 metrics! {
@@ -323,11 +325,17 @@ impl RuntimeFeature {
                 .inc_by(added);
         }
         let mut faults = report.pods.values().flatten();
-        self.set_fault(&match (faults.next(), faults.count()) {
-            (None, _) => String::new(),
-            (Some(first), 0) => first.clone(),
-            (Some(first), more) => format!("{first}; {more} more pods have faults"),
-        });
+        let mut fault = faults.next().cloned().unwrap_or_default();
+        // Each begins with `pod NAMESPACE/NAME:`.
+        let others = Vec::from_iter(faults.filter_map(|text| text.split([' ', ':']).nth(1)));
+        if !others.is_empty() {
+            let named = others[..others.len().min(NAMED_PODS_MAX)].join(", ");
+            fault = format!(
+                "{fault}; {} more pods have faults, including {named}",
+                others.len()
+            );
+        }
+        self.set_fault(&fault);
         let before = self.report.send_replace(report);
         if before.policies != self.report.borrow().policies {
             self.node.inputs.report_again();

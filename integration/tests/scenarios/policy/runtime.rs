@@ -175,6 +175,27 @@ async fn each_hook_stops_its_binaries_and_events_stay_text() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_pods_whose_containers_lie_outside_their_cgroups() -> Result<()> {
+    let (lab, _runtime, web, db) = traced().await?;
+    let cluster = lab.cluster(0);
+    let strays =
+        [&web, &db].map(|pod| format!("{}.slice:cri-containerd:c0de", pod.cgroup().display()));
+    for (command, is_named) in [("mkdir", true), ("rmdir", false)] {
+        sh(command, &[&strays[0], &strays[1]]).await?;
+        until(&format!("`status` after {command}"), || async {
+            let said = cluster.run_cli(&["status"]).await?;
+            let named = ["web", "db"].map(|name| said.contains(&format!("{NAMESPACE}/{name}")));
+            Ok(
+                (named == [is_named; 2] && said.contains("cgroup driver") == is_named)
+                    .then_some(()),
+            )
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 /// Asks the node's port for events with the certificate `looker`, and returns the error.
 async fn as_observer(cluster: &Cluster, pki: &str) -> Result<String> {
     let node = cluster.node(0);

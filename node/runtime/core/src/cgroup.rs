@@ -14,6 +14,13 @@ pub fn pod_uid(name: &str) -> Option<String> {
     (uid.len() >= 32 && uid.bytes().all(is_of_uid)).then_some(uid)
 }
 
+/// Returns the pod's UID from `SLICE:cri-containerd:ID`. A runtime with the cgroupfs driver takes this notation of the
+/// systemd driver for a directory's name, which then lies outside the pod's cgroup.
+#[must_use]
+pub fn stray_pod_uid(name: &str) -> Option<String> {
+    pod_uid(name.split_once(':')?.0)
+}
+
 /// Returns the container's ID from the name of its cgroup: `ID`, `crio-ID`, `cri-containerd-ID.scope` or `crio-ID.scope`.
 #[must_use]
 pub fn container_id(name: &str) -> &str {
