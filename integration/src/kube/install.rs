@@ -17,10 +17,11 @@ use crate::lab::process::Process;
 use crate::scenario::until;
 
 /// Rows that run only if `--only` names them. They take minutes, and later rows need the cluster as it was.
-pub(super) const ROWS: [&str; 6] = [
+pub(super) const ROWS: [&str; 7] = [
     "connectivity-faults",
     "foreign-pools",
     "proxy-replaced",
+    "runtime-rollout",
     "upgrade",
     "reinstall",
     "nodes-replaced",

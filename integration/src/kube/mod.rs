@@ -191,6 +191,10 @@ const ROWS: &[(&str, &str)] = &[
         "a TracingPolicy stops the first process of a new pod, and of no other",
     ),
     (
+        "runtime-rollout",
+        "a Deployment with init containers and exec probes rolls out under an allowlist and a rule on /etc/passwd",
+    ),
+    (
         "egress",
         "a namespace's owner writes an EgressGatewayPolicy: it counts while an operator grants its gateway",
     ),
@@ -368,6 +372,7 @@ impl Scene {
             "spiffe" => spiffe::spiffe(self).await,
             "mtls" => mtls::mtls(self).await,
             "runtime" => runtime::runtime(self).await,
+            "runtime-rollout" => runtime::rollout(self).await,
             "egress" => egress::egress(self).await,
             "gateway" => gateway::gateway(self).await,
             "agents-replaced" => rows::agents_replaced(self).await,
