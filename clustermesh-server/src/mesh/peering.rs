@@ -2,6 +2,7 @@
 
 mod batch;
 mod error;
+mod history;
 mod link;
 mod listing;
 mod moved;
@@ -293,6 +294,7 @@ async fn drain_copy(shared: &Shared, cluster: &str) -> Result<usize, tonic::Stat
     let records = changes.len();
     writer.unsync();
     writer.write(changes).await?;
+    history::note(&shared.store, cluster, None).await;
     writer.forget().await?;
     shared.ids.lock().retain(|_, name| name != cluster);
     Ok(records)

@@ -352,6 +352,14 @@ impl Model {
 
     /// Everything of `cluster` up to `position` has been applied to the model.
     pub fn progress(&mut self, cluster: &ClusterName, position: Position) {
+        // The revision of a peer goes back when its disk is rolled back.
+        if self
+            .handled
+            .get(cluster)
+            .is_some_and(|held| held.revision > position.revision)
+        {
+            self.handled.forget(cluster);
+        }
         self.handled.advance(cluster, position);
         if self.sources.mark_synced(cluster) {
             self.mesh_changed = true;

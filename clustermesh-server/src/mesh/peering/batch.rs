@@ -1,6 +1,7 @@
 //! Responses of the watch stream that are written together.
 
 use bytes::Bytes;
+use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::rpc::WatchResponse;
 
@@ -23,6 +24,7 @@ pub(super) struct Batch {
     pub(super) events: Vec<(Bytes, Option<Bytes>)>,
     bytes: usize,
     pub(super) config: Option<Bytes>,
+    pub(super) heartbeat: Option<KeyValue>,
     /// The records are complete up to here.
     pub(super) revision: i64,
     pub(super) changed: bool,
@@ -78,7 +80,7 @@ impl Batch {
                 }
                 WATCH_CANARIES => self.events.push((kv.key, (!is_delete).then_some(kv.value))),
                 WATCH_CONFIG if !is_delete => self.config = Some(kv.value),
-                // A heartbeat says nothing more.
+                WATCH_HEARTBEAT if !is_delete => self.heartbeat = Some(kv),
                 _ => {}
             }
         }
@@ -88,7 +90,7 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::etcd::mvcc::{Event, KeyValue};
+    use clustermesh_api::etcd::mvcc::Event;
     use clustermesh_api::etcd::rpc::ResponseHeader;
 
     use super::*;

@@ -21,6 +21,7 @@ use tracing::{info, warn};
 
 use super::batch::{Batch, WATCH_CANARIES, WATCH_CONFIG, WATCH_HEARTBEAT, WATCH_RECORDS};
 use super::error::LinkError;
+use super::history;
 use super::listing::{self, range_of};
 use super::refusals::{Named, RefusalLog};
 use super::status::config_key;
@@ -109,13 +110,16 @@ impl<'a> CopySession<'a> {
         }
         drain_if_renumbered(shared, &peer).await?;
         let mut writer = Writer::new(shared, name).await?;
-        if writer.store_id() == store_id && header.revision < writer.revision() {
-            // Its next changes get revisions that the copy has passed already.
+        if writer.store_id() == store_id
+            && (header.revision < writer.revision()
+                || !history::continues(&shared.store, name, &client, writer.revision()).await?)
+        {
+            // Its changes may have revisions that the copy has passed already.
             warn!(
                 peer = name,
                 revision = header.revision,
                 copied = writer.revision(),
-                "the peer's store is in an earlier state, as after a restore; copying all its records again"
+                "the peer's store was rolled back, or has compacted the history that was copied; copying all its records again"
             );
             writer.begin(store_id, header.revision);
         }
@@ -370,9 +374,15 @@ impl<'a> CopySession<'a> {
             .await?;
         // Its answer comes behind everything that happened before.
         stream.request_progress().await?;
+        let mut heartbeat = self.client.get(HEARTBEAT_KEY).await?;
+        let mut note_due = Instant::now();
         let mut caught_up = false;
         let mut timing = Timing::new(Instant::now(), self.shared.terms().configured.len());
         loop {
+            if let Some(newest) = heartbeat.take_if(|_| Instant::now() >= note_due) {
+                history::note(&self.shared.store, self.name, Some(&newest)).await;
+                note_due = Instant::now() + history::NOTE_INTERVAL;
+            }
             let response = tokio::select! {
                 response = stream.next() => response?,
                 () = tokio::time::sleep_until(timing.next_ask()) => {
@@ -387,7 +397,8 @@ impl<'a> CopySession<'a> {
             };
             timing.heard(Instant::now());
             self.shared.statuses.heard(self.name);
-            let batch = self.gather(&mut stream, response)?;
+            let mut batch = self.gather(&mut stream, response)?;
+            heartbeat = batch.heartbeat.take().or(heartbeat);
             if batch.changed {
                 timing.changed(Instant::now());
             }

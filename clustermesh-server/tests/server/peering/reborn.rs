@@ -83,3 +83,32 @@ async fn a_renamed_peer_gets_its_ranges_back_under_the_new_name() {
     let status = until_state(&at_own, State::Synced).await;
     assert_eq!((status.cluster.as_str(), status.cluster_id), ("south", 1));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolled_back_peer_that_has_passed_the_cursor_is_copied_anew() {
+    let pki = Pki::new();
+    let (mut peer, _) = with_a_node(&pki).await;
+    peer.stop().await;
+    let [data, earlier] = ["data", "earlier"].map(|name| peer.dir.path().join(name));
+    copy_folder(&data, &earlier);
+    peer.restart(&pki).await;
+    for host in 10..15 {
+        write(&peer.operator(&pki), address(1, 1, host, 65_600)).await;
+    }
+    let mut own = Cluster::start(&pki, 2, &[&peer]).await;
+    let copied = until_state(&own.operator(&pki), State::Synced).await;
+    own.stop().await;
+
+    peer.stop().await;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&earlier, &data).unwrap();
+    peer.restart(&pki).await;
+    for host in 20..30 {
+        write(&peer.operator(&pki), address(1, 1, host, 65_600)).await;
+    }
+    assert!(peer.server().store().revision() > copied.revision);
+    own.restart(&pki).await;
+    let at_own = own.operator(&pki);
+    until_there(&at_own, &format!("{COPY}20")).await;
+    until_gone(&at_own, &format!("{COPY}10")).await;
+}
