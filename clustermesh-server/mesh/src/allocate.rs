@@ -5,6 +5,7 @@
 
 mod identity;
 mod pod_cidr;
+mod restart;
 mod virtual_address;
 
 use std::net::IpAddr;
@@ -21,6 +22,7 @@ use crate::txn::Txn;
 pub use identity::{IDENTITIES_PER_RELEASE, Released, identity, plan_identity, plan_release};
 pub(crate) use pod_cidr::reserve_pod_cidr;
 pub use pod_cidr::{NodePodCidrs, assign_pod_cidrs, plan_pod_cidrs, pod_cidrs, release_pod_cidrs};
+pub use restart::{FIRST_RETURN_MS, Start, check_settled, heartbeat_at, plan_start};
 pub use virtual_address::{
     VIRTUAL_ADDRESS_QUARANTINE_MS, VirtualAddressRequest, release_virtual_addresses,
     virtual_addresses,
@@ -88,6 +90,29 @@ pub enum AllocateError {
         node: String,
         /// Its block.
         cidr: IpNetwork,
+    },
+    /// The settings contradict a block that is in use.
+    #[error(
+        "node {node} has pods in {cidr}, outside the configured pod range {cidrs}. Set cluster.pod_cidr_v4 or pod_cidr_v6 back, \
+         or to a range that contains the old one. To move the range, remove the pods first"
+    )]
+    PodCidrOutsideRanges {
+        /// The node.
+        node: String,
+        /// Its block.
+        cidr: IpNetwork,
+        /// The configured ranges of that family.
+        cidrs: String,
+    },
+    /// A node that the store has forgotten may still use any free block.
+    #[error(
+        "node {node} gets its pod CIDR once cluster.settle_seconds have passed since a server's start: running nodes claim theirs first"
+    )]
+    Settling {
+        /// The node.
+        node: String,
+        /// Time until then.
+        left_ms: u64,
     },
     /// The cluster has no pod CIDR at all.
     #[error("cluster {0} has no pod CIDR: set one in the server's configuration")]
@@ -202,6 +227,9 @@ mod keys {
     pub(super) fn virtual_address_cursor(family: Family) -> Bytes {
         format!("clustermesh.io/alloc/cursor/vip-{}", family.name()).into()
     }
+
+    /// Value: the last start of a server, and how long new nodes wait after it.
+    pub(super) const SETTLING: &str = "clustermesh.io/alloc/settling";
 
     pub(super) const POD_CIDRS: &str = "clustermesh.io/alloc/podcidrs/";
 

@@ -41,7 +41,7 @@ pub struct ClusterConfig {
     /// Range of services' virtual IPv6 addresses.
     pub service_cidr_v6: Option<Ipv6Network>,
     /// A store made anew tells peers that its records are complete only so long after the server's start, in seconds:
-    /// its agents come back first. 0 for a cluster that never ran before.
+    /// its agents come back first. New nodes wait as long for a pod CIDR after each start. 0 for a cluster that never ran before.
     #[serde(default = "default_settle_seconds")]
     pub settle_seconds: u32,
     /// Selectors in the rules of policies mean only this cluster, unless they name one.

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::future::Future;
 
-use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::{ClusterIndex, Draft, Reader, Step, Txn};
+use clustermesh_mesh::allocate::{Plan, Start, plan_start};
+use clustermesh_mesh::{ClusterIndex, ClusterSettings, Draft, Reader, Step, Txn};
 use clustermesh_process::Tasks;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
@@ -162,12 +162,11 @@ where
 }
 
 impl Planner {
-    /// Starts the task that proposes to `store`, which is cluster `cluster`'s; it ends with the last clone.
+    /// Starts the task that proposes to `store`; it ends with the last clone. [`plan_start`] precedes all other plans.
     #[must_use]
-    pub fn start(store: Store, cluster: &str, tasks: &Tasks) -> Self {
+    pub fn start(store: Store, settings: ClusterSettings, start: Start, tasks: &Tasks) -> Self {
         let (jobs, queue) = mpsc::channel(MAX_WAITING_PLANS);
-        let cluster = cluster.to_owned();
-        tasks.spawn_finite("planner", run(store, cluster, queue));
+        tasks.spawn_finite("planner", run(store, settings, start, queue));
         Self { jobs }
     }
 
@@ -253,12 +252,49 @@ async fn answered<T, E>(
         .unwrap_or_else(|_| Err(CommitError::Store(stopped())))
 }
 
-async fn run(store: Store, cluster: String, mut queue: mpsc::Receiver<Box<dyn Job>>) {
+async fn commit_start(
+    store: &Store,
+    settings: &ClusterSettings,
+    start: Start,
+    index: &mut ClusterIndex,
+) -> Result<(), Status> {
+    let (reply, answer) = oneshot::channel();
+    let own = settings.clone();
+    let mut job: Box<dyn Job> = Box::new(TypedJob {
+        plan: move |reader: &dyn Reader, now: i64| plan_start(reader, &own, start, now),
+        outcome: None,
+        reply,
+    });
+    let (_, outcome) =
+        commit_some(store, &settings.name, index, std::slice::from_mut(&mut job)).await;
+    job.finish(outcome);
+    answered(answer).await?;
+    Ok(())
+}
+
+async fn run(
+    store: Store,
+    settings: ClusterSettings,
+    start: Start,
+    mut queue: mpsc::Receiver<Box<dyn Job>>,
+) {
+    let cluster = settings.name.clone();
+    let mut has_started = false;
     let mut waiting: Vec<Box<dyn Job>> = Vec::new();
     let mut index = ClusterIndex::new(&cluster);
     loop {
         if waiting.is_empty() && queue.recv_many(&mut waiting, MAX_BATCH_PLANS).await == 0 {
             return;
+        }
+        // An alarm stops all allocation, and the deletions that end it must pass.
+        if !has_started && store.read(|state| state.alarms().next().is_none()) {
+            if let Err(status) = commit_start(&store, &settings, start, &mut index).await {
+                for job in waiting.drain(..) {
+                    job.finish(Err(status.clone()));
+                }
+                continue;
+            }
+            has_started = true;
         }
         let (mut taken, outcome) = commit_some(&store, &cluster, &mut index, &mut waiting).await;
         if outcome.is_ok()

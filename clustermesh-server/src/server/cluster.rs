@@ -11,6 +11,7 @@ use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_mesh::ClusterSettings;
+use clustermesh_mesh::allocate::Start;
 use clustermesh_process::{Drain, LastFault, ReadyToken, TaskGroup};
 use tokio::sync::watch;
 use tonic::service::RoutesBuilder;
@@ -75,8 +76,16 @@ pub(super) async fn start(
         drain,
     } = base;
     let spiffe = Issuer::load(config).map_err(|reason| anyhow::anyhow!("spiffe: {reason}"))?;
+    let settle = config
+        .cluster
+        .as_ref()
+        .map_or(0, |cluster| cluster.settle_seconds);
+    let start = Start {
+        settle_ms: u64::from(settle) * 1000,
+        random: rand::random(),
+    };
     let parts = ClusterParts {
-        planner: Planner::start(store.clone(), &settings.name, drain),
+        planner: Planner::start(store.clone(), settings.clone(), start, drain),
         gossip,
         current,
         peers_see_all_flows: config.peers_see_all_flows,
@@ -113,10 +122,6 @@ pub(super) async fn start(
         tasks.spawn("enrolment-port", port.serve(drain.clone()));
     }
     start_controllers(tasks, &parts, store, metrics, drain);
-    let settle = config
-        .cluster
-        .as_ref()
-        .map_or(0, |cluster| cluster.settle_seconds);
     tasks.spawn_finite(
         "announce",
         own_records::announce(
@@ -147,13 +152,17 @@ enum Obstacle {
     NoLeader,
     /// Nobody may write until it is disarmed.
     Alarm,
+    /// The configuration contradicts the stored records.
+    Settings,
 }
 
 impl Obstacle {
-    fn of(store: &Store) -> Self {
+    fn of(store: &Store, refusal: &tonic::Status) -> Self {
         let alarm = store.read(|state| state.alarms().next().is_some());
         if alarm && store.check_leader().is_ok() {
             Self::Alarm
+        } else if refusal.code() == tonic::Code::FailedPrecondition {
+            Self::Settings
         } else {
             Self::NoLeader
         }
@@ -165,6 +174,10 @@ impl Obstacle {
             Self::NoLeader => warn!(
                 error,
                 "the group has no leader: only serializable reads are served, the server is ready later"
+            ),
+            Self::Settings => warn!(
+                error,
+                "the configuration contradicts the store: this server accepts no node and no manifest"
             ),
             Self::Alarm => warn!(
                 error,
@@ -179,7 +192,7 @@ fn may_pass(store: &Store, status: &tonic::Status) -> bool {
     use tonic::Code;
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
         || store.check_leader().is_err()
-        || Obstacle::of(store) == Obstacle::Alarm
+        || Obstacle::of(store, status) == Obstacle::Alarm
 }
 
 /// Writes the own records once nothing keeps them from it; the first attempt ended with `refusal`.
@@ -192,7 +205,7 @@ async fn write_own_later(
     let mut token = Some(token);
     let mut told = None;
     loop {
-        let obstacle = Obstacle::of(&store);
+        let obstacle = Obstacle::of(&store, &refusal);
         if told != Some(obstacle) {
             obstacle.tell(&refusal);
             told = Some(obstacle);

@@ -116,7 +116,7 @@ fn free_number(
 }
 
 /// First and last number for label sets. Local number 0 is never given out.
-fn number_range(settings: &ClusterSettings) -> Result<(u32, u32), AllocateError> {
+pub(super) fn number_range(settings: &ClusterSettings) -> Result<(u32, u32), AllocateError> {
     let range = settings.split.identities_of(settings.id)?;
     Ok((range.start() + 1, *range.end()))
 }

@@ -9,6 +9,7 @@ use super::{AllocateError, Plan, join, keys, plan, read_json, write_json};
 use crate::address::{
     FAMILIES, Family, bounds, canonical, covers, family_bits, from_number, overlaps,
 };
+use crate::claims::is_stale;
 use crate::draft::Draft;
 use crate::enrolment::member;
 use crate::reader::Reader;
@@ -67,6 +68,29 @@ fn blocks(reader: &dyn Reader) -> Result<Vec<(IpNetwork, String)>, AllocateError
             Ok((cidr, read_json::<Block>(&kv.key, &kv.value)?.node))
         })
         .collect()
+}
+
+/// Refuses ranges under which a node with running pods would get another block. A family may be dropped as a whole.
+pub(super) fn check_ranges(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+) -> Result<(), AllocateError> {
+    // An operator needs a running server to repair a damaged record.
+    for (cidr, node) in blocks(reader).unwrap_or_default() {
+        let ranges = || settings.pod_cidrs(Family::of(cidr.ip()));
+        if ranges().next().is_some()
+            && !ranges().any(|range| covers(range, cidr))
+            && !is_stale(reader, &node)
+            && reader
+                .addresses_of(&node)
+                .iter()
+                .any(|ip| cidr.contains(*ip))
+        {
+            let cidrs = join(ranges());
+            return Err(AllocateError::PodCidrOutsideRanges { node, cidr, cidrs });
+        }
+    }
+    Ok(())
 }
 
 /// Blocks that the node has now.

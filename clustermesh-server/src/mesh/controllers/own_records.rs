@@ -10,7 +10,7 @@ use clustermesh_api::records::{
     ClusterConfig, ClusterConfigCapabilities, EndpointSlicesExportMode, Timestamp,
 };
 use clustermesh_mesh::ClusterSettings;
-use clustermesh_mesh::allocate::Plan;
+use clustermesh_mesh::allocate::{Plan, heartbeat_at};
 use clustermesh_mesh::evacuation;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::{Draft, Reader};
@@ -136,10 +136,7 @@ fn canary(cluster: &str, kind: Kind) -> RecordKey {
 
 async fn heartbeat(planner: &Planner) -> Result<(), Status> {
     put(planner, |draft, now| {
-        draft.put(
-            RecordKey::Heartbeat.to_bytes(),
-            Timestamp::from_unix_ms(now).encode(),
-        );
+        draft.put(RecordKey::Heartbeat.to_bytes(), heartbeat_at(now));
     })
     .await
 }
