@@ -91,8 +91,14 @@ struct Inner {
     has_missed: bool,
     /// True if policies need pods of other clusters that the records leave out.
     lacks_pods: bool,
-    /// True if the last compilation removed no entries.
-    keeps_all: bool,
+    /// True if the store may have lacked records at the last compilation.
+    is_distrusted: bool,
+    /// Identities that have kept their old entries for that reason.
+    kept: BTreeSet<u32>,
+    /// Policies that are in force although the store lacks them.
+    retained: Vec<String>,
+    /// True once the model has the records of the last run.
+    is_restored: bool,
     too_large: Vec<TooLarge>,
     /// Identities whose rules lack some further addresses of hosts.
     lacking_hosts: BTreeSet<u32>,
@@ -234,6 +240,7 @@ impl PolicyFeature {
         let too_large = inner.too_large.iter().map(text);
         too_large
             .chain(lack_of_hosts(&inner.lacking_hosts))
+            .chain(lack_in_store(&inner.retained))
             .collect()
     }
 }
@@ -250,6 +257,15 @@ fn read(maps: &Maps) -> Result<PolicyTables, Error> {
         policed: maps.policed.entries()?.into_iter().collect(),
         entries: maps.policies.entries()?.into_iter().collect(),
         blocks: maps.blocks.entries()?.into_iter().collect(),
+    })
+}
+
+fn lack_in_store(policies: &[String]) -> Option<String> {
+    (!policies.is_empty()).then(|| {
+        format!(
+            "{}: missing from the server's new store, and enforced for only ten minutes after its start. Apply them again",
+            policies.join(", ")
+        )
     })
 }
 

@@ -39,6 +39,7 @@ use crate::kernel::plan::{Plan, Step, all_keys, plan};
 use crate::kernel::tables::{Key, Tables};
 use crate::lb::ejection::Ejected;
 use crate::nat64::Translation;
+use crate::policy::Retained;
 use crate::progress::{Position, Vector};
 use crate::records::{
     ClusterName, ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName,
@@ -92,6 +93,7 @@ pub struct Model {
     /// Keys whose differences wait until peers are in sync.
     held: HashSet<Key>,
     absence: Absence,
+    retained: Retained,
     refused: Refused,
     listing: bool,
     services_changed: bool,
@@ -147,6 +149,7 @@ impl Model {
             dirty: HashSet::new(),
             held: HashSet::new(),
             absence: Absence::default(),
+            retained: Retained::default(),
             refused: Refused::default(),
             listing: true,
             services_changed: false,
@@ -187,7 +190,8 @@ impl Model {
         self.services.begin_listing(&self.actual);
         self.workloads.clear();
         self.drills.order = None;
-        self.policies = Policies::default();
+        let before = std::mem::take(&mut self.policies);
+        self.retained.begin_listing(before.records);
         self.tracing = tracing::Tracing::default();
         self.egress = Egress::default();
         self.announced = announce::Records::default();
@@ -239,6 +243,7 @@ impl Model {
 
     /// Takes one change.
     pub fn apply(&mut self, change: Change) {
+        self.end_retention(&change);
         match change {
             Change::Node {
                 cluster,

@@ -22,6 +22,7 @@ mod nodes;
 mod preview;
 mod quota;
 mod requests;
+mod retained;
 mod tables;
 mod verdict;
 
@@ -65,6 +66,7 @@ pub use nodes::PolicyNode;
 pub use preview::{ConnectionSide, ObservedConnection, Outcome, Preview};
 pub use quota::Census;
 pub use requests::L7Rules;
+pub use retained::{IDENTITY_ORPHAN, Retained};
 pub use tables::{PolicyStep, PolicyTables};
 
 /// Namespace and name of a policy.

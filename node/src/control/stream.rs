@@ -1,5 +1,6 @@
 //! The agents' stream. It brings records and watermarks into the model, and resumes where it broke off.
 
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
 use clustermesh_client::Client;
 use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_node_core::progress::Position;
-use clustermesh_node_core::records::ClusterName;
+use clustermesh_node_core::records::{ClusterName, WorkloadName};
 use clustermesh_node_core::{ABSENCE_GRACE_MS, Model};
 use clustermesh_process::{Drain, Heartbeat, LastFault, Stopwatch};
 use futures_util::FutureExt as _;
@@ -293,14 +295,41 @@ impl Follower {
         }
     }
 
+    /// Returns the pods without a Workload that have one of these identities. They would pass for other pods.
+    fn orphans(&self, reused: &BTreeSet<u32>) -> HashSet<WorkloadName> {
+        let pods = self.node.pods.borrow().clone();
+        let pods = pods.iter().filter(|pod| reused.contains(&pod.identity));
+        let mut orphans: HashSet<WorkloadName> = pods.map(|pod| pod.workload()).collect();
+        orphans.retain(|name| self.workloads.state_of(name).is_none());
+        for workload in &orphans {
+            warn!(
+                %workload,
+                "the store has lost this pod's Workload and reused its identity; the pod is isolated until the Workload is applied again"
+            );
+        }
+        orphans
+    }
+
     /// Gives pods the identities that their workloads have now.
     async fn follow_workloads(&mut self) {
         let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
         self.store_due.get_or_insert(due);
         let pass = self.workload_changes.begin();
-        let state_of = |name: &_| self.workloads.state_of(name);
+        let reused = self
+            .node
+            .reconciler
+            .read(|model| model.retained().reused().clone())
+            .unwrap_or_default();
+        let orphans = self.orphans(&reused);
+        let state_of = |name: &WorkloadName| {
+            let closed = orphans.contains(name).then_some((IDENTITY_ORPHAN, false));
+            self.workloads.state_of(name).or(closed)
+        };
         let refreshed = self.endpoints.refresh(state_of).await;
         if refreshed.is_ok() {
+            if let Some(model) = self.node.reconciler.model().as_mut() {
+                model.retained_mut().forget_reused(&reused);
+            }
             self.workload_changes.finish(pass);
         }
         let has_failed_before = std::mem::replace(&mut self.has_old_identities, refreshed.is_err());

@@ -57,7 +57,12 @@ impl EgressFeature {
         let mut compiled = compile(&records, see, EGRESS_ENTRIES_WANTED_MAX);
         if keeps_all {
             for (key, value) in &inner.entries {
-                compiled.entries.entry(*key).or_insert(*value);
+                if !model
+                    .retained()
+                    .is_relabelled(model.policies(), key.identity)
+                {
+                    compiled.entries.entry(*key).or_insert(*value);
+                }
             }
         }
         self.log_problems(&mut inner, model, &compiled);

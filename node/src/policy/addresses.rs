@@ -111,7 +111,7 @@ impl PolicyFeature {
         let model = self.node.reconciler.model();
         let model = model.as_ref().filter(|model| model.is_listed())?;
         let inner = self.lock();
-        if !inner.known.contains(&identity) || inner.keeps_all {
+        if !inner.known.contains(&identity) || inner.kept.contains(&identity) {
             return None;
         }
         let prefixes = model.mesh_prefixes().into_iter();

@@ -101,6 +101,12 @@ impl Feature for PolicyFeature {
 
     fn report(&self, report: &mut ReportApplied) {
         let config = &self.node.config;
+        let retained = self.lock().retained.len() as u64;
+        if retained > 0 {
+            report
+                .refused_records
+                .insert("policy-not-in-store".to_owned(), retained);
+        }
         report.policies = Some(PolicyReport {
             for_node: config.policies_for_node,
             to_node: config.egress_policies_for_node,

@@ -52,7 +52,8 @@ impl PolicyFeature {
         compiled: &mut Compiled,
         records: &PolicyRecords,
     ) {
-        let stays = |identity: &u32| inner.keeps_all || compiled.unknown.contains(identity);
+        let stays =
+            |identity: &u32| inner.kept.contains(identity) || compiled.unknown.contains(identity);
         let mut own: BTreeSet<u32> = members(&inner.tables).filter(stays).collect();
         let mut spiffe_ids = BTreeMap::new();
         if !own.is_empty() {

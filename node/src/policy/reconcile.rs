@@ -6,17 +6,20 @@ use std::time::Duration;
 
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
-    CONFIG_MTLS, CONFIG_POLICY, POLICED_EGRESS, POLICED_MTLS, POLICED_PROXIED, PolicedValue,
+    CONFIG_MTLS, CONFIG_POLICY, POLICED_EGRESS, POLICED_INGRESS, POLICED_MTLS, POLICED_PROXIED,
+    PolicedValue,
 };
 use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
-    Compiled, Grant, PolicyRecords, PolicyStep, PolicyTables, Room, Subject,
+    Compiled, Grant, IDENTITY_ORPHAN, PolicyRecords, PolicyStep, PolicyTables, Room, Subject,
 };
 use clustermesh_node_core::records::WorkloadName;
 use tracing::{error, info, warn};
 
-use super::{Inner, PolicyFeature, enforce_egress, lack_of_hosts, mtls, read, state, text};
+use super::{
+    Inner, PolicyFeature, enforce_egress, lack_in_store, lack_of_hosts, mtls, read, state, text,
+};
 use crate::base::metrics::label;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -70,21 +73,31 @@ impl PolicyFeature {
     /// Reconciles the maps with the records; false if something must be tried again.
     pub(super) fn enforce(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
         let mut inner = self.lock();
-        let own = self.own_identities(model, &inner);
+        let mut own = self.own_identities(model, &inner);
+        self.retain(&mut inner, model, &own);
+        // The identity is closed before any pod gets it.
+        if !model.retained().reused().is_empty() {
+            own.insert(IDENTITY_ORPHAN);
+        }
         model.set_has_proxy(inner.has_proxy);
         model.note_issuers();
         model.set_observed_ports(&inner.observed_ports);
         let has_changed = model.take_policies_changed();
-        // A new store that lacks policies was not told to delete them.
-        let keeps_all = model.is_distrusted() && !self.is_audit();
+        let is_distrusted = model.is_distrusted();
         let is_due = has_changed
             || inner.has_missed
             || inner.lacks_pods
-            || inner.keeps_all != keeps_all
+            || inner.is_distrusted != is_distrusted
             || self.names.are_due();
         if !is_due && own == inner.own && inner.grants.is_some() {
             return true;
         }
+        self.report_retained(&mut inner, model);
+        inner.kept = if self.is_audit() {
+            BTreeSet::new()
+        } else {
+            model.kept_identities(&own)
+        };
         self.note_dns_rules(model.policies());
         self.allow_names(model.policies(), model.audited_policies());
         let (names, version) = self.names.known();
@@ -110,11 +123,19 @@ impl PolicyFeature {
             policies.compile(&ready, Room::OF_KERNEL, &inner.tables.blocks)
         };
         compiled.unknown.extend(&waiting);
+        if compiled.unknown.remove(&IDENTITY_ORPHAN) {
+            let flags = POLICED_INGRESS | POLICED_EGRESS;
+            compiled
+                .tables
+                .policed
+                .insert(IDENTITY_ORPHAN, PolicedValue { flags });
+        }
         // While nothing is enforced, pods may ask for every name.
         let asking = own.iter().copied().filter(|_| !self.is_audit());
         self.names.update(policies, asking);
         self.report_left_out(compiled.fqdn_addresses_left_out);
-        let stays = |identity: &u32| keeps_all || compiled.unknown.contains(identity);
+        let stays =
+            |identity: &u32| inner.kept.contains(identity) || compiled.unknown.contains(identity);
         self.dns.update(std::mem::take(&mut compiled.dns), stays);
         inner.audited_grants = self.compile_audited(model, &own);
         if inner.has_proxy {
@@ -130,11 +151,11 @@ impl PolicyFeature {
         self.report(&mut inner, &compiled);
         inner.known = own.difference(&compiled.unknown).copied().collect();
         inner.own = own;
-        inner.keeps_all = keeps_all;
+        inner.is_distrusted = is_distrusted;
         keep_grants(&mut inner, &mut compiled);
         self.keep_members(&mut inner, &mut compiled, model.policies());
         inner.wanted_ports = std::mem::take(&mut compiled.observed_ports);
-        let written = self.write(&mut inner, compiled, keeps_all);
+        let written = self.write(&mut inner, compiled, model);
         inner.has_missed = written.is_err();
         if let Err(cause) = written {
             error!(
@@ -148,11 +169,38 @@ impl PolicyFeature {
             return false;
         }
         self.names.are_in_force(version);
-        if !keeps_all {
-            self.store(&mut inner, model);
-        }
+        self.store(&mut inner, model);
         changed.push(Topic::Policies);
         !lacks_pods
+    }
+
+    /// Gives the model the policies and labels that a new store lacks. After a start they come from the state directory.
+    fn retain(&self, inner: &mut Inner, model: &mut Model, own: &BTreeSet<u32>) {
+        if !std::mem::replace(&mut inner.is_restored, true) {
+            let identities = self.node.files.identities().unwrap_or_else(|error| {
+                warn!(%error, "cannot read the identities of the last run; using only those of the server");
+                Vec::new()
+            });
+            let mut earlier = inner.stored.clone();
+            earlier
+                .subjects
+                .extend(identities.into_iter().map(|of| (of.identity, of.subject)));
+            model.retained_mut().restore(earlier, own);
+        }
+        model.retain_policies(own);
+    }
+
+    fn report_retained(&self, inner: &mut Inner, model: &Model) {
+        let retained = Vec::from_iter(model.retained().policies().iter().map(ToString::to_string));
+        if inner.retained.is_empty()
+            && let Some(fault) = lack_in_store(&retained)
+        {
+            warn!(fault, "the server's store has lost network policies");
+        }
+        if inner.retained != retained {
+            inner.retained = retained;
+            self.node.inputs.report_again();
+        }
     }
 
     /// Compiles the policies in audit mode, with which flows are compared. They do not affect pods that they do not select.
@@ -201,15 +249,17 @@ impl PolicyFeature {
     }
 
     /// Changes the maps to the wanted contents, in steps that are safe while packets are being checked.
-    fn write(&self, inner: &mut Inner, compiled: Compiled, keeps_all: bool) -> Result<(), Error> {
+    fn write(&self, inner: &mut Inner, compiled: Compiled, model: &Model) -> Result<(), Error> {
         let Compiled {
             tables: mut wanted,
             unknown,
             ..
         } = compiled;
-        wanted.keep(&inner.tables, |identity| {
-            keeps_all || unknown.contains(&identity)
-        });
+        if !inner.kept.is_empty() {
+            let valid = model.retained().valid(model.policies(), &inner.tables);
+            wanted.keep(&valid, |identity| inner.kept.contains(&identity));
+        }
+        wanted.keep(&inner.tables, |identity| unknown.contains(&identity));
         match self.take_all(inner, &wanted, PolicyTables::steps_to) {
             Err(Error::MapFull { .. }) => {
                 self.take_all(inner, &wanted, PolicyTables::steps_to_capacity_for)?;
@@ -302,7 +352,7 @@ impl PolicyFeature {
 fn keep_grants(inner: &mut Inner, compiled: &mut Compiled) {
     let mut grants = std::mem::take(&mut compiled.grants);
     for (identity, policed) in &inner.tables.policed {
-        let stays = inner.keeps_all || compiled.unknown.contains(identity);
+        let stays = inner.kept.contains(identity) || compiled.unknown.contains(identity);
         if stays && policed.flags & POLICED_PROXIED != 0 && !grants.contains_key(identity) {
             // After a restart only the proxy has them, so it must get no change yet.
             let Some(before) = &inner.grants else { return };

@@ -240,3 +240,28 @@ async fn a_store_that_lacks_a_policy_does_not_open_its_pods() {
     assert!(fixture.reconciler.round());
     assert_eq!(held(&fixture), (0, 0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_number_that_a_new_store_gives_to_other_labels_inherits_no_access() {
+    let fixture = Fixture::new("");
+    tell_all(&fixture);
+    let _held = (fixture.policy.hold(DB), fixture.policy.hold(WEB));
+    assert!(fixture.reconciler.round());
+    assert_eq!(held(&fixture), (1, 1));
+    {
+        let mut guard = fixture.reconciler.model();
+        let model = guard.as_mut().unwrap();
+        model.begin_listing();
+        model.distrust_absence(0);
+        model.end_listing();
+    }
+    let (identity, subject) = (WEB, Some(Box::new(subject("guest"))));
+    tell(&fixture, Change::Identity { identity, subject });
+    fixture.reconciler.round();
+    assert_eq!(
+        held(&fixture),
+        (2, 0),
+        "the database and orphans are closed"
+    );
+    assert!(fixture.policy.faults()[0].starts_with("shop/db: missing"));
+}

@@ -9,12 +9,14 @@
 //!
 //! Records that the new store has named once are deleted like any others.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey};
 
 use super::Model;
+use crate::change::Change;
 use crate::kernel::tables::Key;
+use crate::policy::{PolicyRef, Retained, Rules};
 use crate::records::ClusterName;
 
 /// Own entries that a new store lacks stay so long, milliseconds.
@@ -69,6 +71,58 @@ impl Model {
             .own_until_ms
             .get_or_insert(now_ms.saturating_add(ABSENCE_GRACE_MS));
         self.absence.distrusted = true;
+    }
+
+    /// Completes the listed policies by the [`Retained`] ones. `own` are the identities of this node's pods.
+    pub fn retain_policies(&mut self, own: &BTreeSet<u32>) {
+        let (is_distrusted, reused) = (self.is_distrusted(), self.retained.reused().len());
+        let of = &mut self.policies;
+        if self
+            .retained
+            .update(&mut of.records, &of.audited, own, is_distrusted)
+        {
+            of.together = None;
+            of.has_changed = true;
+            self.egress.has_changed = true;
+        }
+        self.workloads_changed |= self.retained.reused().len() != reused;
+    }
+
+    /// A record that the store names is its own from then on.
+    pub(super) fn end_retention(&mut self, change: &Change) {
+        let named = match change {
+            Change::Identity { identity, .. } => return self.retained.forget_subject(*identity),
+            Change::CidrGroup { name, .. } => return self.retained.forget_group(name),
+            Change::Policy { policy, .. } => PolicyRef::of_kubernetes(policy),
+            Change::CiliumPolicy { policy, .. } => PolicyRef::of_cilium(policy),
+            Change::ClusterPolicy { policy, .. } => PolicyRef::in_tier(policy),
+            Change::AuditedPolicy { policy, rules } => match rules {
+                Rules::Kubernetes(_) => PolicyRef::of_kubernetes(policy),
+                Rules::Cilium(_) => PolicyRef::of_cilium(policy),
+                Rules::InTier(_) => PolicyRef::in_tier(policy),
+            },
+            _ => return,
+        };
+        self.retained.forget_policy(&named);
+    }
+
+    /// Those of the `own` identities that keep their old policy entries beside the new ones. Call it for each compilation.
+    pub fn kept_identities(&mut self, own: &BTreeSet<u32>) -> BTreeSet<u32> {
+        if !self.is_distrusted() {
+            return BTreeSet::new();
+        }
+        self.retained.unchanged(&self.policies.records, own)
+    }
+
+    /// The policies and labels from before the last listing.
+    #[must_use]
+    pub const fn retained(&self) -> &Retained {
+        &self.retained
+    }
+
+    /// See [`Self::retained`].
+    pub const fn retained_mut(&mut self) -> &mut Retained {
+        &mut self.retained
     }
 
     /// True while a new store may still lack records of this cluster.

@@ -30,11 +30,11 @@ pub(super) fn is_cluster_dns(name: &ServiceName, service: &ServiceDeclaration) -
 
 #[derive(Default)]
 pub(super) struct Policies {
-    records: PolicyRecords,
+    pub(super) records: PolicyRecords,
     /// Policies that are only on trial, without labels of identities.
-    audited: PolicyRecords,
+    pub(super) audited: PolicyRecords,
     /// Both together, likewise, once somebody has asked. No policy has changed since.
-    together: Option<PolicyRecords>,
+    pub(super) together: Option<PolicyRecords>,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
     /// Services that rules name, since names were last set.

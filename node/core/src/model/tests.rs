@@ -32,6 +32,7 @@ mod pods;
 mod properties;
 mod reach;
 mod remote_pods;
+mod retained;
 mod shares;
 mod sockets;
 mod srv6;
