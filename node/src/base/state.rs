@@ -108,6 +108,14 @@ pub struct Sidecar {
 }
 
 impl StoredEndpoint {
+    /// Returns an address outside the node's pod CIDR of its family. Another node may give that one to a second pod.
+    pub fn address_outside(&self, v4: Option<IpNetwork>, v6: Option<IpNetwork>) -> Option<IpAddr> {
+        self.addresses.iter().copied().find(|ip| {
+            let cidr = if ip.is_ipv4() { v4 } else { v6 };
+            !self.is_chained && cidr.is_some_and(|cidr| !cidr.contains(*ip))
+        })
+    }
+
     /// Returns the name of its workload.
     pub fn workload(&self) -> WorkloadName {
         WorkloadName {

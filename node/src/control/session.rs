@@ -15,6 +15,7 @@ use clustermesh_api::v1::{
 };
 use clustermesh_client::{Client, NodeSession};
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
+use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_process::{Drain, LastFault};
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
@@ -337,6 +338,7 @@ async fn talk(
             }
             changed = endpoints.changed() => {
                 changed.context("the agent ends")?;
+                applied_waits = true;
                 let present = endpoints.borrow_and_update().clone();
                 for request in claims.update(&present) {
                     sender.send(request).await?;
@@ -395,6 +397,17 @@ fn report(node: &Node, applied: Applied) -> ReportApplied {
         }),
         ..ReportApplied::default()
     };
+    let facts = node.signals.facts.borrow().clone();
+    let (v4, v6) = facts.map_or((None, None), |of| (of.pod_cidr_v4, of.pod_cidr_v6));
+    let pods = node.pods.borrow().clone();
+    for pod in pods.iter() {
+        let reason = match pod.address_outside(v4, v6) {
+            Some(_) => "pod-outside-cidr",
+            None if pod.identity == IDENTITY_ORPHAN => "pod-isolated",
+            None => continue,
+        };
+        *report.refused_records.entry(reason.to_owned()).or_default() += 1;
+    }
     for feature in node.features.all() {
         feature.report(&mut report);
     }

@@ -461,6 +461,12 @@ impl Endpoints {
         let held = find(&self.shown.borrow(), attachment);
         let held = held.ok_or_else(|| EndpointError::Unknown(attachment.container_id.clone()))?;
         let mut faults = Vec::new();
+        let stored = self.stored.lock().await;
+        let stray = held.address_outside(stored.ipam.cidr_v4, stored.ipam.cidr_v6);
+        drop(stored);
+        faults.extend(
+            stray.map(|ip| format!("{ip} is outside this node's pod CIDR: restart the pod")),
+        );
         if let Some(other) = expected.iter().find(|ip| !held.addresses.contains(ip)) {
             faults.push(format!("{other} is not the container's address"));
         }

@@ -28,3 +28,30 @@ fn a_pod_whose_interface_is_gone_keeps_no_other_from_its_new_identity() {
         assert_eq!(endpoints.watch().borrow()[1].identity, NEW);
     });
 }
+
+#[test]
+fn check_fails_for_a_pod_outside_the_nodes_block() {
+    in_own_namespace(async {
+        let pod = StoredEndpoint {
+            addresses: vec!["10.1.1.4".parse().unwrap()],
+            netns: "/proc/thread-self/ns/net".to_owned(),
+            ..stored_pod("web")
+        };
+        let fixture = Fixture::new("");
+        for (block, is_outside) in [("10.1.1.0/24", false), ("10.1.2.0/24", true)] {
+            let mut stored = StoredEndpoints::default();
+            stored.endpoints.push(pod.clone());
+            stored.ipam.set_ranges(block.parse().ok(), None);
+            let endpoints = fixture.endpoints(&stored);
+            let checked = endpoints
+                .check(&pod.attachment, &pod.netns, &[], None)
+                .await;
+            let faults = checked.unwrap_err().to_string();
+            assert_eq!(
+                faults.contains("10.1.1.4 is outside"),
+                is_outside,
+                "{faults}"
+            );
+        }
+    });
+}
