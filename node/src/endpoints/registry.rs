@@ -419,7 +419,7 @@ impl Endpoints {
     /// Detaches a container. It is no error if the container is not attached.
     ///
     /// # Errors
-    /// The kernel or the state directory refused something; DEL may be repeated.
+    /// The kernel refused something; DEL may be repeated.
     pub async fn del(&self, attachment: &Attachment) -> Result<(), EndpointError> {
         let mut stored = self.stored.lock().await;
         self.remove(&mut stored, attachment).await
@@ -445,7 +445,10 @@ impl Endpoints {
         if let Some(held) = &held {
             stale::mark(&mut next, held);
         }
-        self.store(&next).await?;
+        // The kubelet frees a full disk by evicting pods. A start drops endpoints whose interface is gone.
+        if let Err(error) = self.store(&next).await {
+            warn!(%error, "cannot store the removal of an endpoint; the next change or start stores it");
+        }
         self.commit(stored, next);
         Ok(())
     }

@@ -55,3 +55,23 @@ fn check_fails_for_a_pod_outside_the_nodes_block() {
         }
     });
 }
+
+#[test]
+fn del_succeeds_when_no_file_can_be_written() {
+    in_own_namespace(async {
+        let fixture = Fixture::new("");
+        let pods = ["a", "b"].map(stored_pod);
+        let endpoints = fixture.endpoints(&StoredEndpoints {
+            endpoints: pods.to_vec(),
+            ..StoredEndpoints::default()
+        });
+        let on_disk = || fixture.files.endpoints().unwrap().endpoints.len();
+        let obstacle = fixture.files.dir().join("endpoints.new");
+        std::fs::create_dir(&obstacle).unwrap();
+        endpoints.del(&pods[0].attachment).await.unwrap();
+        assert_eq!((endpoints.watch().borrow().len(), on_disk()), (1, 2));
+        std::fs::remove_dir(&obstacle).unwrap();
+        endpoints.del(&pods[1].attachment).await.unwrap();
+        assert_eq!(on_disk(), 0);
+    });
+}
