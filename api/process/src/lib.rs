@@ -1,6 +1,7 @@
 //! Parts that every process of the project needs: logging, TLS material, startup, drain, HTTP for metrics and health.
 
 pub mod admin;
+pub mod budget;
 pub mod clock;
 pub mod dial;
 pub mod drain;

@@ -24,6 +24,7 @@ use anyhow::Context as _;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::relay::{PeerCounts, PeerPath};
+use clustermesh_process::budget::Budget;
 use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls};
 use tracing::{info, warn};
 
@@ -35,7 +36,6 @@ use crate::encryption::report::RelayablePeer;
 use ends::{Ends, Place};
 use link::Link;
 pub use metrics::RelayMetrics;
-use wire::Budget;
 
 /// Interval at which the state of the WireGuard devices is polled. The agent reads it as often.
 const POLL_EVERY: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use clustermesh_process::budget::Budget;
 use clustermesh_process::{Backoff, ClientTls, LastFault, TlsConnection, dial};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -10,7 +11,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tracing::{info, warn};
 
 use super::metrics::Outcome;
-use super::wire::{self, Budget, QUEUE_FRAMES_MAX, Waiting};
+use super::wire::{self, QUEUE_FRAMES_MAX, Waiting};
 
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,8 +60,8 @@ impl Link {
     pub fn send(&self, frame: Vec<u8>) -> Outcome {
         let sent = self
             .budget
-            .take(frame)
-            .map(|frame| self.queue.try_send(frame));
+            .reserve(frame.len())
+            .map(|memory| self.queue.try_send((frame, memory)));
         match sent {
             Some(Ok(())) => Outcome::Sent,
             _ => Outcome::Full,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_node_core::encryption::relay::Frame;
+use clustermesh_process::budget::{Budget, Share};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
     CertificateSubject, Drain, Listener, Organisation, ServerTls, TlsConnection,
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::metrics::{Outcome, RelayMetrics};
-use super::wire::{self, Budget, QUEUE_FRAMES_MAX, Share, Waiting};
+use super::wire::{self, QUEUE_FRAMES_MAX, Waiting};
 use crate::base::tls_port::{bind_when_free, handshake, machine_key};
 use crate::contract::node::Node;
 
@@ -233,7 +234,8 @@ impl Clients {
         .encode() else {
             return Outcome::Malformed;
         };
-        match share.take(frame).map(|frame| queue.try_send(frame)) {
+        let reserved = share.reserve(frame.len());
+        match reserved.map(|memory| queue.try_send((frame, memory))) {
             Some(Ok(())) => Outcome::Forwarded,
             _ => Outcome::Full,
         }

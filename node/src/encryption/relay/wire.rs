@@ -2,22 +2,18 @@
 //! connection open.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_node_core::encryption::relay::FRAME_BYTES_MAX;
+use clustermesh_process::budget::Reserved;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// Frames that wait for one connection. More are dropped, as on any full link.
 pub const QUEUE_FRAMES_MAX: usize = 512;
-/// Memory for frames that wait for one client, and the part of the free budget that they may have. So some clients that take
-/// nothing leave memory for the others.
-const SHARE_BYTES_MAX: usize = 1 << 20;
-const SHARES: usize = 64;
 /// Frames that are written at once.
 const BATCH_FRAMES_MAX: usize = 32;
 /// Bytes that are encrypted at once. A TLS record has no more.
@@ -27,67 +23,8 @@ const EMPTY_AFTER: Duration = Duration::from_secs(15);
 /// Time without a frame, or for writing some, after which the connection counts as broken.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 
-/// Memory for frames that wait. All connections of this node share it. Clones are the same.
-#[derive(Clone, Debug)]
-pub struct Budget(Arc<Semaphore>);
-
-/// The part of the budget that one client may have. Clones are the same.
-#[derive(Clone, Debug)]
-pub struct Share {
-    budget: Budget,
-    free: Arc<Semaphore>,
-}
-
 /// A frame that waits for a connection.
-#[derive(Debug)]
-pub struct Waiting {
-    frame: Vec<u8>,
-    _budget: OwnedSemaphorePermit,
-    _share: Option<OwnedSemaphorePermit>,
-}
-
-impl Budget {
-    /// A budget of so many bytes.
-    pub fn new(bytes_max: usize) -> Self {
-        Self(Arc::new(Semaphore::new(bytes_max)))
-    }
-
-    /// Returns the frame with its budget; `None` if too many others wait.
-    pub fn take(&self, frame: Vec<u8>) -> Option<Waiting> {
-        let bytes = u32::try_from(frame.len()).ok()?;
-        let budget = Arc::clone(&self.0).try_acquire_many_owned(bytes).ok()?;
-        Some(Waiting {
-            frame,
-            _budget: budget,
-            _share: None,
-        })
-    }
-
-    /// Returns the part of a new client.
-    pub fn share(&self) -> Share {
-        Share {
-            budget: self.clone(),
-            free: Arc::new(Semaphore::new(SHARE_BYTES_MAX)),
-        }
-    }
-}
-
-impl Share {
-    /// Returns the frame with its budget; `None` if too many others wait, for this client or for all.
-    pub fn take(&self, frame: Vec<u8>) -> Option<Waiting> {
-        let bytes = u32::try_from(frame.len()).ok()?;
-        let share = Arc::clone(&self.free).try_acquire_many_owned(bytes).ok()?;
-        let held_bytes = SHARE_BYTES_MAX.saturating_sub(self.free.available_permits());
-        if held_bytes > self.budget.0.available_permits() / SHARES {
-            return None;
-        }
-        let waiting = self.budget.take(frame)?;
-        Some(Waiting {
-            _share: Some(share),
-            ..waiting
-        })
-    }
-}
+pub type Waiting = (Vec<u8>, Reserved);
 
 /// Sends the frames of the queue, and gives each frame that arrives to `take`, without its length. Returns the reason
 /// for the connection's end.
@@ -152,8 +89,8 @@ async fn send<W: AsyncWrite + Unpin>(writer: &mut W, frames: &[Waiting]) -> io::
     if frames.is_empty() {
         writer.write_all(&[0, 0]).await?;
     }
-    for waiting in frames {
-        writer.write_all(&waiting.frame).await?;
+    for (frame, _) in frames {
+        writer.write_all(frame).await?;
     }
     writer.flush().await
 }
@@ -161,33 +98,6 @@ async fn send<W: AsyncWrite + Unpin>(writer: &mut W, frames: &[Waiting]) -> io::
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn frames_that_wait_have_a_limit_in_all() {
-        let budget = Budget::new(10);
-        let first = budget.take(vec![0; 6]).unwrap();
-        assert!(budget.take(vec![0; 6]).is_none());
-        drop(first);
-        assert!(budget.take(vec![0; 6]).is_some());
-        assert!(budget.take(vec![0; 11]).is_none());
-    }
-
-    #[test]
-    fn clients_that_take_nothing_leave_memory_for_others() {
-        let budget = Budget::new(65_000);
-        let fill = || -> Vec<Waiting> {
-            let share = budget.share();
-            std::iter::from_fn(|| share.take(vec![0; 100])).collect()
-        };
-        let first = fill();
-        assert_eq!(first.len(), 10);
-        let others: Vec<Vec<Waiting>> = (0..100).map(|_| fill()).collect();
-        assert!(others.iter().all(|frames| !frames.is_empty()));
-        // A client has its whole part again when its frames are gone.
-        drop(others);
-        drop(first);
-        assert_eq!(fill().len(), 10);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_connection_is_kept_open_and_a_broken_one_ends() {
