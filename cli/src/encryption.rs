@@ -203,7 +203,7 @@ fn to_json(status: &EncryptionStatusResponse) -> Value {
         .map(|peer| {
             json!({
                 "cluster": peer.cluster, "node": peer.node, "traffic": peer.traffic, "session": peer.session,
-                "public_key": peer.public_key, "epoch": peer.epoch, "endpoint": peer.endpoint,
+                "public_key": peer.public_key, "epoch": peer.epoch, "endpoint": peer.endpoint, "path": peer.path,
                 "allowed_ips": peer.allowed_ips, "device": peer.device,
                 "last_handshake_age_seconds": peer.last_handshake_age_seconds,
                 "received_bytes": peer.received_bytes, "sent_bytes": peer.sent_bytes,
@@ -306,6 +306,7 @@ fn to_text(status: &EncryptionStatusResponse) -> String {
         "HANDSHAKE",
         "RECEIVED",
         "SENT",
+        "PATH",
         "ENDPOINT",
         "EPOCH",
         "PUBLIC KEY",
@@ -347,6 +348,7 @@ fn peer_row(peer: &WireguardPeerStatus) -> Vec<String> {
             .unwrap_or_default(),
         known(peer.received_bytes.to_string()),
         known(peer.sent_bytes.to_string()),
+        peer.path.clone(),
         peer.endpoint.clone(),
         known(peer.epoch.to_string()),
         peer.public_key.clone(),

@@ -181,6 +181,7 @@ impl Report {
                 public_key: key.to_string(),
                 epoch: peer.key.epoch,
                 endpoint,
+                path: path_name(status.endpoint).to_owned(),
                 allowed_ips: peer.allowed_ips.iter().map(ToString::to_string).collect(),
                 device: device.unwrap_or_default(),
                 last_handshake_age_seconds: age.map(|age| age.as_secs()),
@@ -327,6 +328,19 @@ impl Report {
                 set(&metrics.device_events, &of, *number);
             }
         }
+    }
+}
+
+/// Returns whether a device with this endpoint sends through a relay.
+pub fn is_relayed(endpoint: &SocketAddr) -> bool {
+    endpoint.ip().to_canonical().is_loopback()
+}
+
+fn path_name(endpoint: Option<SocketAddr>) -> &'static str {
+    match endpoint {
+        None => "",
+        Some(endpoint) if is_relayed(&endpoint) => "relay",
+        Some(_) => "direct",
     }
 }
 
