@@ -4,7 +4,7 @@
 use protox::prost::Message;
 use std::{env, error::Error, fs, path::PathBuf};
 
-const PROTOS: [&str; 14] = [
+const PROTOS: [&str; 15] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "etcd/authpb.proto",
@@ -13,6 +13,7 @@ const PROTOS: [&str; 14] = [
     "etcd/maintenance.proto",
     "etcd/lock.proto",
     "etcd/election.proto",
+    "clustermesh/v1/relay.proto",
     "clustermesh/v1/session.proto",
     "clustermesh/v1/stream.proto",
     "clustermesh/v1/svids.proto",

@@ -165,6 +165,9 @@ pub struct PeerConfig {
     /// addresses. The peer must say the same of this cluster.
     #[serde(default)]
     pub allow_overlap: bool,
+    /// The servers relay WireGuard between nodes of the two clusters that have no direct path. The peer must say the same.
+    #[serde(default)]
+    pub relay: bool,
     /// The peer's pod CIDRs must lie in these ranges; empty: in any that no other cluster has.
     #[serde(default)]
     pub pod_cidrs: Vec<IpNetwork>,
@@ -330,6 +333,13 @@ impl Config {
     #[must_use]
     pub fn peer_names(&self) -> Vec<String> {
         self.peers.iter().map(|peer| peer.name.clone()).collect()
+    }
+
+    /// Names of the peers with `relay`.
+    #[must_use]
+    pub fn relayed_peers(&self) -> Vec<String> {
+        let relayed = self.peers.iter().filter(|peer| peer.relay);
+        relayed.map(|peer| peer.name.clone()).collect()
     }
 
     /// TLS files of the client port.

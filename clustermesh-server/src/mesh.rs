@@ -7,4 +7,5 @@ pub mod gossip;
 pub mod peering;
 pub mod planner;
 pub mod reader;
+pub mod relay;
 pub mod tunnel;

@@ -27,6 +27,8 @@ pub struct Metrics {
     pub sessions: SessionMetrics,
     /// Copies of peers.
     pub peering: PeeringMetrics,
+    /// The relay between nodes and peers.
+    pub relay: RelayMetrics,
     /// Controllers.
     pub controllers: ControllerMetrics,
     /// Certificates for machines and nodes.
@@ -154,6 +156,22 @@ metrics! {
 }
 
 metrics! {
+    /// The relay between nodes and peers.
+    pub struct RelayMetrics in "clustermesh_server_relay" {
+        /// Open relay streams of nodes
+        node_streams: Gauge,
+        /// Open relay streams to and from the peer's servers
+        peer_streams: Family<ClusterLabels, Gauge>,
+        /// Streams that were refused: the caller may not use the relay, or has too many
+        refused: Counter,
+        /// Bytes of the WireGuard datagrams that were forwarded to and from the peer
+        forwarded_bytes: Family<ClusterLabels, Counter>,
+        /// Datagrams that were dropped: `malformed`, `no-route` or `full`
+        dropped: Family<ReasonLabels, Counter>,
+    }
+}
+
+metrics! {
     /// Controllers.
     pub struct ControllerMetrics in "clustermesh_server_controllers" {
         /// Records written to merge the services of all clusters
@@ -222,6 +240,7 @@ impl Metrics {
             watch: WatchMetrics::register(&mut registry),
             sessions: SessionMetrics::register(&mut registry),
             peering: PeeringMetrics::register(&mut registry),
+            relay: RelayMetrics::register(&mut registry),
             controllers: ControllerMetrics::register(&mut registry),
             enrolment: EnrolmentMetrics::register(&mut registry),
             spiffe: SpiffeMetrics::register(&mut registry),

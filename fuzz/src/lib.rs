@@ -46,7 +46,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 30] = [
+pub const TARGETS: [Target; 31] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -181,6 +181,11 @@ pub const TARGETS: [Target; 30] = [
         name: "relay_frame",
         run: relays::frame,
         seeds: relays::seeds,
+    },
+    Target {
+        name: "relay_message",
+        run: relays::message,
+        seeds: relays::message_seeds,
     },
     Target {
         name: "wireguard_datagram",

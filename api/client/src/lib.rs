@@ -17,6 +17,7 @@ mod maintenance;
 mod members;
 mod mesh;
 mod messages;
+pub mod relay;
 mod route;
 mod session;
 mod svids;

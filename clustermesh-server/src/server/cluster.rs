@@ -28,6 +28,7 @@ use crate::mesh::controllers::{
 use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::Peering;
 use crate::mesh::planner::Planner;
+use crate::mesh::relay::RelayService;
 use crate::mesh::tunnel::TunnelService;
 use crate::metrics::Metrics;
 use crate::spiffe::{Issuer, SvidService};
@@ -111,6 +112,9 @@ pub(super) async fn start(
         Err(status) => anyhow::bail!("own records: {}", status.message()),
     }
     add_services(routes, &parts, store, metrics, drain);
+    let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
+    routes.add_service(relay.clone().server());
+    tasks.spawn("relay", relay.dial_peers());
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
     let port = enrolment::start(config, of, routes, &metrics.enrolment).await?;

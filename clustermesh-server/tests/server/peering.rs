@@ -5,6 +5,7 @@ mod claims;
 mod export_mode;
 mod overlap;
 mod reborn;
+mod relay;
 mod reload;
 mod replicas;
 mod views;

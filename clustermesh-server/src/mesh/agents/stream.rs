@@ -174,6 +174,7 @@ impl AgentStreamService {
         });
         let mut config = self.config.clone();
         let peers = config.borrow_and_update().peer_names();
+        let relayed = config.borrow().relayed_peers();
         let start = StreamStart {
             store_id: self.store.cluster_id(),
             replica_id: self.store.member_id(),
@@ -182,6 +183,7 @@ impl AgentStreamService {
             full_listing: listing.is_some(),
             peers_known: true,
             peers: peers.clone(),
+            relayed_peers: relayed.clone(),
             lacks_remote_pods: node.as_ref().is_some_and(NodeView::lacks_remote_pods),
             rolled_back: self.store.read(|state| is_rolled_back(state, &request)),
         };
@@ -201,7 +203,9 @@ impl AgentStreamService {
             metrics.agent_streams.inc();
             // Only the start of a stream names the peers.
             let other_peers = async {
-                let changed = config.wait_for(|config| config.peer_names() != peers);
+                let changed = config.wait_for(|config| {
+                    config.peer_names() != peers || config.relayed_peers() != relayed
+                });
                 changed.await.is_ok()
             };
             let ended = tokio::select! {
