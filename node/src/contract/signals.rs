@@ -34,6 +34,10 @@ pub struct Signals {
     pub is_taking_over: watch::Sender<bool>,
     /// The labels of the configuration file, once they differ from those at the start.
     pub labels: watch::Sender<Option<BTreeMap<String, String>>>,
+    /// The same for `server.endpoints`.
+    pub server_endpoints: watch::Sender<Option<Vec<String>>>,
+    /// The peers for which the servers relay. The record stream writes them.
+    pub relayed_peers: watch::Sender<Vec<String>>,
     /// Makes the session reconnect if the features would now send another `Hello`.
     pub hello_changes: watch::Sender<()>,
     /// Warnings about this machine for the operator. The main loop writes them.
@@ -57,6 +61,8 @@ impl Signals {
             reduced: watch::Sender::new(None),
             is_taking_over: watch::Sender::new(false),
             labels: watch::Sender::new(None),
+            server_endpoints: watch::Sender::new(None),
+            relayed_peers: watch::Sender::new(Vec::new()),
             hello_changes: watch::Sender::new(()),
             warnings: watch::Sender::new(Vec::new()),
             chaining_faults: watch::Sender::new(Vec::new()),

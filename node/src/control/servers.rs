@@ -13,7 +13,7 @@ use crate::contract::signals::Signals;
 /// Interval at which the configuration is read.
 const READ_EVERY: Duration = Duration::from_secs(2);
 
-/// Makes the client use the endpoints that the configuration file names at present, and tells `signals` of its labels.
+/// Makes the client use the endpoints that the configuration file names at present, and tells `signals` of them and its labels.
 /// Never returns.
 pub async fn follow(config: &Config, client: &Client, signals: Option<&Signals>) {
     let mut labels = config.labels.clone();
@@ -21,7 +21,13 @@ pub async fn follow(config: &Config, client: &Client, signals: Option<&Signals>)
     let mut last = LastFault::default();
     loop {
         tokio::time::sleep(READ_EVERY).await;
+        let before = known.endpoints.clone();
         let read = tokio::task::block_in_place(|| read_again(config, client, &mut known));
+        if let Some(signals) = signals.filter(|_| known.endpoints != before) {
+            signals
+                .server_endpoints
+                .send_replace(Some(known.endpoints.clone()));
+        }
         match read {
             Ok(new) => {
                 last.clear();

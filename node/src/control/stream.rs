@@ -374,6 +374,8 @@ impl Follower {
                     "following records"
                 );
                 self.store_id = start.store_id;
+                let relayed = &self.node.signals.relayed_peers;
+                relayed.send_replace(start.relayed_peers.clone());
                 let names = start.peers.iter().map(|peer| peer.as_str().into());
                 self.peers = start.peers_known.then(|| names.collect());
                 let peers = self.peers.as_ref();

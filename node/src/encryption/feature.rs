@@ -63,6 +63,9 @@ impl EncryptionFeature {
         let config = &self.node.config;
         let report = self.devices.as_ref().map(|devices| devices.report());
         let mut response = report.unwrap_or_default().to_message(&config.encryption);
+        response
+            .warnings
+            .extend(relay::plaintext_warning(&self.node));
         response.node.clone_from(&config.node);
         response.cluster.clone_from(&config.cluster);
         for (traffic, value) in self.node.maps.wire_traffic()? {

@@ -59,6 +59,7 @@ pub struct DeviceReport {
 /// A device of another node, as the choice between direct path and relay needs it.
 #[derive(Clone, Debug)]
 pub struct RelayablePeer {
+    pub cluster: Box<str>,
     pub node: Box<str>,
     pub key: PublicKey,
     /// UDP port of its device.
@@ -117,14 +118,14 @@ impl Report {
             .collect()
     }
 
-    /// Returns the devices of all other nodes of the cluster that this node's devices know.
-    pub fn peers_of(&self, cluster: &str) -> Vec<RelayablePeer> {
+    /// Returns the devices of all other nodes that this node's devices know.
+    pub fn relayable_peers(&self) -> Vec<RelayablePeer> {
         let statuses = self.statuses();
-        let of_cluster = self.peers.iter().filter(|peer| *peer.cluster == *cluster);
-        let known = of_cluster.filter_map(|peer| {
+        let known = self.peers.iter().filter_map(|peer| {
             let key = PublicKey(peer.key.key);
             let (_, status) = statuses.get(&key)?;
             Some(RelayablePeer {
+                cluster: peer.cluster.clone(),
                 node: peer.node.clone(),
                 key,
                 port: peer.key.port,

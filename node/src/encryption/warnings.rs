@@ -87,7 +87,7 @@ pub fn unanswered(nodes: &[String], ports: [u16; 2]) -> Option<String> {
     let [first, second] = ports;
     Some(format!(
         "no handshake with {}: check whether they are up, and let UDP {first} and {second} pass both ways between this node and \
-         them",
+         them, or use a relay",
         named(nodes)?
     ))
 }
