@@ -1,6 +1,7 @@
 //! Helpers that all scenario tests share: bounded waiting, manifests, records written by hand.
 
 pub mod announce;
+pub mod behind_nat;
 pub mod cloud;
 pub mod encrypted;
 pub mod gateway;

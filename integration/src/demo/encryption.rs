@@ -8,10 +8,11 @@ use serde_json::Value;
 
 use super::report::Measured;
 use super::scene::{PODS, Scene};
+use crate::lab::Lab;
 use crate::lab::capture::{Capture, PODS_IN_CLEAR, WIREGUARD};
 use crate::lab::host::run;
 use crate::lab::process::Process;
-use crate::scenario::until;
+use crate::scenario::{behind_nat, encrypted, until};
 
 /// Connections from each pod to each other one.
 const CONNECTIONS: u32 = 3;
@@ -68,6 +69,20 @@ async fn in_clear(scene: &Scene) -> Result<()> {
     let mut command = crate::lab::host::command_in(cluster.router_netns(), None, Path::new("bash"));
     run(command.args(["-c", &send])).await?;
     Ok(())
+}
+
+pub async fn through_nat(scene: &mut Scene) -> Result<Measured> {
+    let leaks = scene.sabotaged();
+    let bytes = Lab::within(behind_nat::config(1)?, async |lab| {
+        behind_nat::start(lab).await?;
+        let (pods, _servers) = encrypted::pods(lab).await?;
+        encrypted::all_backends_answer(lab, &pods).await?;
+        behind_nat::wan_hides_pings(lab, &pods, leaks).await
+    })
+    .await?;
+    Ok(Measured::statement(format!(
+        "both ways by the relay; no plaintext in {bytes} bytes captured on the WAN"
+    )))
 }
 
 pub async fn throughput(scene: &mut Scene) -> Result<Measured> {

@@ -75,6 +75,7 @@ const ROWS: &[(&str, &str, Check)] = rows! {
     "names", "a service by name from pods, answered by both clusters" => shifting::names;
     "flows", "the server aggregates flows into a service map, with drops" => flows::summed;
     "evacuate", "three clusters, one of them evacuated under load: new connections leave it" => shifting::evacuate;
+    "behind-nat", "two clusters behind NAT share a global service through one TCP port" => encryption::through_nat;
     "drill", "a drill moves one node's clients away from a cluster, and no others" => services::drill;
     "wan-cut", "WAN cut: a global service leaves the other cluster, nothing lost inside one" => wan::cut;
     "wan-healed", "WAN healed: converged again" => wan::healed;

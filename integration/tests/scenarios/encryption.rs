@@ -1,6 +1,7 @@
 //! WireGuard between nodes, and our own device.
 
 mod another_network;
+mod behind_nat;
 mod devices;
 mod direct;
 mod nodes;
