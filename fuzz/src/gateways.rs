@@ -1,8 +1,8 @@
 //! A route that somebody has applied, and a request from the internet for it.
 
 use clustermesh_api::manifest::{GatewayListener, Manifest};
-use clustermesh_proxy_core::head;
 use clustermesh_proxy_core::route::{Arrival, Decision, Item, Router};
+use clustermesh_proxy_core::{head, keep_alive};
 
 /// The input has a line for the host, one for the target, and then the manifest.
 pub(crate) fn request(input: &[u8]) -> bool {
@@ -17,6 +17,7 @@ pub(crate) fn request(input: &[u8]) -> bool {
     let request = request
         .header("cookie", text)
         .header("origin", text)
+        .header("keep-alive", text)
         .body(());
     let (Ok(mut request), Ok(Manifest::ProxyRoute(route))) =
         (request, Manifest::from_json(manifest))
@@ -36,6 +37,7 @@ pub(crate) fn request(input: &[u8]) -> bool {
         client: [192, 0, 2, 1].into(),
         server_name: None,
     };
+    let _ = keep_alive::safe_for(request.headers());
     if head::canonicalise(&mut request).is_err() {
         return false;
     }

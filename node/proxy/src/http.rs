@@ -1,13 +1,16 @@
 //! HTTP/1.1 and HTTP/2 on both sides of the proxy.
 
 mod idle;
+mod lease;
 mod linger;
 mod pool;
+mod replay;
 mod server;
 mod stall;
 mod tap;
 mod tls;
 mod upstream;
+mod wire;
 
 use std::io;
 
@@ -20,9 +23,11 @@ use http_body_util::{BodyExt as _, Full};
 pub use idle::Watched;
 pub(crate) use pool::dial;
 pub use pool::expire_idle;
+pub(crate) use replay::Replay;
 pub use server::{Ending, serve};
 pub(crate) use tls::PROVIDER;
 pub use tls::Tls;
+pub(crate) use upstream::forward_kept;
 pub use upstream::{ForwardError, Protocol, Upstream, forward};
 
 /// Limit of the head of a request or response, as Envoy's.

@@ -40,7 +40,7 @@ pub enum Fault {
     BackendUnreachable,
     /// No response from a backend.
     BackendFailed,
-    /// A gateway has sent a request again, or to another backend.
+    /// The proxy has sent a request again, or to another backend.
     Retried,
     /// It has not, because the retry budget was used up or the body was too large to keep.
     RetryLimit,

@@ -151,7 +151,7 @@ fn asked_upgrade(headers: &HeaderMap) -> Option<&HeaderValue> {
     (is_asked && !carries_http).then_some(protocols)
 }
 
-fn tokens<'a>(
+pub(crate) fn tokens<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> impl Iterator<Item = &'a str> + use<'a> {

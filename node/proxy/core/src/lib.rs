@@ -7,6 +7,7 @@ pub mod framing;
 pub mod grpc;
 pub mod head;
 pub mod kafka;
+pub mod keep_alive;
 pub mod mtls;
 pub mod path;
 pub mod policy;

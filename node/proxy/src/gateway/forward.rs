@@ -1,7 +1,6 @@
 //! The path of a request: the router decides, and the [`Forwarder`] sends it to a backend.
 
 mod mirror;
-mod replay;
 mod send;
 mod stream;
 #[cfg(test)]

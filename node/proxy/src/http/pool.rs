@@ -4,19 +4,22 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::thread::LocalKey;
 use std::time::Duration;
 
+use clustermesh_proxy_core::keep_alive;
 use http::{Request, Response};
-use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::body::Body as _;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::Instant;
 
-use super::{Body, ForwardError, HEAD_BYTES_MAX, Protocol, Upstream};
+use super::wire::Wire;
+use super::{Body, ForwardError, HEAD_BYTES_MAX, Upstream, lease, streamed};
+use crate::telemetry::Fault;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// An unused connection is closed after one to two such periods.
@@ -26,80 +29,69 @@ const UNUSED_MAX: usize = 128;
 /// Limit of the upstreams to which one thread keeps connections. Others get a connection for each request.
 const UPSTREAMS_MAX: usize = 4096;
 
-enum Sender {
-    Http1(http1::SendRequest<Body>),
-    Http2(http2::SendRequest<Body>),
-}
+/// Unused connections, with the time of their last use; the newest is last.
+type Pool<T> = RefCell<HashMap<Upstream, Vec<(T, Instant)>>>;
 
 thread_local! {
-    /// With the time of the last use; the newest is last.
-    static POOL: RefCell<HashMap<Upstream, Vec<(Sender, Instant)>>> = RefCell::default();
+    static HTTP1: Pool<Http1> = RefCell::default();
+    pub(super) static HTTP2: Pool<lease::Connection> = RefCell::default();
+}
+
+struct Http1 {
+    sender: http1::SendRequest<Body>,
+    /// The time of the last response's head. The backend's timer may start then, however slowly the client reads.
+    answered: Instant,
+    safe_for: Duration,
+}
+
+impl Http1 {
+    fn may_be_closing(&self) -> bool {
+        self.answered.elapsed() >= self.safe_for
+    }
 }
 
 /// Closes this thread's unused connections, for ever. Requests that are under way go on.
 pub async fn expire_idle() {
     loop {
         tokio::time::sleep(UNUSED_PERIOD).await;
-        POOL.with_borrow_mut(|pool| {
-            pool.retain(|_, senders| {
-                senders.retain(|(_, used)| used.elapsed() < UNUSED_PERIOD);
-                !senders.is_empty()
-            });
-        });
+        HTTP1.with(expire);
+        HTTP2.with(expire);
     }
 }
 
-pub(super) async fn send(
-    mut request: Request<Body>,
+fn expire<T>(pool: &Pool<T>) {
+    pool.borrow_mut().retain(|_, unused| {
+        unused.retain(|(_, used)| used.elapsed() < UNUSED_PERIOD);
+        !unused.is_empty()
+    });
+}
+
+/// Takes the newest usable connection, and closes newer ones.
+pub(super) fn take<T: 'static>(
+    pool: &'static LocalKey<Pool<T>>,
     upstream: &Upstream,
-) -> Result<Response<Incoming>, ForwardError> {
-    loop {
-        let (sender, is_reused) = match take(upstream) {
-            Some(sender) => (sender, true),
-            // Boxed, because this rare step would make the future of every request large.
-            None => (Box::pin(connect(upstream)).await?, false),
-        };
-        let sent = match sender {
-            Sender::Http1(mut sender) => {
-                let sent = sender.try_send_request(request).await;
-                put_when_ready(upstream, sender);
-                sent
-            }
-            Sender::Http2(mut sender) => sender.try_send_request(request).await,
-        };
-        match sent {
-            Ok(response) => return Ok(response),
-            // The backend had closed a pooled connection before anything was written. Each turn uses one of them up.
-            Err(mut error) => match error.take_message().filter(|_| is_reused) {
-                Some(unsent) => request = unsent,
-                None => return Err(error.into_error().into()),
-            },
-        }
-    }
-}
-
-fn take(upstream: &Upstream) -> Option<Sender> {
-    POOL.with_borrow_mut(|pool| {
-        let senders = pool.get_mut(upstream)?;
-        loop {
-            match senders.pop()?.0 {
-                Sender::Http1(sender) if sender.is_ready() => return Some(Sender::Http1(sender)),
-                Sender::Http2(sender) if sender.is_ready() => {
-                    senders.push((Sender::Http2(sender.clone()), Instant::now()));
-                    return Some(Sender::Http2(sender));
-                }
-                _ => {}
-            }
-        }
+    is_usable: impl Fn(&T) -> bool,
+) -> Option<T> {
+    pool.with_borrow_mut(|pool| {
+        let unused = pool.get_mut(upstream)?;
+        std::iter::from_fn(|| unused.pop())
+            .map(|of| of.0)
+            .find(is_usable)
     })
 }
 
-fn put(upstream: &Upstream, sender: Sender) {
-    POOL.with_borrow_mut(|pool| {
-        let entry = (sender, Instant::now());
-        if let Some(senders) = pool.get_mut(upstream) {
-            if senders.len() < UNUSED_MAX {
-                senders.push(entry);
+pub(super) fn put<T: 'static>(
+    pool: &'static LocalKey<Pool<T>>,
+    upstream: &Upstream,
+    connection: T,
+) {
+    // A lease may be dropped while its thread ends.
+    let _ = pool.try_with(|pool| {
+        let mut pool = pool.borrow_mut();
+        let entry = (connection, Instant::now());
+        if let Some(unused) = pool.get_mut(upstream) {
+            if unused.len() < UNUSED_MAX {
+                unused.push(entry);
             }
         } else if pool.len() < UPSTREAMS_MAX {
             pool.insert(upstream.clone(), vec![entry]);
@@ -107,56 +99,83 @@ fn put(upstream: &Upstream, sender: Sender) {
     });
 }
 
+/// Only a request that is safe to repeat takes a connection that the backend may be closing.
+pub(super) async fn send_http1(
+    mut request: Request<Body>,
+    upstream: &Upstream,
+) -> Result<Response<Body>, ForwardError> {
+    let mut may_repeat = request.method().is_idempotent() && request.body().is_end_stream();
+    loop {
+        let is_usable =
+            move |of: &Http1| of.sender.is_ready() && (may_repeat || !of.may_be_closing());
+        let unused = take(&HTTP1, upstream, is_usable);
+        let is_reused = unused.is_some();
+        let (head, body) = request.into_parts();
+        let is_at_risk = may_repeat && unused.as_ref().is_some_and(Http1::may_be_closing);
+        let copy = is_at_risk.then(|| head.clone());
+        let mut sender = match unused {
+            Some(connection) => connection.sender,
+            // Boxed, because this rare step would make the future of every request large.
+            None => Box::pin(open_http1(upstream)).await?,
+        };
+        let sent = sender
+            .try_send_request(Request::from_parts(head, body))
+            .await;
+        let mut failure = match sent {
+            Ok(response) => {
+                let connection = Http1 {
+                    sender,
+                    answered: Instant::now(),
+                    safe_for: keep_alive::safe_for(response.headers()),
+                };
+                put_when_ready(upstream, connection);
+                return Ok(response.map(streamed));
+            }
+            Err(failure) => failure,
+        };
+        let (unsent, error) = (failure.take_message(), failure.into_error());
+        request = match (unsent, copy) {
+            // The backend had closed a pooled connection before anything was written. Each turn uses one of them up.
+            (Some(unsent), _) if is_reused => unsent,
+            (_, Some(head)) if !error.is_parse() => {
+                Fault::Retried.count();
+                may_repeat = false;
+                Request::from_parts(head, Body::default())
+            }
+            _ => return Err(error.into()),
+        };
+    }
+}
+
 /// An HTTP/1 connection is free when both bodies have ended.
-fn put_when_ready(upstream: &Upstream, mut sender: http1::SendRequest<Body>) {
-    if sender.is_ready() {
-        return put(upstream, Sender::Http1(sender));
+fn put_when_ready(upstream: &Upstream, mut connection: Http1) {
+    if connection.sender.is_ready() {
+        return put(&HTTP1, upstream, connection);
     }
     let upstream = upstream.clone();
     tokio::spawn(async move {
-        if sender.ready().await.is_ok() {
-            put(&upstream, Sender::Http1(sender));
+        if connection.sender.ready().await.is_ok() {
+            put(&HTTP1, &upstream, connection);
         }
     });
 }
 
-async fn connect(upstream: &Upstream) -> Result<Sender, ForwardError> {
-    let io = dial(upstream).await?;
-    match &upstream.tls {
-        Some(tls) => {
-            handshake(
-                Box::pin(tls.connect(io, upstream, Some(upstream.protocol))).await?,
-                upstream,
-            )
-            .await
-        }
-        None => handshake(io, upstream).await,
-    }
+async fn open_http1(upstream: &Upstream) -> Result<http1::SendRequest<Body>, ForwardError> {
+    let io = TokioIo::new(connect(upstream).await?);
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(HEAD_BYTES_MAX as usize);
+    let (sender, connection) = builder.handshake(io).await?;
+    // Its error reaches its request.
+    tokio::spawn(connection.with_upgrades());
+    Ok(sender)
 }
 
-async fn handshake(
-    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    upstream: &Upstream,
-) -> Result<Sender, ForwardError> {
-    let io = TokioIo::new(io);
-    // A connection's error reaches its requests, so its task need not report it.
-    match upstream.protocol {
-        Protocol::Http1 => {
-            let mut builder = http1::Builder::new();
-            builder.max_buf_size(HEAD_BYTES_MAX as usize);
-            let (sender, connection) = builder.handshake(io).await?;
-            tokio::spawn(connection.with_upgrades());
-            Ok(Sender::Http1(sender))
-        }
-        Protocol::H2c => {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder.max_header_list_size(HEAD_BYTES_MAX);
-            let (sender, connection) = builder.handshake(io).await?;
-            tokio::spawn(connection);
-            put(upstream, Sender::Http2(sender.clone()));
-            Ok(Sender::Http2(sender))
-        }
-    }
+pub(super) async fn connect(upstream: &Upstream) -> Result<Wire, ForwardError> {
+    let io = dial(upstream).await?;
+    Ok(match &upstream.tls {
+        Some(tls) => Wire::new(Box::pin(tls.connect(io, upstream, Some(upstream.protocol))).await?),
+        None => Wire::new(io),
+    })
 }
 
 /// Opens a connection that is not pooled.

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::lease::Leases;
 use super::linger::Lingering;
 use super::tap::{Findings, Tap};
 use super::{Body, HEAD_BYTES_MAX, answer, stall, streamed};
@@ -101,6 +102,7 @@ where
     });
     // Only this connection's task takes the lock.
     let handle = Mutex::new(handle);
+    let leases = Leases::default();
     let service = service_fn(|request: Request<Incoming>| {
         let is_http2 = request.version() == Version::HTTP_2;
         let is_connect = request.method() == Method::CONNECT;
@@ -113,6 +115,9 @@ where
             true => request.map(|body| Lingering(Some(body)).boxed_unsync()),
             false => request.map(streamed),
         };
+        if is_http2 {
+            request.extensions_mut().insert(leases.clone());
+        }
         let stalled = stall::watch(&mut request);
         let handled = match client.refusal(&mut request) {
             None => {

@@ -12,7 +12,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
-use super::{Body, Tls, answer, pool, streamed};
+use super::{Body, Replay, Tls, answer, lease, pool};
 use crate::namespace::Namespace;
 use crate::telemetry::Fault;
 
@@ -25,7 +25,17 @@ pub enum Protocol {
     H2c,
 }
 
-/// A backend, and how to reach it. Requests with equal values share connections.
+impl Protocol {
+    /// How much of a request's body [`forward_kept`] needs again.
+    pub(crate) const fn kept_bytes_max(self) -> usize {
+        match self {
+            Self::Http1 => 0,
+            Self::H2c => lease::KEPT_BYTES_MAX,
+        }
+    }
+}
+
+/// A backend, and how to reach it. Requests with equal values share a pool of connections.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Upstream {
     /// The backend.
@@ -51,6 +61,9 @@ pub enum ForwardError {
     /// Nor has it now. The text leaves out the reason, which has names of the backend's certificate.
     #[error("TLS with the backend has failed; the proxy's log has the reason")]
     Tls(rustls::Error),
+    /// An HTTP/2 backend has left it unprocessed on several connections.
+    #[error("the backend refuses new requests")]
+    Refused,
     /// The backend may have got it.
     #[error("the backend has not answered: {0}")]
     Exchange(#[from] hyper::Error),
@@ -60,17 +73,19 @@ pub enum ForwardError {
 }
 
 impl ForwardError {
-    /// Whether nothing of the request was read or sent.
+    /// Whether another backend can take the request, whatever its method.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
-        matches!(self, Self::Connect(_) | Self::Tls(_))
+        matches!(self, Self::Connect(_) | Self::Tls(_) | Self::Refused)
     }
 
     /// Counts the failure, and returns the response for the client.
     #[must_use]
     pub fn into_response(self) -> Response<Body> {
         let (fault, status) = match self {
-            Self::Connect(_) => (Fault::BackendUnreachable, StatusCode::SERVICE_UNAVAILABLE),
+            Self::Connect(_) | Self::Refused => {
+                (Fault::BackendUnreachable, StatusCode::SERVICE_UNAVAILABLE)
+            }
             Self::Tls(_) => (Fault::BackendTls, StatusCode::BAD_GATEWAY),
             Self::Exchange(_) | Self::Protocol => (Fault::BackendFailed, StatusCode::BAD_GATEWAY),
         };
@@ -88,14 +103,33 @@ pub async fn forward(
     mut request: Request<Body>,
     upstream: &Upstream,
 ) -> Result<Response<Body>, ForwardError> {
+    let replay = Replay::new(
+        std::mem::take(request.body_mut()),
+        upstream.protocol.kept_bytes_max(),
+    );
+    *request.body_mut() = replay.body();
+    forward_kept(request, &replay, upstream).await
+}
+
+/// As [`forward`], for a request whose body comes from `replay`.
+pub(crate) async fn forward_kept(
+    mut request: Request<Body>,
+    replay: &Replay,
+    upstream: &Upstream,
+) -> Result<Response<Body>, ForwardError> {
     let is_connect = request.method() == Method::CONNECT;
     let may_switch = is_connect || request.headers().contains_key(UPGRADE);
     let client = may_switch.then(|| hyper::upgrade::on(&mut request));
-    match upstream.protocol {
-        Protocol::Http1 => as_http1(&mut request),
-        Protocol::H2c => as_http2(&mut request, upstream).ok_or(ForwardError::Protocol)?,
-    }
-    let mut response = pool::send(request, upstream).await?;
+    let mut response = match upstream.protocol {
+        Protocol::Http1 => {
+            as_http1(&mut request);
+            pool::send_http1(request, upstream).await?
+        }
+        Protocol::H2c => {
+            as_http2(&mut request, upstream).ok_or(ForwardError::Protocol)?;
+            lease::send(request, replay, upstream).await?
+        }
+    };
     let status = response.status();
     let protocol = response.headers().get(UPGRADE).cloned();
     head::remove_hop_by_hop(response.headers_mut());
@@ -104,12 +138,13 @@ pub async fn forward(
     let is_upgraded = status == StatusCode::SWITCHING_PROTOCOLS;
     if is_upgraded || (is_connect && status.is_success()) {
         let client = client.ok_or(ForwardError::Protocol)?;
-        tokio::spawn(relay(client, hyper::upgrade::on(&mut response)));
+        let body = std::mem::take(response.body_mut());
+        tokio::spawn(relay(client, hyper::upgrade::on(&mut response), body));
         if let Some(protocol) = protocol.filter(|_| is_upgraded) {
             head::set_upgrade(response.headers_mut(), protocol);
         }
     }
-    Ok(response.map(streamed))
+    Ok(response)
 }
 
 fn as_http1(request: &mut Request<Body>) {
@@ -160,7 +195,8 @@ fn as_http2(request: &mut Request<Body>, upstream: &Upstream) -> Option<()> {
     Some(())
 }
 
-async fn relay(client: OnUpgrade, backend: OnUpgrade) {
+/// The response's empty body keeps the lease of an HTTP/2 connection.
+async fn relay(client: OnUpgrade, backend: OnUpgrade, _body: Body) {
     let relayed = async {
         let (client, backend) = tokio::try_join!(client, backend).map_err(io::Error::other)?;
         tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(backend)).await

@@ -13,9 +13,8 @@ use hyper::body::Body as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Shared;
-use super::replay::Replay;
 use crate::gateway::policy;
-use crate::http::{Body, ForwardError, Protocol, Tls, Upstream, answer, forward};
+use crate::http::{Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept};
 use crate::limits::Limits;
 use crate::namespace::Namespace;
 use crate::telemetry::Fault;
@@ -194,7 +193,8 @@ impl Forwarder {
     ) -> Result<Response<Body>, Failure> {
         let (head, body) = request.into_parts();
         let mut retries = rule.retries(&head.method, body.is_end_stream());
-        let replay = Replay::new(body, retries.replay_bytes_max());
+        let kept_bytes_max = protocol(&plan.destination).kept_bytes_max();
+        let replay = Replay::new(body, retries.replay_bytes_max().max(kept_bytes_max));
         let (mut tried, mut unreachable) = (Vec::new(), Vec::new());
         let mut refusal: Option<(ForwardError, Instant)> = None;
         let mut body = replay.body();
@@ -219,7 +219,11 @@ impl Forwarder {
             attempt.deadline = deadline;
             let upstream = self.upstream(&plan.destination, address)?;
             let sent = {
-                let sent = pin!(forward(Request::from_parts(head.clone(), body), &upstream));
+                let sent = pin!(forward_kept(
+                    Request::from_parts(head.clone(), body),
+                    &replay,
+                    &upstream
+                ));
                 match rule.backend_timeout {
                     Some(limit) => timeout(limit, sent).await,
                     None => Ok(sent.await),
@@ -303,11 +307,15 @@ impl Forwarder {
             source: self.source,
             mark: self.mark,
             namespace: self.namespace.clone(),
-            protocol: match to.protocol {
-                BackendProtocol::Http1 => Protocol::Http1,
-                BackendProtocol::Http2 => Protocol::H2c,
-            },
+            protocol: protocol(to),
             tls: to.tls.clone().map(|settings| Tls { settings, client }),
         })
+    }
+}
+
+const fn protocol(to: &Destination) -> Protocol {
+    match to.protocol {
+        BackendProtocol::Http1 => Protocol::Http1,
+        BackendProtocol::Http2 => Protocol::H2c,
     }
 }

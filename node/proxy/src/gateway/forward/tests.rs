@@ -1,6 +1,7 @@
 //! Requests through a router to backends on loopback.
 
 mod access;
+mod connections;
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -10,10 +10,10 @@ use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, SizeHint};
 
-use crate::http::Body;
+use super::Body;
 
 /// `None` for a request without a body.
-pub(super) struct Replay(Option<Arc<Mutex<Source>>>);
+pub(crate) struct Replay(Option<Arc<Mutex<Source>>>);
 
 struct Source {
     body: Body,
@@ -35,7 +35,7 @@ fn lock(source: &Mutex<Source>) -> MutexGuard<'_, Source> {
 
 impl Replay {
     /// Even with a limit of 0, the body outlives a failed connect, which reads nothing.
-    pub(super) fn new(body: Body, kept_bytes_max: usize) -> Self {
+    pub(crate) fn new(body: Body, kept_bytes_max: usize) -> Self {
         Self((!body.is_end_stream()).then(|| {
             Arc::new(Mutex::new(Source {
                 length: body.size_hint().exact(),
@@ -52,20 +52,20 @@ impl Replay {
     }
 
     /// The client has not sent a whole body.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.0
             .as_ref()
             .is_some_and(|source| lock(source).has_failed)
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.0
             .as_ref()
             .is_none_or(|source| lock(source).kept.is_some())
     }
 
     /// The body from its beginning; it fails unless [`Self::is_whole`]. Earlier ones fail from now on.
-    pub(super) fn body(&self) -> Body {
+    pub(crate) fn body(&self) -> Body {
         let Some(shared) = &self.0 else {
             return Body::default();
         };
@@ -82,6 +82,15 @@ impl Replay {
             left: source.length,
         };
         reader.boxed_unsync()
+    }
+}
+
+impl Drop for Replay {
+    /// The upload may go on for long, and no other try follows.
+    fn drop(&mut self) {
+        if let Some(source) = &self.0 {
+            lock(source).kept = None;
+        }
     }
 }
 
