@@ -4,11 +4,13 @@ use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, SizeHint};
+use tokio::time::{Instant, sleep};
 
 use super::Body;
 
@@ -26,7 +28,9 @@ struct Source {
     has_failed: bool,
     /// Only the newest reader may read.
     newest: u32,
+    /// The newest reader, while it waits for the client.
     waiting: Option<Waker>,
+    last_read: Instant,
 }
 
 fn lock(source: &Mutex<Source>) -> MutexGuard<'_, Source> {
@@ -47,6 +51,7 @@ impl Replay {
                 has_failed: false,
                 newest: 0,
                 waiting: None,
+                last_read: Instant::now(),
             }))
         }))
     }
@@ -56,6 +61,29 @@ impl Replay {
         self.0
             .as_ref()
             .is_some_and(|source| lock(source).has_failed)
+    }
+
+    /// The backend has taken all that the client has sent so far, and more is to come.
+    pub(crate) fn waits_for_client(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|source| lock(source).waiting.is_some())
+    }
+
+    /// Returns after `total`, or when nothing of the body was read for `idle`.
+    pub(crate) async fn timed_out(&self, total: Duration, idle: Duration) {
+        let began = Instant::now();
+        let mut left = total.min(idle);
+        while !left.is_zero() {
+            sleep(left).await;
+            let moved = self
+                .0
+                .as_ref()
+                .map_or(began, |source| lock(source).last_read);
+            left = total
+                .saturating_sub(began.elapsed())
+                .min(idle.saturating_sub(moved.elapsed()));
+        }
     }
 
     pub(crate) fn is_whole(&self) -> bool {
@@ -100,6 +128,9 @@ impl Source {
             return Poll::Ready(None);
         }
         let polled = Pin::new(&mut self.body).poll_frame(context);
+        if polled.is_ready() {
+            (self.waiting, self.last_read) = (None, Instant::now());
+        }
         match &polled {
             Poll::Pending => self.waiting = Some(context.waker().clone()),
             Poll::Ready(None) => self.has_ended = true,

@@ -99,7 +99,9 @@ impl<'a> Options<'a> {
         from.one_of("proxy-connect-timeout", &["5"]);
         // The proxy has one timeout for sending the request and awaiting the response.
         let seconds = read.unwrap_or(READ_TIMEOUT_SECONDS).max(send.unwrap_or(0));
-        self.common.timeout_ms = read.or(send).map(|_| u64::from(seconds) * 1000);
+        self.common.idle_timeout_ms = read.or(send).map(|_| u64::from(seconds) * 1000);
+        // Proxies of earlier releases ignore that field, and would end a longer wait after five minutes.
+        self.common.timeout_ms = self.common.idle_timeout_ms.and(Some(0));
     }
 
     fn read_cors(&mut self, from: &mut Annotations<'_>) {

@@ -17,7 +17,7 @@ use super::{Chosen, Decision, Listener, Retries, backends_key, session};
 use crate::access::{Access, Original};
 use crate::balance::{SharedBalancer, token};
 
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
 /// A rule of a route.
 #[derive(Debug)]
@@ -38,6 +38,8 @@ pub struct Rule {
     pub timeout: Option<Duration>,
     /// The same for one try.
     pub backend_timeout: Option<Duration>,
+    /// Longest time of a try without progress of the upload.
+    pub idle_timeout: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -160,6 +162,7 @@ impl Rule {
         let backends = backends.collect();
         let status = |code| StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let limit = |ms: u64| (ms > 0).then(|| Duration::from_millis(ms));
+        let idle_default = rule.timeout_ms.is_none().then_some(IDLE_TIMEOUT_DEFAULT);
         Self {
             takes_streams: rule.status.is_none() && rule.access.is_none(),
             chosen: Chosen::default(),
@@ -173,7 +176,8 @@ impl Rule {
                 .map(|of| Box::new(Access::new(of, namespace))),
             retry: rule.retry.clone(),
             session: rule.session.clone().map(Arc::new),
-            timeout: rule.timeout_ms.map_or(Some(TIMEOUT_DEFAULT), limit),
+            timeout: rule.timeout_ms.and_then(limit),
+            idle_timeout: rule.idle_timeout_ms.map_or(idle_default, limit),
             backend_timeout: rule.backend_timeout_ms.and_then(limit),
         }
     }

@@ -1,7 +1,6 @@
 //! Sends a request to a backend, and to another one while its rule and the retry budget allow that.
 
 use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use clustermesh_proxy_core::balance::{Outcome, SharedBalancer};
 use clustermesh_proxy_core::route::{Destination, Ended, GatewayPolicy, Plan, Rule};
 use http::{Request, Response, StatusCode};
 use hyper::body::Body as _;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::Shared;
 use crate::gateway::policy;
@@ -47,8 +46,6 @@ pub(super) struct Attempt {
     pub outcome: Outcome,
     balancer: SharedBalancer,
     began: Duration,
-    /// The request's timeout cancels it then, which counts against the backend.
-    deadline: Duration,
 }
 
 impl Attempt {
@@ -77,7 +74,6 @@ impl Attempt {
             outcome: Outcome::Abandoned,
             balancer,
             began,
-            deadline: Duration::MAX,
         })
     }
 }
@@ -85,14 +81,10 @@ impl Attempt {
 impl Drop for Attempt {
     fn drop(&mut self) {
         let now = now();
-        let outcome = match self.outcome {
-            Outcome::Abandoned if now >= self.deadline => Outcome::Failed,
-            outcome => outcome,
-        };
         let took = now.saturating_sub(self.began);
         if self
             .balancer
-            .with(|all| all.finish(self.address, now, took, outcome))
+            .with(|all| all.finish(self.address, now, took, self.outcome))
         {
             Fault::Ejected.count();
         }
@@ -168,9 +160,7 @@ impl Forwarder {
             for mirror in &plan.mirrors {
                 self.mirror(&mut request, mirror);
             }
-            let limit = rule.timeout.unwrap_or(Duration::MAX);
-            let sent = pin!(self.send(request, rule, plan, now().saturating_add(limit), last));
-            let sent = timeout(limit, sent).await.unwrap_or(Err(Failure::TimedOut));
+            let sent = self.send(request, rule, plan, last).await;
             sent.unwrap_or_else(Failure::into_response)
         };
         let mut response = self
@@ -188,9 +178,10 @@ impl Forwarder {
         request: Request<Body>,
         rule: &Rule,
         plan: &Plan,
-        deadline: Duration,
         chosen: &mut Option<SocketAddr>,
     ) -> Result<Response<Body>, Failure> {
+        let deadline = now().saturating_add(rule.timeout.unwrap_or(Duration::MAX));
+        let left = move || deadline.saturating_sub(now());
         let (head, body) = request.into_parts();
         let mut retries = rule.retries(&head.method, body.is_end_stream());
         let kept_bytes_max = protocol(&plan.destination).kept_bytes_max();
@@ -199,6 +190,9 @@ impl Forwarder {
         let mut refusal: Option<(ForwardError, Instant)> = None;
         let mut body = replay.body();
         while unreachable.len() < CONNECTS_MAX {
+            if left().is_zero() {
+                return Err(Failure::TimedOut);
+            }
             let pinned = plan.pinned.filter(|_| tried.is_empty());
             let planned = plan.balancer.clone().filter(|_| tried.is_empty());
             let balancer = planned.or_else(|| self.balancer(&plan.destination));
@@ -209,32 +203,26 @@ impl Forwarder {
                     Some((ForwardError::Connect(_), at)) if at.elapsed() < NEW_BACKENDS_WITHIN => {}
                     _ => break,
                 }
-                sleep(POLL_EVERY).await;
+                sleep(POLL_EVERY.min(left())).await;
                 continue;
             };
             let (address, balancer) = (attempt.address, attempt.balancer.clone());
             if chosen.replace(address).is_none() {
                 balancer.with(|all| all.count_request(attempt.began));
             }
-            attempt.deadline = deadline;
             let upstream = self.upstream(&plan.destination, address)?;
-            let sent = {
-                let sent = pin!(forward_kept(
-                    Request::from_parts(head.clone(), body),
-                    &replay,
-                    &upstream
-                ));
-                match rule.backend_timeout {
-                    Some(limit) => timeout(limit, sent).await,
-                    None => Ok(sent.await),
-                }
+            let total = rule.backend_timeout.unwrap_or(Duration::MAX).min(left());
+            let idle = rule.idle_timeout.unwrap_or(Duration::MAX);
+            let request = Request::from_parts(head.clone(), body);
+            let sent = tokio::select! {
+                biased;
+                sent = forward_kept(request, &replay, &upstream) => sent.map_err(Failure::Forward),
+                () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
             };
-            let sent = sent.map_or(Err(Failure::TimedOut), |sent| {
-                sent.map_err(Failure::Forward)
-            });
             attempt.outcome = match &sent {
                 Ok(response) => Outcome::of(response),
                 Err(_) if replay.has_failed() => Outcome::Abandoned,
+                Err(Failure::TimedOut) if replay.waits_for_client() => Outcome::Abandoned,
                 Err(_) => Outcome::Failed,
             };
             drop(attempt);
@@ -251,7 +239,8 @@ impl Forwarder {
                 Err(Failure::TimedOut) => Ended::TimedOut,
                 Err(_) => Ended::Broken,
             };
-            let Some(wait) = retries.after(ended, rand::random()) else {
+            let wait = retries.after(ended, rand::random());
+            let Some(wait) = wait.filter(|_| !left().is_zero()) else {
                 return sent;
             };
             if !replay.is_whole() || !balancer.with(|all| all.take_retry(now())) {
@@ -262,7 +251,7 @@ impl Forwarder {
             tried.push(address);
             body = replay.body();
             drop(sent);
-            sleep(wait).await;
+            sleep(wait.min(left())).await;
         }
         if let Some(backend) = self.denied(&plan.destination) {
             *chosen = Some(backend);

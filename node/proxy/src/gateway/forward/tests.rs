@@ -273,6 +273,7 @@ async fn timeouts_end_a_try_or_the_request_and_grpc_clients_get_their_own_codes(
     );
     for rule in [
         json!({"timeoutMs": 20}),
+        json!({"timeoutMs": 0, "idleTimeoutMs": 20}),
         json!({"timeoutMs": 0, "backendTimeoutMs": 20, "retry": {}}),
         json!({"timeoutMs": 20, "backendTimeoutMs": 1, "retry": {"backoffMs": 3_600_000}}),
     ] {

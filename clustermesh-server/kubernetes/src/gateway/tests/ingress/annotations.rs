@@ -155,7 +155,8 @@ fn the_settings_of_a_chart_become_fields_and_only_the_unknown_ones_an_event() {
         rule["access"],
         json!({"bodyBytesMax": 50 << 20, "limits": limits})
     );
-    assert_eq!(rule["timeoutMs"], 3_600_000);
+    assert_eq!(rule["idleTimeoutMs"], 3_600_000);
+    assert_eq!(rule["timeoutMs"], 0);
     assert_eq!(
         rule["requestHeaders"],
         json!({"set": {"host": "web.internal:8443"}})

@@ -182,3 +182,42 @@ async fn no_request_is_lost_to_a_short_keep_alive() {
         }
     }
 }
+
+#[tokio::test]
+async fn only_a_total_timeout_ends_a_steady_upload() {
+    for (rule, pause_seconds, expected) in [
+        (json!({}), 200, 200_u16),
+        (json!({}), 400, 504),
+        (json!({"idleTimeoutMs": 500_000}), 400, 200),
+        (json!({"timeoutMs": 500_000}), 200, 504),
+    ] {
+        let gateway = Gateway::new();
+        let (progress, mut pieces) = mpsc::unbounded_channel();
+        let read = move |mut request: Request<Body>| {
+            let progress = progress.clone();
+            async move {
+                while let Some(Ok(_)) = request.body_mut().frame().await {
+                    let _ = progress.send(());
+                }
+                answer(StatusCode::OK, "")
+            }
+        };
+        gateway.service("web", &[gateway.backend(None, read).await]);
+        gateway.route(rule.clone());
+        let (rest, body) = stream("x");
+        let upload = tokio::spawn(async move {
+            for _ in 0..4 {
+                pieces.recv().await;
+                tokio::time::pause();
+                tokio::time::sleep(Duration::from_secs(pause_seconds)).await;
+                tokio::time::resume();
+                let _ = rest.send(Frame::data("x".into()));
+            }
+        });
+        assert_eq!(gateway.send(&[], body).await.status(), expected, "{rule}");
+        upload.abort();
+        if expected == 504 {
+            tokio::time::resume();
+        }
+    }
+}
