@@ -28,7 +28,7 @@ use tracing::debug;
 use super::lease::Leases;
 use super::linger::Lingering;
 use super::tap::{Findings, Tap};
-use super::{Body, HEAD_BYTES_MAX, answer, stall, streamed};
+use super::{Body, HEAD_BYTES_MAX, answer, stall};
 use crate::telemetry::Fault;
 
 /// Time for the head of a request. It is also how long an HTTP/1 connection may stay unused.
@@ -111,10 +111,10 @@ where
             client.findings.is_off.store(true, Ordering::Relaxed);
             client.speaks_http2.notify_one();
         }
-        let mut request = match is_http2 {
-            true => request.map(|body| Lingering(Some(body)).boxed_unsync()),
-            false => request.map(streamed),
-        };
+        let http1 = (!is_http2).then(|| Arc::clone(&client.findings));
+        let mut request = request
+            .map(Some)
+            .map(|body| Lingering { body, http1 }.boxed_unsync());
         if is_http2 {
             request.extensions_mut().insert(leases.clone());
         }

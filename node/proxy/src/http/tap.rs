@@ -1,4 +1,4 @@
-//! Shows the heads of an HTTP/1 connection to a [`Framing`].
+//! Shows the heads of an HTTP/1 connection to a [`Framing`], and delays its close for an unread body.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,12 +9,16 @@ use std::task::{Context, Poll, ready};
 use clustermesh_proxy_core::framing::Framing;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::linger::Closing;
+
 #[derive(Default)]
 pub(super) struct Findings {
     /// The last head has both `Content-Length` and `Transfer-Encoding`.
     pub conflicts: AtomicBool,
     /// No more heads of HTTP/1 follow.
     pub is_off: AtomicBool,
+    /// The body of a request was dropped before its end.
+    pub has_unread: AtomicBool,
 }
 
 pub(super) struct Tap<I> {
@@ -23,6 +27,7 @@ pub(super) struct Tap<I> {
     /// Without pipelining, the bytes after a response begin the next head.
     has_written: bool,
     findings: Arc<Findings>,
+    closing: Option<Closing>,
 }
 
 impl<I> Tap<I> {
@@ -32,6 +37,7 @@ impl<I> Tap<I> {
             framing: Framing::default(),
             has_written: false,
             findings,
+            closing: None,
         }
     }
 }
@@ -56,7 +62,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for Tap<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Tap<I> {
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Tap<I> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -82,7 +88,15 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Tap<I> {
         Pin::new(&mut self.io).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(context)
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.closing.is_none() {
+            ready!(Pin::new(&mut this.io).poll_shutdown(context))?;
+            if !this.findings.has_unread.load(Ordering::Relaxed) {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        let closing = this.closing.get_or_insert_with(Closing::begin);
+        closing.poll(&mut this.io, context).map(Ok)
     }
 }

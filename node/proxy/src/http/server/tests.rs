@@ -196,3 +196,17 @@ async fn a_drain_with_a_successor_closes_an_http1_connection_only_after_a_respon
         assert_eq!(rest(client).await, b"");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_client_may_finish_its_upload_but_not_for_ever() {
+    let (mut client, _trigger, _) = connect();
+    let head = "POST / HTTP/1.1\r\nHost: a\r\nHost: b\r\nContent-Length: 9000000\r\n\r\n";
+    client.write_all(head.as_bytes()).await.unwrap();
+    client.write_all(&vec![0; 4 << 20]).await.unwrap();
+    let begun = Instant::now();
+    while client.write_all(b"a").await.is_ok() {
+        assert!(begun.elapsed() <= HEAD_WITHIN);
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert!(rest(client).await.starts_with(b"HTTP/1.1 400"));
+}
