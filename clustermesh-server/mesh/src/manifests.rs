@@ -163,6 +163,20 @@ pub fn plan_apply(
     manifests: &[Bytes],
     now_unix_ms: i64,
 ) -> Result<Plan<Vec<ObjectOutcome>>, Vec<ApplyError>> {
+    let read = manifests.iter().map(|json| Manifest::from_json(json));
+    plan_apply_parsed(reader, settings, read, now_unix_ms)
+}
+
+/// [`plan_apply`] for the results of [`Manifest::from_json`].
+///
+/// # Errors
+/// As [`plan_apply`].
+pub fn plan_apply_parsed(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    manifests: impl ExactSizeIterator<Item = Result<Manifest, ManifestError>>,
+    now_unix_ms: i64,
+) -> Result<Plan<Vec<ObjectOutcome>>, Vec<ApplyError>> {
     check_count(manifests.len())?;
     let mut draft = Draft::new(reader);
     let (mut outcomes, mut errors, mut seen) = (
@@ -170,8 +184,8 @@ pub fn plan_apply(
         Vec::new(),
         BTreeSet::new(),
     );
-    for (index, json) in manifests.iter().enumerate() {
-        let manifest = match Manifest::from_json(json) {
+    for (index, parsed) in manifests.enumerate() {
+        let manifest = match parsed {
             Ok(manifest) => manifest,
             Err(source) => {
                 errors.push(ApplyError::Manifest { index, source });

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
+use clustermesh_api::manifest::Manifest;
 use clustermesh_api::v1::mesh_server::Mesh;
 use clustermesh_api::v1::{
     ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, MeshStatusRequest,
@@ -15,7 +17,7 @@ use clustermesh_api::v1::{
 };
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::manifests::{ApplyError, plan_apply, plan_delete_step};
+use clustermesh_mesh::manifests::{ApplyError, plan_apply_parsed, plan_delete_step};
 use clustermesh_mesh::policy_agents::{check_agents, check_reports};
 use clustermesh_mesh::{ClusterSettings, Reader, Txn};
 use clustermesh_process::Drain;
@@ -103,6 +105,19 @@ impl Mesh for MeshService {
             dry_run,
         } = request.into_inner();
         let manifests: Vec<Bytes> = manifests_json;
+        if manifests.len() > MAX_MANIFESTS_PER_APPLY {
+            return Err(Status::invalid_argument(
+                ApplyError::TooMany(manifests.len()).to_string(),
+            ));
+        }
+        // Validation compiles regular expressions. In the planner's task, the claims of new pods would wait for that.
+        let validation = tokio::task::spawn_blocking(move || {
+            let valid = manifests.iter().map(|json| Manifest::from_json(json).ok());
+            (Vec::from_iter(valid), manifests)
+        });
+        let (valid, manifests) = validation
+            .await
+            .map_err(|error| Status::internal(format!("cannot validate the manifests: {error}")))?;
         let settings = Arc::clone(&self.shared.settings);
         let behind = self.shared.registry.behind();
         let registry = self.shared.registry.clone();
@@ -115,7 +130,11 @@ impl Mesh for MeshService {
                     let report = registry.report(node)?;
                     report.reported.map(|_| report.missing())
                 })?;
-                plan_apply(reader, &settings, &manifests, now)
+                // A plan may be repeated, and errors cannot be cloned.
+                let parsed = valid.iter().zip(&manifests).map(|(valid, json)| {
+                    valid.clone().map_or_else(|| Manifest::from_json(json), Ok)
+                });
+                plan_apply_parsed(reader, &settings, parsed, now)
                     .map(|plan| if dry_run { without_writes(plan) } else { plan })
             })
             .await
