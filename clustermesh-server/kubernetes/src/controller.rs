@@ -1,4 +1,6 @@
 //! The controller: follows what Kubernetes has. Of several, one does it.
+//!
+//! The main thread keeps the Lease. The leader has a thread for pods, Services and policies, one for MCS-API, and one for gateways.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,7 +13,8 @@ use clustermesh_ca::{Profile, Subject};
 use clustermesh_client::TlsPaths;
 use clustermesh_cloud::{Cloud, Environment};
 use clustermesh_process::{
-    AdminPages, AdminServer, Drain, DrainEnd, LastFault, Startup, TaskGroup, Tasks, shutdown_signal,
+    AdminPages, AdminServer, Drain, DrainEnd, LastFault, ReadyToken, Startup, TaskGroup, Tasks,
+    shutdown_signal,
 };
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -34,6 +37,7 @@ use crate::gateway::{self, Exposure};
 use crate::lease::Leadership;
 use crate::objects::{Objects, Seen, Watched};
 use crate::setup::replace;
+use crate::threads;
 use crate::translate::Served;
 use crate::watch::{Followed, Object, follow_kind};
 use crate::writer::{Change, Metrics, Store, Writer};
@@ -122,14 +126,13 @@ pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<
     let work = async {
         loop {
             leadership.acquire(|| drop(found.take())).await;
-            let lead = lead(
-                &client,
-                &args,
-                metrics.clone(),
-                cloud.clone(),
-                &startup,
-                drain,
-            );
+            let (args, metrics, cloud) = (args.clone(), metrics.clone(), cloud.clone());
+            let process = Tasks::clone(drain);
+            let ready = startup.token("the first complete comparison");
+            let lead = threads::run("pods", move || async move {
+                let client = Client::try_default().await?;
+                lead(&client, &args, metrics, cloud, ready, &process).await
+            });
             tokio::select! {
                 ended = lead => return ended,
                 // Everything is read again when this controller leads again.
@@ -168,10 +171,9 @@ async fn lead(
     args: &ControllerArgs,
     metrics: Metrics,
     cloud: Option<(Arc<Cloud>, Ranges, CloudMetrics)>,
-    startup: &Startup,
+    ready: ReadyToken,
     process: &Tasks,
 ) -> Result<()> {
-    let ready = startup.token("the first complete comparison");
     let mut tasks = process.group();
     let pair = authority(client, &args.namespace).await;
     let tls = TlsPaths {
@@ -188,13 +190,10 @@ async fn lead(
     let store = Store::find(client.clone(), args.cluster.clone(), args.port, tls).await?;
     let (changes, queue) = mpsc::channel(QUEUE);
     let (cluster, objects) = (args.cluster.clone(), changes.clone());
-    let exports = crate::multicluster::run(
-        client.clone(),
-        store.clone(),
-        cluster,
-        objects,
-        process.clone(),
-    );
+    let supervisor = process.clone();
+    let exports = on_own_thread("exports", store.clone(), move |client, store| {
+        crate::multicluster::run(client, store, cluster, objects, supervisor)
+    });
     tasks.spawn("exports", exports);
     let dns = crate::multicluster::dns::Keeper {
         client: client.clone(),
@@ -238,14 +237,10 @@ async fn lead(
     }
     if let Some(exposure) = args.gateways {
         let (namespace, objects) = (args.namespace.clone(), changes.clone());
-        let gateways = gateway::run(
-            client.clone(),
-            store.clone(),
-            namespace,
-            exposure,
-            objects,
-            process.clone(),
-        );
+        let supervisor = process.clone();
+        let gateways = on_own_thread("gateways", store.clone(), move |client, store| {
+            gateway::run(client, store, namespace, exposure, objects, supervisor)
+        });
         tasks.spawn("gateways", gateways);
     } else {
         // This deletes what an earlier setting has left, private keys included. The queue is still empty.
@@ -301,6 +296,21 @@ async fn lead(
     tasks.spawn("bgp-passwords", passwords);
     writer.run(queue, ready).await;
     Ok(())
+}
+
+/// Runs a translator with its own thread, and its own connections to the API server and the store.
+async fn on_own_thread<F: Future<Output = ()>>(
+    name: &'static str,
+    store: Store,
+    work: impl FnOnce(Client, Store) -> F + Send + 'static,
+) -> Result<()> {
+    let connected = move || async move {
+        let client = Client::try_default().await?;
+        let store = store.reconnect(client.clone())?;
+        work(client, store).await;
+        anyhow::Ok(())
+    };
+    threads::run(name, connected).await
 }
 
 /// The cluster's CA, which the server's pod makes.

@@ -35,6 +35,7 @@ pub mod objects;
 pub mod peers;
 pub mod program;
 pub mod setup;
+mod threads;
 pub mod translate;
 pub mod upkeep;
 pub mod watch;

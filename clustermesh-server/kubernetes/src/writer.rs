@@ -100,6 +100,15 @@ impl Store {
         })
     }
 
+    /// The same server by a new connection.
+    pub(crate) fn reconnect(self, kubernetes: Client) -> Result<Self, ClientError> {
+        Ok(Self {
+            kubernetes,
+            client: client(&self.endpoints, &self.tls)?,
+            ..self
+        })
+    }
+
     /// The connection to it.
     pub(crate) fn client(&self) -> &clustermesh_client::Client {
         &self.client

@@ -11,7 +11,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::Resource;
 
-use super::api::{Condition, ImportStatus, ServiceExport, ServiceImport, address_name};
+use super::api::{
+    ADDRESS_PREFIX, Condition, ImportStatus, ServiceExport, ServiceImport, address_name,
+};
 use super::conditions::{CONFLICT, READY, VALID, condition, ready, stamp};
 use super::import;
 use super::merge::{Exported, Merged, merge};
@@ -173,6 +175,23 @@ impl State {
             cluster,
             ..Self::default()
         }
+    }
+
+    /// Takes what the watch of Services has seen. Returns whether the plan may depend on it.
+    pub fn see_service(&mut self, seen: Seen<Service>) -> bool {
+        let is_used = match &seen {
+            Seen::Changed(service) | Seen::Gone(service) => {
+                let name = name_of(&service.metadata);
+                name.1.starts_with(ADDRESS_PREFIX)
+                    || self
+                        .exports
+                        .as_ref()
+                        .is_some_and(|all| all.contains_key(&name))
+            }
+            Seen::All(_) | Seen::Hidden => true,
+        };
+        learn(&mut self.services, seen);
+        is_used
     }
 
     /// Takes the API server's refusal of a write. Returns true if it names fields that the next plan will leave out.

@@ -1,4 +1,4 @@
-//! Follows the API's objects and does what the plan says. It has watches of its own, so that no pod waits for it.
+//! Follows the API's objects and does what the plan says. It has a thread and watches of its own, so that no pod waits for it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -113,7 +113,11 @@ async fn serve(
 ) {
     let (changes, mut queue) = mpsc::channel(QUEUE);
     watch::<Namespace>(&mut tasks, client, &changes, |state| &mut state.namespaces);
-    watch::<Service>(&mut tasks, client, &changes, |state| &mut state.services);
+    let (seen, mut services) = mpsc::channel(QUEUE);
+    tasks.spawn_finite(
+        "exports-watch",
+        follow(Api::<Service>::all(client.clone()), None, seen),
+    );
     watch_for_both::<ServiceExport>(&mut tasks, client, (&changes, objects), |state| {
         &mut state.exports
     });
@@ -133,6 +137,9 @@ async fn serve(
                 Some(change) => change(&mut state),
                 None => return,
             },
+            Some(seen) = services.recv() => if !state.see_service(seen) {
+                continue;
+            },
             _ = look.tick() => {
                 if matches!(is_installed(client).await, Ok(false)) {
                     return;
@@ -144,6 +151,9 @@ async fn serve(
         sleep(GROUP_PAUSE).await;
         while let Ok(change) = queue.try_recv() {
             change(&mut state);
+        }
+        while let Ok(seen) = services.try_recv() {
+            state.see_service(seen);
         }
         if slices_known.is_none_or(|since| since.elapsed() >= SLICES_INTERVAL)
             && let Ok(slices) = list_slices(client).await

@@ -381,3 +381,15 @@ fn nothing_is_planned_before_everything_was_listed() {
     learn(&mut state.services, Seen::All(Vec::new()));
     assert_eq!(state.plan(&now).len(), 1);
 }
+
+#[test]
+fn only_services_of_exports_and_imports_cause_a_plan() {
+    let mut state = east(Vec::new(), vec![export()]);
+    for (name, is_used) in [("cart", true), ("clusterset-web", true), ("web", false)] {
+        let mut service = cart(json!({}));
+        service.metadata.name = Some(name.to_owned());
+        assert_eq!(state.see_service(Seen::Gone(service.clone())), is_used);
+        assert_eq!(state.see_service(Seen::Changed(service)), is_used);
+    }
+    assert_eq!(state.services.unwrap().len(), 3, "an export may follow");
+}
