@@ -91,7 +91,8 @@ pub async fn checks(global: &GlobalArgs, args: &TroubleshootArgs) -> Result<Vec<
         {
             checks.push(mesh::no_such_peer("--server-config", peer));
         }
-        for peer in wanted {
+        // Only the server can reach a peer that dials in.
+        for peer in wanted.into_iter().filter(|of| !of.endpoints.is_empty()) {
             checks.extend(to_peer(file, peer).await);
         }
     }

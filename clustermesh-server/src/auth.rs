@@ -44,6 +44,7 @@ pub struct Caller {
     key_sha256: Option<String>,
     /// The server has issued the certificate to a machine.
     is_machine: bool,
+    is_replica: bool,
     /// Address that the connection comes from.
     address: Option<IpAddr>,
 }
@@ -148,6 +149,8 @@ impl Caller {
             common_name: Some(identity.common_name.clone()),
             key_sha256: None,
             is_machine: false,
+            is_replica: identity.organisation == Organisation::Server
+                && cluster == Some(identity.cluster.as_str()),
             address: None,
         }
     }
@@ -163,6 +166,7 @@ impl Caller {
             common_name: None,
             key_sha256: None,
             is_machine: false,
+            is_replica: false,
             address: None,
         }
     }
@@ -182,6 +186,7 @@ impl Caller {
             common_name: None,
             key_sha256: None,
             is_machine: false,
+            is_replica: false,
             address: None,
         }
     }
@@ -211,6 +216,12 @@ impl Caller {
             Role::Peer { cluster } => Some(cluster),
             _ => None,
         }
+    }
+
+    /// Whether it is a server of this cluster.
+    #[must_use]
+    pub const fn is_replica(&self) -> bool {
+        self.is_replica
     }
 
     /// The same, by a certificate with this public key (SHA-256, hex).

@@ -144,7 +144,7 @@ pub struct TlsConfig {
 pub struct PeerConfig {
     /// The peer's cluster name.
     pub name: String,
-    /// `host:port` or `https://host:port`, tried in turn.
+    /// `host:port` or `https://host:port`, tried in turn. Empty: the peer dials in, which needs `relay` and `server_name`.
     pub endpoints: Vec<String>,
     /// The peer's server moves between its Kubernetes nodes. If no endpoint answers, it is looked for on those.
     #[serde(default)]
@@ -532,7 +532,14 @@ impl Config {
             if !names.insert(peer.name.as_str()) {
                 return Err((key("name"), format!("{:?} is listed twice", peer.name)));
             }
-            if peer.endpoints.is_empty() || peer.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
+            let dials_in = peer.relay && peer.server_name.is_some() && !peer.search_nodes;
+            if peer.endpoints.is_empty() && !dials_in {
+                return Err(fault(
+                    &key("endpoints"),
+                    "give a host:port. A peer that dials in needs `relay = true` and `server_name`, and no `search_nodes`",
+                ));
+            }
+            if peer.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
                 return Err((
                     key("endpoints"),
                     format!("give 1 to {MAX_ENDPOINTS_PER_PEER} host:port"),

@@ -23,7 +23,7 @@ impl ReadingPeers {
     /// # Errors
     /// It is a cluster that is not listed. The text has the remedy.
     pub fn check(&self, caller: &Caller) -> Result<(), String> {
-        let Some(peer) = caller.peer() else {
+        let Some(peer) = caller.peer().filter(|_| !caller.is_replica()) else {
             return Ok(());
         };
         match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {

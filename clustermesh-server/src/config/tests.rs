@@ -99,6 +99,12 @@ fn impossible_values_are_refused_with_their_key() {
             "cluster.node_mask_size_v4",
         ),
         ("192.0.2.2:2379", "192.0.2.2", "peers[0].endpoints"),
+        ("[\"192.0.2.2:2379\"]", "[]", "peers[0].endpoints"),
+        (
+            "[\"192.0.2.2:2379\"]",
+            "[]\nrelay = true",
+            "peers[0].endpoints",
+        ),
         ("key = \"remote.key\"", "", "peers[0].cert"),
         (
             "[cluster]",

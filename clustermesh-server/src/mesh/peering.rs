@@ -6,8 +6,10 @@ mod history;
 mod link;
 mod listing;
 mod moved;
+mod offer;
 mod own_nodes;
 mod refusals;
+mod reverse;
 mod status;
 mod switch;
 mod sync;
@@ -15,6 +17,7 @@ mod timing;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +36,7 @@ use crate::mesh::reader::StateReader;
 use crate::metrics::{ClusterLabels, PeeringMetrics};
 use crate::store::Store;
 
+pub use reverse::ReverseTunnelService;
 pub use status::PeerStatuses;
 
 /// Pause before the copy of a peer that is not configured any more is removed again after a failure.
@@ -58,6 +62,8 @@ struct Shared {
     quota: CopyQuota,
     terms: Mutex<Arc<Terms>>,
     statuses: PeerStatuses,
+    offers: Arc<reverse::Offers>,
+    listen_client: SocketAddr,
     metrics: PeeringMetrics,
 }
 
@@ -92,13 +98,14 @@ impl Shared {
         peer: &PeerConfig,
     ) -> Result<link::Link, ClientError> {
         let client = client_config(config, peer);
-        self.statuses.add(peer, &client)?;
+        self.statuses.add(peer, &client, self.offers.route(peer))?;
         link::Link::new(Arc::clone(self), peer, client)
     }
 
     /// Frees the id and the ranges of a former peer. Every replica does that, because each may lead later.
     fn release(&self, name: &str) {
         self.statuses.remove(name);
+        self.offers.forget(name);
         self.owners.lock().release_cluster(name);
         self.ids.lock().retain(|_, holder| holder != name);
         let labels = ClusterLabels {
@@ -132,6 +139,8 @@ impl Peering {
             },
             terms: Mutex::new(Terms::of(config, settings)),
             statuses: statuses.clone(),
+            offers: reverse::Offers::new(store.clone(), config.server_tls_paths()),
+            listen_client: config.listen_client,
             metrics: metrics.clone(),
         });
         let mut links = Vec::new();
@@ -139,6 +148,20 @@ impl Peering {
             links.push((peer.clone(), shared.link(config, peer)?));
         }
         Ok(Self { shared, links })
+    }
+
+    /// The service for peers that can only dial out.
+    #[must_use]
+    pub fn reverse_tunnels(
+        &self,
+        current: watch::Receiver<Arc<Config>>,
+        drain: Drain,
+    ) -> ReverseTunnelService {
+        ReverseTunnelService {
+            offers: Arc::clone(&self.shared.offers),
+            current,
+            drain,
+        }
     }
 
     /// Copies until the drain begins, and follows the peers of `current`. Links of unchanged peers are not touched.
@@ -156,6 +179,13 @@ impl Peering {
             forgetting.spawn_finite("former-peers", forget);
             for (peer, link) in links.drain(..) {
                 let mut group = drain.group();
+                if peer.relay && !peer.endpoints.is_empty() {
+                    let (name, client) = (peer.name.clone(), link.client.clone());
+                    group.spawn(
+                        "reverse-tunnels",
+                        offer::keep(name, client, shared.listen_client),
+                    );
+                }
                 group.spawn("peer-link", link.run());
                 running.push((peer, group));
             }
@@ -239,7 +269,10 @@ pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig 
         None => format!("https://{endpoint}"),
     };
     ClientConfig {
-        endpoints: peer.endpoints.iter().map(url).collect(),
+        endpoints: match peer.endpoints.as_slice() {
+            [] => vec![reverse::ENDPOINT.to_owned()],
+            listed => listed.iter().map(url).collect(),
+        },
         tls: Some(config.peer_tls_paths(peer)),
         server_name: peer.server_name.clone(),
     }

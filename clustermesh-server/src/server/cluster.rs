@@ -9,6 +9,7 @@ use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
 use clustermesh_api::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
+use clustermesh_api::v1::reverse_tunnel_server::ReverseTunnelServer;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::allocate::Start;
@@ -144,6 +145,10 @@ pub(super) async fn start(
         &parts.gossip.peers,
         &metrics.peering,
     )?;
+    let tunnels = peering.reverse_tunnels(parts.current.clone(), drain.clone());
+    routes.add_service(
+        ReverseTunnelServer::new(tunnels).max_decoding_message_size(2 * MESSAGE_BYTES_MAX),
+    );
     tasks.spawn("peering", peering.run(parts.current.clone(), drain.clone()));
     tasks.spawn("own-overlaps", tell_overlaps(store.clone(), parts));
     Ok(enrolment_address)

@@ -8,6 +8,7 @@ mod reborn;
 mod relay;
 mod reload;
 mod replicas;
+mod reverse;
 mod views;
 
 use clustermesh_api::etcd::rpc::kv_client::KvClient;

@@ -269,6 +269,11 @@ impl Cluster {
         self.peers.push((name.to_owned(), ports.collect()));
     }
 
+    /// A peer at these ports. Without any, it dials in.
+    pub fn add_peer_at(&mut self, name: &str, ports: &[u16]) {
+        self.peers.push((name.to_owned(), ports.to_vec()));
+    }
+
     pub fn forget_peers(&mut self) {
         self.peers.clear();
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::peer_status::State;
-use clustermesh_client::{Client, ClientConfig, ClientError};
+use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use clustermesh_mesh::peering::PeerCopyState;
 use clustermesh_process::Backoff;
 use tokio::time::Instant;
@@ -58,7 +58,9 @@ impl Warnings {
 pub(super) struct Link {
     shared: Arc<Shared>,
     name: String,
-    client: ClientConfig,
+    pub(super) client: ClientConfig,
+    /// `Some` if the peer can only dial out.
+    route: Option<Arc<dyn Route>>,
     /// `Some` if the peer's server moves between its nodes.
     search: Option<Search>,
     /// Kept over reconnections; lost with leadership.
@@ -77,6 +79,7 @@ impl Link {
         // Made anew for each connection; here only to find mistakes at start.
         Client::new(&client)?;
         Ok(Self {
+            route: shared.offers.route(peer),
             shared,
             name: peer.name.clone(),
             search: peer.search_nodes.then(Search::default),
@@ -174,7 +177,7 @@ impl Link {
                     .connect(&self.shared.store, &self.name, &self.client, caller)
                     .await?
             }
-            None => Client::connect(&self.client).await?,
+            None => Client::connect_through(&self.client, self.route.clone()).await?,
         };
         self.shared.statuses.connected(&self.name, client.clone());
         let mut sync = CopySession::begin(

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_api::v1::{PeerStatus, SourceRevision};
-use clustermesh_client::{Client, ClientConfig, ClientError};
+use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -72,13 +72,14 @@ impl Inner {
             .and_then(|told| told.peers.get(name));
         heard.cloned().unwrap_or_else(|| PeerStatus {
             last_error: NOT_TOLD.to_owned(),
-            ..begun(name)
+            ..begun(name, peer.status.relay)
         })
     }
 }
 
-fn begun(peer: &str) -> PeerStatus {
+fn begun(peer: &str, relay: bool) -> PeerStatus {
     PeerStatus {
+        relay,
         cluster: peer.to_owned(),
         state: State::Connecting.into(),
         refused_incomplete: true,
@@ -91,13 +92,18 @@ impl PeerStatuses {
     ///
     /// # Errors
     /// The configuration cannot be used.
-    pub(super) fn add(&self, peer: &PeerConfig, config: &ClientConfig) -> Result<(), ClientError> {
+    pub(super) fn add(
+        &self,
+        peer: &PeerConfig,
+        config: &ClientConfig,
+        route: Option<Arc<dyn Route>>,
+    ) -> Result<(), ClientError> {
         let known = Peer {
             linked: None,
-            asked: Client::new(config)?,
+            asked: Client::new_through(config, route)?,
             moving: peer.search_nodes.then(|| config.clone()),
             caller: None,
-            status: begun(&peer.name),
+            status: begun(&peer.name, peer.relay),
         };
         self.inner.lock().peers.insert(peer.name.clone(), known);
         Ok(())
@@ -198,7 +204,7 @@ impl PeerStatuses {
             peer.linked = None;
             peer.status = PeerStatus {
                 reconnects: peer.status.reconnects,
-                ..begun(name)
+                ..begun(name, peer.status.relay)
             };
         }
     }

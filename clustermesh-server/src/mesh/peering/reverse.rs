@@ -1,0 +1,251 @@
+//! `clustermesh.v1.ReverseTunnel`: connections to a peer that can only dial out.
+//!
+//! That peer keeps a few calls waiting here (`offer.rs`), and each becomes one connection to its client port. The usual mutual
+//! TLS runs inside, so a tunnel grants nothing. A load balancer may send all those calls to one replica, but the leader
+//! copies, and every replica asks for revisions. So replicas take offers from each other.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use clustermesh_api::v1::TunnelData;
+use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
+use clustermesh_api::v1::reverse_tunnel_server::ReverseTunnel;
+use clustermesh_client::tunnel::{MESSAGE_BYTES_MAX, QUEUE_MESSAGES, copy};
+use clustermesh_client::{Client, ClientConfig, Opening, Route, TlsPaths, Transport};
+use clustermesh_process::Drain;
+use futures_util::future::select_ok;
+use parking_lot::Mutex;
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use crate::auth::Caller;
+use crate::config::{Config, PeerConfig};
+use crate::store::Store;
+
+/// Stands for the endpoint of such a peer, in messages.
+pub(super) const ENDPOINT: &str = "https://reverse-tunnel:0";
+/// Waiting offers of one peer: those of five replicas, and of their earlier connections.
+const OFFERS_PER_PEER_MAX: usize = 128;
+/// A waiting offer checks this often whether it may stay.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PEER_METADATA: &str = "clustermesh-peer";
+const NO_OFFER: &str = "the peer has not dialled in; it needs `relay = true`, and an endpoint that leads to this server";
+
+type Messages = ReceiverStream<Result<TunnelData, Status>>;
+
+/// The offers that wait at this replica.
+#[derive(Debug)]
+pub(super) struct Offers {
+    store: Store,
+    tls: TlsPaths,
+    waiting: Mutex<BTreeMap<String, Vec<oneshot::Sender<DuplexStream>>>>,
+    /// The other replicas, by their client URLs.
+    replicas: Mutex<BTreeMap<Vec<String>, Client>>,
+}
+
+impl Offers {
+    pub(super) fn new(store: Store, tls: TlsPaths) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            tls,
+            waiting: Mutex::default(),
+            replicas: Mutex::default(),
+        })
+    }
+
+    /// The route to a peer without endpoints.
+    pub(super) fn route(self: &Arc<Self>, peer: &PeerConfig) -> Option<Arc<dyn Route>> {
+        if !peer.endpoints.is_empty() {
+            return None;
+        }
+        Some(Arc::new(Reverse {
+            offers: Arc::downgrade(self),
+            peer: peer.name.clone(),
+        }))
+    }
+
+    pub(super) fn forget(&self, peer: &str) {
+        self.waiting.lock().remove(peer);
+    }
+
+    fn add(&self, peer: &str) -> Result<oneshot::Receiver<DuplexStream>, Status> {
+        let mut waiting = self.waiting.lock();
+        let offers = waiting.entry(peer.to_owned()).or_default();
+        offers.retain(|offer| !offer.is_closed());
+        if offers.len() >= OFFERS_PER_PEER_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "{OFFERS_PER_PEER_MAX} reverse tunnels of {peer} are waiting, which is the limit"
+            )));
+        }
+        let (offer, taken) = oneshot::channel();
+        offers.push(offer);
+        Ok(taken)
+    }
+
+    fn take_here(&self, peer: &str) -> Option<DuplexStream> {
+        let mut waiting = self.waiting.lock();
+        let offers = waiting.get_mut(peer)?;
+        while !offers.is_empty() {
+            // In any fixed order, one broken replica of the peer could get many attempts in a row.
+            let offer = offers.swap_remove(rand::random_range(0..offers.len()));
+            let (near, far) = duplex(MESSAGE_BYTES_MAX);
+            if offer.send(far).is_ok() {
+                return Some(near);
+            }
+        }
+        None
+    }
+
+    fn other_replicas(&self) -> Vec<Client> {
+        let members = self.store.replica().status().members;
+        let mut clients = self.replicas.lock();
+        let mut before = std::mem::take(&mut *clients);
+        for member in members {
+            if member.id == self.store.member_id() {
+                continue;
+            }
+            let config = ClientConfig {
+                endpoints: member.node.client_urls,
+                tls: Some(self.tls.clone()),
+                server_name: None,
+            };
+            let known = before.remove(&config.endpoints);
+            // A member that has never started has no URLs.
+            if let Some(client) = known.or_else(|| Client::new(&config).ok()) {
+                clients.insert(config.endpoints, client);
+            }
+        }
+        clients.values().cloned().collect()
+    }
+
+    async fn take_anywhere(&self, peer: &str) -> io::Result<DuplexStream> {
+        if let Some(stream) = self.take_here(peer) {
+            return Ok(stream);
+        }
+        let mut attempts = Vec::new();
+        for replica in self.other_replicas() {
+            attempts.push(Box::pin(take_from(replica, peer.to_owned())));
+        }
+        if attempts.is_empty() {
+            return Err(io::Error::other(NO_OFFER));
+        }
+        match select_ok(attempts).await {
+            Ok((stream, _)) => Ok(stream),
+            Err(status) if status.code() == Code::NotFound => Err(io::Error::other(NO_OFFER)),
+            Err(status) => Err(io::Error::other(format!(
+                "{NO_OFFER}. Another replica could not be asked: {}",
+                status.message()
+            ))),
+        }
+    }
+}
+
+async fn take_from(replica: Client, peer: String) -> Result<DuplexStream, Status> {
+    let (outgoing, queued) = mpsc::channel(QUEUE_MESSAGES);
+    let mut request = Request::new(ReceiverStream::<TunnelData>::new(queued));
+    let name = peer.parse().map_err(|_| Status::internal("peer name"))?;
+    request.metadata_mut().insert(PEER_METADATA, name);
+    let mut client = ReverseTunnelClient::new(replica.channel());
+    let incoming = client.take(request).await?.into_inner();
+    let (near, far) = duplex(MESSAGE_BYTES_MAX);
+    tokio::spawn(copy(far, incoming, outgoing, |data| data));
+    Ok(near)
+}
+
+#[derive(Debug)]
+struct Reverse {
+    /// The store holds the peers' clients through its gossip handler, so a strong reference would be a cycle.
+    offers: Weak<Offers>,
+    peer: String,
+}
+
+impl Route for Reverse {
+    fn open<'a>(&'a self, _: &'a str, _: u16) -> Opening<'a> {
+        Box::pin(async move {
+            let offers = self.offers.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+            let stream: Box<dyn Transport> = Box::new(offers.take_anywhere(&self.peer).await?);
+            Ok(stream)
+        })
+    }
+}
+
+/// The service.
+#[derive(Debug)]
+pub struct ReverseTunnelService {
+    pub(super) offers: Arc<Offers>,
+    pub(super) current: watch::Receiver<Arc<Config>>,
+    pub(super) drain: Drain,
+}
+
+impl ReverseTunnelService {
+    fn check(&self, name: &str) -> Result<(), Status> {
+        let config = Arc::clone(&self.current.borrow());
+        if !config.peers.iter().any(|of| of.name == name && of.relay) {
+            return Err(Status::permission_denied(format!(
+                "cluster {name} needs `relay = true` in [[peers]] of both servers"
+            )));
+        }
+        // The other replicas may be unable to take offers from this one, so the peer must dial again.
+        self.offers.store.check_leader()
+    }
+
+    fn carry(&self, stream: DuplexStream, incoming: Streaming<TunnelData>) -> Response<Messages> {
+        let (outgoing, queued) = mpsc::channel(QUEUE_MESSAGES);
+        let drain = self.drain.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = copy(stream, incoming, outgoing, Ok) => {}
+                () = drain.draining() => {}
+            }
+        });
+        Response::new(ReceiverStream::new(queued))
+    }
+}
+
+#[tonic::async_trait]
+impl ReverseTunnel for ReverseTunnelService {
+    type OfferStream = Messages;
+    type TakeStream = Messages;
+
+    async fn offer(
+        &self,
+        request: Request<Streaming<TunnelData>>,
+    ) -> Result<Response<Messages>, Status> {
+        let caller = Caller::of(&request)?;
+        caller.check_known()?;
+        let Some(peer) = caller.peer() else {
+            return Err(Status::permission_denied("only peers offer tunnels"));
+        };
+        self.check(peer)?;
+        let mut taken = self.offers.add(peer)?;
+        loop {
+            tokio::select! {
+                stream = &mut taken => {
+                    let stream = stream.map_err(|_| Status::unavailable("the peer was removed"))?;
+                    return Ok(self.carry(stream, request.into_inner()));
+                }
+                () = tokio::time::sleep(CHECK_INTERVAL) => self.check(peer)?,
+                () = self.drain.draining() => return Err(Status::unavailable("the server is shutting down")),
+            }
+        }
+    }
+
+    async fn take(
+        &self,
+        request: Request<Streaming<TunnelData>>,
+    ) -> Result<Response<Messages>, Status> {
+        if !Caller::of(&request)?.is_replica() {
+            return Err(Status::permission_denied(
+                "only this cluster's replicas take tunnels",
+            ));
+        }
+        let peer = request.metadata().get(PEER_METADATA);
+        let stream = peer.and_then(|peer| self.offers.take_here(peer.to_str().ok()?));
+        let stream = stream.ok_or_else(|| Status::not_found(NO_OFFER))?;
+        Ok(self.carry(stream, request.into_inner()))
+    }
+}
