@@ -82,6 +82,11 @@ cloud:
   # A Secret in the chart's namespace. Its keys become environment variables of the controller.
   credentialsSecret: ""
 
+encryption:
+  # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. `clustermesh install` turns it on.
+  # An `encryption.mode` in `node.config` takes precedence.
+  interCluster: false
+
 # Services that the mesh serves: all, or only global ones. kube-proxy then serves the others, and network policies cannot
 # identify their clients and backends.
 services: all

@@ -58,6 +58,7 @@ fn each_value_in_the_agents_settings_replaces_their_pods() {
         "nat46x64Gateway.dns64=true",
         "node.routing=direct",
         "node.egressPoliciesForNode=true",
+        "encryption.interCluster=true",
         "node.config=mtu=1400",
         "runtime.enabled=true",
         "runtime.redact=[a]",

@@ -25,12 +25,24 @@ fn read(path: &Path) -> Result<(Table, Vec<String>)> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
     };
-    let (values, config) = text.split_once(NODE_CONFIG).unwrap_or((&text, ""));
-    let values = values.parse();
-    let values = values.with_context(|| format!("{} is not TOML", path.display()))?;
-    let mut table = config
+    parse(&text, path)
+}
+
+/// Returns the settings in `text`, which is from `path`, and the overridden keys.
+pub(crate) fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
+    let (values, config) = text.split_once(NODE_CONFIG).unwrap_or((text, ""));
+    let values = values.parse::<Table>();
+    let mut values: Table = values.with_context(|| format!("{} is not TOML", path.display()))?;
+    let mut table: Table = config
         .parse()
         .context("the chart's value node.config is not TOML")?;
+    // `install` chooses the chart's mode, which must not weaken one that the operator sets later.
+    if table
+        .get("encryption")
+        .is_some_and(|of| of.get("mode").is_some())
+    {
+        values.remove("encryption");
+    }
     let overridden = merge(&mut table, values);
     Ok((table, overridden))
 }
@@ -58,6 +70,17 @@ fn merge(into: &mut Table, new: Table) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_operators_encryption_mode_takes_precedence() {
+        for (config, expected) in [("strict = true", "inter-cluster"), ("mode = 'all'", "all")] {
+            let text =
+                format!("encryption.mode = 'inter-cluster'\n{NODE_CONFIG}[encryption]\n{config}");
+            let (table, overridden) = parse(&text, Path::new("x")).unwrap();
+            assert_eq!(table["encryption"]["mode"].as_str(), Some(expected));
+            assert!(overridden.is_empty());
+        }
+    }
 
     #[test]
     fn settings_may_be_missing_but_not_damaged() {

@@ -43,6 +43,9 @@ data:
     {{- if .Values.nat46x64Gateway.dns64 }}
     nat64.dns64 = true
     {{- end }}
+    {{- if .Values.encryption.interCluster }}
+    encryption.mode = "inter-cluster"
+    {{- end }}
     {{- if .Values.node.routing }}
     routing = {{ .Values.node.routing | quote }}
     {{- end }}
