@@ -12,7 +12,7 @@ use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
 use clustermesh_kubernetes::access::{Access, Installation, NotReady, Target, wait_until_ready};
 use clustermesh_kubernetes::connect::{
-    Declaration, check_started, connect, declare, forget, restart_if_earlier,
+    Connected, Declaration, Options, check_started, connect, declare, forget, restart_if_earlier,
 };
 use clustermesh_kubernetes::install::check_rollout;
 use ipnetwork::IpNetwork;
@@ -47,6 +47,9 @@ pub struct ConnectArgs {
     /// Connect them also if their pods have the same IPv4 range. They then reach each other's global services
     #[arg(long)]
     pub allow_overlap: bool,
+    /// Use no entry point: the servers and nodes of both clusters reach each other
+    #[arg(long)]
+    pub direct: bool,
     /// Check both clusters, change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -157,6 +160,39 @@ async fn wait_for_peer(
     wait_until_ready(limit, output::note, check).await
 }
 
+async fn wait_for_records(
+    [one, other]: [&Installation; 2],
+    connected: &Connected,
+    limit: Duration,
+) -> Result<()> {
+    let [of_one, of_other] = &connected.endpoints;
+    let mut sides = [
+        (one, name_of(other), of_other),
+        (other, name_of(one), of_one),
+    ];
+    // The side that dials comes first, because its error has the cause.
+    sides.sort_by_key(|(_, _, endpoints)| endpoints.is_empty());
+    for (cluster, peer, endpoints) in sides {
+        let mut remedy = String::new();
+        if !endpoints.is_empty() {
+            let addresses = endpoints.join(" or ").replace("https://", "");
+            remedy = format!(
+                "the servers of {} must reach {addresses} by TCP",
+                name_of(cluster)
+            );
+            remedy += if connected.relay {
+                "; "
+            } else {
+                ", or use an entry point (docs/guides/entry-point.md); "
+            };
+        }
+        let waited = wait_for_peer(cluster, peer, true, limit).await;
+        waited
+            .context(remedy + "the clusters know each other, and the same command waits again")?;
+    }
+    Ok(())
+}
+
 pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()> {
     let target = install::target(global, args.namespace.as_ref());
     let one = Installation::find(&target).await?;
@@ -214,9 +250,21 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     for cluster in [&one, &other] {
         wait_until_ready(args.timeout, output::note, || check_started(cluster)).await?;
     }
+    let options = Options {
+        allow_overlap: args.allow_overlap,
+        is_direct: args.direct,
+    };
+    // A load balancer may have no address yet.
+    let check = || connect(&one, &other, options, true);
+    let mut connected = wait_until_ready(args.timeout, output::note, check).await?;
+    if connected.relay && connected.is_changed {
+        output::note(
+            "the clusters meet at an entry point, in place of any direct connection; --direct uses none",
+        );
+    }
     if let Some(folder) = &args.declare {
         let mut files = Vec::new();
-        for declaration in declare(&one, &other, args.allow_overlap).await? {
+        for declaration in declare(&one, &other, options).await? {
             files.push(write(folder, &declaration)?);
         }
         match form {
@@ -229,7 +277,6 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         }
         return Ok(());
     }
-    let mut connected = connect(&one, &other, args.allow_overlap, true).await?;
     let sides = [(&one, &other), (&other, &one)];
     let mut policies = Map::new();
     for (cluster, peer) in sides.iter().filter(|_| connected.is_changed) {
@@ -247,11 +294,10 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         }
     }
     if !args.dry_run {
-        connected = connect(&one, &other, args.allow_overlap, false).await?;
+        connected = connect(&one, &other, options, false).await?;
         tokio::try_join!(restart_if_earlier(&one), restart_if_earlier(&other))?;
-        for (cluster, peer) in sides.iter().filter(|_| !args.no_wait) {
-            let waited = wait_for_peer(cluster, name_of(peer), true, args.timeout).await;
-            waited.context("the clusters know each other, and the same command waits again")?;
+        if !args.no_wait {
+            wait_for_records([&one, &other], &connected, args.timeout).await?;
         }
     }
     let [a, b] = &connected.clusters;

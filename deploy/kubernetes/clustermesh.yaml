@@ -388,6 +388,8 @@ data:
   podCIDRs: "10.244.0.0/16"
   port: "12379"
   enrolmentPort: "12381"
+  entryPointType: ""
+  entryPointAddress: ""
   server.toml: |
     # Settings of the chart's server.config
   node.toml: |

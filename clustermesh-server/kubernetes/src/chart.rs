@@ -21,6 +21,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/gateway.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/entry-point.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/dns.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
@@ -197,7 +198,7 @@ fn holds(condition: &str, values: &Value, namespace: &str) -> Result<bool> {
     };
     let (function, words) = condition.split_once(' ').unwrap_or(("or", condition));
     let texts = words.split(' ').map(text).collect::<Result<Vec<_>>>()?;
-    let is_set = |text: &String| !["", "false", "[]", "{}"].contains(&text.as_str());
+    let is_set = |text: &String| !["", "0", "false", "[]", "{}"].contains(&text.as_str());
     match (function, &texts[..]) {
         ("or", all) => Ok(all.iter().any(is_set)),
         ("not", [one]) => Ok(!is_set(one)),

@@ -1,6 +1,8 @@
 //! `clustermesh connect`: gives each of two clusters the address of the other, its CA, and a certificate to read with.
 //! `clustermesh disconnect` takes them away again.
 
+mod entry_point;
+
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
@@ -18,6 +20,15 @@ use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write
 use crate::connections::{ClusterConnection, declaration};
 use crate::peers::{Clash, Facts, Peer, clashes, clashes_of_peers, earlier_names};
 
+/// How two clusters are connected.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Their pods may have the same IPv4 range.
+    pub allow_overlap: bool,
+    /// Their entry points are not used.
+    pub is_direct: bool,
+}
+
 /// Outcome of [`connect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connected {
@@ -25,6 +36,10 @@ pub struct Connected {
     pub clusters: [String; 2],
     /// Whether anything had to be written.
     pub is_changed: bool,
+    /// The URLs at which each cluster is dialled; none if it only dials out.
+    pub endpoints: [Vec<String>; 2],
+    /// Those are entry points.
+    pub relay: bool,
 }
 
 /// A cluster that can be reached.
@@ -34,20 +49,22 @@ struct Side {
     facts: Facts,
     ca: Pair,
     peers: BTreeMap<String, Peer>,
+    /// The clusters meet at an entry point, and `facts.endpoints` has only that.
+    relay: bool,
 }
 
-/// Connects two clusters in both directions. Nothing is written before all is checked. With `allow_overlap` their pods may
-/// have the same IPv4 range.
+/// Connects two clusters in both directions. Nothing is written before all is checked.
 ///
 /// # Errors
 /// A cluster cannot be reached, has no server yet, or clashes with the other or one of its peers.
 pub async fn connect(
     a: &Installation,
     b: &Installation,
-    allow_overlap: bool,
+    options: Options,
     is_dry_run: bool,
 ) -> Result<Connected> {
-    let (a, b) = (Side::open(a).await?, Side::open(b).await?);
+    let (a, b) = Side::open_both(a, b, options).await?;
+    let allow_overlap = options.allow_overlap;
     let mut found = clashes(&a.facts, &b.facts);
     if allow_overlap {
         found.retain(|clash| !clash.is_solved_by_stand_ins());
@@ -74,6 +91,8 @@ pub async fn connect(
     Ok(Connected {
         clusters: [a.facts.name, b.facts.name],
         is_changed,
+        endpoints: [a.facts.endpoints, b.facts.endpoints],
+        relay: a.relay,
     })
 }
 
@@ -95,14 +114,14 @@ pub struct Declaration {
 pub async fn declare(
     a: &Installation,
     b: &Installation,
-    allow_overlap: bool,
+    options: Options,
 ) -> Result<[Declaration; 2]> {
-    connect(a, b, allow_overlap, true).await?;
-    let (a, b) = (Side::open(a).await?, Side::open(b).await?);
+    connect(a, b, options, true).await?;
+    let (a, b) = Side::open_both(a, b, options).await?;
     let declare = |side: &Side, other: &Side| {
         let name = &other.facts.name;
         let key = connection_key(&side.ca)?;
-        let peer = side.view_of(other, allow_overlap, Some(&key))?;
+        let peer = side.view_of(other, options.allow_overlap, Some(&key))?;
         anyhow::Ok(Declaration {
             cluster: side.facts.name.clone(),
             other: name.clone(),
@@ -131,6 +150,28 @@ pub async fn check_started(cluster: &Installation) -> Result<()> {
 }
 
 impl Side {
+    async fn open_both(
+        a: &Installation,
+        b: &Installation,
+        options: Options,
+    ) -> Result<(Self, Self)> {
+        let (mut one, mut other) = (Self::open(a).await?, Self::open(b).await?);
+        if options.is_direct {
+            return Ok((one, other));
+        }
+        let found = [
+            entry_point::endpoints(a).await?,
+            entry_point::endpoints(b).await?,
+        ];
+        if !found.iter().all(Vec::is_empty) {
+            entry_point::check_usable(a, &other.facts.name)?;
+            entry_point::check_usable(b, &one.facts.name)?;
+            [one.facts.endpoints, other.facts.endpoints] = found;
+            (one.relay, other.relay) = (true, true);
+        }
+        Ok((one, other))
+    }
+
     async fn open(target: &Installation) -> Result<Self> {
         Self::read(target)
             .await
@@ -152,6 +193,7 @@ impl Side {
             facts,
             ca,
             peers,
+            relay: false,
         })
     }
 
@@ -167,6 +209,7 @@ impl Side {
         self.peers.get(&other.facts.name).is_some_and(|peer| {
             peer.id == other.facts.id
                 && peer.allow_overlap == allow_overlap
+                && peer.relay == self.relay
                 && peer.pod_cidrs == other.facts.pod_cidrs
                 && peer.endpoints == other.facts.endpoints
                 && peer.ca == other.ca.certificate
@@ -186,6 +229,7 @@ impl Side {
             certificate,
             key,
             declared: false,
+            relay: self.relay,
             allow_overlap,
         })
     }

@@ -28,6 +28,15 @@ pub struct Peer {
     /// Its pods may have the same IPv4 range.
     #[serde(default)]
     pub allow_overlap: bool,
+    /// The clusters meet at an entry point. `endpoints` has that of the other cluster, if it has one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub relay: bool,
+}
+
+/// A name in the certificates of all servers of `cluster`. Peers verify it, because the entry point's address can change.
+#[must_use]
+pub fn server_name(cluster: &str) -> String {
+    format!("{cluster}.server.clustermesh.internal")
 }
 
 /// Name, number and addresses of a cluster.

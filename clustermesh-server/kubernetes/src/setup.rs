@@ -14,7 +14,7 @@ mod pods;
 mod renewal;
 mod replicas;
 mod server;
-mod settings;
+pub(crate) mod settings;
 mod snapshots;
 mod spiffe;
 mod ui;

@@ -87,6 +87,22 @@ encryption:
   # An `encryption.mode` in `node.config` takes precedence.
   interCluster: false
 
+# One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.
+entryPoint:
+  # Type of the Service clustermesh-entry-point: LoadBalancer, NodePort or ClusterIP. Empty: there is none.
+  type: ""
+  # HOST:PORT that other clusters dial. It must lead to that Service, or to `server.port` of the servers.
+  # Empty: the load balancer's address, or the nodes' ExternalIPs with the node port.
+  address: ""
+  # Port of the Service
+  port: 443
+  # Its node port; 0: Kubernetes chooses one
+  nodePort: 0
+  # Its annotations, such as those for a cloud's load balancer
+  annotations: {}
+  # CIDRs that the load balancer admits; empty: all
+  loadBalancerSourceRanges: []
+
 # Services that the mesh serves: all, or only global ones. kube-proxy then serves the others, and network policies cannot
 # identify their clients and backends.
 services: all

@@ -42,8 +42,11 @@ pub struct ConnectionSpec {
     pub pod_cidrs: Vec<String>,
     /// Pods of both clusters may have the same IPv4 range.
     pub allow_overlap: bool,
-    /// `https://HOST:PORT` of the other cluster's servers.
-    #[schemars(length(min = 1, max = 16))]
+    /// The clusters meet at an entry point, and the servers relay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub relay: bool,
+    /// `https://HOST:PORT` of its servers. Empty with `relay`: it dials in.
+    #[schemars(length(max = 16))]
     pub endpoints: Vec<String>,
     /// Certificate of the other cluster's CA, PEM.
     pub ca: String,
@@ -66,6 +69,7 @@ pub fn declaration(namespace: &str, name: &str, peer: &Peer) -> Value {
         cluster_id: peer.id,
         pod_cidrs: peer.pod_cidrs.iter().map(IpNetwork::to_string).collect(),
         allow_overlap: peer.allow_overlap,
+        relay: peer.relay,
         endpoints: peer.endpoints.clone(),
         ca: peer.ca.clone(),
         certificate: peer.certificate.clone(),

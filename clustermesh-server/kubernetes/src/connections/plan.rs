@@ -155,7 +155,7 @@ pub fn read(own: &str, key: &str, name: &str, spec: &ConnectionSpec) -> Result<P
     if pod_cidrs.is_empty() {
         return Err(invalid("podCIDRs names no range".to_owned()));
     }
-    if !(1..=ENDPOINTS_MAX).contains(&spec.endpoints.len()) {
+    if !(usize::from(!spec.relay)..=ENDPOINTS_MAX).contains(&spec.endpoints.len()) {
         return Err(invalid(format!(
             "endpoints must have 1 to {ENDPOINTS_MAX} addresses"
         )));
@@ -175,6 +175,7 @@ pub fn read(own: &str, key: &str, name: &str, spec: &ConnectionSpec) -> Result<P
         key: key.to_owned(),
         declared: true,
         allow_overlap: spec.allow_overlap,
+        relay: spec.relay,
     })
 }
 
@@ -231,6 +232,7 @@ mod tests {
             cluster_id: id,
             pod_cidrs: vec![cidr.to_owned()],
             allow_overlap: false,
+            relay: false,
             endpoints: vec![format!("https://192.0.2.{}:12379", id + 100)],
             ca: ca.certificate,
             certificate,
@@ -284,6 +286,11 @@ mod tests {
         let object: ClusterConnection = serde_json::from_value(object).unwrap();
         assert_eq!(object.metadata.name.as_deref(), Some("west"));
         assert_eq!(object.spec, spec);
+
+        // A cluster that only dials out.
+        (spec.relay, spec.endpoints) = (true, Vec::new());
+        let peer = read("east", "key", "west", &spec).unwrap();
+        assert_eq!(declaration("mesh", "west", &peer)["spec"]["relay"], true);
     }
 
     #[test]

@@ -177,12 +177,16 @@ fn check(folder: &Path, peer: &Peer) -> Result<Result<(), Fault>> {
     replace(&tls.ca, peer.ca.as_bytes(), 0o600)?;
     replace(&tls.cert, peer.certificate.as_bytes(), 0o600)?;
     replace(&tls.key, peer.key.as_bytes(), 0o600)?;
-    if let Err(TlsError::KeyMismatch { .. }) = ClientTls::load(tls.clone()) {
+    let loaded = ClientTls::load(tls.clone()).map(drop);
+    if let Err(TlsError::KeyMismatch { .. }) = loaded {
         return Ok(Err(Fault::Invalid(
             "certificate: it was made for another CA of this cluster; write the manifest anew with `clustermesh connect \
              --declare`"
                 .to_owned(),
         )));
+    }
+    if peer.endpoints.is_empty() {
+        return Ok(loaded.map_err(|error| Fault::Invalid(error.to_string())));
     }
     let config = ClientConfig {
         endpoints: peer.endpoints.clone(),

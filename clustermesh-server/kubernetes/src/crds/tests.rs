@@ -115,9 +115,14 @@ fn what_the_released_crds_accepted_is_still_accepted() {
                 });
                 rules
             };
+            let mut expected = rules(released);
+            // This accepts more than before: a peer that dials in has no endpoints.
+            if path.ends_with(".spec.endpoints") {
+                expected.remove("minItems");
+            }
             assert_eq!(
                 today.get(&path).copied().map(rules),
-                Some(rules(released)),
+                Some(expected),
                 "{path}"
             );
             compared += 1;

@@ -17,7 +17,7 @@ use super::spiffe::SpiffeArgs;
 use super::{handover, path_value, peers, replace, replicas, section, settings};
 use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
-use crate::peers::Peer;
+use crate::peers::{Peer, server_name};
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -177,6 +177,7 @@ fn write_certificates(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr]) -> Res
     ];
     names.extend(addresses.iter().map(IpAddr::to_string));
     names.extend(args.machines.machines_host.clone());
+    names.push(server_name(&args.cluster));
     let subject = |profile| Subject::new(profile, &args.cluster, &args.node);
     let server = Subject {
         hosts: &names,
@@ -248,14 +249,19 @@ pub(super) fn add_peers(
             ("name", Value::String(name.clone())),
             ("endpoints", Value::Array(endpoints)),
             ("pod_cidrs", Value::Array(pod_cidrs.collect())),
-            ("search_nodes", Value::Boolean(true)),
+            ("search_nodes", Value::Boolean(!peer.relay)),
             ("ca", file("ca")),
             ("cert", file("crt")),
             ("key", file("key")),
         ];
         let overlap = ("allow_overlap", Value::Boolean(true));
         let overlap = peer.allow_overlap.then_some(overlap);
-        let entry = entry.into_iter().chain(overlap);
+        let relay = [
+            ("relay", Value::Boolean(true)),
+            ("server_name", Value::String(server_name(name))),
+        ];
+        let relay = relay.into_iter().filter(|_| peer.relay);
+        let entry = entry.into_iter().chain(overlap).chain(relay);
         let entry = entry.map(|(key, value)| (key.to_owned(), value));
         let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);
         match list.iter_mut().find(is_it).and_then(Value::as_table_mut) {

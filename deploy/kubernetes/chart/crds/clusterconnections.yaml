@@ -52,11 +52,10 @@ spec:
                 minimum: 1
                 type: integer
               endpoints:
-                description: "`https://HOST:PORT` of the other cluster's servers."
+                description: "`https://HOST:PORT` of its servers. Empty with `relay`: it dials in."
                 items:
                   type: string
                 maxItems: 16
-                minItems: 1
                 type: array
               podCIDRs:
                 description: Pod CIDRs of the other cluster.
@@ -65,6 +64,9 @@ spec:
                 maxItems: 16
                 minItems: 1
                 type: array
+              relay:
+                description: The clusters meet at an entry point, and the servers relay.
+                type: boolean
             required:
             - clusterID
             - podCIDRs
@@ -160,11 +162,10 @@ spec:
                 minimum: 1
                 type: integer
               endpoints:
-                description: "`https://HOST:PORT` of the other cluster's servers."
+                description: "`https://HOST:PORT` of its servers. Empty with `relay`: it dials in."
                 items:
                   type: string
                 maxItems: 16
-                minItems: 1
                 type: array
               podCIDRs:
                 description: Pod CIDRs of the other cluster.
@@ -173,6 +174,9 @@ spec:
                 maxItems: 16
                 minItems: 1
                 type: array
+              relay:
+                description: The clusters meet at an entry point, and the servers relay.
+                type: boolean
             required:
             - clusterID
             - podCIDRs

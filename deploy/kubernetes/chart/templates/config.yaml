@@ -18,6 +18,8 @@ data:
   {{- end }}
   port: {{ .Values.server.port | quote }}
   enrolmentPort: {{ .Values.machines.port | quote }}
+  entryPointType: {{ .Values.entryPoint.type | quote }}
+  entryPointAddress: {{ .Values.entryPoint.address | quote }}
   server.toml: |
     # Settings of the chart's server.config
     {{- .Values.server.config | nindent 4 }}

@@ -42,3 +42,13 @@
 {{- fail "nat46x64Gateway.dns64 needs nat46x64Gateway.enabled, or nothing translates the addresses in its answers" }}
 {{- end }}
 {{- end }}
+{{- if eq .Values.entryPoint.type "ClusterIP" }}
+{{- if not .Values.entryPoint.address }}
+{{- fail "other clusters cannot reach a ClusterIP. Set entryPoint.address to the HOST:PORT that leads to it" }}
+{{- end }}
+{{- end }}
+{{- if eq .Values.entryPoint.type "" "NodePort" "ClusterIP" }}
+{{- if .Values.entryPoint.loadBalancerSourceRanges }}
+{{- fail "entryPoint.loadBalancerSourceRanges needs entryPoint.type=LoadBalancer. Use a firewall otherwise" }}
+{{- end }}
+{{- end }}
