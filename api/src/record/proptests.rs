@@ -63,6 +63,8 @@ fn any_node() -> impl Strategy<Value = Node> {
         behind_nat: true,
         reduced: true,
         other_addresses: vec![[192, 0, 2, 77].into()],
+        virtual_addresses: vec![[192, 0, 2, 78].into()],
+        host_firewall: true,
         chained: true,
         cloud_addresses: true,
         pod_networks: vec![Cidr("172.30.0.0/16".parse().unwrap())],

@@ -151,9 +151,15 @@ pub struct NodeExtension {
     /// Its address in its own network, if it is not among the addresses of this record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device_address: Option<IpAddr>,
-    /// Further addresses of a node's devices, by its own word. They count only in rules that deny traffic to it.
+    /// Further addresses of a node's devices, by its own word. They count only in the policies of its cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_addresses: Vec<IpAddr>,
+    /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub virtual_addresses: Vec<IpAddr>,
+    /// It enforces host policies, so other nodes apply them to the pods that they masquerade.
+    #[serde(skip_serializing_if = "is_default")]
+    pub host_firewall: bool,
     /// Port and epoch of `WireguardPubKey`, and the next key; `None` = Cilium's defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wireguard: Option<Box<NodeWireguard>>,

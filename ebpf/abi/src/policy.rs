@@ -153,6 +153,8 @@ pub const BLOCK_BASE_BITS: u32 = 32;
 
 /// Key of the address ranges (longest-prefix-match trie): bits, then data. An address belongs to the smallest range that
 /// has it, so that a hole in a range is a range of its own.
+///
+/// Keys with [`IDENTITY_ANY`] as [`Self::own`] are further addresses of nodes, which the ipcache lacks. Their value is an identity.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlockKey {

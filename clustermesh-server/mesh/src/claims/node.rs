@@ -129,7 +129,10 @@ pub fn plan_hello_from(
             .ok()
             .filter(|address| !is_unusable(*address));
         if machine.is_none() {
-            extension.other_addresses = others(reader, settings, hello, &underlay);
+            let checked = |named: &[String]| others(reader, settings, hello, named, &underlay);
+            extension.other_addresses = checked(&hello.other_addresses);
+            extension.virtual_addresses = checked(&hello.virtual_addresses);
+            extension.host_firewall = hello.host_firewall;
             let networks = settings.pod_networks_of(hello).iter();
             extension.pod_networks = networks.copied().map(Cidr).collect();
             extension.srv6_block = super::srv6::accepted_block(settings, &hello.srv6_block);

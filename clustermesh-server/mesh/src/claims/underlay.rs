@@ -90,10 +90,10 @@ pub(super) fn others(
     reader: &dyn Reader,
     settings: &ClusterSettings,
     hello: &Hello,
+    named: &[String],
     underlay: &[IpAddr],
 ) -> Vec<IpAddr> {
-    let named = hello.other_addresses.iter();
-    let named = named.take(MAX_OTHER_ADDRESSES_PER_NODE);
+    let named = named.iter().take(MAX_OTHER_ADDRESSES_PER_NODE);
     named
         .filter_map(|text| Some(parse_address(text).ok()?.to_canonical()))
         .filter(|ip| !underlay.contains(ip))
@@ -244,12 +244,15 @@ mod tests {
             let mut asks = hello(name, own);
             let named = [own, OWN, "127.0.0.1", "no address", OTHERS];
             asks.other_addresses = named.map(str::to_owned).to_vec();
+            asks.virtual_addresses.clone_from(&asks.other_addresses);
             let plan = plan_hello_from(&lab.reader, &lab.settings, &asks, own.parse().ok());
             commit(&mut lab.reader, plan.unwrap());
             let kv = lab.reader.get(&keys::node(&lab.settings.name, name));
             let extension = Node::decode(&kv.unwrap().value).unwrap().extension;
             let expected = expected.map(|text| text.parse::<IpAddr>().unwrap());
-            assert_eq!(extension.unwrap().other_addresses, Vec::from_iter(expected));
+            let extension = extension.unwrap();
+            assert_eq!(extension.other_addresses, Vec::from_iter(expected));
+            assert_eq!(extension.virtual_addresses, extension.other_addresses);
         }
     }
 
