@@ -16,10 +16,10 @@ use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
     DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH,
-    IDENTITY_HOST, IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES,
-    POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED, POLICED_PROXIED,
-    POLICED_TO_HOST, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, RESERVED_IDENTITY_MAX,
-    all_of_cluster,
+    IDENTITY_HOST, IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, MARK_MASK, NodeConfig, POLICED_BLOCKS,
+    POLICED_DENIES, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED,
+    POLICED_PROXIED, POLICED_TO_HOST, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK,
+    RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
@@ -463,8 +463,17 @@ fn identity_at(key: &mut AddressKey, address: &Words) -> u32 {
     }
     match CONFIG.get(0) {
         Some(config) if is_underlay(config, address) => IDENTITY_HOST,
-        _ => IDENTITY_WORLD,
+        _ => further_identity(key),
     }
+}
+
+/// Identity of an address that the ipcache lacks. Its key there is also its `BlockKey` among the further addresses of nodes.
+#[inline(always)]
+fn further_identity(key: &AddressKey) -> u32 {
+    const _: () = assert!(IPCACHE_PREFIX_BASE_BITS == BLOCK_BASE_BITS && IDENTITY_ANY == 0);
+    // SAFETY: same size and layout, weaker alignment.
+    let key: &Key<[u32; 5]> = unsafe { &*core::ptr::from_ref(key).cast() };
+    BLOCKS.get(key).map_or(IDENTITY_WORLD, |found| found.other)
 }
 
 /// True for the node's own addresses: those on its side of the pair between host and pods, and of the underlay.
