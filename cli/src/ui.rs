@@ -13,11 +13,13 @@ mod services;
 mod traffic;
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use clustermesh_client::{Client, ClientError};
+use clustermesh_process::{Startup, readiness};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::LocalSet;
@@ -36,6 +38,9 @@ pub struct UiArgs {
     /// Port on which the agents listen: `hubble.port` in their configuration
     #[arg(long, value_name = "PORT", default_value_t = 4_244)]
     pub agent_port: u16,
+    /// Answer `clustermesh-kubernetes check-ready` on this Unix socket
+    #[arg(long, value_name = "PATH")]
+    pub ready_socket: Option<PathBuf>,
     #[command(flatten)]
     pub others: Others,
 }
@@ -69,8 +74,12 @@ pub async fn run(global: &GlobalArgs, args: &UiArgs) -> Result<()> {
         Output::Table => output::print(&format!("Open {url} in a browser; Ctrl-C ends it.\n"))?,
     }
     let mesh = Rc::new(Mesh::new(global.clone(), server, args));
-    LocalSet::new().run_until(page::serve(listener, mesh)).await;
-    Ok(())
+    let tasks = LocalSet::new();
+    // The page is ready without the server, because it explains that outage.
+    tokio::select! {
+        _ = tasks.run_until(page::serve(listener, mesh)) => Ok(()),
+        failed = readiness::serve(args.ready_socket.clone(), Startup::new()) => Ok(failed?),
+    }
 }
 
 /// Prepares the connection to the server, also while nobody answers there. The page then shows the reason, and asks again.

@@ -86,7 +86,6 @@ impl Server {
         let (reloads, current) = watch::channel(Arc::new(config.clone()));
         registry.register_collector(Box::new(reload::Certificates(current.clone())));
         let startup = Startup::new();
-        let store_token = startup.token("store");
         let records_token = startup.token("records");
         let (trigger, drain) = drain();
         let supervisor = Tasks::clone(&drain);
@@ -95,9 +94,14 @@ impl Server {
         let gossip = Gossip::default();
         let statuses = gossip.peers.clone();
         let port_metrics = metrics.replica_port.clone();
-        let replica = start_replica(config, &gossip, port_metrics, &mut replica_tasks).await?;
+        let opening = Box::pin(start_replica(
+            config,
+            &gossip,
+            port_metrics,
+            &mut replica_tasks,
+        ));
+        let replica = AdminServer::during(config.listen_admin, "store", opening).await?;
         let store = Store::new(replica, config.auth_token_ttl_seconds);
-        drop(store_token);
         metrics.register_store(&mut registry, store.clone());
 
         let health = {

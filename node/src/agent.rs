@@ -41,6 +41,8 @@ use main_loop::MainLoop;
 
 /// A loop that shows no sign of life for this long is stuck.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// The first step of the start, as `/readyz` names it.
+const KERNEL_STEP: &str = "the eBPF programs";
 /// Time limit for all tasks to end.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -59,7 +61,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         dial::mark_connections(egress::CONTROL_MARK);
     }
     let mut registry = Registry::default();
-    let handles = Handles::open(config, &mut registry).await?;
+    let admin = config.admin;
+    let opening = Box::pin(Handles::open(config, &mut registry));
+    let handles = AdminServer::during(admin, KERNEL_STEP, opening).await?;
     let config = &handles.node.config;
     let cached_facts = handles.node.files.facts()?;
     // The state directory is locked, so an existing socket belongs to no running agent.
@@ -68,12 +72,14 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let heartbeats = Heartbeats::new(SILENCE_MAX);
     let admin = bind_admin(config, registry, &startup, &heartbeats).await?;
     let (trigger, ending) = drain();
+    let attaching = startup.token(KERNEL_STEP);
+    ending.spawn("admin", admin.serve(DrainEnd::of(&ending)));
     let mut main_loop = MainLoop::new(handles.clone(), heartbeats, &startup).await?;
     if let Some(facts) = cached_facts {
         main_loop.take_facts(facts.clone(), &ending).await?;
         handles.node.signals.facts.send_replace(Some(facts));
     }
-    ending.spawn("admin", admin.serve(DrainEnd::of(&ending)));
+    drop(attaching);
     tasks::start(&handles, api, &ending)?;
     for feature in handles.node.features.all() {
         feature.wait_started().await;

@@ -247,6 +247,8 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
 
 #[cfg(test)]
 mod combination_tests;
+#[cfg(test)]
+mod probe_tests;
 
 #[cfg(test)]
 mod tests {

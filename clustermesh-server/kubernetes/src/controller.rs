@@ -96,6 +96,9 @@ pub struct ControllerArgs {
     /// Metrics and health in clear; loopback only
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9966")]
     pub admin: SocketAddr,
+    /// Answer `clustermesh-kubernetes check-ready` on this Unix socket
+    #[arg(long, value_name = "PATH")]
+    pub ready_socket: Option<PathBuf>,
 }
 
 /// Runs until SIGTERM; the pages of `drain` end with it.
@@ -120,6 +123,8 @@ pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<
     let startup = Startup::new();
     let mut found = Some(startup.token("the Lease of the controllers"));
     let pages = AdminPages::new(Arc::new(registry), startup.clone(), Arc::new(|| Ok(())));
+    let probes = clustermesh_process::readiness::serve(args.ready_socket.clone(), startup.clone());
+    drain.spawn("ready", probes);
     drain.spawn("admin", serve_pages(args.admin, pages, DrainEnd::of(drain)));
 
     let mut leadership = Leadership::new(&client, &args.namespace, args.name.clone());
@@ -149,7 +154,7 @@ pub async fn run(client: Client, args: ControllerArgs, drain: &Drain) -> Result<
     ended
 }
 
-/// Serves the pages as soon as the port is free. On a machine with two controllers one answers for both.
+/// Serves the pages as soon as the port is free. Of two controllers on one machine, only one has it.
 async fn serve_pages(address: SocketAddr, pages: AdminPages, end: DrainEnd) {
     let mut last = LastFault::default();
     loop {

@@ -59,6 +59,14 @@ enum Command {
     HandOver(ServerArgs),
     /// Remove the CNI configuration from this pod's node
     RemoveCni(RemoveArgs),
+    /// Ask a program at its `--ready-socket` whether it is ready
+    CheckReady {
+        /// The socket
+        socket: PathBuf,
+        /// Succeed if the program answers at all
+        #[arg(long)]
+        live: bool,
+    },
     /// Print the manifests of the chart, for kubectl
     Manifest(ManifestArgs),
     /// The program in the pods of `clustermesh connectivity test`
@@ -110,6 +118,11 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
     match &command {
         Command::Manifest(args) => return print(args),
         Command::RemoveCni(args) => return setup::remove_cni(args),
+        Command::CheckReady { socket, live } => {
+            let pending = clustermesh_process::readiness::pending(socket).await?;
+            anyhow::ensure!(*live || pending.is_empty(), "waiting for: {pending}");
+            return Ok(());
+        }
         Command::Probe(command) => return probe::run(command).await,
         _ => {}
     }
@@ -150,7 +163,10 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
                 signal = shutdown_signal() => Ok(signal?),
             }
         }
-        Command::Manifest(_) | Command::RemoveCni(_) | Command::Probe(_) => Ok(()),
+        Command::CheckReady { .. }
+        | Command::Manifest(_)
+        | Command::RemoveCni(_)
+        | Command::Probe(_) => Ok(()),
     }
 }
 

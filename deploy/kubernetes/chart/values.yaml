@@ -23,6 +23,14 @@ seLinuxOptions: {type: spc_t, level: s0}
 # A ResourceQuota that admits the critical priority classes in this namespace. GKE demands one.
 resourceQuota: true
 
+probes:
+  # Time limit of one probe
+  timeoutSeconds: 10
+  # Time until a server, agent or controller must first answer. The rest of its start has no limit.
+  startupSeconds: 600
+  # A server, agent, controller or proxy is restarted after it has been stuck for this long.
+  livenessMinutes: 10
+
 prometheus:
   # Servers, agents and controllers also serve their metrics at their node's address, without authentication
   enabled: false

@@ -5,17 +5,18 @@
 
 mod bfd;
 mod connection;
+mod ready;
 mod socket;
 mod tcp_md5sig;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
 use clustermesh_api::bgp::{Neighbor, SOCKET, SessionReports};
 use clustermesh_process::feed::{Change, follow};
-use clustermesh_process::{LogFormat, drain, logging, shutdown_signal};
+use clustermesh_process::{LogFormat, Startup, drain, logging, readiness, shutdown_signal};
 use tokio::sync::{mpsc, watch};
 
 /// The Clustermesh BGP speaker: announces this node's routes to the routers that BGPNeighbors name.
@@ -25,12 +26,15 @@ struct Arguments {
     /// The agent's `run_dir`.
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]
     run_dir: PathBuf,
+    /// Answer `clustermesh-kubernetes check-ready` on this Unix socket.
+    #[arg(long, value_name = "PATH")]
+    ready_socket: Option<PathBuf>,
 }
 
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    match run(&Arguments::parse().run_dir.join(SOCKET)) {
+    match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("clustermesh-bgp: {error:#}");
@@ -40,7 +44,7 @@ pub fn main() -> ExitCode {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(socket: &Path) -> anyhow::Result<()> {
+async fn run(arguments: Arguments) -> anyhow::Result<()> {
     logging::init(LogFormat::Text)?;
     let (_trigger, tasks) = drain();
     let (reports, mut reported) = watch::channel(SessionReports::new());
@@ -54,6 +58,13 @@ async fn run(socket: &Path) -> anyhow::Result<()> {
             place.send(reported.borrow_and_update().clone());
         }
     });
+    let (socket, startup) = (arguments.run_dir.join(SOCKET), Startup::new());
+    let mut unconfigured = Some(startup.token("the agent's neighbors"));
+    tasks.spawn(
+        "ready",
+        readiness::serve(arguments.ready_socket, startup.clone()),
+    );
+    let neighbors = watch::Sender::new(0);
     let mut sessions: BTreeMap<String, watch::Sender<Neighbor>> = BTreeMap::new();
     let apply = |change: Change<Neighbor>| {
         sessions.retain(|name, _| change.entries.contains_key(name));
@@ -74,10 +85,19 @@ async fn run(socket: &Path) -> anyhow::Result<()> {
                 sessions.insert(name.clone(), sender);
             }
         }
+        neighbors.send_replace(sessions.len());
+        if let Some(_unconfigured) = unconfigured.take() {
+            let unready = startup.token("the BGP sessions; see `clustermesh bgp status`");
+            let established = ready::wait(neighbors.subscribe(), reports.subscribe());
+            tasks.spawn_finite("first-sessions", async move {
+                established.await;
+                drop(unready);
+            });
+        }
         std::future::ready(())
     };
     tokio::select! {
-        never = follow(socket, None, queue, apply) => match never {},
+        never = follow(&socket, None, queue, apply) => match never {},
         failure = tasks.failed() => Err(failure.into()),
         signal = shutdown_signal() => Ok(signal?),
     }

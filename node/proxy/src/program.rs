@@ -71,7 +71,7 @@ struct Arguments {
     /// Listen on this Unix socket once the proxy has its configuration and its listeners. Its metrics are among the agent's.
     #[arg(long, value_name = "PATH")]
     ready_socket: Option<PathBuf>,
-    /// Only check that a proxy listens on this `--ready-socket`.
+    /// Only check that a proxy answers on this `--ready-socket`.
     #[arg(long, value_name = "PATH", exclusive = true)]
     check_ready: Option<PathBuf>,
     /// `text` or `json`.
@@ -94,7 +94,9 @@ pub fn main() -> ExitCode {
 #[tokio::main(flavor = "current_thread")]
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     if let Some(path) = &arguments.check_ready {
-        let connected = std::os::unix::net::UnixStream::connect(path).map(drop);
+        let connected = clustermesh_process::readiness::pending(path)
+            .await
+            .map(drop);
         return connected.context("the proxy is not ready; check its log, and that the agent runs");
     }
     logging::init(arguments.log_format.parse::<LogFormat>()?)?;

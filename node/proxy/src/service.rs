@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clustermesh_process::notify::notify_main_process;
-use clustermesh_process::{Listener, Startup};
-use tokio::net::UnixListener;
+use clustermesh_process::{Startup, readiness};
 use tokio::signal::unix::Signal;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -22,12 +21,7 @@ const EXIT_POLLED_EVERY: Duration = Duration::from_millis(100);
 /// Listens once the proxy serves. A TCP port would not do: the old and the new pod share the host's network.
 pub async fn show_ready(path: PathBuf, startup: Startup) -> anyhow::Result<()> {
     startup.ready().await;
-    // An earlier run of the container has left one.
-    let _ = std::fs::remove_file(&path);
-    let listener = UnixListener::bind(&path).with_context(|| path.display().to_string())?;
-    let listener = Listener::queueing("the readiness socket", listener, 1);
-    listener.serve_until_dropped(|_, _| async {}).await;
-    Ok(())
+    Ok(readiness::serve(Some(path), startup).await?)
 }
 
 /// Starts the installed program again after each SIGHUP. Returns when such a successor serves.

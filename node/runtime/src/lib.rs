@@ -31,7 +31,10 @@ use clustermesh_api::runtime::{
     API_SOCKET, FEED_SOCKET, Item, LOCAL_POLICIES_FILE, NEXT_EVENT_FILE, PINS_DIR,
 };
 use clustermesh_process::feed::{self, Change};
-use clustermesh_process::{Listener, LogFormat, logging, memory, notify_ready, shutdown_signal};
+use clustermesh_process::{
+    Listener, LogFormat, ReadyToken, Startup, logging, memory, notify_ready, readiness,
+    shutdown_signal,
+};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -74,6 +77,9 @@ struct Arguments {
     /// Link this path to the socket and write tetragon-info.json beside it, unless Tetragon runs. `tetra` looks in /var/run/tetragon
     #[arg(long, value_name = "FILE")]
     link: Option<PathBuf>,
+    /// Answer `clustermesh-kubernetes check-ready` on this Unix socket
+    #[arg(long, value_name = "PATH")]
+    ready_socket: Option<PathBuf>,
     /// text or json
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: String,
@@ -109,8 +115,11 @@ async fn run(arguments: &Arguments) -> Result<()> {
     let journal = Journal::open(&run_dir.join(NEXT_EVENT_FILE)).with_context(object)?;
     let shared = Arc::new(Shared::new(journal));
     notify_ready()?;
+    let startup = Startup::new();
+    let unready = startup.token("the agent's pods and policies in the kernel");
     tokio::select! {
-        ended = trace(arguments, hierarchy, Arc::clone(&shared)) => ended,
+        ended = trace(arguments, hierarchy, Arc::clone(&shared), unready) => ended,
+        failed = readiness::serve(arguments.ready_socket.clone(), startup) => Ok(failed?),
         ended = service::serve(listener, shared) => ended,
         ended = shutdown_signal() => Ok(ended?),
     }
@@ -148,7 +157,12 @@ async fn read_waiting(tracer: &mut Tracer, ring: &mut Ring) -> Result<bool> {
 }
 
 /// Follows the agent and reads the ring buffer. Any error of the kernel ends the process, so that nothing is confirmed.
-async fn trace(arguments: &Arguments, hierarchy: Hierarchy, shared: Arc<Shared>) -> Result<()> {
+async fn trace(
+    arguments: &Arguments,
+    hierarchy: Hierarchy,
+    shared: Arc<Shared>,
+    unready: ReadyToken,
+) -> Result<()> {
     let (reporter, reports) = mpsc::channel(4);
     let (changer, mut changes) = mpsc::channel(1);
     let socket = arguments.run_dir.join(FEED_SOCKET);
@@ -176,6 +190,7 @@ async fn trace(arguments: &Arguments, hierarchy: Hierarchy, shared: Arc<Shared>)
         let mut state = State::new(tracer, arguments.run_dir.join(LOCAL_POLICIES_FILE));
         state.feed(first.entries)?;
         let mut calls = shared.accept_calls();
+        drop(unready);
         info!("tracing the pods of this node");
         let _ = confirm.send(());
         let (mut ticks, mut polls) = (interval(TICK), interval(POLL));

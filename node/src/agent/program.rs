@@ -34,6 +34,9 @@ enum Command {
         /// The agent's `state_dir`.
         #[arg(long, value_name = "DIR", default_value = "/var/lib/clustermesh/node")]
         state_dir: PathBuf,
+        /// Answer `clustermesh-kubernetes check-ready` on this Unix socket.
+        #[arg(long, value_name = "PATH")]
+        ready_socket: Option<PathBuf>,
     },
 }
 
@@ -66,7 +69,10 @@ Example, before this machine is switched off:
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let command = match arguments.command {
-        Some(Command::Resolver { state_dir }) => return exit_code(stand_by(&state_dir)),
+        Some(Command::Resolver {
+            state_dir,
+            ready_socket,
+        }) => return exit_code(stand_by(&state_dir, ready_socket)),
         Some(Command::OfAgent(command)) => command,
         None => OfAgent::Run,
     };
@@ -90,9 +96,9 @@ pub fn main() -> ExitCode {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn stand_by(state_dir: &Path) -> anyhow::Result<()> {
+async fn stand_by(state_dir: &Path, ready_socket: Option<PathBuf>) -> anyhow::Result<()> {
     logging::init(LogFormat::Text)?;
-    dns::standby::run(state_dir).await
+    dns::standby::run(state_dir, ready_socket).await
 }
 
 fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {

@@ -16,8 +16,8 @@ use clustermesh_node_core::dns::{
 };
 use clustermesh_node_core::nat64::Prefix;
 use clustermesh_node_core::policy::{FqdnAddress, FqdnCache, answered};
-use clustermesh_process::files;
 use clustermesh_process::permits::{Permit, Permits};
+use clustermesh_process::{Startup, files, readiness};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
@@ -116,13 +116,17 @@ struct Standby {
 /// Answers until SIGTERM.
 ///
 /// # Errors
-/// The process cannot wait for signals.
-pub async fn run(state_dir: &Path) -> anyhow::Result<()> {
+/// The process cannot wait for signals, or create `ready_socket`.
+pub async fn run(state_dir: &Path, ready_socket: Option<PathBuf>) -> anyhow::Result<()> {
     super::raise_file_limit();
     let standby = Arc::new(Standby::new(state_dir, open_originals()));
+    let startup = Startup::new();
     tokio::select! {
+        // No probe is answered before the first attempt to listen.
+        biased;
         signal = clustermesh_process::shutdown_signal() => Ok(signal?),
-        () = listen(&standby, state_dir) => Ok(()),
+        () = listen(&standby, state_dir, &startup) => Ok(()),
+        failed = readiness::serve(ready_socket, startup.clone()) => Ok(failed?),
     }
 }
 
@@ -136,13 +140,16 @@ fn open_originals() -> Option<Originals> {
 }
 
 /// Keeps the sockets where the agent wants them. Does not end.
-async fn listen(standby: &Arc<Standby>, state_dir: &Path) {
+async fn listen(standby: &Arc<Standby>, state_dir: &Path, startup: &Startup) {
     let mut listeners = Listeners::default();
     let mut checks = ticks::every(CHECK_EVERY);
     let mut said = None;
     loop {
         let orders = standby.orders();
         let fault = listeners.reconcile(standby, &orders.addresses, orders.port);
+        let _unready = fault
+            .is_some()
+            .then(|| startup.token("the port dns.standby_port"));
         let state = Some((fault.clone(), listeners.served()));
         if said != state {
             match fault {

@@ -30,6 +30,11 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-bgp]
+          args: [--ready-socket=/run/pod/ready.sock]
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -37,7 +42,10 @@ spec:
           resources: {{ .Values.bgp.resources | toJson }}
           volumeMounts:
             - {name: feed, mountPath: /run/clustermesh/bgp}
+            - {name: pod, mountPath: /run/pod}
       volumes:
+        - name: pod
+          emptyDir: {medium: Memory}
         - name: feed
           hostPath: {path: /run/clustermesh/bgp, type: DirectoryOrCreate}
 {{- end }}

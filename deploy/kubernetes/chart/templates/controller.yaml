@@ -45,6 +45,7 @@ spec:
             - --configure-coredns
             {{- end }}
             - --update-crds
+            - --ready-socket=/run/clustermesh-controller/ready.sock
             {{- if not .Values.cni.chaining }}
             - --clear-network-unavailable
             {{- end }}
@@ -115,9 +116,21 @@ spec:
             - name: METRICS_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             {{- end }}
+          # Two controllers may share a node, and so its ports.
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/clustermesh-controller/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9966, path: /readyz}
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/clustermesh-controller/ready.sock]}
             periodSeconds: 5
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/clustermesh-controller/ready.sock]}
+            periodSeconds: 60
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
           resources: {{ .Values.controller.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-controller}

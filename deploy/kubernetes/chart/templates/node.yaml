@@ -116,14 +116,20 @@ spec:
               value: /var/lib/clustermesh/node/node.toml
           securityContext:
             privileged: true
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9964, path: /readyz}
             periodSeconds: 5
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           livenessProbe:
             httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
-            initialDelaySeconds: 60
-            periodSeconds: 20
-            failureThreshold: 6
+            periodSeconds: 60
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
           resources: {{ .Values.node.resources | toJson }}
           {{- if .Values.node.removeCNI }}
           lifecycle:

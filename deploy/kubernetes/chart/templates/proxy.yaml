@@ -37,12 +37,21 @@ spec:
             - --connections-max={{ .Values.proxy.connectionsMax | toJson }}
             - --client-connections-max={{ .Values.proxy.clientConnectionsMax | toJson }}
             - --workload-connections-max={{ .Values.proxy.workloadConnectionsMax | toJson }}
-          # A proxy that has become ready stays so.
+          # Its start waits for the agent, so a restart would not help.
           startupProbe:
             exec: {command: [clustermesh-proxy, --check-ready=/run/pod/ready.sock]}
             periodSeconds: 1
-            timeoutSeconds: 5
-            failureThreshold: 3600
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: 2147483647
+          readinessProbe:
+            exec: {command: [clustermesh-proxy, --check-ready=/run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+          livenessProbe:
+            exec: {command: [clustermesh-proxy, --check-ready=/run/pod/ready.sock]}
+            periodSeconds: 60
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
           securityContext:
             # It writes the sysctls of its own network namespace. Runtimes mount /proc/sys read-only in other containers.
             privileged: true

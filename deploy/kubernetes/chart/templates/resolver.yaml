@@ -11,7 +11,6 @@ spec:
     matchLabels:
       app.kubernetes.io/name: clustermesh-resolver
   # The new pod listens before the old one ends, because the node's agent may be replaced at the same time.
-  minReadySeconds: 3
   updateStrategy:
     rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
@@ -34,6 +33,11 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-node, resolver]
+          args: [--ready-socket=/run/pod/ready.sock]
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -42,7 +46,10 @@ spec:
             requests: {cpu: 1m, memory: 16Mi}
           volumeMounts:
             - {name: state, mountPath: /var/lib/clustermesh/node}
+            - {name: pod, mountPath: /run/pod}
       volumes:
+        - name: pod
+          emptyDir: {medium: Memory}
         - name: state
           hostPath: {path: /var/lib/clustermesh/node, type: DirectoryOrCreate}
 {{- end }}

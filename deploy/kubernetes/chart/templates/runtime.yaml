@@ -31,7 +31,11 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-runtime]
-          args: [--cgroup=/host/cgroup, --host-run=/host/run, --link=/var/run/tetragon/tetragon.sock]
+          args: [--cgroup=/host/cgroup, --host-run=/host/run, --link=/var/run/tetragon/tetragon.sock, --ready-socket=/run/pod/ready.sock]
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           securityContext:
             privileged: true
           resources: {{ .Values.runtime.resources | toJson }}
@@ -42,7 +46,10 @@ spec:
             # Has the names of containers. Without the propagation, this pod would keep their file systems mounted.
             - {name: host-run, mountPath: /host/run, readOnly: true, mountPropagation: HostToContainer}
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
+            - {name: pod, mountPath: /run/pod}
       volumes:
+        - name: pod
+          emptyDir: {medium: Memory}
         - name: run
           hostPath: {path: /run/clustermesh, type: DirectoryOrCreate}
         - name: tetragon

@@ -157,14 +157,20 @@ spec:
                   - --pod-cidr={{ .Values.cluster.podCIDR }}
                   - --port={{ .Values.server.port }}
                   - --replicas={{ .Values.server.replicas }}
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9962, path: /readyz}
             periodSeconds: 5
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           livenessProbe:
             httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
-            initialDelaySeconds: 60
-            periodSeconds: 20
-            failureThreshold: 6
+            periodSeconds: 60
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
           resources: {{ .Values.server.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}

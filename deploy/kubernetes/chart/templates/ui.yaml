@@ -112,6 +112,11 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh, ui]
+          args: [--ready-socket=/run/clustermesh-ui/ready.sock]
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/clustermesh-ui/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           env:
             - name: CLUSTERMESH_ENDPOINT
               value: https://clustermesh-ui-server:{{ .Values.server.port }}

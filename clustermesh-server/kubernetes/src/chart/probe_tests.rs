@@ -1,0 +1,39 @@
+//! The probes of the chart's pods.
+
+use serde_json::Value;
+
+#[test]
+fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
+    let parts = ["proxy", "bgp", "runtime", "ui"].map(|part| format!("{part}.enabled=true"));
+    let text = super::render("mesh", "node: {standbyResolver: true}", &parts).unwrap();
+    let mut pods = 0;
+    for document in text.split("\n---\n") {
+        let object: Value = serde_saphyr::from_str(document).expect(document);
+        let Some(main) = object.pointer("/spec/template/spec/containers/0") else {
+            continue;
+        };
+        pods += 1;
+        let number = |probe: &str, key: &str| main[probe][key].as_u64().expect(document);
+        assert!(number("readinessProbe", "timeoutSeconds") >= 5);
+        if let Some(words) = main["readinessProbe"]["exec"]["command"].as_array() {
+            let last = words.last().unwrap().as_str().unwrap();
+            let socket = last.trim_start_matches("--check-ready=");
+            assert!(
+                document.contains(&format!("--ready-socket={socket}")),
+                "{document}"
+            );
+        } else {
+            assert_ne!(object["kind"], "Deployment", "its pods may share a port");
+        }
+        if main["livenessProbe"].is_object() {
+            for probe in ["startupProbe", "livenessProbe"] {
+                let seconds = number(probe, "periodSeconds") * number(probe, "failureThreshold");
+                assert!(
+                    seconds >= 600 && number(probe, "timeoutSeconds") >= 5,
+                    "{document}"
+                );
+            }
+        }
+    }
+    assert!(pods >= 8, "{pods}");
+}
