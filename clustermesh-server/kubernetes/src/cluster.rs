@@ -259,7 +259,7 @@ pub async fn forget_first_replicas(client: &Client, namespace: &str) -> Result<(
 }
 
 /// Each manager writes its own keys.
-async fn publish(
+pub(crate) async fn publish(
     client: &Client,
     namespace: &str,
     manager: &str,

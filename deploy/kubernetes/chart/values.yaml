@@ -3,6 +3,8 @@ cluster:
   name: main
   # Cluster ID, unique in the mesh: 1 to 255
   id: 1
+  # To rename a cluster: its earlier name and ID, such as `west-2`. The server then begins with an empty store.
+  replaces: ""
   # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); a second family
   # follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
   podCIDR: 10.244.0.0/16

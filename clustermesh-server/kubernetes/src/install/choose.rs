@@ -210,7 +210,21 @@ fn identity(survey: &Survey, plan: &mut Plan) -> u64 {
             )
         }
     };
-    id.as_u64().unwrap_or(1)
+    let id = id.as_u64().unwrap_or(1);
+    let homes = survey
+        .nodes
+        .iter()
+        .filter(|node| node.labels().contains_key(SERVER_LABEL));
+    let before = homes
+        .map(|node| crate::setup::earlier_cluster(node, name, id))
+        .min()
+        .flatten();
+    let is_asked = plan.given("cluster.name").is_some() || plan.given("cluster.id").is_some();
+    if let Some(before) = before.filter(|_| is_asked) {
+        let reason = "you have named another cluster, which begins with an empty store; the old data is put aside";
+        plan.choose("cluster.replaces", before, reason);
+    }
+    id
 }
 
 /// The last part of names such as `admin@east`, `arn:…:cluster/east` and `gke_project_zone_east`.

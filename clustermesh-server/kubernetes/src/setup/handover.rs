@@ -99,6 +99,12 @@ pub(super) async fn take(client: &Client, args: &ServerArgs) -> Result<()> {
     let Some(secret) = secrets.get_opt(SECRET).await.said().with_context(shown)? else {
         return Ok(());
     };
+    if let Some(before) = secret.annotations().get(CLUSTER)
+        && *before != cluster_mark(args)
+    {
+        // The Secret may be the only copy of the data.
+        super::record::check_replaces(args, before)?;
+    }
     let is_ours =
         args.replicas == 1 && secret.annotations().get(CLUSTER) == Some(&cluster_mark(args));
     let from = secret.annotations().get(FROM);

@@ -12,6 +12,7 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 
 use super::ServerArgs;
+use super::record::{KEYS, Record};
 use super::replicas::{start, take_node};
 use crate::cluster::SERVER_LABEL;
 
@@ -150,4 +151,60 @@ async fn a_single_server_returns_to_its_node_even_if_that_has_registered_anew() 
     assert!(error.to_string().contains("it starts there instead"));
     let pod = "/api/v1/namespaces/mesh/pods/clustermesh-server-0";
     assert_eq!(kubernetes.lock().unwrap().deleted, [pod]);
+}
+
+#[tokio::test]
+async fn lost_values_start_no_empty_store_on_any_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("identity");
+    std::fs::write(&data, "").unwrap();
+    let kubernetes = Kubernetes::new(&["n1"], &["n2"]);
+    let (client, before) = (
+        client(&kubernetes),
+        kubernetes.lock().unwrap().nodes.clone(),
+    );
+    let renamed = |node: &str, replaces: Option<&str>| ServerArgs {
+        cluster: "main".to_owned(),
+        replaces: replaces.map(str::to_owned),
+        ..args(node, "1", dir.path())
+    };
+    for args in [
+        renamed("n1", None),
+        renamed("n2", None),
+        renamed("n1", Some("west-2")),
+    ] {
+        let error = super::server(&client, &args).await.unwrap_err().to_string();
+        assert!(error.contains("cluster.replaces=east-unknown"), "{error}");
+        assert!(data.exists());
+        assert_eq!(kubernetes.lock().unwrap().nodes, before);
+    }
+    let asked = renamed("n1", Some("east-unknown"));
+    super::record::check_name(&client, &asked).await.unwrap();
+    take_node(&client, &asked).await.unwrap();
+    assert!(dir.path().join("before-east-unknown/identity").exists());
+}
+
+#[test]
+fn values_must_fit_those_of_the_last_start() {
+    let args = args("n1", "3", Path::new("/data"));
+    Record(BTreeMap::new()).check(&args).unwrap();
+    for (values, expected) in [
+        (["east", "1", "10.1.0.0/16", "3"], ""),
+        (["east", "1", "10.1.128.0/17", "1"], ""),
+        (["east", "2", "10.1.0.0/16", "3"], "cluster.replaces=east-2"),
+        (["east", "1", "10.0.0.0/15", "3"], "cluster.podCIDR"),
+        (["east", "1", "10.1.0.0/16,fd01::/48", "3"], "fd01::/48"),
+        (["east", "1", "10.1.0.0/16", "5"], "server.replicas"),
+    ] {
+        let data = KEYS
+            .map(str::to_owned)
+            .into_iter()
+            .zip(values.map(str::to_owned));
+        let error = Record(data.collect()).check(&args).err();
+        let said = error.map(|error| error.to_string()).unwrap_or_default();
+        assert!(
+            said.contains(expected) && said.is_empty() == expected.is_empty(),
+            "{values:?}: {said}"
+        );
+    }
 }

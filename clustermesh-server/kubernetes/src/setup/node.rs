@@ -174,6 +174,15 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool
         cluster::published_ca(client, &args.namespace)
     })
     .await?;
+    // The server may refuse the new name or id. This node's datapath must then stay.
+    wait("a server with this cluster.name and cluster.id", || async {
+        let record = super::record::Record::read(client, &args.namespace).await?;
+        let other = args
+            .cluster_id
+            .and_then(|id| record.other_than(&args.cluster, id));
+        Ok(other.is_none().then_some(()))
+    })
+    .await?;
     // The agent knows only the replicas that are listed below. All of them have their nodes by then.
     wait("the server's replicas", || {
         cluster::first_replicas(client, &args.namespace)

@@ -46,7 +46,9 @@ pub(super) async fn take_node(client: &Client, args: &ServerArgs) -> Result<Node
     let nodes = Api::<Node>::all(client.clone());
     let here = nodes.get(&args.node).await.said();
     let here = here.with_context(|| format!("cannot read node {}", args.node))?;
-    if let Some(before) = earlier_cluster(&here, args) {
+    if let Some(before) = earlier_cluster(&here, &args.cluster, args.cluster_id.into()) {
+        let allowed = super::record::check_replaces(args, &before);
+        allowed.with_context(|| format!("node {} has the label {SERVER_LABEL}", args.node))?;
         let folder = put_aside(&args.data_dir, &before)?;
         cluster::forget_first_replicas(client, &args.namespace).await?;
         info!(folder = %folder.display(), "the cluster was called {before} and begins with a new store; the old one's data is put aside");
@@ -82,11 +84,11 @@ pub(super) async fn label(client: &Client, args: &ServerArgs, node: &str) -> Res
 }
 
 /// Name and number of the cluster whose server last ran on the node, if they were others.
-fn earlier_cluster(node: &Node, args: &ServerArgs) -> Option<String> {
+pub(crate) fn earlier_cluster(node: &Node, cluster: &str, cluster_id: u64) -> Option<String> {
     let name = node.labels().get(SERVER_LABEL)?;
     let id = node.annotations().get(SERVER_CLUSTER_ID);
     // Earlier releases have not noted the number.
-    let is_same = *name == args.cluster && id.is_none_or(|id| *id == args.cluster_id.to_string());
+    let is_same = name == cluster && id.is_none_or(|id| *id == cluster_id.to_string());
     let id = id.map_or("unknown", String::as_str);
     (!is_same).then(|| format!("{name}-{id}"))
 }
@@ -373,17 +375,17 @@ mod tests {
             serde_json::from_value::<Node>(node).unwrap()
         };
         let known = node(json!({SERVER_CLUSTER_ID: "1"}));
-        assert_eq!(earlier_cluster(&known, &args("east", "1")), None);
-        for other in [args("west", "1"), args("east", "2")] {
-            assert_eq!(earlier_cluster(&known, &other).unwrap(), "east-1");
+        assert_eq!(earlier_cluster(&known, "east", 1), None);
+        for (name, id) in [("west", 1), ("east", 2)] {
+            assert_eq!(earlier_cluster(&known, name, id).unwrap(), "east-1");
         }
         let unnumbered = node(json!({}));
-        assert_eq!(earlier_cluster(&unnumbered, &args("east", "2")), None);
+        assert_eq!(earlier_cluster(&unnumbered, "east", 2), None);
         assert_eq!(
-            earlier_cluster(&unnumbered, &args("west", "2")).unwrap(),
+            earlier_cluster(&unnumbered, "west", 2).unwrap(),
             "east-unknown"
         );
-        assert_eq!(earlier_cluster(&Node::default(), &args("east", "1")), None);
+        assert_eq!(earlier_cluster(&Node::default(), "east", 1), None);
     }
 
     #[test]

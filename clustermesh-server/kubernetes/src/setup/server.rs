@@ -14,7 +14,7 @@ use tracing::info;
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::spiffe::SpiffeArgs;
-use super::{handover, path_value, peers, replace, replicas, section, settings};
+use super::{handover, path_value, peers, record, replace, replicas, section, settings};
 use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
 use crate::peers::{Peer, server_name};
@@ -28,6 +28,9 @@ pub struct ServerArgs {
     /// Number of the cluster, unique in the mesh
     #[arg(long, value_name = "NUMBER")]
     pub cluster_id: u32,
+    /// Earlier name and number of a renamed cluster. Only its store may be put aside for an empty one
+    #[arg(long, value_name = "NAME-ID")]
+    pub replaces: Option<String>,
     /// Range of the cluster's pods; one of another family may follow a comma
     #[arg(long, value_name = "CIDR", required = true, value_delimiter = ',')]
     pub pod_cidr: Vec<String>,
@@ -101,6 +104,7 @@ pub struct ServerArgs {
 /// # Errors
 /// The API server does not answer, another node has the data, or a file cannot be written.
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
+    record::check_name(client, args).await?;
     handover::take(client, args).await?;
     let node = replicas::take_node(client, args).await?;
     let create = || create_ca(&args.cluster);
@@ -112,6 +116,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let known = cluster::first_replicas(client, &args.namespace).await?;
     let is_new = known.is_none();
     let start = replicas::start(client, args, *address, known).await?;
+    record::write(client, args, &node).await?;
     let peers = cluster::peers(client, &args.namespace).await?;
     let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
     let listen = if has_ipv6 { "[::]" } else { "0.0.0.0" };
@@ -285,6 +290,7 @@ mod tests {
             cloud_node_mask_size: None,
             cluster: "east".to_owned(),
             cluster_id: 1,
+            replaces: None,
             pod_networks: vec!["172.30.0.0/16".parse().unwrap()],
             pod_cidr: vec!["10.1.0.0/16".to_owned(), "fd01::/48".to_owned()],
             replicas: 3,

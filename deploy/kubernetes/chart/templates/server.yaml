@@ -64,6 +64,9 @@ spec:
             - --cluster={{ .Values.cluster.name }}
             - --cluster-id={{ .Values.cluster.id }}
             - --pod-cidr={{ .Values.cluster.podCIDR }}
+            {{- if .Values.cluster.replaces }}
+            - --replaces={{ .Values.cluster.replaces }}
+            {{- end }}
             {{- if .Values.cluster.podNetworks }}
             - --pod-networks={{ .Values.cluster.podNetworks }}
             {{- end }}
