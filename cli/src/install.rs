@@ -49,7 +49,7 @@ pub struct ChartArgs {
     /// Namespace of the chart [default: wherever it is found, or else clustermesh]
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
-    /// Check the cluster and the values, change nothing
+    /// Check the cluster and the values, change nothing. An upgrade runs a short-lived Job for that
     #[arg(long)]
     pub dry_run: bool,
     /// Do not wait for the pods

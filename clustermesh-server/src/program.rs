@@ -112,6 +112,9 @@ struct RunArguments {
     /// Check the configuration and the certificates, print what was found, and exit.
     #[arg(long)]
     check_config: bool,
+    /// With --check-config: do not read the files that the configuration names.
+    #[arg(long, requires = "check_config")]
+    without_files: bool,
     /// Begin a new group from this replica's data: only when the majority of the old one is lost for good.
     /// Group and replica get new ids, the revision grows by 1000000000, what lies below is compacted.
     /// Start the others with empty directories and `join` afterwards, never with their old data.
@@ -186,7 +189,9 @@ fn serve(arguments: &RunArguments) -> ExitCode {
         }
     };
     if arguments.check_config {
-        if let Err(reason) = crate::certificates::check_valid_now(&config) {
+        if !arguments.without_files
+            && let Err(reason) = crate::certificates::check_valid_now(&config)
+        {
             eprintln!(
                 "clustermesh-server: {}: {reason}",
                 arguments.config.display()
@@ -223,6 +228,9 @@ fn load(arguments: &RunArguments) -> Result<Config, String> {
         .parse()
         .map_err(|error| format!("{error}"))?;
     logging::init(format).map_err(|error| error.to_string())?;
+    if arguments.without_files {
+        return Ok(config);
+    }
     clustermesh_process::install_crypto_provider();
     crate::certificates::check(&config)
         .map_err(|reason| format!("{}: {reason}", arguments.config.display()))?;

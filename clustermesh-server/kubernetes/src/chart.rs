@@ -12,7 +12,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml");
 /// The rules by which Helm checks values.
 const SCHEMA: &str = include_str!("../../../deploy/kubernetes/chart/values.schema.json");
-/// In the order in which they are applied. `renamed.yaml` makes no objects: it only guards upgrades by Helm.
+/// In the order in which they are applied. `renamed.yaml` and `check.yaml` only guard upgrades by Helm.
 const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/refusals.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/quota.yaml"),
@@ -562,7 +562,7 @@ node: {standbyResolver: true}";
     fn helm_and_kubectl_get_the_same_templates_and_version() {
         for (path, text) in FILES {
             if path.starts_with("templates/") && path.ends_with(".yaml") {
-                let is_of_helm = path.ends_with("/renamed.yaml");
+                let is_of_helm = path.ends_with("/renamed.yaml") || path.ends_with("/check.yaml");
                 assert!(is_of_helm || TEMPLATES.contains(text), "{path}");
             }
         }

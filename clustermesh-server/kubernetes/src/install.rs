@@ -2,6 +2,7 @@
 //!
 //! The result is an ordinary Helm release. Every command can be interrupted and run again.
 
+mod check;
 mod choose;
 mod helm;
 mod remove;
@@ -115,14 +116,16 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         .notes
         .iter()
         .for_each(|note| say(&format!("note: {note}")));
-    if !is_there {
+    if is_there {
+        check::run(request, &helm, &cluster, &say).await?;
+    } else {
         // Wrong values are found before anything is created.
         helm.check(request, &values).await?;
         if !request.is_dry_run {
             prepare_namespace(&cluster).await?;
         }
     }
-    if is_there || !request.is_dry_run {
+    if !request.is_dry_run {
         apply(request, &helm, &cluster, &values, say).await?;
     }
     Ok(applied)
@@ -144,7 +147,10 @@ pub async fn upgrade(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         helm.settle(request.is_dry_run, &say).await?,
         "the installation in {cluster} was interrupted: run `clustermesh install` again"
     );
-    apply(request, &helm, &cluster, &json!({}), say).await?;
+    check::run(request, &helm, &cluster, &say).await?;
+    if !request.is_dry_run {
+        apply(request, &helm, &cluster, &json!({}), say).await?;
+    }
     Ok(Applied::nothing(&cluster))
 }
 
@@ -168,15 +174,13 @@ async fn apply(
     values: &Value,
     say: impl Fn(&str),
 ) -> Result<()> {
-    if !request.is_dry_run {
-        remove::delete_cleanup_pods(cluster).await?;
-    }
+    remove::delete_cleanup_pods(cluster).await?;
     say(&format!(
         "applying chart {VERSION} to {cluster}, namespace {}",
         cluster.namespace()
     ));
     helm.apply(request, values).await?;
-    if let Some(limit) = request.wait.filter(|_| !request.is_dry_run) {
+    if let Some(limit) = request.wait {
         let ready = wait_until_ready(limit, say, || rollout::advance(cluster)).await;
         ready.context("the chart is applied, and the same command waits again")?;
     }

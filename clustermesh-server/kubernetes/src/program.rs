@@ -16,8 +16,8 @@ use crate::upkeep::{self, UpkeepArgs};
 use crate::{chart, crds};
 
 /// The loopback ports on which the chart's probes expect them, too.
-const SERVER_METRICS_PORT: u16 = 9962;
-const NODE_METRICS_PORT: u16 = 9964;
+pub(crate) const SERVER_METRICS_PORT: u16 = 9962;
+pub(crate) const NODE_METRICS_PORT: u16 = 9964;
 
 /// Clustermesh on Kubernetes.
 #[derive(Debug, Parser)]
@@ -59,6 +59,8 @@ enum Command {
     HandOver(ServerArgs),
     /// Remove the CNI configuration from this pod's node
     RemoveCni(RemoveArgs),
+    /// Check the values of an upgrade, before any pod is replaced
+    CheckValues(setup::CheckArgs),
     /// Ask a program at its `--ready-socket` whether it is ready
     CheckReady {
         /// The socket
@@ -123,6 +125,7 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
             anyhow::ensure!(*live || pending.is_empty(), "waiting for: {pending}");
             return Ok(());
         }
+        Command::CheckValues(args) => return setup::check(args),
         Command::Probe(command) => return probe::run(command).await,
         _ => {}
     }
@@ -164,6 +167,7 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
             }
         }
         Command::CheckReady { .. }
+        | Command::CheckValues(_)
         | Command::Manifest(_)
         | Command::RemoveCni(_)
         | Command::Probe(_) => Ok(()),
@@ -181,6 +185,7 @@ fn print(args: &ManifestArgs) -> Result<()> {
         None => String::new(),
     };
     let text = chart::render(&args.namespace, &given, &args.set)?;
+    setup::check_manifest(&text)?;
     std::io::stdout().write_all(text.as_bytes())?;
     Ok(())
 }

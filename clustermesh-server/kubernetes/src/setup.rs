@@ -2,6 +2,7 @@
 //! knows.
 
 mod chaining;
+mod check;
 mod enrolment;
 mod former_cni;
 mod handover;
@@ -29,6 +30,7 @@ use tokio::time::sleep;
 use toml::{Table, Value};
 use tracing::info;
 
+pub use check::{CheckArgs, check, check_manifest};
 pub use enrolment::{AskingArgs, GivingArgs};
 pub use handover::hand_over;
 pub use machines::MachineArgs;

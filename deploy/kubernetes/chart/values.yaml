@@ -25,6 +25,9 @@ seLinuxOptions: {type: spc_t, level: s0}
 # A ResourceQuota that admits the critical priority classes in this namespace. GKE demands one.
 resourceQuota: true
 
+# Before an upgrade, a Job of the new image checks the values: docs/install/upgrade.md.
+upgradeCheck: true
+
 probes:
   # Time limit of one probe
   timeoutSeconds: 10

@@ -12,7 +12,7 @@ use super::manifests::NAMESPACE;
 use super::rows::{self, PRODUCT_NAMESPACE, clusters, connect_command, seconds};
 use super::{Scene, Tools};
 use crate::demo::Measured;
-use crate::lab::host::run;
+use crate::lab::host::{run, run_unchecked};
 use crate::lab::process::Process;
 use crate::scenario::until;
 
@@ -47,8 +47,56 @@ pub(super) async fn json(tools: &Tools, cluster: &KubeCluster, line: &str) -> Re
     serde_json::from_slice(&output.stdout).with_context(|| format!("the output of `{line}`"))
 }
 
+/// The command and Helm's hook both stop before any workload is changed.
+async fn wrong_values_are_refused(tools: &Tools, cluster: &KubeCluster) -> Result<()> {
+    let generations = format!(
+        "get statefulsets,daemonsets --namespace={PRODUCT_NAMESPACE} --output=jsonpath={{..generation}}"
+    );
+    let before = cluster.kubectl(&generations).await?;
+    let mut helm = cluster.outside_command(&tools.helm().context("this row needs Helm")?);
+    helm.args([
+        "upgrade",
+        "clustermesh",
+        "--reset-then-reuse-values",
+        "-n",
+        PRODUCT_NAMESPACE,
+    ])
+    .arg(tools.scripts.join("../../deploy/kubernetes/chart"))
+    .env("HOME", cluster.folder());
+    for (mut command, line, expected) in [
+        (
+            cli(tools, cluster),
+            "upgrade --dry-run --set node.config=dns.prot=53",
+            "unknown field `prot`",
+        ),
+        (
+            cli(tools, cluster),
+            "upgrade --set cluster.podCIDR=10.77.0.0/16",
+            "would lose their network",
+        ),
+        (
+            helm,
+            "--set server.config=drain_secs=1",
+            "clustermesh-check",
+        ),
+    ] {
+        let output = run_unchecked(command.args(line.split(' '))).await?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            !output.status.success() && said.contains(expected),
+            "{line}: {said}"
+        );
+    }
+    ensure!(
+        cluster.kubectl(&generations).await? == before,
+        "a workload has changed"
+    );
+    Ok(())
+}
+
 pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
     let ([a, b], tools, begun) = (clusters(scene)?, &scene.tools, Instant::now());
+    wrong_values_are_refused(tools, a).await?;
     let crd = "crd/peerviews.clustermesh.io";
     a.kubectl(&format!("delete {crd}")).await?;
     json(

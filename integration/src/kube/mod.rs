@@ -216,7 +216,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "upgrade",
-        "`clustermesh upgrade` in A: a value changes, the others stay, a deleted CRD returns; `disconnect` and `connect`",
+        "`clustermesh upgrade` in A: wrong values are refused, a good one changes, the others stay, a deleted CRD returns; `disconnect` and `connect`",
     ),
     (
         "reinstall",

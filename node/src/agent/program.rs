@@ -21,6 +21,9 @@ struct Arguments {
     /// Check the configuration and its certificates, print what was found, and exit.
     #[arg(long)]
     check_config: bool,
+    /// With --check-config: do not read the files that the configuration names.
+    #[arg(long, requires = "check_config")]
+    without_files: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -85,7 +88,7 @@ pub fn main() -> ExitCode {
     };
     if arguments.check_config {
         let path = arguments.config.display();
-        if let Err(error) = check(&config) {
+        if let Err(error) = check(&config, arguments.without_files) {
             eprintln!("clustermesh-node: {path}: {error:#}");
             return ExitCode::from(clustermesh_process::EXIT_BAD_CONFIGURATION);
         }
@@ -112,8 +115,11 @@ fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
 }
 
 /// Reads the files that the configuration names, as the agent does before it connects.
-fn check(config: &Config) -> anyhow::Result<()> {
+fn check(config: &Config, without_files: bool) -> anyhow::Result<()> {
     let _: LogFormat = config.log_format.parse()?;
+    if without_files {
+        return Ok(());
+    }
     install_crypto_provider();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, ListParams};
@@ -87,11 +88,29 @@ impl Helm {
 
     /// Installs or upgrades. The user's values take precedence over `chosen`, and those over the release's.
     pub async fn apply(&self, request: &Request, chosen: &Value) -> Result<()> {
+        self.upgrade(request, chosen, &["--no-hooks"])
+            .await
+            .map(drop)
+    }
+
+    /// Tries the same without a change. Returns the chart's hook, which the caller runs: Helm would not in a dry run.
+    pub async fn rehearse(&self, request: &Request, chosen: &Value) -> Result<Option<Job>> {
+        let printed = self
+            .upgrade(request, chosen, &["--dry-run=server", "--output=json"])
+            .await?;
+        let release: Value = serde_json::from_str(&printed).context("the output of helm")?;
+        let Some(hook) = release["hooks"][0]["manifest"].as_str() else {
+            return Ok(None);
+        };
+        Ok(Some(serde_json::from_value(serde_saphyr::from_str(hook)?)?))
+    }
+
+    async fn upgrade(&self, request: &Request, chosen: &Value, flags: &[&str]) -> Result<String> {
         self.leave_out_present_crds().await?;
         let mut words = self.words("upgrade", "chart", request, chosen)?;
         words.extend(["--install".into(), "--reset-then-reuse-values".into()]);
-        words.extend(request.is_dry_run.then(|| "--dry-run=server".into()));
-        self.run(words).await.map(drop)
+        words.extend(flags.iter().map(OsString::from));
+        self.run(words).await
     }
 
     /// Helm 4 would overwrite these, or fail on them. The controller updates those that are ours.
@@ -104,8 +123,9 @@ impl Helm {
                 .cluster
                 .context()
                 .call("get customresourcedefinitions", None, found);
-            if found.await?.is_some() {
-                std::fs::remove_file(self.directory.path().join("chart").join(path))?;
+            let file = self.directory.path().join("chart").join(path);
+            if file.exists() && found.await?.is_some() {
+                std::fs::remove_file(file)?;
             }
         }
         Ok(())

@@ -311,7 +311,7 @@ pub(super) fn pod<'a>(client: &'a Client, args: &'a NodeArgs) -> Pod<'a> {
 }
 
 /// The agent's configuration file: ours and the operator's.
-fn configuration(
+pub(super) fn configuration(
     args: &NodeArgs,
     mut table: Table,
     endpoints: Vec<String>,

@@ -120,6 +120,38 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let peers = cluster::peers(client, &args.namespace).await?;
     let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
     let listen = if has_ipv6 { "[::]" } else { "0.0.0.0" };
+    let place = Place {
+        listen,
+        address: *address,
+        pod_cidrs: cluster::pod_cidrs(&node),
+        is_new,
+        start,
+    };
+    let table = complete(args, &pair, place)?;
+    super::spiffe::fetch(client, args).await;
+    peers::begin(args, &table, &peers)?;
+    info!(peers = peers.len(), "the server may start");
+    Ok(())
+}
+
+/// Facts about the server's node and its group.
+pub(super) struct Place {
+    pub listen: &'static str,
+    pub address: IpAddr,
+    pub pod_cidrs: Vec<String>,
+    pub is_new: bool,
+    pub start: replicas::Start,
+}
+
+/// Makes the whole configuration, apart from the peers.
+pub(super) fn complete(args: &ServerArgs, ca: &Pair, place: Place) -> Result<Table> {
+    let Place {
+        listen,
+        address,
+        pod_cidrs,
+        is_new,
+        start,
+    } = place;
     let mut table = configuration(args, settings(&args.settings)?, listen, is_new)?;
     let cluster = section(&mut table, "cluster")?;
     if args.policy_default_local_cluster {
@@ -135,7 +167,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         cluster.entry("agent_port").or_insert(Value::Integer(port));
     }
     // Nodes keep the ranges that Kubernetes gives them.
-    for cidr in cluster::pod_cidrs(&node) {
+    for cidr in pod_cidrs {
         let family = if cidr.contains(':') { "v6" } else { "v4" };
         if let Some(length) = cidr
             .rsplit_once('/')
@@ -146,13 +178,11 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
                 .or_insert(Value::Integer(length));
         }
     }
-    section(&mut table, "replica")?.extend(replicas::section(args, listen, *address, start));
-    enrolment::serve(args, &pair, listen, &mut table)?;
-    machines::admit(args, *address, &mut table)?;
-    super::spiffe::enable(client, args, &mut table).await?;
-    peers::begin(args, &table, &peers)?;
-    info!(peers = peers.len(), "the server may start");
-    Ok(())
+    section(&mut table, "replica")?.extend(replicas::section(args, listen, address, start));
+    enrolment::serve(args, ca, listen, &mut table)?;
+    machines::admit(args, address, &mut table)?;
+    super::spiffe::enable(args, &mut table)?;
+    Ok(table)
 }
 
 /// The server's certificate.

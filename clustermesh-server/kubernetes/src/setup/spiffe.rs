@@ -47,7 +47,7 @@ pub struct SpiffeArgs {
 type Data = BTreeMap<String, ByteString>;
 
 /// Adds `[spiffe]` to the server's configuration, if the chart enables it.
-pub(super) async fn enable(client: &Client, args: &ServerArgs, table: &mut Table) -> Result<()> {
+pub(super) fn enable(args: &ServerArgs, table: &mut Table) -> Result<()> {
     if !args.svids.spiffe {
         // The operator's own settings in it would lack the files.
         table.remove("spiffe");
@@ -62,13 +62,19 @@ pub(super) async fn enable(client: &Client, args: &ServerArgs, table: &mut Table
     }
     // cert-manager runs in a pod, which needs the server for its network.
     spiffe.insert("wait_for_files".to_owned(), true.into());
-    if let Err(error) = copy(client, args).await {
+    Ok(())
+}
+
+/// Writes the files for the first time.
+pub(super) async fn fetch(client: &Client, args: &ServerArgs) {
+    if args.svids.spiffe
+        && let Err(error) = copy(client, args).await
+    {
         warn!(
             error = format!("{error:#}"),
             "cannot read the keys of SVIDs; the server starts without them"
         );
     }
-    Ok(())
 }
 
 /// Keeps the files equal to the Secrets. Does not end.
@@ -257,7 +263,8 @@ mod tests {
         let replicas = ["0", "1"].map(|name| args(&dir.path().join(name), ""));
         let mut tables = [Table::new(), Table::new()];
         for (args, table) in replicas.iter().zip(&mut tables) {
-            enable(&client, args, table).await.unwrap();
+            enable(args, table).unwrap();
+            fetch(&client, args).await;
         }
         let before = keys(&tables[0]).unwrap();
         assert_eq!(keys(&tables[1]).unwrap(), before);
@@ -270,7 +277,7 @@ mod tests {
         assert!(after.0 != before.0 && after.1 == before.1);
         let mut off = replicas[0].clone();
         off.svids.spiffe = false;
-        enable(&client, &off, &mut tables[0]).await.unwrap();
+        enable(&off, &mut tables[0]).unwrap();
         assert!(tables[0].is_empty());
     }
 
@@ -282,7 +289,8 @@ mod tests {
             "--spiffe-ca-secret theirs --spiffe-jwt-issuer https://id.example.net",
         );
         let (client, mut table) = (client(&secrets), Table::new());
-        enable(&client, &args, &mut table).await.unwrap();
+        enable(&args, &mut table).unwrap();
+        fetch(&client, &args).await;
         assert_eq!(table["spiffe"]["wait_for_files"].as_bool(), Some(true));
         assert_eq!(
             table["spiffe"]["jwt_issuer"].as_str(),

@@ -149,3 +149,20 @@ fn a_living_plugin_is_never_replaced_unasked() {
     found.daemon_sets = vec!["kube-flannel-ds".to_owned()];
     assert_eq!(values(&found)["cni"]["chaining"], true);
 }
+
+#[test]
+fn only_a_name_or_id_of_the_user_replaces_an_earlier_store() {
+    let mut home = with_cidrs(&["10.1.0.0/24"]);
+    home["metadata"] =
+        json!({"labels": {SERVER_LABEL: "west"}, "annotations": {SERVER_CLUSTER_ID: "2"}});
+    let found = survey(&[home]);
+    for (given, expected) in [
+        (json!({}), None),
+        (json!({"name": "west"}), None),
+        (json!({"name": "south"}), Some("west-2")),
+        (json!({"id": 3}), Some("west-2")),
+    ] {
+        let values = choose(&found, &json!({"cluster": given})).unwrap().values();
+        assert_eq!(values["cluster"]["replaces"].as_str(), expected, "{given}");
+    }
+}

@@ -1,0 +1,203 @@
+//! Tries the chart's values before any pod is replaced. Server and agent judge their own settings, as made for an imaginary node.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, Parser};
+use serde_json::{Value, json};
+use toml::Table;
+
+use super::machines::AGENT_SETTINGS;
+use super::record::{KEYS, Record};
+use super::replicas::{Start, Urls};
+use super::server::{Place, add_peers, complete};
+use super::{NodeArgs, ServerArgs, replace, settings};
+use crate::certificates::Pair;
+use crate::cluster::{CONFIG, NODE, SERVER, endpoint};
+use crate::peers::Peer;
+use crate::program::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
+
+/// Address of the imaginary node (RFC 5737). Nothing connects to it.
+const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+/// Arguments of `check-values`.
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// The new objects of the chart, YAML
+    #[arg(value_name = "FILE")]
+    manifest: PathBuf,
+    /// A mounted ConfigMap with the running values. The first one that names a cluster counts
+    #[arg(long, value_name = "DIR")]
+    running: Vec<PathBuf>,
+}
+
+#[derive(Parser)]
+struct Flags<T: Args> {
+    #[command(flatten)]
+    args: T,
+}
+
+/// Checks new values against the programs and the running cluster.
+///
+/// # Errors
+/// Names the value that is wrong.
+pub fn check(args: &CheckArgs) -> Result<()> {
+    let text = std::fs::read_to_string(&args.manifest);
+    let text = text.with_context(|| args.manifest.display().to_string())?;
+    let server = check_settings(&text)?;
+    let Some(folder) = args.running.iter().find(|of| of.join("name").exists()) else {
+        return Ok(());
+    };
+    let read = |key: &str| {
+        Some((
+            key.to_owned(),
+            std::fs::read_to_string(folder.join(key)).ok()?,
+        ))
+    };
+    Record(KEYS.into_iter().filter_map(read).collect())
+        .check(&server)
+        .context("the values do not fit the running cluster (upgradeCheck=false skips this check)")
+}
+
+/// Checks the settings in the chart's objects, if server and agent are beside this program, as in the image.
+///
+/// # Errors
+/// Names the value that is wrong.
+pub fn check_manifest(text: &str) -> Result<()> {
+    if program(SERVER)?.exists() && program(NODE)?.exists() && tempfile::tempdir().is_ok() {
+        return check_settings(text).map(drop);
+    }
+    eprintln!(
+        "note: server.config and node.config are not checked; that needs the image's programs and a writable /tmp"
+    );
+    Ok(())
+}
+
+fn program(name: &str) -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name(name))
+}
+
+fn check_settings(manifest: &str) -> Result<ServerArgs> {
+    let mut objects: Vec<Value> = Vec::new();
+    for document in manifest.split("\n---\n") {
+        objects.push(serde_saphyr::from_str(document)?);
+    }
+    let find = |kind: &str, name: &str| {
+        let found = objects
+            .iter()
+            .find(|of| of["kind"] == kind && of["metadata"]["name"] == name);
+        found.with_context(|| format!("the manifest has no {kind} {name}"))
+    };
+    let folder = tempfile::tempdir().context("cannot create a temporary directory")?;
+    for file in ["server.toml", AGENT_SETTINGS] {
+        let text = find("ConfigMap", CONFIG)?["data"][file]
+            .as_str()
+            .unwrap_or_default();
+        replace(&folder.path().join(file), text.as_bytes(), 0o600)?;
+    }
+    let mut server: ServerArgs = flags(find("StatefulSet", SERVER)?)?;
+    server.settings = folder.path().join("server.toml");
+    server.out = folder.path().join("out");
+    server.giving.api_host = Some(ADDRESS.to_string());
+    check_agent(&flags(find("DaemonSet", NODE)?)?, &server)
+        .context("the agents would not start; check node.config")?;
+    check_server(&server)
+        .context("the server would not start; check server.config and the values below cluster")?;
+    Ok(server)
+}
+
+/// The arguments of a workload's `setup` container.
+fn flags<T: Args>(workload: &Value) -> Result<T> {
+    let given = workload["spec"]["template"]["spec"]["initContainers"][0]["args"].as_array();
+    let mut words = vec!["setup", "--namespace=check", "--node=check"];
+    words.extend(given.into_iter().flatten().filter_map(Value::as_str));
+    Ok(Flags::<T>::try_parse_from(words)?.args)
+}
+
+fn check_agent(args: &NodeArgs, server: &ServerArgs) -> Result<()> {
+    let addresses = json!([{"type": "InternalIP", "address": ADDRESS}]);
+    let node = json!({"spec": {"podCIDRs": server.pod_cidr}, "status": {"addresses": addresses}});
+    let mut given = settings(&server.settings.with_file_name(AGENT_SETTINGS))?;
+    // This machine's hierarchy says nothing about the nodes'.
+    given
+        .entry("cgroup")
+        .or_insert(super::path_value(&args.cgroup));
+    let endpoints = vec![endpoint(ADDRESS, args.port)];
+    let table = super::node::configuration(args, given, endpoints, &serde_json::from_value(node)?)?;
+    check_probed(&table, "admin", NODE_METRICS_PORT)?;
+    ask(NODE, &table, &server.out)
+}
+
+fn check_server(args: &ServerArgs) -> Result<()> {
+    let first = Urls::from([(args.node.clone(), endpoint(ADDRESS, args.peer_port))]);
+    let place = Place {
+        listen: "0.0.0.0",
+        address: ADDRESS,
+        pod_cidrs: args.pod_cidr.clone(),
+        is_new: false,
+        start: Start::First(first),
+    };
+    let ca = Pair {
+        certificate: String::new(),
+        key: String::new(),
+    };
+    let mut table = complete(args, &ca, place)?;
+    // The operator's additions to a peer count once it is connected.
+    let mut peers = BTreeMap::new();
+    for entry in table
+        .get("peers")
+        .and_then(toml::Value::as_array)
+        .into_iter()
+        .flatten()
+    {
+        let name = entry.get("name").and_then(toml::Value::as_str);
+        if let Some(name) =
+            name.filter(|name| *name != args.cluster && entry.get("endpoints").is_none())
+        {
+            let endpoints = vec![endpoint(ADDRESS, args.port)];
+            peers.insert(
+                name.to_owned(),
+                Peer {
+                    endpoints,
+                    ..Peer::default()
+                },
+            );
+        }
+    }
+    add_peers(args, &mut table, &peers)?;
+    check_probed(&table, "listen_admin", SERVER_METRICS_PORT)?;
+    ask(SERVER, &table, &args.out)
+}
+
+fn check_probed(table: &Table, key: &str, port: u16) -> Result<()> {
+    let probed = format!("127.0.0.1:{port}");
+    let fits = table
+        .get(key)
+        .is_none_or(|given| given.as_str() == Some(probed.as_str()));
+    ensure!(
+        fits,
+        "{key} must stay {probed}, where the kubelet probes the pod"
+    );
+    Ok(())
+}
+
+fn ask(name: &str, table: &Table, folder: &Path) -> Result<()> {
+    let file = format!("{name}.toml");
+    replace(&folder.join(&file), table.to_string().as_bytes(), 0o600)?;
+    let mut command = Command::new(program(name)?);
+    command
+        .args(["--check-config", "--without-files", "--config", &file])
+        .current_dir(folder);
+    let output = command
+        .output()
+        .with_context(|| format!("cannot start {name}"))?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(())
+}

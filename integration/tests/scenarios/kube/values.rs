@@ -1,0 +1,48 @@
+//! Server and agent judge the chart's values before any pod gets them.
+
+use clustermesh_integration::lab::binaries_folder;
+use clustermesh_integration::lab::host::run_unchecked;
+use tokio::process::Command;
+
+#[tokio::test]
+async fn settings_that_a_program_would_refuse_make_no_manifest() {
+    let program = binaries_folder().unwrap().join("clustermesh-kubernetes");
+    for (values, refusal) in [
+        (
+            "machines.enabled=true spiffe.enabled=true ui.enabled=true server.replicas=3",
+            "",
+        ),
+        (
+            "cluster.podCIDR=10.1.0.0/25,fd01::/104 kubeProxyReplacement=true",
+            "",
+        ),
+        ("cni.chaining=true cluster.podNetworks=192.168.0.0/19", ""),
+        ("cloud.provider=aws", ""),
+        (
+            "server.config=peers=[{name='west',follow_evacuations=true}]",
+            "",
+        ),
+        ("server.config=peers=[{name='west',folow=true}]", "folow"),
+        ("server.config=drain_seconds=100000", "drain_seconds"),
+        ("server.config=listen_admin='127.0.0.1:1'", "kubelet"),
+        ("node.config=dns.prot=53", "prot"),
+        (
+            "cni.chaining=true node.config=host_firewall=true",
+            "host_firewall",
+        ),
+    ] {
+        let mut command = Command::new(&program);
+        command
+            .arg("manifest")
+            .args(values.split(' ').map(|value| format!("--set={value}")));
+        let output = run_unchecked(&mut command).await.unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains(refusal), "{values}: {said}");
+        let outcome = [
+            output.status.success(),
+            !output.stdout.is_empty(),
+            said.is_empty(),
+        ];
+        assert_eq!(outcome, [refusal.is_empty(); 3], "{values}: {said}");
+    }
+}
