@@ -1,9 +1,13 @@
 //! Selects the labels of a pod that make its identity. The choice is Cilium's default, so that a rollout or another
-//! replica uses up no number.
+//! replica uses up no number. A pod keeps any other label only while a policy [selects by it](Selected).
+
+mod selected;
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::records::NAMESPACE_LABELS_PREFIX;
+use clustermesh_api::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
+
+pub use selected::Selected;
 
 /// Labels of a pod or namespace.
 pub type Labels = BTreeMap<String, String>;
@@ -33,6 +37,21 @@ const LEFT_OUT: [&str; 17] = [
 #[must_use]
 pub fn counts(key: &str) -> bool {
     !LEFT_OUT.iter().any(|prefix| key.starts_with(prefix)) && !key.contains("beta.kubernetes.io")
+}
+
+/// Whether a label is part of an identity only if a policy selects by it. The mesh's own keys never come from a pod.
+#[must_use]
+pub fn is_optional(key: &str) -> bool {
+    !counts(key) && key != NAMESPACE_LABEL && !key.starts_with("io.cilium.k8s.")
+}
+
+/// The optional labels of a pod.
+#[must_use]
+pub fn optional(labels: &Labels) -> Vec<(String, String)> {
+    let found = labels.iter().filter(|(key, _)| is_optional(key));
+    found
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 /// The labels of a pod that count.

@@ -8,6 +8,7 @@ mod lacks;
 mod load_balancers;
 mod notes;
 mod routing;
+mod selected;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::DynamicObject;
 
-use crate::labels::Labels;
+use crate::labels::{Labels, Selected};
 use crate::translate::endpoints::endpoints;
 use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
@@ -116,6 +117,9 @@ pub struct Objects {
     pub cluster: String,
     nodes: BTreeSet<Name>,
     pods: BTreeMap<Name, WorkloadManifest>,
+    /// The optional labels of those pods that have some.
+    optional_labels: BTreeMap<Name, Vec<(String, String)>>,
+    selected: Selected,
     /// Pods with their node's addresses, which are no Workloads.
     host_pods: BTreeSet<Name>,
     namespaces: BTreeMap<String, Labels>,
@@ -194,6 +198,7 @@ impl Objects {
     /// Takes what the store holds of ours. Everything is compared again.
     pub fn set_stored(&mut self, stored: BTreeMap<Key, Bytes>) {
         self.touch_imports();
+        self.select_anew(&stored);
         self.changed.extend(stored.keys().cloned());
         self.changed.extend(keys(KIND_WORKLOAD, &self.pods));
         self.changed.extend(keys(KIND_SERVICE, &self.services));
@@ -237,6 +242,8 @@ impl Objects {
         };
         self.translate_fabric(&stored);
         self.touch_claims(&stored);
+        let mut relabelled = self.select_changed();
+        relabelled.retain(|pod| stored.contains_key(pod));
         for key in std::mem::take(&mut self.changed) {
             if self.fabric.delays(&key) {
                 self.changed.insert(key);
@@ -290,6 +297,10 @@ impl Objects {
                 }
             }
         }
+        // `NotIn` would admit a running pod that still lacks its label.
+        difference
+            .apply
+            .sort_by_key(|(key, _)| !relabelled.contains(key));
         exports::order(&mut difference.apply);
         load_balancers::order(&mut difference.apply);
         self.stored = Some(stored);
@@ -331,7 +342,7 @@ impl Objects {
             KIND_WORKLOAD => {
                 let labels = self.namespaces.get(&key.namespace)?;
                 translate::in_namespace(
-                    self.pods.get(&name)?.clone(),
+                    self.workload(&name)?,
                     labels,
                     self.visibility(&key.namespace),
                 )
@@ -355,7 +366,10 @@ impl Objects {
                     .map_err(LeftOut::Refused),
             },
         };
-        Some(manifest.map(|manifest| manifest.to_json()))
+        Some(manifest.map(|mut manifest| {
+            translate::keep_local(&mut manifest, &self.cluster);
+            manifest.to_json()
+        }))
     }
 
     fn backends(&self, service: &Name) -> Backends {

@@ -37,7 +37,7 @@ pub use egress::EgressGrant;
 use endpoints::{Given, Hosts};
 pub use options::{ignored, ordinary};
 pub use pods_only::is_api_server;
-pub use policy::{closed_policy, policy, unmatched_peers};
+pub use policy::{closed_policy, keep_local, policy, unmatched_peers};
 
 /// `metadata.owner` of all that comes from Kubernetes.
 pub const OWNER: &str = "kubernetes";

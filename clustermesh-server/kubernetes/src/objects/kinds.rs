@@ -48,7 +48,9 @@ impl Watched for Pod {
             objects.touch_services_of(&name);
         }
         objects.fabric.see_pod(&name, Some(&self));
+        let optional = self.metadata.labels.as_ref().map(crate::labels::optional);
         let workload = translate::workload(self);
+        objects.set_optional_labels(&name, optional.filter(|_| workload.is_some()));
         if workload.as_ref() != objects.pods.get(&name) {
             objects.touch(KIND_WORKLOAD, &name);
             match workload {
@@ -61,6 +63,7 @@ impl Watched for Pod {
     fn remove(name: &Name, objects: &mut Objects) {
         objects.fabric.see_pod(name, None);
         objects.host_pods.remove(name);
+        objects.optional_labels.remove(name);
         if objects.pods.remove(name).is_some() {
             objects.touch(KIND_WORKLOAD, name);
         }

@@ -263,7 +263,7 @@ fn a_policy_that_cannot_be_enforced_opens_no_pod() {
     };
     let (db, web) = (json!({"app": "db"}), json!({"app": "web"}));
     // No identity has it.
-    let replica = json!({"statefulset.kubernetes.io/pod-name": "db-0"});
+    let replica = json!({"io.cilium.k8s.policy.name": "db-0"});
     let written = |difference: &Difference| -> Value {
         assert_eq!(applied(difference), ["db"]);
         let manifest: Value = serde_json::from_slice(&difference.apply[0].1).unwrap();

@@ -1,26 +1,32 @@
 //! Tells the agent of pods of its node that no server has told it of. Server or controller may be away when a pod
 //! starts.
 //!
-//! The API server is asked for single pods, and only then.
+//! The API server is asked only then: for the pod, and for the policies that may select it.
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use clustermesh_api::manifest::KIND_CLUSTER_NETWORK_POLICY;
 use clustermesh_api::names::PODS_SOCKET;
 use clustermesh_process::{LastFault, Listener};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use kube::{Api, Client};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::{DynamicObject, ListParams};
+use kube::{Api, Client, ResourceExt as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::time::{sleep, timeout};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::NodeArgs;
-use crate::cluster::Said as _;
-use crate::translate;
+use crate::cluster::{Said as _, unless_absent};
+use crate::labels::{self, Labels, Selected};
+use crate::{custom, translate};
 
 /// Names of a pod and its namespace are far shorter.
 const REQUEST_BYTES_MAX: u64 = 512;
@@ -30,6 +36,11 @@ const ANSWERS_MAX: usize = 16;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Pause between two attempts to listen.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The pods of a rollout share one listing of the policies.
+const POLICIES_KEPT_FOR: Duration = Duration::from_secs(10);
+
+/// The last listing, and its time.
+type Policies = Mutex<Option<(Instant, Selected)>>;
 
 /// Answers the agent. Does not end.
 pub(super) async fn tell(client: &Client, args: &NodeArgs) {
@@ -45,10 +56,12 @@ pub(super) async fn tell(client: &Client, args: &NodeArgs) {
         }
         sleep(RETRY_PAUSE).await;
     };
+    let policies = Arc::new(Policies::default());
     let connection = |socket, _| {
+        let policies = Arc::clone(&policies);
         let (client, node) = (client.clone(), args.node.clone());
         async move {
-            let answered = timeout(ANSWER_TIMEOUT, answer(&client, &node, socket)).await;
+            let answered = timeout(ANSWER_TIMEOUT, answer(&client, &policies, &node, socket)).await;
             if let Err(error) = answered.context("no answer").flatten() {
                 let error = format!("{error:#}");
                 warn!(error, "cannot report a pod to the agent");
@@ -68,7 +81,12 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-async fn answer(client: &Client, node: &str, socket: UnixStream) -> Result<()> {
+async fn answer(
+    client: &Client,
+    policies: &Policies,
+    node: &str,
+    socket: UnixStream,
+) -> Result<()> {
     let (asking, mut answering) = socket.into_split();
     let mut line = String::new();
     let mut request = BufReader::new(asking.take(REQUEST_BYTES_MAX));
@@ -79,16 +97,67 @@ async fn answer(client: &Client, node: &str, socket: UnixStream) -> Result<()> {
     let namespaces = Api::<Namespace>::all(client.clone());
     if let Some(pod) = pod
         && let Some(namespace) = namespaces.get_opt(namespace).await.said()?
-        && let Some(manifest) = manifest(pod, namespace, node)
+        && let Some(manifest) = manifest(
+            kept_labels(client, policies, &pod).await?,
+            pod,
+            namespace,
+            node,
+        )
     {
         answering.write_all(&manifest).await?;
     }
     Ok(())
 }
 
+/// Without these, a pod that a policy singles out would start with the identity of its unprotected replicas.
+async fn kept_labels(client: &Client, policies: &Policies, pod: &Pod) -> Result<Labels> {
+    let optional = labels::optional(pod.labels());
+    if optional.is_empty() {
+        return Ok(Labels::new());
+    }
+    let mut last = policies.lock().await;
+    let fresh = last
+        .take()
+        .filter(|(at, _)| at.elapsed() < POLICIES_KEPT_FOR);
+    let (_, selected) = last.insert(match fresh {
+        Some(fresh) => fresh,
+        None => (Instant::now(), list_policies(client).await?),
+    });
+    Ok(selected.kept(&pod.namespace().unwrap_or_default(), &optional))
+}
+
+async fn list_policies(client: &Client) -> Result<Selected> {
+    // The API server answers these from its cache.
+    let (mut selected, cached) = (Selected::default(), ListParams::default().match_any());
+    let policies = Api::<NetworkPolicy>::all(client.clone());
+    for policy in policies.list(&cached).await.said()? {
+        if let Some(policy) = translate::policy(&policy)
+            .ok()
+            .or_else(|| translate::closed_policy(&policy))
+        {
+            selected.add(&policy);
+        }
+    }
+    let kinds: Vec<_> = custom::sources(KIND_CLUSTER_NETWORK_POLICY).collect();
+    for kind in kinds {
+        let policies = Api::<DynamicObject>::all_with(client.clone(), &custom::resource(kind));
+        let listed = unless_absent(policies.list(&cached)).await.said()?;
+        for policy in listed.into_iter().flatten() {
+            if let Some(policy) = translate::custom(kind, &policy)
+                .ok()
+                .or_else(|| translate::closed_custom(kind, &policy))
+            {
+                selected.add(&policy);
+            }
+        }
+    }
+    Ok(selected)
+}
+
 /// The pod as the controller would write it, if it is one of this node.
-fn manifest(pod: Pod, namespace: Namespace, node: &str) -> Option<Bytes> {
-    let workload = translate::workload(pod)?;
+fn manifest(kept: Labels, pod: Pod, namespace: Namespace, node: &str) -> Option<Bytes> {
+    let mut workload = translate::workload(pod)?;
+    workload.metadata.labels.extend(kept);
     if workload.spec.node.as_deref() != Some(node) {
         return None;
     }
@@ -108,6 +177,8 @@ mod tests {
 
     use super::*;
 
+    const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+
     /// An API server with one namespace and one pod, on node `n1`.
     fn client() -> Client {
         let service = tower::service_fn(|request: Request<Body>| {
@@ -116,9 +187,13 @@ mod tests {
                     json!({"metadata": {"name": "shop", "labels": {"team": "a"}}})
                 }
                 "/api/v1/namespaces/shop/pods/cart-0" => json!({
-                    "metadata": {"namespace": "shop", "name": "cart-0", "labels": {"app": "cart"}},
+                    "metadata": {"namespace": "shop", "name": "cart-0", "labels": {"app": "cart", POD_NAME: "cart-0", "controller-revision-hash": "1"}},
                     "spec": {"nodeName": "n1", "serviceAccountName": "cart", "containers": []}
                 }),
+                "/apis/networking.k8s.io/v1/networkpolicies" => json!({"metadata": {}, "items": [{
+                    "metadata": {"namespace": "shop", "name": "first"},
+                    "spec": {"podSelector": {"matchLabels": {POD_NAME: "cart-0"}}}
+                }]}),
                 _ => Value::Null,
             };
             let status = if body.is_null() { 404 } else { 200 };
@@ -144,7 +219,7 @@ mod tests {
             socket.write_all(asked.as_bytes()).await.unwrap();
             let (other, _) = listener.accept().await.unwrap();
             // The outcome does not matter: the test looks at the bytes that were sent.
-            let _ = answer(&client(), node, other).await;
+            let _ = answer(&client(), &Policies::default(), node, other).await;
             let mut told = Vec::new();
             socket.read_to_end(&mut told).await.unwrap();
             assert_eq!(!told.is_empty(), is_told, "{node} {pod}");
@@ -152,6 +227,8 @@ mod tests {
                 let told: Value = serde_json::from_slice(&told).unwrap();
                 let labels = &told["metadata"]["labels"];
                 assert_eq!(labels["app"], "cart");
+                assert_eq!(labels[POD_NAME], "cart-0");
+                assert!(labels["controller-revision-hash"].is_null());
                 assert_eq!(labels["io.cilium.k8s.namespace.labels.team"], "a");
                 assert_eq!(told["spec"]["serviceAccount"], "cart");
             }

@@ -1,9 +1,10 @@
 //! Network policies in tiers, which the mesh enforces as Kubernetes has them.
 
-use clustermesh_api::manifest::{ClusterNetworkPolicySpec, PolicyType};
+use clustermesh_api::manifest::{ClusterNetworkPolicySpec, ClusterPolicyAction, PolicyType};
+use clustermesh_api::records::CLUSTER_LABEL;
 use serde_json::{Map, Value, json};
 
-use super::policy::{has_rules, is_of_identity, keys_of};
+use super::policy::{has_rules, unknown_key};
 
 /// Returns the replacement for a policy in a tier that the mesh cannot enforce. It is for the same pods. A direction in which the
 /// policy denies or passes something is closed. `None`: the mesh cannot tell which pods these are.
@@ -38,11 +39,18 @@ pub(super) fn closed(spec: &Value) -> Option<Value> {
 /// A label by which pods are selected and which no Workload has.
 pub(super) fn unknown_label(spec: &ClusterNetworkPolicySpec) -> Option<String> {
     let rules = [PolicyType::Ingress, PolicyType::Egress].into_iter();
-    let peers = rules.flat_map(|direction| spec.rules(direction).flat_map(|rule| rule.peers));
-    let mut selectors = std::iter::once(&spec.subject)
-        .chain(peers)
-        .filter_map(|peer| Some(&peer.pods.as_ref()?.pod_selector));
-    selectors.find_map(|selector| keys_of(selector).find(|key| !is_of_identity(key)).cloned())
+    let mut rules = rules.flat_map(|direction| spec.rules(direction));
+    let subject = spec.subject.pods.as_ref();
+    let unknown = subject.and_then(|pods| unknown_key(&pods.pod_selector, true));
+    let of_peers = rules.find_map(|rule| {
+        // A denial must hold for the pods of other clusters, too.
+        let accepts = rule.action == ClusterPolicyAction::Accept;
+        rule.peers.iter().find_map(|peer| {
+            let pods = &peer.pods.as_ref()?.pod_selector;
+            unknown_key(pods, accepts && !pods.has_key(CLUSTER_LABEL))
+        })
+    });
+    unknown.or(of_peers).map(str::to_owned)
 }
 
 #[cfg(test)]

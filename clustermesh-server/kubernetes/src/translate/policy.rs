@@ -159,7 +159,7 @@ fn is_unknown_to_cilium(key: &str) -> bool {
 }
 
 /// Whether Workloads have such a label, if their pods have it.
-pub(super) fn is_of_identity(key: &str) -> bool {
+fn is_of_identity(key: &str) -> bool {
     labels::counts(key) || BY_MESH.contains(&key)
 }
 
@@ -172,15 +172,51 @@ pub(super) fn keys_of(selector: &LabelSelector) -> impl Iterator<Item = &String>
 fn unknown_label(spec: &NetworkPolicySpec) -> Option<&str> {
     let ingress = spec.ingress.iter().flat_map(|rule| &rule.from);
     let egress = spec.egress.iter().flat_map(|rule| &rule.to);
-    std::iter::once(&spec.pod_selector)
-        .chain(
+    let mut peers = ingress
+        .chain(egress)
+        .filter_map(|peer| peer.pod_selector.as_ref());
+    unknown_key(&spec.pod_selector, true)
+        .or_else(|| peers.find_map(|pods| unknown_key(pods, !pods.has_key(CLUSTER_LABEL))))
+}
+
+/// Optional labels are known only for this cluster's pods, because other clusters do not know our policies.
+pub(super) fn unknown_key(selector: &LabelSelector, is_local: bool) -> Option<&str> {
+    let is_known = |key: &str| is_of_identity(key) || (is_local && labels::is_optional(key));
+    keys_of(selector)
+        .map(String::as_str)
+        .find(|key| !is_known(key))
+}
+
+/// Limits the rules that select by an optional label to `cluster`. `NotIn` would otherwise admit all pods of other clusters.
+pub fn keep_local(policy: &mut Manifest, cluster: &str) {
+    let selectors: Vec<&mut LabelSelector> = match policy {
+        Manifest::NetworkPolicy(policy) => {
+            let spec = &mut policy.spec;
+            let ingress = spec.ingress.iter_mut().flat_map(|rule| &mut rule.from);
+            let egress = spec.egress.iter_mut().flat_map(|rule| &mut rule.to);
             ingress
                 .chain(egress)
-                .filter_map(|peer| peer.pod_selector.as_ref()),
-        )
-        .flat_map(keys_of)
-        .find(|key| !is_of_identity(key))
-        .map(String::as_str)
+                .filter_map(|peer| peer.pod_selector.as_mut())
+                .collect()
+        }
+        Manifest::ClusterNetworkPolicy(policy) => {
+            let spec = &mut policy.spec;
+            let ingress = spec.ingress.iter_mut().flat_map(|rule| &mut rule.from);
+            let egress = spec.egress.iter_mut().flat_map(|rule| &mut rule.to);
+            ingress
+                .chain(egress)
+                .filter_map(|peer| Some(&mut peer.pods.as_mut()?.pod_selector))
+                .collect()
+        }
+        _ => return,
+    };
+    for selector in selectors {
+        if keys_of(selector).any(|key| labels::is_optional(key)) {
+            selector
+                .match_labels
+                .insert(CLUSTER_LABEL.to_owned(), cluster.to_owned());
+        }
+    }
 }
 
 /// Labels by which policies find the numbers of a pod's named ports. The first container with a name decides.
@@ -239,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_label_that_no_workload_has_would_select_nothing() {
-        let key = "statefulset.kubernetes.io/pod-name";
+        let key = "io.cilium.k8s.policy.name";
         for spec in [
             json!({"podSelector": {"matchLabels": {key: "db-0"}}}),
             json!({"podSelector": {}, "egress": [{"to": [{"podSelector":
@@ -247,6 +283,14 @@ mod tests {
         ] {
             assert_eq!(translated(&spec), Err(LeftOut::Selector(key.to_owned())));
         }
+    }
+
+    #[test]
+    fn pods_of_other_clusters_have_no_optional_labels() {
+        let key = "statefulset.kubernetes.io/pod-name";
+        let pods = json!({"matchLabels": {key: "db-0", CLUSTER_LABEL: "west"}});
+        let spec = json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": pods}]}]});
+        assert_eq!(translated(&spec), Err(LeftOut::Selector(key.to_owned())));
     }
 
     #[test]

@@ -228,6 +228,13 @@ rules:
   - apiGroups: [""]
     resources: [namespaces, pods]
     verbs: [get]
+  # Policies decide which of those labels count.
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [list]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
