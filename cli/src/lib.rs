@@ -26,6 +26,7 @@ mod member;
 mod objects;
 mod output;
 mod pair;
+mod peer_path;
 mod policy;
 mod replicas;
 mod resume;

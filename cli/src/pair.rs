@@ -1,5 +1,7 @@
 //! `connect`: introduces two Kubernetes clusters to each other. `disconnect` undoes that.
 
+mod packets;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +43,7 @@ pub struct ConnectArgs {
     /// Longest wait for each server to start, and to sync: a number with ms, s or m
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     pub timeout: Duration,
-    /// Do not wait until the clusters have synced
+    /// Do not wait until the clusters have synced and packets pass
     #[arg(long)]
     pub no_wait: bool,
     /// Connect them also if their pods have the same IPv4 range. They then reach each other's global services
@@ -293,11 +295,13 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
             )),
         }
     }
+    let mut packets = Value::Null;
     if !args.dry_run {
         connected = connect(&one, &other, options, false).await?;
         tokio::try_join!(restart_if_earlier(&one), restart_if_earlier(&other))?;
         if !args.no_wait {
             wait_for_records([&one, &other], &connected, args.timeout).await?;
+            packets = packets::check([&one, &other], &connected, args.timeout).await?;
         }
     }
     let [a, b] = &connected.clusters;
@@ -309,7 +313,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     match form {
         Output::Table => output::print(&format!("{a} and {b}: {action}\n")),
         Output::Json => output::json(
-            &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies}),
+            &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies, "packets": packets}),
         ),
     }
 }

@@ -8,6 +8,7 @@ use clustermesh_api::v1::{
 };
 
 use super::judge::Check;
+use crate::peer_path::PeerPath;
 
 /// Applies to clusters whose record does not give the number (Cilium's default).
 const MAX_CONNECTED_CLUSTERS_DEFAULT: u32 = 255;
@@ -56,7 +57,10 @@ pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
     let place = format!("cluster {}", status.cluster);
     let mut checks = vec![store(&place, status), versions(&place, status)];
     let is_wanted = |known: &&PeerStatus| peer.is_none_or(|peer| known.cluster == peer);
-    checks.extend(status.peers.iter().filter(is_wanted).map(connection));
+    for known in status.peers.iter().filter(is_wanted) {
+        checks.push(connection(known));
+        checks.extend((known.nodes > 0).then(|| packets(status, &known.cluster)));
+    }
     if let Some(peer) = peer
         && !status.peers.iter().any(|known| known.cluster == peer)
     {
@@ -150,6 +154,15 @@ fn connection(peer: &PeerStatus) -> Check {
     }
     let found = format!("{state}: {}", peer.last_error);
     Check::wrong(&place, "connection", found, peer_remedy(&peer.last_error))
+}
+
+fn packets(status: &MeshStatusResponse, peer: &str) -> Check {
+    let (place, path) = (format!("peer {peer}"), PeerPath::of(status, peer));
+    if !path.is_faulty() {
+        Check::ok(&place, "packets", path.finding())
+    } else {
+        Check::wrong(&place, "packets", path.finding(), path.remedy())
+    }
 }
 
 /// Empty where the error names the remedy itself.
@@ -270,6 +283,21 @@ mod tests {
                 .iter()
                 .any(|check| check.check == "peers" && !check.ok)
         );
+    }
+
+    #[test]
+    fn a_synced_peer_is_wrong_if_no_packet_passes() {
+        let mut status = status();
+        status.peers[0].nodes = 2;
+        let report = status.nodes[0].reachability.get_or_insert_default();
+        report.dead.push(clustermesh_api::v1::DeadNodes {
+            cluster: "west".to_owned(),
+            nodes: Vec::new(),
+            dead_total: 2,
+            nodes_total: 2,
+        });
+        let checks = judge(&status, Some("west"));
+        assert!(checks.iter().any(|of| of.check == "packets" && !of.ok));
     }
 
     #[test]

@@ -1,0 +1,92 @@
+//! The end of `connect`: waits until the nodes of both clusters get answers from the other one.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use clustermesh_kubernetes::access::Installation;
+use clustermesh_kubernetes::connect::Connected;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::{ANSWER_TIMEOUT, client_of, name_of};
+use crate::output;
+use crate::peer_path::PeerPath;
+
+/// Nodes try the direct path first, so they may be cut off for a while before they use the relay.
+const CUT_OFF_WAIT: Duration = Duration::from_secs(60);
+/// Older agents never have a result, nor have nodes without an address family in common.
+const UNDECIDED_WAIT: Duration = Duration::from_secs(20);
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Tells the user how packets travel, and returns that as JSON. Fails if none passes.
+pub(super) async fn check(
+    [one, other]: [&Installation; 2],
+    connected: &Connected,
+    limit: Duration,
+) -> Result<Value> {
+    output::note("waiting for the nodes' probes in both directions");
+    let (there, back) = tokio::join!(
+        settled(one, name_of(other), limit),
+        settled(other, name_of(one), limit)
+    );
+    let (mut verified, mut encrypted) = (true, Some(true));
+    for found in [there, back] {
+        let path = match found {
+            Ok(path) => path,
+            // A user who may write the Secrets need not be allowed to ask the server.
+            Err(error) => {
+                output::note(&format!("packets are not verified: {error:#}"));
+                (verified, encrypted) = (false, None);
+                continue;
+            }
+        };
+        let mut text = path.finding();
+        if path.is_faulty() {
+            text += &format!("; {}", path.remedy());
+            ensure!(
+                path.passing > 0,
+                "the clusters have each other's records, but {text}"
+            );
+        }
+        output::note(&text);
+        verified &= path.passing > 0 && path.cut_off.is_empty();
+        encrypted = encrypted.map(|so_far| so_far && path.encrypts);
+    }
+    let mut entry_points = Vec::new();
+    let mut way = "from node to node".to_owned();
+    if connected.relay {
+        entry_points = connected.endpoints.concat();
+        let addresses = entry_points.join(" or ").replace("https://", "");
+        way = format!("through {addresses} where nodes have no direct path");
+    }
+    match encrypted {
+        Some(true) if verified => {
+            output::note(&format!("traffic goes {way}, encrypted by WireGuard"))
+        }
+        Some(false) => output::note(&format!(
+            "traffic goes {way}, and is NOT encrypted on all nodes. Run `clustermesh upgrade --set encryption.interCluster=true` for both clusters"
+        )),
+        _ => {}
+    }
+    Ok(json!({"verified": verified, "encrypted": encrypted, "entryPoints": entry_points}))
+}
+
+/// Returns the findings once all nodes get answers, or when waiting no longer helps.
+async fn settled(cluster: &Installation, peer: &str, limit: Duration) -> Result<PeerPath> {
+    let client = client_of(cluster).await?;
+    let begun = Instant::now();
+    loop {
+        let status = timeout(ANSWER_TIMEOUT, client.mesh_status()).await;
+        let status = status.with_context(|| format!("the server of {cluster} does not answer"));
+        let found: Result<PeerPath> = status.and_then(|status| Ok(PeerPath::of(&status?, peer)));
+        let patience = match &found {
+            Ok(path) if path.is_faulty() => CUT_OFF_WAIT,
+            Ok(path) if path.passing > 0 && path.undecided == 0 => Duration::ZERO,
+            _ => UNDECIDED_WAIT,
+        };
+        if begun.elapsed() >= patience.min(limit) {
+            return found;
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,163 @@
+//! Judges whether packets pass to a peer, by the probes that the agents send along the path of pods' packets. Pure.
+
+use clustermesh_api::v1::{MeshStatusResponse, SendingReport};
+
+/// Nodes that a message names.
+const NAMED_MAX: usize = 5;
+
+/// The findings of one cluster's nodes about one peer.
+#[derive(Debug, Default)]
+pub struct PeerPath {
+    /// Nodes that get answers from a node of the peer.
+    pub passing: usize,
+    /// Nodes to which all nodes of the peer are dead, with their addresses.
+    pub cut_off: Vec<String>,
+    /// Nodes that probe, but have neither result. Older agents report only dead nodes.
+    pub undecided: usize,
+    /// All nodes that have reported encrypt to the peer, if that has keys.
+    pub encrypts: bool,
+    cluster: String,
+    peer: String,
+    relay: bool,
+    is_routed: bool,
+}
+
+fn encrypts(sending: &SendingReport, peer: &str) -> bool {
+    let by_mode = matches!(sending.encryption.as_str(), "inter-cluster" | "all");
+    sending.clusters.get(peer).copied().unwrap_or(by_mode)
+}
+
+impl PeerPath {
+    pub fn of(status: &MeshStatusResponse, peer: &str) -> Self {
+        let settings = || status.nodes.iter().filter_map(|node| node.sending.as_ref());
+        let mut path = Self {
+            cluster: status.cluster.clone(),
+            peer: peer.to_owned(),
+            relay: status.peers.iter().any(|of| of.cluster == peer && of.relay),
+            encrypts: settings().next().is_some() && settings().all(|of| encrypts(of, peer)),
+            is_routed: settings().any(|of| of.routing != "tunnel"),
+            ..Self::default()
+        };
+        for node in &status.nodes {
+            let Some(report) = &node.reachability else {
+                continue;
+            };
+            let mut dead = report.dead.iter();
+            if report.answering.iter().any(|cluster| cluster == peer) {
+                path.passing += 1;
+            } else if dead.any(|of| of.cluster == peer && of.dead_total >= of.nodes_total) {
+                let addresses = node.underlay_addresses.join(" ");
+                path.cut_off.push(format!("{} ({addresses})", node.node));
+            } else {
+                path.undecided += 1;
+            }
+        }
+        path
+    }
+
+    /// All agents that can use the relay report answers, so with it the lack of any is a fault, too.
+    pub fn is_faulty(&self) -> bool {
+        !self.cut_off.is_empty() || (self.relay && self.passing == 0 && self.undecided > 0)
+    }
+
+    pub fn finding(&self) -> String {
+        let Self {
+            cluster,
+            peer,
+            passing,
+            ..
+        } = self;
+        let total = passing + self.cut_off.len() + self.undecided;
+        match (self.cut_off.len(), *passing) {
+            (0, 0) => {
+                format!("not verified: no node of {cluster} has a result of probes to {peer}")
+            }
+            (0, _) => format!("{passing} of {total} nodes of {cluster} get answers from {peer}"),
+            (count, _) => format!(
+                "no packet passes between {peer} and {count} of {total} nodes of {cluster}, such as {}",
+                self.cut_off[..count.min(NAMED_MAX)].join(", ")
+            ),
+        }
+    }
+
+    /// The remedy for nodes that are cut off.
+    pub fn remedy(&self) -> String {
+        if self.relay {
+            return "both clusters need `relay = true` for each other, and encryption on all nodes. Each node must reach all \
+                    replicas of its own server; `clustermesh encryption status` names its path"
+                .to_owned();
+        }
+        let plain = if self.is_routed {
+            "route the pod CIDRs or SRv6 locators"
+        } else {
+            "open UDP 8472 (`tunnel_port`)"
+        };
+        let step = if self.encrypts {
+            format!(
+                "open UDP 51871 and 51872 (`encryption.port`); if {} does not encrypt, {plain}",
+                self.peer
+            )
+        } else {
+            plain.to_owned()
+        };
+        format!(
+            "between the nodes of both clusters, {step}. Or use an entry point: docs/guides/entry-point.md"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_api::v1::{DeadNodes, NodeStatus, ReachabilityReport};
+
+    use super::*;
+
+    fn path(answering: &str, dead_total: u32, encryption: &str) -> PeerPath {
+        let dead = DeadNodes {
+            cluster: "west".to_owned(),
+            dead_total,
+            nodes_total: 2,
+            ..DeadNodes::default()
+        };
+        let node = NodeStatus {
+            node: "n1".to_owned(),
+            underlay_addresses: vec!["192.0.2.1".to_owned()],
+            reachability: Some(ReachabilityReport {
+                dead: vec![dead],
+                answering: vec![answering.to_owned()],
+                ..ReachabilityReport::default()
+            }),
+            sending: Some(SendingReport {
+                routing: "tunnel".to_owned(),
+                encryption: encryption.to_owned(),
+                ..SendingReport::default()
+            }),
+            ..NodeStatus::default()
+        };
+        let status = MeshStatusResponse {
+            nodes: vec![node, NodeStatus::default()],
+            ..MeshStatusResponse::default()
+        };
+        PeerPath::of(&status, "west")
+    }
+
+    #[test]
+    fn only_an_answer_of_that_peer_proves_a_path() {
+        let counts = |path: PeerPath| (path.passing, path.cut_off.len(), path.undecided);
+        assert_eq!(counts(path("west", 1, "off")), (1, 0, 0));
+        assert_eq!(counts(path("north", 1, "off")), (0, 0, 1));
+        assert_eq!(counts(path("north", 2, "off")), (0, 1, 0));
+        let mut undecided = path("north", 1, "all");
+        assert!(!undecided.is_faulty());
+        undecided.relay = true;
+        assert!(undecided.is_faulty());
+    }
+
+    #[test]
+    fn a_cut_names_the_address_and_the_port() {
+        let plain = path("north", 2, "off");
+        assert!(plain.finding().contains("n1 (192.0.2.1)"), "{plain:?}");
+        assert!(plain.remedy().contains("8472") && !plain.remedy().contains("51871"));
+        assert!(path("north", 2, "inter-cluster").remedy().contains("51871"));
+    }
+}
