@@ -27,6 +27,7 @@ pub mod mcs;
 mod memory;
 mod modes;
 mod mtls;
+mod nat;
 mod outside;
 mod page;
 mod rows;
@@ -260,6 +261,10 @@ const ROWS: &[(&str, &str)] = &[
         "`clustermesh install` with a mock of AWS: pods have addresses of the VPC; a node joins through faults, and one leaves",
     ),
     (
+        "nat",
+        "clusters behind NAT, with one TCP address: `install` and `connect` give a global Service, and nothing in clear on the WAN",
+    ),
+    (
         "nat64",
         "A has IPv4 and B IPv6: both answer a global Service, and B's pods reach an IPv4 host by DNS64 and a gateway",
     ),
@@ -393,6 +398,7 @@ impl Scene {
             "load-balancer" => load_balancer::l2(self).await,
             "node-lost" => rows::node_lost(self).await,
             "cloud" => cloud::cloud(self).await,
+            "nat" => nat::nat(self).await,
             "nat64" => modes::nat64(self).await,
             "srv6" => modes::srv6(self).await,
             _ => bail!("there is no row {id}"),

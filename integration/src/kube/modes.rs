@@ -18,7 +18,7 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 3] = [("cloud", 1), ("nat64", 2), ("srv6", 1)];
+const ROWS: [(&str, usize); 4] = [("cloud", 1), ("nat", 2), ("nat64", 2), ("srv6", 1)];
 
 /// The number of clusters, if `only` names one of these rows.
 pub(super) fn clusters_for(only: &[impl AsRef<str>]) -> Option<usize> {
@@ -52,7 +52,7 @@ pub(super) async fn command(
     Ok(command)
 }
 
-async fn with_values(
+pub(super) async fn with_values(
     tools: &Tools,
     cluster: &KubeCluster,
     verb: &str,

@@ -13,7 +13,7 @@ use crate::lab::process::Process;
 use crate::lab::{Lab, LabConfig};
 
 /// The first router's address on the WAN.
-const ENTRY: &str = "172.30.0.1";
+pub const ENTRY: &str = "172.30.0.1";
 /// Payload of the pods' pings; `ping` takes 16 bytes at most.
 const SECRET: &str = "only-for-pods";
 /// Payload of the plaintext packet that ends a capture.
@@ -41,11 +41,8 @@ pub async fn nft(cluster: &Cluster, commands: &str) -> Result<()> {
     run(command.arg(commands)).await.map(drop)
 }
 
-/// Sets up the NATs, starts the lab, and waits until all nodes talk through the relay.
-///
-/// # Errors
-/// When they do not.
-pub async fn start(lab: &mut Lab) -> Result<()> {
+/// Puts each cluster behind a NAT that admits only what the chain `entry` translates.
+pub(crate) async fn hide(lab: &Lab) -> Result<()> {
     let nat = "table inet edge {
         chain entry { type nat hook prerouting priority -100; }
         chain leave { type nat hook postrouting priority 100; oifname wan0 masquerade fully-random; }
@@ -54,6 +51,15 @@ pub async fn start(lab: &mut Lab) -> Result<()> {
     for cluster in lab.clusters() {
         nft(cluster, nat).await?;
     }
+    Ok(())
+}
+
+/// Sets up the NATs, starts the lab, and waits until all nodes talk through the relay.
+///
+/// # Errors
+/// When they do not.
+pub async fn start(lab: &mut Lab) -> Result<()> {
+    hide(lab).await?;
     let replicas = lab.cluster(0).replicas().iter().enumerate();
     let targets: Vec<String> = replicas
         .map(|(number, replica)| format!("{number} : {}", replica.address()))
@@ -102,6 +108,30 @@ pub async fn until_path(lab: &Lab, path: &str) -> Result<()> {
 /// # Errors
 /// When a ping fails, or the capture shows its payload.
 pub async fn wan_hides_pings(lab: &Lab, pods: &[Pod], leaks: bool) -> Result<usize> {
+    let pings = async {
+        let pattern: Vec<String> = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
+        for from in pods {
+            for to in pods {
+                let mut ping = from.ping_command();
+                ping.args(["-n", "-c", "3", "-i", "0.01", "-W", WAIT_SECONDS]);
+                run(ping.args(["-s", "1000", "-p", &pattern.concat(), to.address(false)?])).await?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let leaked = if leaks { SECRET } else { "" };
+    let captured = capture_wan(lab, leaked, pings).await?;
+    let is_readable = String::from_utf8_lossy(&captured).contains(SECRET);
+    ensure!(!is_readable, "the pods' payload is on the WAN in plaintext");
+    Ok(captured.len())
+}
+
+/// Returns a pcap file of the WAN during `work`. A router then sends `leaked` in plaintext.
+pub(crate) async fn capture_wan(
+    lab: &Lab,
+    leaked: &str,
+    work: impl Future<Output = Result<()>>,
+) -> Result<Vec<u8>> {
     let (router, file) = (lab.cluster(1).router_netns(), lab.folder().join("wan.pcap"));
     let mut command = command_in(router, None, Path::new("tcpdump"));
     command.args(["-Z", "root", "-nU", "-s", "2000", "--immediate-mode"]);
@@ -111,15 +141,7 @@ pub async fn wan_hides_pings(lab: &Lab, pods: &[Pod], leaks: bool) -> Result<usi
         Ok(tcpdump.log_tail().contains("listening on").then_some(()))
     })
     .await?;
-    let pattern: Vec<String> = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
-    for from in pods {
-        for to in pods {
-            let mut ping = from.ping_command();
-            ping.args(["-n", "-c", "3", "-i", "0.01", "-W", WAIT_SECONDS]);
-            run(ping.args(["-s", "1000", "-p", &pattern.concat(), to.address(false)?])).await?;
-        }
-    }
-    let leaked = if leaks { SECRET } else { "" };
+    work.await?;
     let send = format!("echo {leaked}{LAST} > /dev/udp/{ENTRY}/9");
     let captured = until("the last packet", || async {
         run(command_in(router, None, Path::new("bash")).args(["-c", &send])).await?;
@@ -129,7 +151,5 @@ pub async fn wan_hides_pings(lab: &Lab, pods: &[Pod], leaks: bool) -> Result<usi
     })
     .await?;
     tcpdump.stop(Signal::SIGINT).await?;
-    let is_readable = String::from_utf8_lossy(&captured).contains(SECRET);
-    ensure!(!is_readable, "the pods' payload is on the WAN in plaintext");
-    Ok(captured.len())
+    Ok(captured)
 }

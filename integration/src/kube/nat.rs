@@ -1,0 +1,123 @@
+//! Two clusters with private nodes, each behind its own NAT. A's router also plays a cloud's load balancer.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use super::cluster::KubeCluster;
+use super::manifests::NAMESPACE;
+use super::modes::{self, until_answered, with_values};
+use super::rows::{self, PRODUCT_NAMESPACE, REQUESTS, connect_command, service_address};
+use super::{Scene, family, install};
+use crate::demo::Measured;
+use crate::lab::host::{run, run_unchecked};
+use crate::scenario::behind_nat::{ENTRY, capture_wan, hide, nft};
+
+pub async fn nat(scene: &mut Scene) -> Result<Measured> {
+    hide(&scene.lab).await?;
+    // The operator sits at A's router, and needs B's Kubernetes API.
+    let api = family::control_plane(scene.lab.cluster(1));
+    let admit = format!("insert rule inet edge pass ip daddr {api} tcp dport 6443 accept");
+    nft(scene.lab.cluster(1), &admit).await?;
+    modes::up(scene).await?;
+    let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
+    let entry = json!({"entryPoint": {"type": "LoadBalancer"}});
+    tokio::try_join!(
+        with_values(tools, a, "install", entry),
+        with_values(tools, b, "install", json!({}))
+    )?;
+    provide_load_balancer(scene, a).await?;
+    let said = run(connect_command(tools, a, b).args(["--output=json", "--timeout=60s"])).await?;
+    let said: Value = serde_json::from_slice(&said.stdout)?;
+    let expected = json!({"verified": true, "encrypted": true, "entryPoints": [format!("https://{ENTRY}:443")]});
+    ensure!(said["packets"] == expected, "{said}");
+    rows::attach(scene).await?;
+    let bytes = wan_hides_requests(scene).await?;
+    rows::declare(scene).await?;
+    faults_are_named(scene).await?;
+    Ok(Measured::statement(format!(
+        "both clusters answer {REQUESTS} requests of each; no pod's packet is readable in {bytes} bytes; closed ports are named"
+    )))
+}
+
+async fn provide_load_balancer(scene: &Scene, a: &KubeCluster) -> Result<()> {
+    let service = format!("service clustermesh-entry-point -n {PRODUCT_NAMESPACE}");
+    let port = format!("get {service} --output=jsonpath={{.spec.ports[0].nodePort}}");
+    let host = format!(
+        "get pod clustermesh-server-0 -n {PRODUCT_NAMESPACE} --output=jsonpath={{.status.hostIP}}"
+    );
+    let (host, port) = (a.kubectl(&host).await?, a.kubectl(&port).await?);
+    let rule =
+        format!("add rule inet edge entry ip daddr {ENTRY} tcp dport 443 dnat ip to {host}:{port}");
+    nft(scene.lab.cluster(0), &rule).await?;
+    let status =
+        json!({"status": {"loadBalancer": {"ingress": [{"ip": ENTRY, "ipMode": "Proxy"}]}}});
+    let patch = format!("patch {service} --subresource=status --type=merge --patch={status}");
+    a.kubectl(&patch).await.map(drop)
+}
+
+/// Returns the size of the capture.
+async fn wan_hides_requests(scene: &Scene) -> Result<usize> {
+    let clusters = rows::clusters(scene)?;
+    let requests = async {
+        for cluster in clusters {
+            let to = service_address(cluster, "web").await?;
+            until_answered(cluster, &to, &["a", "b"]).await?;
+        }
+        anyhow::Ok(())
+    };
+    let captured = capture_wan(&scene.lab, "", requests).await?;
+    let mut pods = Vec::new();
+    for cluster in clusters {
+        install::json(&scene.tools, cluster, "troubleshoot").await?;
+        let list = format!("get pods -n {NAMESPACE} --output=jsonpath={{.items[*].status.podIP}}");
+        for address in cluster.kubectl(&list).await?.split(' ') {
+            pods.push(address.parse::<Ipv4Addr>().context("pod address")?.octets());
+        }
+    }
+    // An IP header has both addresses side by side, whatever encapsulates it.
+    let is_pod = |bytes: &[u8]| pods.iter().any(|pod| pod == bytes);
+    let clear = captured
+        .windows(8)
+        .find(|pair| is_pod(&pair[..4]) && is_pod(&pair[4..]));
+    ensure!(
+        clear.is_none(),
+        "a packet is on the WAN in plaintext: {clear:?}"
+    );
+    Ok(captured.len())
+}
+
+/// Closes the entry point, and then routes the networks without UDP.
+async fn faults_are_named(scene: &Scene) -> Result<()> {
+    let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
+    let disconnect = format!("disconnect --to-kubeconfig {}", b.kubeconfig().display());
+    install::json(tools, a, &disconnect).await?;
+    nft(scene.lab.cluster(0), "flush chain inet edge entry").await?;
+    let closed = format!("must reach {ENTRY}:443 by TCP");
+    fails(connect_command(tools, a, b).arg("--timeout=3s"), &closed).await?;
+    let only_tcp =
+        "flush table inet edge; add rule inet edge pass iifname wan0 meta l4proto udp drop";
+    for cluster in scene.lab.clusters() {
+        nft(cluster, only_tcp).await?;
+    }
+    let remedy = "open UDP 51871";
+    fails(
+        connect_command(tools, a, b).args(["--direct", "--timeout=20s"]),
+        remedy,
+    )
+    .await?;
+    fails(install::cli(tools, a).args(["troubleshoot", "b"]), remedy).await
+}
+
+async fn fails(command: &mut Command, expected: &str) -> Result<()> {
+    let output = run_unchecked(command).await?;
+    let said = [output.stdout, output.stderr].concat();
+    let said = String::from_utf8_lossy(&said);
+    ensure!(
+        !output.status.success() && said.contains(expected),
+        "expected a failure with {expected:?}: {said}"
+    );
+    Ok(())
+}
