@@ -19,6 +19,11 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::verdict::Drops;
+
+const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+/// The pods of a StatefulSet.
+const REPLICAS: [&str; 3] = ["db-0", "db-1", "db-2"];
 /// Pause in which a controller that took silence for deletions would write them.
 const SETTLED: Duration = Duration::from_secs(3);
 
@@ -38,7 +43,7 @@ enum Answers {
     TooMany,
 }
 
-/// An API server with one Node, one Namespace, and NetworkPolicies.
+/// An API server with one Node, one Namespace, the [`REPLICAS`], and NetworkPolicies.
 struct Api {
     /// A number that grows with each change, which the objects have as their version.
     state: watch::Sender<(u32, Answers)>,
@@ -88,12 +93,19 @@ impl Api {
                 let policy = |name: &&str| {
                     json!({
                         "metadata": {"namespace": NAMESPACE, "name": name},
-                        "spec": {"podSelector": {}, "policyTypes": ["Ingress"]},
+                        "spec": {"podSelector": {"matchLabels": {POD_NAME: "db-0"}},
+                            "ingress": [{"from": [{"podSelector": {"matchLabels": {POD_NAME: "db-1"}}}]}]},
                     })
                 };
                 policies.iter().map(policy).collect()
             }
-            "pods" | "services" | "endpointslices" => Vec::new(),
+            "pods" => Vec::from(REPLICAS.map(|name| {
+                json!({
+                    "metadata": {"namespace": NAMESPACE, "name": name, "labels": {"app": "db", POD_NAME: name}},
+                    "spec": {"nodeName": "n1", "containers": []},
+                })
+            })),
+            "services" | "endpointslices" => Vec::new(),
             _ => return None,
         })
     }
@@ -213,6 +225,46 @@ async fn nothing_is_deleted_because_an_api_server_is_away_throttles_or_forgets()
     // A new listing shows which objects have gone.
     api.turn(Answers::Well(&["two"]));
     until_policies(cluster, &["two"]).await;
+    controller.stop(Signal::SIGTERM).await.unwrap();
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_tells_the_running_pods_of_a_stateful_set_apart() {
+    let lab = one_cluster(1).await.unwrap();
+    let cluster = lab.cluster(0);
+    let api = Api::start(cluster).await;
+    api.turn(Answers::Well(&[]));
+    let controller = start_controller(cluster, lab.folder());
+    let until_identities_have = |text: &'static str| {
+        until(text, move || async move {
+            let listed = cluster
+                .run_cli(&["get", "identities", "-o", "json"])
+                .await?;
+            Ok(listed.contains(text).then_some(()))
+        })
+    };
+    until_identities_have(NAMESPACE).await.unwrap();
+    let (mut pods, mut servers) = (Vec::new(), Vec::new());
+    for name in REPLICAS {
+        let pod = cluster.node(0).add_pod(NAMESPACE, name).await.unwrap();
+        servers.push(
+            pod.start("server", &["serve", "--tcp", "8080", "--name", name])
+                .await
+                .unwrap(),
+        );
+        pods.push(pod);
+    }
+    api.turn(Answers::Well(&["one"]));
+    until_identities_have(POD_NAME).await.unwrap();
+    until_policies(cluster, &["one"]).await;
+    cluster.wait_converged().await.unwrap();
+    let drops = Drops::of(&lab);
+    for (from, to, is_allowed) in [(1, 0, true), (2, 1, true), (0, 2, true), (2, 0, false)] {
+        let to = format!("{}:8080", pods[to].address(false).unwrap());
+        drops.check_pod(&pods[from], &to, is_allowed).await.unwrap();
+    }
+    drop((servers, pods));
     controller.stop(Signal::SIGTERM).await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
