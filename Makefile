@@ -132,7 +132,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
-TYPED := deploy/sbom.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
+TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
@@ -148,6 +148,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@integration/wording.py --self-test && integration/wording.py
 	@integration/links.py --self-test && integration/links.py
 	@integration/imports.py --self-test && integration/imports.py
+	@ebpf/stack.py --self-test
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "cargo features" integration/features/check.sh "$(WORKSPACE)" "$(SHIPPED)" "$(SHIPPED) $(BENCHMARKS)"

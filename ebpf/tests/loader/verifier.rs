@@ -12,6 +12,15 @@ use crate::node::in_node;
 const WALKED_MAX: u32 = 60_000;
 
 #[test]
+fn every_call_chain_fits_the_stack_of_older_kernels() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/stack.py");
+    let status = std::process::Command::new(script)
+        .arg(env!("CLUSTERMESH_BPF_OBJECT"))
+        .status();
+    assert!(status.unwrap().success());
+}
+
+#[test]
 fn every_program_is_verified_in_few_steps() {
     verify(false, false);
 }

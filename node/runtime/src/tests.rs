@@ -17,6 +17,15 @@ const KILLED: i32 = 137;
 const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/tracing-policies");
 
 #[test]
+fn every_call_chain_fits_the_stack_of_older_kernels() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../ebpf/stack.py");
+    let status = std::process::Command::new(script)
+        .arg(env!("CLUSTERMESH_BPF_OBJECT"))
+        .status();
+    assert!(status.unwrap().success());
+}
+
+#[test]
 fn a_file_is_guarded_by_its_resolved_path_even_without_the_process() {
     let mut pod = Sandbox::new();
     pod.outside("echo text >secret; ln -s secret link; echo >public");
