@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::IdentitySplit;
+use clustermesh_api::defaults::DefaultOverrides;
 use clustermesh_api::identity_split::NumberingError;
 use clustermesh_api::limits::SESSION_TTL_DEFAULT_SECONDS;
 use clustermesh_api::validate::ClusterError;
@@ -47,6 +48,9 @@ pub struct ClusterConfig {
     /// Selectors in the rules of policies mean only this cluster, unless they name one.
     #[serde(default)]
     pub policy_default_local_cluster: bool,
+    /// Changed defaults to adopt or to decline. The others stay as the store has them.
+    #[serde(default)]
+    pub defaults: DefaultOverrides,
     /// `hubble.port` of the agents. The server connects clients to it that cannot reach the nodes.
     #[serde(default = "default_agent_port")]
     pub agent_port: u16,

@@ -241,7 +241,9 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
         .await?;
     let config = Arc::clone(&parts.current.borrow());
     let settings = config.with_peers(ClusterSettings::clone(&parts.settings));
-    own_records::write(&parts.planner, &settings, parts.spiffe.as_deref()).await
+    let defaults = config.cluster.as_ref().map(|own| own.defaults.clone());
+    let defaults = defaults.unwrap_or_default();
+    own_records::write(&parts.planner, &settings, defaults, parts.spiffe.as_deref()).await
 }
 
 /// Writes the own records again when the peers change, because they name those with `allow_overlap`. Never returns.

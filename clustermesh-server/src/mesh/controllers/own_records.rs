@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_api::defaults::{DefaultOverrides, NewDefaults};
 use clustermesh_api::keys::{Kind, RecordKey, Tree};
 use clustermesh_api::limits::HEARTBEAT_INTERVAL_SECONDS;
 use clustermesh_api::records::{
@@ -33,6 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub async fn write(
     planner: &Planner,
     settings: &ClusterSettings,
+    defaults: DefaultOverrides,
     spiffe: Option<&Issuer>,
 ) -> Result<(), Status> {
     let mut config = ClusterConfig {
@@ -56,6 +58,13 @@ pub async fn write(
     let settings = settings.clone();
     put(planner, move |draft, now| {
         let mut config = config.clone();
+        // A replica that is still catching up must not take the cluster for a new one.
+        draft.guard(key.to_bytes());
+        let stored = draft.get(&key.to_bytes()).map(|kv| {
+            let before = ClusterConfig::decode(&kv.value).unwrap_or_default();
+            before.extension.unwrap_or_default().new_defaults
+        });
+        config.set_new_defaults(NewDefaults::resolve(stored, &defaults));
         if let Some((held, jwt_issuer)) = &spiffe {
             let mut trust = rotation::advanced(draft, &settings.name, held, now);
             trust.jwt_issuer.clone_from(jwt_issuer);
