@@ -123,7 +123,7 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
         .flat_map(|talk| [talk.source, talk.destination]);
     let identities: BTreeSet<u32> = speakers.map(|speaker| speaker.identity).collect();
     let mut now = records(&client, &status.cluster, split, &identities).await?;
-    now.nodes = nodes.labelled.as_slice().into();
+    now.nodes = nodes.for_policies(now.has_strict_peers).into();
     let mut then = now.clone();
     for (name, rules) in given {
         let rules = match rules {
@@ -290,8 +290,9 @@ async fn records(
                     name,
                     config: Some(config),
                     ..
-                } if *name == *cluster && config.is_policy_local => {
-                    records.local_cluster = Some(cluster.into());
+                } if *name == *cluster => {
+                    records.local_cluster = config.is_policy_local.then(|| cluster.into());
+                    records.has_strict_peers = config.has_strict_peers;
                 }
                 Change::Policy {
                     policy,

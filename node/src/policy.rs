@@ -16,7 +16,6 @@ mod state;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS};
@@ -34,6 +33,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use crate::base::config::PolicyMode;
 use crate::base::metrics::{Gauges, metrics};
 use crate::contract::node::Node;
+use crate::kernel::host::HostAddresses;
 
 use fqdn::Names;
 pub(crate) use fqdn::{Askers, Heard, is_among, may_ask, now_unix_seconds};
@@ -68,7 +68,7 @@ pub struct PolicyFeature {
     /// Rules that would apply if the policies in audit mode were in force, too. Empty if there are none.
     audited: RwLock<PolicyTables>,
     /// The addresses that a node reports.
-    addresses: Mutex<Vec<IpAddr>>,
+    addresses: Mutex<HostAddresses>,
 }
 
 #[derive(Default)]

@@ -57,9 +57,11 @@ pub async fn admitting(
     peer: &str,
     peer_pod_cidrs: &[IpNetwork],
 ) -> Result<Vec<Admitting>> {
-    let cluster = client.mesh_status().await?.cluster;
-    let split = explain::split(client, &cluster).await?;
-    let records = super::records(client, &cluster, split, &BTreeSet::new()).await?;
+    let status = client.mesh_status().await?;
+    let split = explain::split(client, &status.cluster).await?;
+    let mut records = super::records(client, &status.cluster, split, &BTreeSet::new()).await?;
+    let nodes = super::Nodes::read(client, &status, split).await?;
+    records.nodes = nodes.for_policies(records.has_strict_peers).into();
     let found = records.admitting(peer, peer_pod_cidrs).into_iter();
     let row = found.map(|(policy, reason)| Admitting {
         kind: policy.kind,

@@ -19,6 +19,8 @@ use super::RECORDS_MAX;
 pub struct Nodes {
     /// All nodes of the mesh with their labels.
     pub labelled: Vec<PolicyNode>,
+    /// The same for a cluster with strict peers.
+    pub strict: Vec<PolicyNode>,
     /// Addresses of nodes of this cluster that need a permission for their own pods.
     pub judged: BTreeSet<IpAddr>,
     /// Addresses of those for which only their own pods need a permission.
@@ -53,8 +55,16 @@ impl Nodes {
                     continue;
                 };
                 let node = PolicyNode::new(&cluster, &name, &record, |_| true);
+                let is_of_peer = *cluster != *status.cluster;
+                let strict = node.clone().into_strict(&record, is_of_peer, |_| true);
+                nodes.strict.push(strict);
                 nodes.labelled.push(node);
-                let addresses = record.underlay.iter().chain(&record.routers);
+                let addresses = record
+                    .underlay
+                    .iter()
+                    .chain(&record.routers)
+                    .chain(&record.other_addresses)
+                    .chain(&record.virtual_addresses);
                 match told.get(&*name).filter(|_| *cluster == *status.cluster) {
                     Some(report) if report.for_node => nodes.judged.extend(addresses),
                     Some(report) if report.to_node => nodes.closed.extend(addresses),
@@ -63,6 +73,14 @@ impl Nodes {
             }
         }
         Ok(nodes)
+    }
+
+    pub fn for_policies(&self, has_strict_peers: bool) -> &[PolicyNode] {
+        if has_strict_peers {
+            &self.strict
+        } else {
+            &self.labelled
+        }
     }
 
     /// Whether the connection is between a pod and its own node, and needs a permission there.

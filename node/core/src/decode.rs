@@ -174,14 +174,12 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         .extension
         .as_ref()
         .is_some_and(|own| own.wireguard.is_some());
+    let of_own = node.extension.as_ref().filter(|_| is_own);
     NodeRecord {
         underlay,
         routers: of_type(&AddressType::CiliumInternalIP),
-        other_addresses: node
-            .extension
-            .as_ref()
-            .filter(|_| is_own)
-            .map_or_else(Vec::new, |own| own.other_addresses.clone()),
+        other_addresses: of_own.map_or_else(Vec::new, |own| own.other_addresses.clone()),
+        virtual_addresses: of_own.map_or_else(Vec::new, |own| own.virtual_addresses.clone()),
         health: present([node.ipv4_health_ip, node.ipv6_health_ip]),
         ingress: present([node.ipv4_ingress_ip, node.ipv6_ingress_ip]),
         pod_cidrs: node.pod_cidrs().map(|cidr| cidr.0).collect(),

@@ -296,6 +296,7 @@ impl Model {
                 if let Some(own) = config.filter(|_| *name == *self.settings.cluster) {
                     let local = own.is_policy_local.then(|| Box::from(&*name));
                     self.policies.set_local_cluster(local);
+                    self.policies.set_strict_peers(own.has_strict_peers);
                 }
                 self.apply_cluster(&name, config);
                 if let Some(source) = self.source(&name) {

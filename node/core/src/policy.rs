@@ -54,7 +54,7 @@ pub use cluster::TierSpec;
 pub use clustermesh_proxy_core::policy::{DryRun, Finding, Grant, HttpSample, Sample};
 pub use compile::{
     Compiled, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort, PolicyGateway,
-    RANGES_PER_IDENTITY_MAX, Room, TooLarge,
+    RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
 pub use gateway::{GatewayRules, Identities, Owners};
 pub use host::Host;
@@ -287,6 +287,8 @@ pub struct PolicyRecords {
     pub is_enforced_to_node: bool,
     /// The cluster that selectors in rules mean if they name none; `None` = all clusters.
     pub local_cluster: Option<Box<str>>,
+    /// Rules for external addresses match nothing inside the mesh. [`Self::nodes`] must then be [strict](PolicyNode::into_strict).
+    pub has_strict_peers: bool,
     /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
     pub has_proxy: bool,
     /// The clusters that issue SVIDs; `None` if that is not known.

@@ -56,6 +56,8 @@ pub struct NodeRecord {
     pub routers: Vec<IpAddr>,
     /// Further addresses of a node of this cluster, by its own word.
     pub other_addresses: Vec<IpAddr>,
+    /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.
+    pub virtual_addresses: Vec<IpAddr>,
     /// Health addresses.
     pub health: Vec<IpAddr>,
     /// Ingress addresses.
@@ -201,6 +203,8 @@ pub struct ClusterConfig {
     pub evacuated: bool,
     /// Selectors in the rules of its policies mean only itself, unless they name a cluster.
     pub is_policy_local: bool,
+    /// It has adopted the default `strict_policy_peers`.
+    pub has_strict_peers: bool,
 }
 
 /// `dsr`, `snat` or `hybrid`: how external traffic reaches backends on other nodes.

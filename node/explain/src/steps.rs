@@ -162,6 +162,10 @@ impl View<'_> {
             nodes: self.model.policy_nodes().into(),
             ..self.world.policies.clone()
         };
+        let other = match other {
+            IDENTITY_WORLD => policies.further_identity(to.address),
+            known => known,
+        };
         let attempt = attempt(PolicyType::Egress, (from, other), port, self.protocol);
         let proxy = Proxy {
             request: self.request,

@@ -111,6 +111,7 @@ fn shared() -> Vec<Change> {
             slices: true,
             evacuated: false,
             is_policy_local: false,
+            has_strict_peers: false,
         }),
         evacuates: Box::default(),
         spiffe_roots: None,

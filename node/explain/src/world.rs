@@ -161,6 +161,9 @@ impl World {
             let mut model = crate::view::model(&world, "", Vec::new());
             model.set_known_names(&Arc::default());
             world.policies.nodes = model.policy_nodes().into();
+            world.policies.has_strict_peers = model.policies().has_strict_peers;
+            let local_cluster = &model.policies().local_cluster;
+            world.policies.local_cluster.clone_from(local_cluster);
             world.policies.names = Arc::clone(&model.policies().names);
             world.policies.gateways = Arc::clone(&model.policies().gateways);
             world.policies.ports = Arc::clone(&model.policies().ports);

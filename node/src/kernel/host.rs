@@ -13,7 +13,7 @@ mod uplinks;
 mod warnings;
 
 pub use last_session::{last_session, remember_session};
-pub use own_addresses::{device_with, is_behind_nat, lasting_addresses, own_addresses};
+pub use own_addresses::{HostAddresses, device_with, host_addresses, is_behind_nat, own_addresses};
 pub use pair::HOST_DEVICE;
 pub(crate) use pair::{
     HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, forward_from, keep_receive_offload,

@@ -1,12 +1,15 @@
 //! Policies for the addresses of this host that the mesh does not route to.
 //!
-//! A node reports them, so that rules which deny traffic to it cover them. A VM's word counts for nothing, so it filters at those
+//! A node reports them, so that rules count them as the node. A VM's word counts for nothing, so it filters at those
 //! addresses itself. Its table stays while no agent runs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
+use clustermesh_api::v1::Hello;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::policy::Machine;
@@ -19,8 +22,8 @@ use crate::base::ticks;
 use crate::contract::feature::Ports;
 use crate::contract::inputs::{Input, Topic};
 use crate::endpoints::is_machine;
-use crate::kernel::host::{HOST_DEVICE, lasting_addresses};
-use crate::netlink::{Keeper, Wanted};
+use crate::kernel::host::{HOST_DEVICE, HostAddresses, host_addresses};
+use crate::netlink::{self, Keeper, Wanted};
 
 pub const TABLE: TableId = TableId::inet("clustermesh_machine");
 /// Interval at which a node lists its addresses.
@@ -34,7 +37,7 @@ pub async fn report(policy: Arc<PolicyFeature>, drain: Drain) {
             () = listings.tick() => {}
             () = drain.draining() => return,
         }
-        if policy.list_addresses() {
+        if policy.list_addresses().await {
             policy.node.signals.hello_changes.send_replace(());
         }
     }
@@ -81,28 +84,58 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
     }
 }
 
+/// The floating addresses of load balancers and egress gateways are not the node's. Reporting them would also reopen its session in
+/// each failover.
+async fn without_floating() -> Option<HostAddresses> {
+    let mut found = host_addresses()?;
+    if !found.virtual_ones.is_empty() {
+        let handle = netlink::connect().ok()?;
+        let held = netlink::held_addresses(&handle).await.ok()?;
+        let fixed = held.iter().filter(|of| !of.is_floating);
+        let fixed: BTreeSet<IpAddr> = fixed.map(|of| of.ip).collect();
+        found.virtual_ones.retain(|ip| fixed.contains(ip));
+    }
+    Some(found)
+}
+
 impl PolicyFeature {
+    fn addresses(&self) -> MutexGuard<'_, HostAddresses> {
+        self.addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Lists a node's addresses anew; true if they have changed.
-    pub(super) fn list_addresses(&self) -> bool {
-        let Some(found) = lasting_addresses() else {
+    pub(super) async fn list_addresses(&self) -> bool {
+        let Some(found) = without_floating().await else {
             return false;
         };
-        let mut held = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.addresses();
         let has_changed = *held != found;
         *held = found;
         has_changed
     }
 
-    /// The addresses that were listed last, as text.
-    pub(super) fn listed_addresses(&self) -> Vec<String> {
-        let held = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        held.iter().map(IpAddr::to_string).collect()
+    /// Adds the addresses that were listed last.
+    pub(super) fn report_addresses(&self, hello: &mut Hello) {
+        let texts = |all: &BTreeSet<IpAddr>| -> Vec<String> {
+            let first = all.iter().take(MAX_OTHER_ADDRESSES_PER_NODE);
+            first.map(IpAddr::to_string).collect()
+        };
+        let held = self.addresses();
+        hello.other_addresses = texts(&held.lasting);
+        hello.virtual_addresses = texts(&held.virtual_ones);
+    }
+
+    /// Says that the node has more addresses than it can report.
+    pub(super) fn address_fault(&self) -> Option<String> {
+        let held = self.addresses();
+        let mut lists = [&held.lasting, &held.virtual_ones].into_iter();
+        let first = lists.find_map(|all| all.iter().nth(MAX_OTHER_ADDRESSES_PER_NODE))?;
+        Some(format!(
+            "this node has more than {MAX_OTHER_ADDRESSES_PER_NODE} addresses of one kind. Policies treat {first} and higher ones as \
+             external; deny them by CIDR"
+        ))
     }
 
     /// Returns `None` until the policies of the identity are known. The present rules then stay.

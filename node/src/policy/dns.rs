@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{ENDPOINT_HOST, IDENTITY_HOST, IDENTITY_WORLD};
 use clustermesh_node_core::kernel::tables::{address, host_key};
-use clustermesh_node_core::policy::{DnsRules, PolicyRecords};
+use clustermesh_node_core::policy::{DnsRules, PolicyRecords, further_address_key};
 use nix::ifaddrs::getifaddrs;
 
 use super::PolicyFeature;
@@ -136,7 +136,8 @@ impl PolicyFeature {
         Ok(if is_own {
             IDENTITY_HOST
         } else {
-            IDENTITY_WORLD
+            let node = maps.blocks.get(&further_address_key(ip))?;
+            node.map_or(IDENTITY_WORLD, |found| found.other)
         })
     }
 }

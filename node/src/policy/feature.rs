@@ -26,7 +26,7 @@ impl Lifecycle for PolicyFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let feature = Self::take_over(setup.node.clone(), PolicyMetrics::register(setup.registry))?;
         if feature.node.config.machine.is_none() {
-            feature.list_addresses();
+            feature.list_addresses().await;
         }
         Ok(feature)
     }
@@ -96,7 +96,7 @@ impl Feature for PolicyFeature {
     }
 
     fn hello(&self, hello: &mut Hello) {
-        hello.other_addresses = self.listed_addresses();
+        self.report_addresses(hello);
     }
 
     fn report(&self, report: &mut ReportApplied) {
@@ -125,6 +125,7 @@ impl Feature for PolicyFeature {
 
     fn status(&self, status: &mut AgentStatusResponse) {
         status.policy_faults.extend(self.faults());
+        status.policy_faults.extend(self.address_fault());
         if !status.reduced.is_empty() && self.selects_any() == Some(true) {
             status.policy_faults.push(SELECTED.to_owned());
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
-    CONFIG_MTLS, CONFIG_POLICY, POLICED_EGRESS, POLICED_INGRESS, POLICED_MTLS, POLICED_PROXIED,
-    PolicedValue,
+    CONFIG_MTLS, CONFIG_POLICY, IDENTITY_ANY, POLICED_EGRESS, POLICED_INGRESS, POLICED_MTLS,
+    POLICED_PROXIED, PolicedValue,
 };
 use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::plan::Entries;
@@ -258,6 +258,10 @@ impl PolicyFeature {
         if !inner.kept.is_empty() {
             let valid = model.retained().valid(model.policies(), &inner.tables);
             wanted.keep(&valid, |identity| inner.kept.contains(&identity));
+            // The further addresses of a node that the store has lost must not become `world`.
+            for (key, value) in valid.blocks.iter().filter(|of| of.0.own == IDENTITY_ANY) {
+                wanted.blocks.entry(*key).or_insert(*value);
+            }
         }
         wanted.keep(&inner.tables, |identity| unknown.contains(&identity));
         match self.take_all(inner, &wanted, PolicyTables::steps_to) {

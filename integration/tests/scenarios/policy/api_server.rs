@@ -102,6 +102,10 @@ async fn pods_reach_the_api_server_by_its_port_and_it_reaches_their_webhooks() {
             json!({"toCIDR": [outside::ADDRESSES[0]], "toPorts": port(outside::PORT)}),
             true,
         ),
+        (
+            json!({"toEntities": ["world"], "toPorts": port(outside::PORT)}),
+            false,
+        ),
     ] {
         println!("egress: {rule}");
         enforce(&lab, json!({"egress": [rule]})).await;

@@ -576,7 +576,7 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
     .unwrap();
     assert!(finish(forbidden).await > held_ms);
 
-    // All pods except one are admitted, on the port with that name.
+    // All pods of this cluster except one are admitted, on the port with that name.
     let [v4, v6] = shop.ranges("other-far");
     let rules = format!(
         "ingress: [{{from: [{{ipBlock: {{cidr: 0.0.0.0/0, except: [{v4}]}}}}, {{ipBlock: {{cidr: '::/0', except: ['{v6}']}}}}], \
@@ -587,7 +587,7 @@ async fn ranges_and_names_count_and_changes_reach_open_connections_without_a_gap
     for (from, port, expected) in [
         ("web-far", DATABASE_PORT, true),
         ("other-near", DATABASE_PORT, true),
-        ("other-b", DATABASE_PORT, true),
+        ("other-b", DATABASE_PORT, false),
         ("other-far", DATABASE_PORT, false),
         ("web-far", OTHER_PORT, false),
     ] {

@@ -6,6 +6,7 @@ use clustermesh_api::bgp::Password;
 use clustermesh_api::{
     Record, RecordKey, Tree,
     address::AddressOrPrefix,
+    defaults::ChangedDefault,
     keys::Origin,
     limits::MAX_PEERS,
     manifest::{ManifestKind, StoredManifest},
@@ -289,6 +290,7 @@ impl Decoder {
                 ),
                 evacuated: config.evacuated_since_unix_ms().is_some(),
                 is_policy_local: config.policy_default_local_cluster(),
+                has_strict_peers: config.has_default(ChangedDefault::StrictPolicyPeers),
             }),
             _ => None,
         };

@@ -9,11 +9,12 @@ use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
 use ipnetwork::IpNetwork;
 
 use super::Model;
+use super::sources::OWN;
 use crate::policy::{
     Attempt, Denial, FqdnCache, PolicyGateway, PolicyName, PolicyNode, PolicyRecords, Rules,
     Subject, names_service,
 };
-use crate::records::{ServiceDeclaration, ServiceName};
+use crate::records::{NodeRecord, ServiceDeclaration, ServiceName};
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
 const API_SERVER: (&str, &str) = ("default", "kubernetes");
@@ -112,6 +113,14 @@ impl Policies {
         self.records.local_cluster = cluster;
     }
 
+    pub(super) const fn set_strict_peers(&mut self, is_strict: bool) {
+        if self.records.has_strict_peers != is_strict {
+            self.records.has_strict_peers = is_strict;
+            self.has_changed = true;
+            self.have_nodes_changed = true;
+        }
+    }
+
     pub(super) fn set_group(&mut self, name: Box<str>, group: Option<Box<CidrGroupManifest>>) {
         let groups = Arc::make_mut(&mut self.records.groups);
         match group {
@@ -165,6 +174,7 @@ impl Model {
         all.nodes = Arc::clone(&records.nodes);
         all.is_enforced_for_node = records.is_enforced_for_node;
         all.is_enforced_to_node = records.is_enforced_to_node;
+        all.has_strict_peers = records.has_strict_peers;
         all.local_cluster.clone_from(&records.local_cluster);
         // There may be many, and nobody else looks meanwhile.
         std::mem::swap(&mut all.subjects, &mut records.subjects);
@@ -297,15 +307,28 @@ impl Model {
     /// All nodes as the policies of this one see them, in order.
     #[must_use]
     pub fn policy_nodes(&self) -> Vec<PolicyNode> {
+        let is_strict = self.policies.records.has_strict_peers;
+        let is_further = |of: &NodeRecord, ip: IpAddr| {
+            of.other_addresses.contains(&ip) || of.virtual_addresses.contains(&ip)
+        };
+        // Many nodes may have one address, such as that of a container bridge. Packets for it stay on this one.
+        let own = self
+            .nodes
+            .get(OWN, &self.settings.node)
+            .filter(|_| is_strict);
+        let stays_here = |ip| own.is_some_and(|own| is_further(&own.record, ip));
         let nodes = self.nodes.by_name.iter();
         let nodes = nodes.map(|((source, name), node)| {
             let (record, is_local) = (&node.record, node.index == Some(NODE_INDEX_LOCAL));
             // Each address has one owner in the kernel's map, which has none for those of this node.
             let is_its_own = |ip: IpAddr| match self.wanted.owner_of(ip) {
-                owner if record.other_addresses.contains(&ip) => owner.is_none(),
+                owner if is_further(record, ip) => owner.is_none() && (is_local || !stays_here(ip)),
                 owner => is_local || owner.is_some_and(|of| Some(of.node_index) == node.index),
             };
-            let found = PolicyNode::new(self.sources.name(*source), name, record, is_its_own);
+            let mut found = PolicyNode::new(self.sources.name(*source), name, record, is_its_own);
+            if is_strict {
+                found = found.into_strict(record, *source != OWN, is_its_own);
+            }
             let routers = record.routers.iter().filter(|ip| is_its_own(**ip));
             let mut identities = routers.filter_map(|ip| Some(self.wanted.owner_of(*ip)?.identity));
             match identities.find(|identity| *identity > RESERVED_IDENTITY_MAX) {

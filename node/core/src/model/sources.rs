@@ -39,6 +39,7 @@ impl Sources {
                 slices: true,
                 evacuated: false,
                 is_policy_local: false,
+                has_strict_peers: false,
             }),
             accepted: Some(cluster_id),
             synced: true,

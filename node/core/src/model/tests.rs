@@ -118,6 +118,7 @@ fn config(name: &str, id: u16) -> Change {
             slices: true,
             evacuated: false,
             is_policy_local: false,
+            has_strict_peers: false,
         }),
     }
 }

@@ -29,14 +29,18 @@ pub enum Admission {
 struct Peer<'a> {
     name: &'a str,
     pod_cidrs: &'a [IpNetwork],
-    is_local_by_default: bool,
+    records: &'a PolicyRecords,
 }
 
 impl Peer<'_> {
     fn by_selector(&self, pods: Option<&LabelSelector>) -> Option<Admission> {
         match pods.filter(|selector| selector.has_key(CLUSTER_LABEL)) {
             Some(selector) => selector.fits_cluster(self.name).then_some(Admission::Named),
-            None => (!self.is_local_by_default).then_some(Admission::AnyCluster),
+            None => self
+                .records
+                .local_cluster
+                .is_none()
+                .then_some(Admission::AnyCluster),
         }
     }
 
@@ -45,10 +49,11 @@ impl Peer<'_> {
             outer.prefix() <= inner.prefix() && outer.contains(inner.network())
         };
         block.ranges().is_some_and(|(whole, holes)| {
-            self.pod_cidrs.iter().any(|pods| {
-                (covers(&whole, pods) || covers(pods, &whole))
-                    && !holes.iter().any(|hole| covers(hole, pods))
-            })
+            !self.records.spares_peers(&whole, &holes)
+                && self.pod_cidrs.iter().any(|pods| {
+                    (covers(&whole, pods) || covers(pods, &whole))
+                        && !holes.iter().any(|hole| covers(hole, pods))
+                })
         })
     }
 
@@ -81,7 +86,7 @@ impl PolicyRecords {
         let peer = Peer {
             name,
             pod_cidrs,
-            is_local_by_default: self.local_cluster.is_some(),
+            records: self,
         };
         let mut found = BTreeMap::new();
         for (name, spec) in &self.policies {

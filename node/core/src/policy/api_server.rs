@@ -20,7 +20,9 @@ impl PolicyRecords {
         if side.direction == PolicyType::Ingress {
             return vec![rule.for_addresses(self.senders_of_api_server(cluster, side.is_deny))];
         }
-        let mut rules = vec![rule.for_addresses(self.names.of(API_SERVER_NAME))];
+        let mut to_server = rule.for_addresses(self.names.of(API_SERVER_NAME));
+        to_server.is_implied = !side.names_api_server();
+        let mut rules = vec![to_server];
         // A connection that kube-proxy serves has the Service's port, and must not escape a denial of the backend's.
         for known in self.ports_of_api_server().filter(|_| side.is_deny) {
             let backends = || known.backends.iter();

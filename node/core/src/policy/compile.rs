@@ -8,12 +8,14 @@ mod gateways;
 mod hosts;
 mod http;
 mod mtls;
+mod peer_pods;
 mod ports;
 mod prefixes;
 mod subjects;
 mod tiers;
 mod visibility;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -41,7 +43,7 @@ use tiers::{Looks, TierRules};
 pub use cluster_ips::KnownPort;
 pub use dns::{DnsRules, DnsServer};
 pub use gateways::PolicyGateway;
-pub use hosts::HOST_ADDRESSES_PER_IDENTITY_MAX;
+pub use hosts::{HOST_ADDRESSES_PER_IDENTITY_MAX, further_address_key};
 pub(super) use ports::PortSet;
 pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of, protocol_prefixes};
 pub(super) use subjects::Subjects;
@@ -115,6 +117,8 @@ pub(super) struct Rule {
     excepted_hosts: Hosts,
     /// The ranges mean only addresses outside the mesh.
     pub(super) is_for_outside: bool,
+    /// Its addresses follow from the entity `cluster`, so its author has named no ClusterIP.
+    pub(super) is_implied: bool,
     pub(super) ports: Vec<PortPrefix>,
     /// Ports that have only names. They are those of whoever is asked: for ingress the pod that the policy selects.
     names: Vec<(PolicyProtocol, Box<str>)>,
@@ -134,6 +138,7 @@ impl Rule {
             hosts: Hosts::new(),
             excepted_hosts: Hosts::new(),
             is_for_outside: false,
+            is_implied: false,
             ports: vec![PortPrefix::ALL],
             names: Vec::new(),
             ports_of_others: Vec::new(),
@@ -214,6 +219,7 @@ impl PolicyRecords {
         let subjects = Subjects::new(&self.subjects);
         let clusters = tiers::clusters(self.subjects.keys().copied());
         let mtls = self.mtls(&subjects, own);
+        let peer_pods = OnceCell::new();
         for identity in own {
             let Some(subject) = self.subjects.get(identity) else {
                 compiled.unknown.insert(*identity);
@@ -226,9 +232,9 @@ impl PolicyRecords {
             }
             let policies: Vec<_> = self.selecting(subject).collect();
             for (name, spec) in &policies {
-                rules
-                    .entry(*name)
-                    .or_insert_with(|| rules_of(self, &subjects, &name.namespace, spec));
+                rules.entry(*name).or_insert_with(|| {
+                    rules_of(self, &subjects, &peer_pods, &name.namespace, spec)
+                });
             }
             let selecting: Vec<_> = self.selecting_of_cilium(subject).collect();
             for (name, place, rule) in &selecting {
@@ -277,7 +283,7 @@ impl PolicyRecords {
             flags |= own_node.as_ref().map_or(0, |_| POLICED_TO_HOST);
             rules.extend(&own_node);
             let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
-            let for_backends = cluster_ips::for_backends(&self.ports, &ranked);
+            let for_backends = cluster_ips::for_backends(self, &ranked);
             let (ranked, rules) = cluster_ips::merged(&ranked, &for_backends);
             if rules.iter().any(|rule| rule.is_deny) {
                 flags |= POLICED_DENIES;
@@ -368,6 +374,7 @@ impl PolicyRecords {
             shares.push(share);
         }
         mtls.add(self, &mut shares, &mut compiled);
+        self.add_further_addresses(&mut compiled, room);
         shares.sort_by_key(|share| {
             let size = share.entries.len() + share.blocks.len();
             (share.is_cut, size, share.identity)
@@ -397,6 +404,7 @@ impl PolicyRecords {
 fn rules_of(
     records: &PolicyRecords,
     subjects: &Subjects<'_>,
+    peer_pods: &OnceCell<BTreeSet<IpNetwork>>,
     namespace: &str,
     spec: &NetworkPolicySpec,
 ) -> Vec<Rule> {
@@ -413,7 +421,12 @@ fn rules_of(
             let mut rule = subjects.rule(direction, ports, everybody, &among, meant);
             let blocks = peers.iter().filter_map(|peer| peer.ip_block.as_ref());
             rule.blocks = blocks.filter_map(IpBlock::ranges).collect();
-            rules.extend(records.with_hosts(rule, false));
+            let mut with_hosts = records.with_hosts(rule, false);
+            if let Some(rule) = with_hosts.first_mut().filter(|of| of.has_ranges()) {
+                let of_peers = peer_pods.get_or_init(|| records.peer_pod_ranges());
+                rules.extend(records.without_peer_pods(rule, of_peers));
+            }
+            rules.extend(with_hosts);
         }
     }
     rules

@@ -26,6 +26,9 @@ pub struct PolicyNode {
     workload: Option<u32>,
     /// It is the node for which policies are compiled.
     is_local: bool,
+    /// Only a [strict](Self::into_strict) node has these two.
+    is_of_peer: bool,
+    pod_ranges: Box<[IpNetwork]>,
 }
 
 /// The use of an address of a host.
@@ -47,6 +50,13 @@ pub(super) struct HostAddress {
     pub(super) identity: u32,
     /// False if somebody else has it, too.
     is_its_own: bool,
+}
+
+impl HostAddress {
+    /// Whether it has a node's identity although the ipcache lacks it.
+    fn is_further(&self) -> bool {
+        self.role == Role::Other && self.identity != IDENTITY_WORLD
+    }
 }
 
 impl PolicyNode {
@@ -80,13 +90,44 @@ impl PolicyNode {
             addresses: addresses.into(),
             workload: None,
             is_local: false,
+            is_of_peer: false,
+            pod_ranges: Box::default(),
+        }
+    }
+
+    /// The same host for [`PolicyRecords::has_strict_peers`]: none of its addresses counts as external.
+    #[must_use]
+    pub fn into_strict(
+        self,
+        record: &NodeRecord,
+        is_of_peer: bool,
+        is_its_own: impl Fn(IpAddr) -> bool,
+    ) -> Self {
+        let routed = self.addresses.iter().filter(|of| of.role != Role::Other);
+        let further = record
+            .other_addresses
+            .iter()
+            .chain(&record.virtual_addresses);
+        let further = further.map(|ip| HostAddress {
+            ip: *ip,
+            role: Role::Other,
+            identity: IDENTITY_REMOTE_NODE,
+            is_its_own: is_its_own(*ip),
+        });
+        let addresses = routed.copied().chain(further).collect();
+        let pod_ranges = record.pod_cidrs.iter().chain(&record.pod_networks);
+        Self {
+            addresses,
+            is_of_peer,
+            pod_ranges: pod_ranges.copied().collect(),
+            ..self
         }
     }
 
     /// The same host, as the one for which policies are compiled.
     pub(crate) fn into_local(mut self) -> Self {
         for address in self.addresses.iter_mut() {
-            if address.role != Role::Other {
+            if address.identity != IDENTITY_WORLD {
                 address.identity = IDENTITY_HOST;
             }
         }
@@ -113,6 +154,21 @@ impl PolicyNode {
         self.is_local
     }
 
+    pub(super) const fn is_of_peer(&self) -> bool {
+        self.is_of_peer
+    }
+
+    pub(super) fn pod_ranges(&self) -> &[IpNetwork] {
+        &self.pod_ranges
+    }
+
+    /// Its addresses outside its pod CIDRs.
+    pub(super) fn network_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.addresses.iter();
+        let outside = addresses.filter(|of| matches!(of.role, Role::Underlay | Role::Other));
+        outside.map(|of| of.ip)
+    }
+
     pub(super) const fn workload(&self) -> Option<u32> {
         self.workload
     }
@@ -133,10 +189,11 @@ impl PolicyNode {
         underlay.map(|of| of.ip)
     }
 
-    /// Addresses from which it sends to pods. `false`: somebody else has this one, too.
+    /// Addresses from which it sends as a node. `false`: somebody else has this one, too.
     fn sources(&self) -> impl Iterator<Item = (IpAddr, bool)> + Clone {
         let addresses = self.addresses.iter();
-        let sources = addresses.filter(|of| matches!(of.role, Role::Underlay | Role::Router));
+        let sources = addresses
+            .filter(|of| matches!(of.role, Role::Underlay | Role::Router) || of.is_further());
         sources.map(|of| (of.ip, of.is_its_own))
     }
 
@@ -233,6 +290,23 @@ impl PolicyRecords {
             }
         }
         found
+    }
+
+    /// The addresses of nodes that the ipcache lacks, with their identities. Those of the own node come first.
+    pub(super) fn further_addresses(&self) -> impl Iterator<Item = (IpAddr, u32)> {
+        let local = self.nodes.iter().filter(|node| node.is_local);
+        let nodes = local.chain(self.nodes.iter().filter(|node| !node.is_local));
+        let addresses = nodes.flat_map(PolicyNode::own_addresses);
+        addresses
+            .filter(|of| of.is_further())
+            .map(|of| (of.ip, of.identity))
+    }
+
+    /// The identity that the datapath gives a receiver that the ipcache lacks.
+    #[must_use]
+    pub fn further_identity(&self, address: IpAddr) -> u32 {
+        let found = self.further_addresses().find(|(ip, _)| *ip == address);
+        found.map_or(IDENTITY_WORLD, |(_, identity)| identity)
     }
 
     /// The host that has an address.

@@ -25,6 +25,7 @@ mod names;
 mod nodes;
 mod published;
 mod requests;
+mod strict;
 mod tiers;
 
 use model::{

@@ -11,7 +11,7 @@ use clustermesh_ebpf_abi::{
     TrafficPath, VERDICT_AUDITED, VERDICT_FORWARDED, all_of_cluster,
 };
 
-use super::{Attempt, PolicyTables, direction_number, policed_bit};
+use super::{Attempt, PolicyTables, direction_number, further_address_key, policed_bit};
 use crate::kernel::tables;
 use crate::records::PROTOCOL_TCP;
 
@@ -41,6 +41,15 @@ impl PolicyTables {
             return Passage::Direct;
         };
         let flags = policed.flags;
+        // Gateways and audit mode know a receiver only by the ipcache.
+        let is_unknown = attempt.direction == PolicyType::Egress && attempt.other == IDENTITY_WORLD;
+        let node = self.blocks.get(&further_address_key(address));
+        let attempt = &Attempt {
+            other: node
+                .filter(|_| is_unknown)
+                .map_or(attempt.other, |of| of.other),
+            ..*attempt
+        };
         let is_open_to_host = match attempt.direction {
             PolicyType::Ingress => flags & POLICED_HOST == 0,
             // The entries do not say where the node's resolver listens, so its usual port counts.

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
@@ -11,6 +10,8 @@ use tracing::warn;
 
 /// Limit of addresses that the server is told. It reads no more.
 const REPORTED_MAX: usize = 64;
+/// Prefixes of the names of devices whose addresses stand for Services, and of the agent's own.
+const SERVICE_DEVICES: [&str; 4] = ["kube-ipvs", "kube-dummy", "nodelocaldns", "cm_"];
 
 /// Returns the addresses of all devices of this machine; none if the kernel does not say.
 #[must_use]
@@ -38,33 +39,41 @@ pub fn own_addresses() -> Vec<IpAddr> {
     found
 }
 
-/// Returns the addresses that this host has on its networks, in order; `None` if the kernel does not say.
-///
-/// Those without a network of their own are left out, because such addresses float between hosts. So are those of dummy devices,
-/// where kube-proxy keeps ClusterIPs.
+/// The addresses at which others can reach this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostAddresses {
+    /// Those on its networks.
+    pub lasting: BTreeSet<IpAddr>,
+    /// Those with a prefix of /32 or /128, and those of loopback and dummy devices.
+    pub virtual_ones: BTreeSet<IpAddr>,
+}
+
+/// Lists them; `None` if the kernel does not say.
 #[must_use]
-pub fn lasting_addresses() -> Option<Vec<IpAddr>> {
-    let lasting = |interface: InterfaceAddress| {
+pub fn host_addresses() -> Option<HostAddresses> {
+    let mut found = HostAddresses::default();
+    for interface in getifaddrs().ok()? {
+        let mask = interface.netmask.as_ref().and_then(ip_of);
+        let (ip, is_single) = match (address_of(&interface), mask) {
+            (Some(IpAddr::V4(ip)), Some(IpAddr::V4(mask))) if !ip.is_link_local() => {
+                (IpAddr::V4(ip), mask.is_broadcast())
+            }
+            (Some(IpAddr::V6(ip)), Some(IpAddr::V6(mask))) if !ip.is_unicast_link_local() => {
+                (IpAddr::V6(ip), mask.to_bits() == u128::MAX)
+            }
+            _ => continue,
+        };
         let has = |flag| interface.flags.contains(flag);
         let is_virtual = has(InterfaceFlags::IFF_LOOPBACK)
             || (has(InterfaceFlags::IFF_NOARP) && !has(InterfaceFlags::IFF_POINTOPOINT));
-        let ip = address_of(&interface).filter(|_| !is_virtual)?;
-        let is_lasting = match (ip, ip_of(interface.netmask.as_ref()?)?) {
-            (IpAddr::V4(ip), IpAddr::V4(mask)) => !ip.is_link_local() && !mask.is_broadcast(),
-            (IpAddr::V6(ip), IpAddr::V6(mask)) => {
-                !ip.is_unicast_link_local() && mask.to_bits() != u128::MAX
-            }
-            _ => false,
-        };
-        is_lasting.then_some(ip)
-    };
-    let found: BTreeSet<IpAddr> = getifaddrs().ok()?.filter_map(lasting).collect();
-    Some(
-        found
-            .into_iter()
-            .take(MAX_OTHER_ADDRESSES_PER_NODE)
-            .collect(),
-    )
+        let is_on = |device: &&str| interface.interface_name.starts_with(*device);
+        if !is_virtual && !is_single {
+            found.lasting.insert(ip);
+        } else if !ip.is_loopback() && !SERVICE_DEVICES.iter().any(is_on) {
+            found.virtual_ones.insert(ip);
+        }
+    }
+    Some(found)
 }
 
 fn address_of(interface: &InterfaceAddress) -> Option<IpAddr> {

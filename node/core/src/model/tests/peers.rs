@@ -89,6 +89,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             slices: true,
             evacuated,
             is_policy_local: false,
+            has_strict_peers: false,
         }),
     };
     model.apply(said(true));
@@ -105,6 +106,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             slices: true,
             evacuated: false,
             is_policy_local: false,
+            has_strict_peers: false,
         }),
     };
     let mut after = |orders: &[&str]| {

@@ -84,6 +84,7 @@ fn change_of(op: &Op) -> Option<Change> {
                 slices: *slices,
                 evacuated: false,
                 is_policy_local: false,
+                has_strict_peers: false,
             }),
         },
         Op::Service(n, Some((vip, affinity))) => {

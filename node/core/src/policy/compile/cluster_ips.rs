@@ -3,9 +3,11 @@
 //! A pod's socket is connected to a backend, so the datapath never sees the ClusterIP. But people have written rules for it, which
 //! hold wherever kube-proxy serves the pod. Each such rule gets a second one for the backends, at their own port.
 //!
+//! A rule counts only if it names the ClusterIP as a single address, or the Service. So `world` neither opens nor cuts off an API server
+//! on a node. Without [`PolicyRecords::has_strict_peers`], more permissions count:
+//!
 //! * For the API server and the cluster's DNS, every rule that allows the ClusterIP and its port counts.
 //! * For other Services, only a range counts that has the ClusterIP and not the backend. So `world` opens no pods.
-//! * A denial counts only if it names the ClusterIP alone. A denial of `world` must not cut off an API server on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -106,6 +108,15 @@ impl Rule {
         blocks.map(|(whole, _)| *whole)
     }
 
+    /// Whether its author has named exactly this address. A DNS answer names nothing.
+    fn names_alone(&self, address: IpAddr) -> bool {
+        let is_named = !self.is_for_outside && !self.is_implied;
+        (is_named && self.addresses.contains(&address))
+            || self
+                .ranges_with(address)
+                .any(|of| of == IpNetwork::from(address))
+    }
+
     /// Whether it means a connection that leaves a pod for the ClusterIP.
     fn means(&self, known: &KnownPort, cluster_ip: IpAddr) -> bool {
         self.direction == PolicyType::Egress
@@ -118,15 +129,18 @@ impl Rule {
 }
 
 /// Returns the rules for backends, each with the place in `ranked` of the rule from which it follows.
-pub(super) fn for_backends(ports: &[KnownPort], ranked: &[Ranked<'_>]) -> Vec<(usize, Rule)> {
+pub(super) fn for_backends(records: &PolicyRecords, ranked: &[Ranked<'_>]) -> Vec<(usize, Rule)> {
     let mut found = Vec::new();
-    for known in ports.iter().filter(|known| known.is_for_pods_only) {
+    for known in records.ports.iter().filter(|known| known.is_for_pods_only) {
         for &cluster_ip in &known.cluster_ips {
             let mut meant: Vec<(usize, Ranked<'_>)> = ranked.iter().copied().enumerate().collect();
             meant.retain(|(_, of)| of.rule.means(known, cluster_ip));
             // A denial that does not carry over must still keep the permissions that it overrides from doing so.
             let is_denied = is_denied(&meant);
             meant.retain(|(_, of)| (of.action == ClusterPolicyAction::Deny) == is_denied);
+            if records.has_strict_peers {
+                meant.retain(|(_, of)| of.rule.names_alone(cluster_ip));
+            }
             for (place, of) in meant {
                 let rules = carried_over(of.rule, is_denied, known, cluster_ip);
                 found.extend(rules.into_iter().map(|rule| (place, rule)));

@@ -217,7 +217,7 @@ impl PolicyRecords {
             // A rule for a ClusterIP may open the backends, whose queries must be redirected, too.
             let (none, own): (_, Vec<&Rule>) = (HashMap::new(), rules.iter().collect());
             let ranked = tiers::in_order(&[], &none, &own);
-            let for_backends = cluster_ips::for_backends(&self.ports, &ranked).into_iter();
+            let for_backends = cluster_ips::for_backends(self, &ranked).into_iter();
             let for_backends = for_backends.map(|(_, rule)| rule);
             for_backends.chain(rules).collect::<Vec<Rule>>()
         };

@@ -90,7 +90,7 @@ impl PolicyRecords {
         loop {
             let mut compiled = self.compile_within(own, room, held, &mut budgets);
             compiled.fqdn_addresses_left_out = std::mem::take(&mut budgets.left_out);
-            compiled.lacking_hosts = std::mem::take(&mut budgets.lacking_hosts);
+            compiled.lacking_hosts.append(&mut budgets.lacking_hosts);
             let taken = std::mem::take(&mut budgets.taken);
             let mut has_shrunk = false;
             for failed in &compiled.too_large {

@@ -13,16 +13,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{ClusterPolicyAction, PolicyType};
-use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, all_of_cluster};
+use clustermesh_ebpf_abi::{
+    BlockKey, BlockValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE,
+    all_of_cluster,
+};
 use ipnetwork::IpNetwork;
 
 use super::tiers::{Ranked, Tier};
-use super::{RANGES_PER_IDENTITY_MAX, Rule};
+use super::{Compiled, RANGES_PER_IDENTITY_MAX, Room, Rule, block_key};
 use crate::policy::PolicyRecords;
 use crate::policy::nodes::{HostAddress, PolicyNode, Role};
 
 /// Further addresses of hosts that the policies of one identity may need.
 pub const HOST_ADDRESSES_PER_IDENTITY_MAX: usize = RANGES_PER_IDENTITY_MAX / 2;
+
+/// The further addresses of all nodes may take this part of a node's ranges.
+const FURTHER_ADDRESSES_PART: usize = 4;
+
+/// The key under which the kernel's ranges have the identity of a node's further address.
+#[must_use]
+pub fn further_address_key(address: IpAddr) -> BlockKey {
+    block_key(IDENTITY_ANY, address.into())
+}
 
 /// Addresses of hosts, each with the identity that the datapath finds at it.
 pub(super) type Hosts = BTreeMap<IpAddr, u32>;
@@ -77,6 +89,22 @@ impl Rule {
 }
 
 impl PolicyRecords {
+    /// Gives the further addresses of nodes their identities, once for all pods.
+    pub(super) fn add_further_addresses(&self, compiled: &mut Compiled, room: Room) {
+        if self.is_empty() {
+            return;
+        }
+        let tables = &mut compiled.tables;
+        for (ip, other) in self.further_addresses() {
+            if tables.blocks.len() >= room.blocks_max / FURTHER_ADDRESSES_PART {
+                compiled.lacking_hosts.extend(tables.policed.keys());
+                return;
+            }
+            let entry = tables.blocks.entry(further_address_key(ip));
+            entry.or_insert(BlockValue { other });
+        }
+    }
+
     /// The rule, followed by rules for the further addresses of the hosts that it means.
     pub(in crate::policy) fn with_hosts(&self, mut rule: Rule, is_deny: bool) -> Vec<Rule> {
         let is_egress = rule.direction == PolicyType::Egress;

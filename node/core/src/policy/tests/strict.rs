@@ -1,0 +1,178 @@
+//! Rules for external addresses match nothing inside the mesh, unless the cluster keeps the old default.
+
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+
+use super::published::{OP, WEB, records};
+use super::*;
+use crate::records::NodeRecord;
+
+const OF_WEST: u32 = 131_372;
+const CLUSTER_IP: [u8; 4] = [10, 96, 0, 1];
+const API_SERVER: [u8; 4] = [192, 0, 1, 2];
+
+/// Receivers with their identities in the ipcache.
+const RECEIVERS: [(&str, u32, &str, u16); 11] = [
+    ("api", IDENTITY_REMOTE_NODE, "192.0.1.2", 6443),
+    ("own", IDENTITY_WORLD, "198.51.1.1", 443),
+    ("own/128", IDENTITY_WORLD, "2001:db8:1::1", 443),
+    ("node", IDENTITY_WORLD, "198.51.1.2", 443),
+    ("node/128", IDENTITY_WORLD, "2001:db8:1::2", 443),
+    ("pod", OP, "10.1.2.9", 443),
+    ("peer", OF_WEST, "10.2.7.9", 443),
+    ("peer6", OF_WEST, "fd0c:2:7::9", 443),
+    ("lan", IDENTITY_WORLD, "10.3.0.9", 443),
+    ("net", IDENTITY_WORLD, "203.0.113.9", 443),
+    ("net6", IDENTITY_WORLD, "2001:db8:9::9", 443),
+];
+
+fn node(cluster: u8, n: u8, is_strict: bool) -> PolicyNode {
+    let pods = [
+        format!("10.{cluster}.{n}.0/24"),
+        format!("fd0c:{cluster}:{n}::/64"),
+    ];
+    let mut record = NodeRecord {
+        underlay: vec![[192, 0, cluster, n].into()],
+        pod_cidrs: pods.map(|cidr| cidr.parse().unwrap()).into(),
+        ..NodeRecord::default()
+    };
+    if cluster == 1 {
+        record.other_addresses = vec![[198, 51, 1, n].into()];
+        record.virtual_addresses = vec![format!("2001:db8:1::{n}").parse().unwrap()];
+    }
+    let of = if cluster == 1 { "east" } else { "west" };
+    let node = PolicyNode::new(of, &format!("n{n}"), &record, |_| true);
+    if is_strict {
+        node.into_strict(&record, cluster != 1, |_| true)
+    } else {
+        node
+    }
+}
+
+/// Two nodes, of which the second has the API server, and a peer with 200.
+fn in_mesh(policies: &PolicyRecords, is_strict: bool) -> PolicyRecords {
+    let own = [node(1, 1, is_strict).into_local(), node(1, 2, is_strict)];
+    let of_peer = (1..=200).map(|n| node(2, n, is_strict));
+    let port = KnownPort {
+        is_api_server: true,
+        is_for_pods_only: true,
+        cluster_ips: vec![CLUSTER_IP.into()],
+        protocol: 6,
+        port: 443,
+        backends: [SocketAddr::from((API_SERVER, 6443))].into(),
+        ..KnownPort::default()
+    };
+    let api_server = [CLUSTER_IP, API_SERVER].map(IpAddr::from);
+    PolicyRecords {
+        nodes: own.into_iter().chain(of_peer).collect(),
+        ports: vec![port].into(),
+        names: Arc::new(FqdnCache::default().with_api_server(api_server)),
+        is_enforced_to_node: true,
+        has_strict_peers: is_strict,
+        ..policies.clone()
+    }
+}
+
+/// The receivers that `web` reaches, by the entries and by the evaluation for `explain`.
+fn reached(records: &PolicyRecords) -> String {
+    let tables = records.compile(&[WEB].into(), ROOM, &HashMap::new()).tables;
+    assert!(
+        tables.blocks.len() < 20,
+        "the ranges follow the peer's size"
+    );
+    let passing = RECEIVERS.into_iter().filter(|&(name, other, ip, port)| {
+        let ip: IpAddr = ip.parse().unwrap();
+        let mut attempt = Attempt {
+            direction: PolicyType::Egress,
+            own: WEB,
+            other,
+            protocol: 6,
+            port,
+        };
+        let passes = tables.passes(&attempt, ip);
+        if other == IDENTITY_WORLD {
+            attempt.other = records.further_identity(ip);
+        }
+        let judged = records.judge(&attempt, ip, true).unwrap();
+        assert_eq!(judged.allows(port), passes, "{name}");
+        passes
+    });
+    Vec::from_iter(passing.map(|of| of.0)).join(" ")
+}
+
+#[track_caller]
+fn check(kind: &str, spec: &Value, strict: &str, old: &str) {
+    let policies = records(kind, spec);
+    assert_eq!(reached(&in_mesh(&policies, true)), strict, "{spec}");
+    assert_eq!(reached(&in_mesh(&policies, false)), old, "old: {spec}");
+}
+
+#[test]
+fn only_a_rule_that_names_a_node_or_the_api_server_opens_it() {
+    let entity = |name: &str| json!({"toEntities": [name]});
+    let cidr = |range: &str| json!({"toCIDR": [range]});
+    let nodes = "own own/128 node node/128";
+    let everybody = format!("{nodes} pod peer peer6 lan net net6");
+    let cases: [(Value, &str, &str); 9] = [
+        (
+            entity("world"),
+            "lan net net6",
+            &format!("api {nodes} lan net net6"),
+        ),
+        (cidr("0.0.0.0/0"), "lan net", "api own node lan net"),
+        (cidr("10.0.0.0/8"), "lan", "api lan"),
+        (cidr("10.96.0.1/32"), "api", "api"),
+        (entity("kube-apiserver"), "api", "api"),
+        (entity("host"), "own own/128", "own"),
+        (entity("remote-node"), "node node/128", ""),
+        (entity("cluster"), &format!("{nodes} pod"), "api own pod"),
+        (json!({}), &everybody, &format!("api {everybody}")),
+    ];
+    for (mut rule, strict, old) in cases {
+        rule["toPorts"] = json!([{"ports": [{"port": "443"}]}]);
+        let spec = json!({"endpointSelector": {}, "egress": [rule]});
+        check("CiliumNetworkPolicy", &spec, strict, old);
+    }
+}
+
+#[test]
+fn a_denial_of_the_world_spares_nodes_and_one_of_nodes_has_all_their_addresses() {
+    let spec = json!({"endpointSelector": {}, "egress": [{"toEntities": ["host"]}],
+        "egressDeny": [{"toEntities": ["world"]}]});
+    check("CiliumNetworkPolicy", &spec, "own own/128", "");
+    let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+        "egress": [{"action": "Deny", "to": [{"nodes": {}}]}]});
+    let rest = "pod peer peer6 lan net net6";
+    check(
+        "ClusterNetworkPolicy",
+        &spec,
+        rest,
+        &format!("own/128 node/128 {rest}"),
+    );
+}
+
+#[test]
+fn a_block_for_external_addresses_opens_no_peer_and_nothing_in_its_exceptions() {
+    for (cidr, except, strict, old) in [
+        (
+            "0.0.0.0/0",
+            "192.0.1.0/24",
+            "pod lan net",
+            "api pod peer lan net",
+        ),
+        ("10.0.0.0/8", "10.1.0.0/16", "lan", "api peer lan"),
+        ("10.0.0.0/8", "10.3.0.0/16", "pod peer", "api pod peer"),
+        ("0.0.0.0/0", "10.0.0.0/8", "own node net", "own node net"),
+        ("::/0", "2001:db8:1::/64", "net6", "peer6 net6"),
+        ("10.2.0.0/16", "10.2.0.0/24", "peer", "peer"),
+    ] {
+        let peers = json!([{"ipBlock": {"cidr": cidr, "except": [except]}}]);
+        let spec = json!({"policyTypes": ["Ingress", "Egress"], "ingress": [{"from": peers}],
+            "egress": [{"to": peers, "ports": [{"port": 443}]}]});
+        check("NetworkPolicy", &spec, strict, old);
+        let west = ["10.2.0.0/16", "fd0c:2::/32"].map(|cidr| cidr.parse().unwrap());
+        let listed = in_mesh(&records("NetworkPolicy", &spec), true).admitting("west", &west);
+        assert_eq!(!listed.is_empty(), strict.contains("peer"), "{spec}");
+    }
+}
