@@ -24,6 +24,7 @@ mod kind_names;
 mod manifests;
 mod member;
 mod objects;
+mod old_defaults;
 mod output;
 mod pair;
 mod peer_path;

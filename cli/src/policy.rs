@@ -249,7 +249,7 @@ fn request(since: Option<Duration>) -> GetFlowsRequest {
 }
 
 /// The policies in force, and the labels of these identities.
-async fn records(
+pub async fn records(
     client: &Client,
     cluster: &str,
     split: IdentitySplit,

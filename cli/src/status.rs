@@ -16,6 +16,7 @@ use crate::{
     connect::{Way, connect},
     drill_notice, evacuate,
     global::{GlobalArgs, Output, parse_duration},
+    old_defaults,
     output::{self, NONE, Table},
     replicas::{self, Replica},
     silence::Silence,
@@ -55,6 +56,10 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         Some(status) if seen.quorum => cloud::ask(&client, status).await,
         _ => None,
     };
+    let old_defaults = match &seen.status {
+        Some(status) if seen.quorum => old_defaults::ask(&client, &status.cluster).await,
+        _ => None,
+    };
     match global.output {
         Output::Json => {
             let mut value = seen.to_json();
@@ -64,12 +69,16 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
             if let (Some(value), Some(nodes)) = (value.as_object_mut(), cloud) {
                 value.insert("cloudNodes".to_owned(), nodes.into());
             }
+            if let (Some(value), Some(defaults)) = (value.as_object_mut(), old_defaults) {
+                value.insert("oldDefaults".to_owned(), json!(defaults));
+            }
             output::json(&value)?;
         }
         Output::Table => {
             let mut cluster = seen.status.as_ref().map_or_else(String::new, to_text);
             cluster += &unenforced::to_text(&unenforced.unwrap_or_default());
             cluster += &cloud::to_text(&cloud.unwrap_or_default());
+            cluster += &old_defaults::to_text(&old_defaults.unwrap_or_default());
             let replicas = indent(&replicas::table(&seen.replicas).render());
             let gap = if cluster.is_empty() { "" } else { "\n" };
             let remark = if seen.quorum { "" } else { NO_QUORUM };

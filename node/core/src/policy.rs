@@ -15,6 +15,7 @@ mod compile;
 mod gateway;
 mod host;
 mod judge;
+mod loose;
 mod machine;
 mod meant;
 mod names;

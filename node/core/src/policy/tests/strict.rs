@@ -106,6 +106,10 @@ fn check(kind: &str, spec: &Value, strict: &str, old: &str) {
     let policies = records(kind, spec);
     assert_eq!(reached(&in_mesh(&policies, true)), strict, "{spec}");
     assert_eq!(reached(&in_mesh(&policies, false)), old, "old: {spec}");
+    let is_kept = |name: &str| strict.split(' ').any(|kept| kept == name);
+    if !old.split_whitespace().all(is_kept) {
+        assert_eq!(policies.with_loose_peers().len(), 1, "not listed: {spec}");
+    }
 }
 
 #[test]

@@ -1,0 +1,90 @@
+//! For `status`: the defaults that the cluster keeps from the release with which it was created.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Result;
+use clustermesh_api::RecordKey;
+use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_api::records::ClusterConfig;
+use clustermesh_client::Client;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::{explain, output, policy};
+
+/// Objects that the text names for each default.
+const SHOWN_MAX: usize = 10;
+/// Time limit of each read. `status` must also answer while the store is in trouble.
+const READ_WITHIN: Duration = Duration::from_secs(3);
+
+/// The JSON field names are an interface.
+#[derive(Debug, Serialize)]
+pub struct OldDefault {
+    name: &'static str,
+    behaviour: &'static str,
+    /// The key in the server's configuration.
+    setting: String,
+    /// `None` if they cannot be read.
+    dependents: Option<Vec<String>>,
+}
+
+/// Reads those of the cluster `own`; `None` if the store does not answer.
+pub async fn ask(client: &Client, own: &str) -> Option<Vec<OldDefault>> {
+    let key = RecordKey::ClusterConfig {
+        cluster: own.to_owned(),
+    };
+    let stored = timeout(READ_WITHIN, client.get(key.to_bytes())).await;
+    let config = ClusterConfig::decode(&stored.ok()?.ok()??.value).ok()?;
+    let mut found = Vec::new();
+    for &default in ChangedDefault::ALL {
+        if !config.has_default(default) {
+            let read = timeout(READ_WITHIN, dependents(client, own, default)).await;
+            found.push(OldDefault {
+                name: default.name(),
+                behaviour: default.old_behaviour(),
+                setting: format!("cluster.defaults.{}", default.name()),
+                dependents: read.ok().and_then(Result::ok),
+            });
+        }
+    }
+    Some(found)
+}
+
+/// The objects whose effect may change with the new default.
+async fn dependents(client: &Client, own: &str, default: ChangedDefault) -> Result<Vec<String>> {
+    match default {
+        ChangedDefault::StrictPolicyPeers => {
+            let split = explain::split(client, own).await?;
+            let records = policy::records(client, own, split, &BTreeSet::new()).await?;
+            let policies = records.with_loose_peers();
+            Ok(policies.iter().map(ToString::to_string).collect())
+        }
+    }
+}
+
+pub fn to_text(defaults: &[OldDefault]) -> String {
+    if defaults.is_empty() {
+        return String::new();
+    }
+    let mut text = "\nOld defaults\n".to_owned();
+    for default in defaults {
+        let dependents = match default.dependents.as_deref() {
+            None => "unknown".to_owned(),
+            Some([]) => "nothing".to_owned(),
+            Some(all) if all.len() > SHOWN_MAX => format!(
+                "{} and {} more; see `clustermesh status -o json`",
+                all[..SHOWN_MAX].join(", "),
+                all.len() - SHOWN_MAX
+            ),
+            Some(all) => all.join(", "),
+        };
+        text += &format!("  {} is off: {}\n", default.name, default.behaviour);
+        text += &format!("    may depend on it: {}\n", output::printable(&dependents));
+        text += &format!(
+            "    to end it: set {} = true in the server's configuration (Helm value server.config)\n",
+            default.setting
+        );
+    }
+    text
+}

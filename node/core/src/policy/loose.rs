@@ -1,0 +1,73 @@
+//! Finds the policies whose meaning can change with [`PolicyRecords::has_strict_peers`], by their text.
+
+use clustermesh_api::manifest::{
+    CiliumEntity, CiliumRule, CiliumSide, ClusterPolicyPeer, PolicyPeer, PolicyPort, PolicyType,
+};
+
+use super::compile::is_port_of;
+use super::{Attempt, DIRECTIONS, PolicyRecords, PolicyRef};
+use crate::records::PROTOCOL_TCP;
+
+/// Whether a rule is limited to ports, and has that of the API server's Service.
+fn names_https(ports: &[PolicyPort]) -> bool {
+    let attempt = Attempt {
+        direction: PolicyType::Egress,
+        own: 0,
+        other: 0,
+        protocol: PROTOCOL_TCP,
+        port: 443,
+    };
+    !ports.is_empty() && is_port_of(ports, &attempt)
+}
+
+fn is_loose_rule(direction: PolicyType, ports: &[PolicyPort], peers: &[PolicyPeer]) -> bool {
+    let is_egress = direction == PolicyType::Egress;
+    let mut blocks = peers.iter().filter_map(|of| of.ip_block.as_ref()?.ranges());
+    (is_egress && peers.is_empty() && names_https(ports))
+        || blocks.any(|(whole, holes)| {
+            let is_single = whole.prefix() == if whole.is_ipv4() { 32 } else { 128 };
+            whole.prefix() == 0 || !holes.is_empty() || (is_egress && !is_single)
+        })
+}
+
+fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>) -> bool {
+    let has = |entity| side.entities.is_some_and(|all| all.contains(&entity));
+    let is_external = has(CiliumEntity::World)
+        || side.cidr.is_some()
+        || side.cidr_set.is_some()
+        || side.names.is_some();
+    if side.direction == PolicyType::Ingress {
+        return is_external && rule.node_selector.is_some();
+    }
+    let is_broad = !side.names_peers() || has(CiliumEntity::All) || has(CiliumEntity::Cluster);
+    is_external
+        || (side.is_deny && (side.includes_own_node() || has(CiliumEntity::RemoteNode)))
+        || (is_broad && side.enforced_ports().is_some_and(|all| names_https(&all)))
+}
+
+impl PolicyRecords {
+    /// The policies to review before a cluster adopts strict peers, because they may then allow less.
+    #[must_use]
+    pub fn with_loose_peers(&self) -> Vec<PolicyRef> {
+        let of_kubernetes = self.policies.iter().filter(|(_, spec)| {
+            let mut directions = DIRECTIONS.into_iter().filter(|of| spec.is_for(*of));
+            directions.any(|direction| {
+                let mut rules = spec.rules(direction);
+                rules.any(|(ports, peers)| is_loose_rule(direction, ports, peers))
+            })
+        });
+        let of_cilium = self.cilium.iter().filter(|(_, rules)| {
+            let mut rules = rules.iter();
+            rules.any(|rule| rule.sides().iter().any(|side| is_loose_side(rule, side)))
+        });
+        let in_tiers = self.tiers.iter().filter(|(_, spec)| {
+            let mut peers = spec.rules(PolicyType::Egress).flat_map(|rule| rule.peers);
+            peers.any(|peer: &ClusterPolicyPeer| peer.as_pods().is_none())
+        });
+        of_kubernetes
+            .map(|(name, _)| PolicyRef::of_kubernetes(name))
+            .chain(of_cilium.map(|(name, _)| PolicyRef::of_cilium(name)))
+            .chain(in_tiers.map(|(name, _)| PolicyRef::in_tier(name)))
+            .collect()
+    }
+}
