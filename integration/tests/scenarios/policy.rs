@@ -7,6 +7,7 @@ mod enforcement;
 mod fqdn;
 mod http;
 mod identities;
+mod node_addresses;
 mod process_events;
 mod published;
 mod runtime;

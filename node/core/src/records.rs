@@ -58,6 +58,8 @@ pub struct NodeRecord {
     pub other_addresses: Vec<IpAddr>,
     /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.
     pub virtual_addresses: Vec<IpAddr>,
+    /// It is of this cluster, and enforces host policies.
+    pub has_host_firewall: bool,
     /// Health addresses.
     pub health: Vec<IpAddr>,
     /// Ingress addresses.

@@ -117,6 +117,10 @@ impl View<'_> {
                 self.protocol,
                 self.request,
             ));
+        } else if let Some(node) = self.worlds.iter().find_map(|of| of.firewall_at(to.address))
+            && !self.is_here(&node)
+        {
+            steps.push(Step::new(Stage::Enter, &node, Verdict::Unknown, FOR_NODE));
         }
         Way::new(to, port.filter(|_| !is_icmp(self.protocol)), steps)
     }
@@ -313,6 +317,7 @@ impl View<'_> {
         let addresses = gateways.map(|gateway| gateway.addresses.clone());
         let own = self.own.iter().copied();
         let inside = own.chain(self.model.api_servers_beside_kube_proxy());
+        let inside = inside.chain(self.world.policies.firewalled_addresses());
         let inside: Vec<IpNetwork> = inside.map(IpNetwork::from).collect();
         let node = self.model.own_node();
         let records = egress::Records {

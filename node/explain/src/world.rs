@@ -237,6 +237,16 @@ impl World {
                 .has_host_policy(&side.cluster, &side.node, direction)
     }
 
+    /// The node of this cluster that has a further address, if host policies decide what it receives.
+    pub(super) fn firewall_at(&self, address: IpAddr) -> Option<Side> {
+        let (cluster, node, _) = self.nodes().find(|(_, _, record)| {
+            record.other_addresses.contains(&address) || record.virtual_addresses.contains(&address)
+        })?;
+        let side = machine(cluster, node, address);
+        self.judges_machine(&side, PolicyType::Ingress)
+            .then_some(side)
+    }
+
     /// The nodes that do not answer a node of this cluster.
     pub(super) fn dead_nodes(&self, node: &str) -> DeadNodes {
         let Some(report) = self.reports.get(node) else {

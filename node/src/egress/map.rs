@@ -104,6 +104,9 @@ impl EgressFeature {
         let signals = &self.node.signals;
         let mut own = signals.underlay.borrow().addresses.clone();
         own.extend(model.api_servers_beside_kube_proxy());
+        if !model.egress_policies().is_empty() {
+            own.extend(model.policies().firewalled_addresses());
+        }
         let mut inside: Vec<IpNetwork> = own.into_iter().map(IpNetwork::from).collect();
         if let Some(facts) = &*signals.facts.borrow() {
             inside.extend(&facts.service_cidrs);

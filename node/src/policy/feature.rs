@@ -9,6 +9,7 @@ use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
 
+use super::host::Scope;
 use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, enforce_egress, host, state};
 use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
@@ -33,6 +34,7 @@ impl Lifecycle for PolicyFeature {
 
     async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
         netlink::delete_table(addresses::TABLE).await?;
+        netlink::delete_table(host::FORWARD_TABLE).await?;
         Ok(netlink::delete_table(host::TABLE).await?)
     }
 
@@ -53,10 +55,6 @@ impl Feature for PolicyFeature {
             feature.ports(&mut ports);
         }
         let topics = &[Topic::Policies, Topic::Maps];
-        let input = node
-            .config
-            .host_firewall
-            .then(|| node.inputs.track("host-policy", topics));
         let policy = Arc::clone(&self);
         if node.config.machine.is_some() {
             let input = node.inputs.track("machine-policy", &[Topic::Policies]);
@@ -65,7 +63,17 @@ impl Feature for PolicyFeature {
         } else {
             drain.spawn("node-addresses", addresses::report(policy, drain.clone()));
         }
-        drain.spawn("host-policy", host::run(node, input, ports, drain.clone()));
+        for (name, scope) in [
+            ("host-policy", Scope::OwnNode),
+            ("host-policy-forward", Scope::OtherNodes),
+        ] {
+            let input = node
+                .config
+                .host_firewall
+                .then(|| node.inputs.track(name, topics));
+            let task = host::run(node.clone(), scope, input, ports.clone(), drain.clone());
+            drain.spawn(name, task);
+        }
         drain.spawn("conntrack-gc", conntrack::run(self, drain.clone()));
         Ok(())
     }
@@ -97,6 +105,7 @@ impl Feature for PolicyFeature {
 
     fn hello(&self, hello: &mut Hello) {
         self.report_addresses(hello);
+        hello.host_firewall = self.node.config.host_firewall && !self.is_audit();
     }
 
     fn report(&self, report: &mut ReportApplied) {

@@ -21,6 +21,7 @@ use crate::contract::node::Node;
 use crate::netlink::{Keeper, Wanted};
 
 pub const TABLE: TableId = TableId::inet("clustermesh_host");
+pub const FORWARD_TABLE: TableId = TableId::inet("clustermesh_host_forward");
 /// Devices by which pods speak to the host.
 const POD_DEVICES: &str = "cm_*";
 /// Shortest interval of checks. Rules that name pods are compiled again for each.
@@ -31,6 +32,23 @@ const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
 const NAMED_MAX: usize = 20;
 /// Pods that the rules name by their labels, at most. The rest stays closed.
 const PODS_MAX: usize = 16_384;
+
+/// The nodes whose policies a table enforces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    OwnNode,
+    /// They apply to the pods that this node masquerades, whatever its configuration says.
+    OtherNodes,
+}
+
+impl Scope {
+    const fn table(self) -> TableId {
+        match self {
+            Self::OwnNode => TABLE,
+            Self::OtherNodes => FORWARD_TABLE,
+        }
+    }
+}
 
 /// The result of a compilation.
 #[derive(Default)]
@@ -44,14 +62,15 @@ struct Compiled {
 }
 
 /// Reconciles the table until the drain. `input` is `None` unless this node enforces host policies.
-pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drain) {
+pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Ports, drain: Drain) {
     let mut policies = node.inputs.subscribe(&[Topic::Policies]);
     let mut checks = ticks::every(CHECK_EVERY);
-    let mut keeper = Keeper::new(TABLE);
+    let mut keeper = Keeper::new(scope.table());
     let mut repairs = ticks::every(keeper.next_check());
     let mut latest: Option<Compiled> = None;
     let mut has_left_out = false;
     let mut ignored = None;
+    let is_own = scope == Scope::OwnNode;
     policies.mark_changed();
     loop {
         tokio::select! {
@@ -69,7 +88,7 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
         policies.mark_unchanged();
         let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.names_pods);
         if is_due {
-            latest = compile(&node, &ports);
+            latest = compile(&node, scope, &ports);
         }
         let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
         if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
@@ -79,7 +98,7 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
                  name the entity cluster instead"
             );
         }
-        if !node.config.host_firewall && (has_changed || ignored.is_none()) {
+        if is_own && !node.config.host_firewall && (has_changed || ignored.is_none()) {
             log_ignored(&node, &mut ignored);
         }
         let wanted = latest.as_ref().map(|latest| latest.table.as_ref().into());
@@ -92,7 +111,7 @@ pub async fn run(node: Node, mut input: Option<Input>, ports: Ports, drain: Drai
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
         if let Some((input, pass)) = input.as_ref().zip(pass)
             && outcome.is_ok()
-            && (latest.is_some() || has_nothing_new(&node))
+            && (latest.is_some() || !is_own || has_nothing_new(&node))
         {
             input.finish(pass);
             if is_due {
@@ -115,22 +134,31 @@ fn has_nothing_new(node: &Node) -> bool {
 }
 
 /// Returns `None` until the records are complete. The present rules then stay.
-fn compile(node: &Node, ports: &Ports) -> Option<Compiled> {
+fn compile(node: &Node, scope: Scope, ports: &Ports) -> Option<Compiled> {
     let config = &node.config;
-    if !config.host_firewall || config.policy_mode == PolicyMode::Audit {
+    let is_own = scope == Scope::OwnNode;
+    if is_own && (!config.host_firewall || config.policy_mode == PolicyMode::Audit) {
         return Some(Compiled::default());
     }
     let facts = node.signals.facts.borrow().clone()?;
     let model = node.reconciler.model();
     let model = model.as_ref().filter(is_complete)?;
     let policies = model.policies();
-    if policies.for_node(&config.cluster, &config.node).is_empty() {
+    let identities = if is_own && !policies.for_node(&config.cluster, &config.node).is_empty() {
+        policies.pods_named_for_node(&config.cluster, &config.node)
+    } else if !is_own && !policies.firewalled_addresses().is_empty() {
+        policies.pods_named_for_other_nodes()
+    } else {
         return Some(Compiled::default());
-    }
-    let identities = policies.pods_named_for_node(&config.cluster, &config.node);
+    };
     let names_pods = !identities.is_empty();
     let mut named_pods = BTreeMap::new();
-    if names_pods {
+    if !is_own {
+        let pods = node.pods.borrow().clone();
+        for pod in pods.iter().filter(|of| identities.contains(&of.identity)) {
+            named_pods.extend(pod.addresses.iter().map(|ip| (*ip, pod.identity)));
+        }
+    } else if names_pods {
         named_pods = model.pods_with(&identities);
     }
     let left_out = named_pods.len().saturating_sub(PODS_MAX);
@@ -146,8 +174,8 @@ fn compile(node: &Node, ports: &Ports) -> Option<Compiled> {
     server_ports.extend(endpoints.filter_map(|url| port_of(url)));
     server_ports.sort_unstable();
     server_ports.dedup();
-    let table = policies.host_rules(&Host {
-        table: TABLE,
+    let host = Host {
+        table: scope.table(),
         cluster: &config.cluster,
         node: &config.node,
         pod_devices: POD_DEVICES,
@@ -159,7 +187,11 @@ fn compile(node: &Node, ports: &Ports) -> Option<Compiled> {
         relay_port: config.relay.listen().map(|address| address.port()),
         server_ports: &server_ports,
         dns_port: ports.dns,
-    });
+    };
+    let table = match scope {
+        Scope::OwnNode => policies.host_rules(&host),
+        Scope::OtherNodes => policies.rules_for_own_pods(&host),
+    };
     Some(Compiled {
         table,
         names_pods,

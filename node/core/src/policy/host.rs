@@ -1,6 +1,8 @@
 //! Policies for nodes themselves (`nodeSelector`), as an nftables table. They judge what comes to the host and what it sends. The
 //! kernel's programs see only the mesh's part of that.
 
+mod masqueraded;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::iter::repeat;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,7 +18,7 @@ use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId
 use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
-use super::{DIRECTIONS, PolicyName, PolicyRecords, PolicyRef, reaches};
+use super::{DIRECTIONS, PolicyName, PolicyNode, PolicyRecords, PolicyRef, reaches};
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 
 /// A node, and everything that passes whatever policies say.
@@ -69,39 +71,31 @@ impl PolicyRecords {
     #[must_use]
     pub fn host_rules(&self, host: &Host<'_>) -> Option<Table> {
         let rules = self.rules_for_node(host.cluster, host.node);
-        let chains = DIRECTIONS.into_iter().filter_map(|direction| {
-            let are_for = rules.iter().any(|rule| rule.is_for(direction));
-            are_for.then(|| self.chain(host, &rules, direction))
-        });
-        let chains: Vec<Chain> = chains.collect();
+        let mut chains = Vec::new();
+        for direction in DIRECTIONS {
+            if !rules.iter().any(|rule| rule.is_for(direction)) {
+                continue;
+            }
+            let (name, hook, always) = match direction {
+                PolicyType::Ingress => ("coming", Hook::Input, always_let_in(host)),
+                PolicyType::Egress => ("going", Hook::Output, self.always_let_out(host)),
+            };
+            let mut chain = Chain::filter(name, hook, priority::FILTER)
+                .with(always.into_iter().map(Rule::accept));
+            if direction == PolicyType::Ingress
+                && let Some((jumps, target)) = self.chain_for_peers(host, &rules)
+            {
+                chain = chain.with(jumps);
+                chains.push(target);
+            }
+            let others = |side: &CiliumSide<'_>| self.others(host, side);
+            chains.push(chain.with(verdicts(&rules, direction, others, Rule::accept)));
+        }
         (!chains.is_empty()).then(|| Table {
             id: host.table,
             sets: self.sets(host),
             chains,
         })
-    }
-
-    fn chain(&self, host: &Host<'_>, rules: &[&CiliumRule], direction: PolicyType) -> Chain {
-        let (mut denied, mut allowed) = (Vec::new(), Vec::new());
-        let sides = rules.iter().flat_map(|rule| rule.sides());
-        for side in sides.filter(|side| side.direction == direction) {
-            let others = self.others(host, &side).into_iter();
-            let matches = others.flat_map(|other| with_ports(&other, &side));
-            match side.is_deny {
-                true => denied.extend(matches.map(Rule::drop)),
-                false => allowed.extend(matches.map(Rule::accept)),
-            }
-        }
-        let is_closed = rules.iter().any(|rule| rule.is_default_deny(direction));
-        let (name, hook, always) = match direction {
-            PolicyType::Ingress => ("coming", Hook::Input, always_let_in(host)),
-            PolicyType::Egress => ("going", Hook::Output, self.always_let_out(host)),
-        };
-        Chain::filter(name, hook, priority::FILTER)
-            .with(always.into_iter().map(Rule::accept))
-            .with(denied)
-            .with(allowed)
-            .with(is_closed.then(|| Rule::new().counter().drop()))
     }
 
     /// Rules of all policies for a node itself.
@@ -134,8 +128,11 @@ impl PolicyRecords {
     /// Identities of the pods that policies for a node itself name by labels.
     #[must_use]
     pub fn pods_named_for_node(&self, cluster: &str, name: &str) -> HashSet<u32> {
-        let rules = self.rules_for_node(cluster, name).into_iter();
-        let sides = rules.flat_map(CiliumRule::sides);
+        self.pods_named_by(self.rules_for_node(cluster, name))
+    }
+
+    fn pods_named_by(&self, rules: Vec<&CiliumRule>) -> HashSet<u32> {
+        let sides = rules.into_iter().flat_map(CiliumRule::sides);
         let selectors: Vec<&LabelSelector> = sides
             .flat_map(|side| side.endpoints.into_iter().flatten())
             .collect();
@@ -193,14 +190,25 @@ impl PolicyRecords {
         };
         let selectors: Vec<&LabelSelector> = side.endpoints.into_iter().flatten().collect();
         let meant = self.identities_of(&selectors);
+        // A VM is a workload, although it sends from a host's addresses. Denials of nodes still include it.
+        let machines = |which: &dyn Fn(&PolicyNode, u32) -> bool| -> Vec<IpNetwork> {
+            let nodes = self.nodes.iter().filter(|_| self.has_strict_peers);
+            let nodes = nodes.filter(|node| node.workload().is_some_and(|of| which(node, of)));
+            nodes.flat_map(PolicyNode::prefixes).collect()
+        };
+        let no_nodes = machines(&|_, _| !side.is_deny);
+        let foreign = machines(&|node, _| !side.is_deny && node.name_in(host.cluster).is_none());
+        let selected = machines(&|_, identity| meant.contains(&identity));
         let mut others = Vec::new();
         for ip in Ip::BOTH {
             let among = |set| Rule::new().in_set(end, ip, set);
+            let nodes_but =
+                |all: &[IpNetwork]| among(NODES).address_not_in(end, ip, all.iter().copied());
             for entity in entities {
                 match entity {
                     CiliumEntity::World => others.push(Rule::new().not_in_set(end, ip, MESH)),
-                    CiliumEntity::RemoteNode => others.push(among(NODES)),
-                    CiliumEntity::Cluster => others.extend([among(NODES), among(OWN)]),
+                    CiliumEntity::RemoteNode => others.push(nodes_but(&no_nodes)),
+                    CiliumEntity::Cluster => others.extend([nodes_but(&foreign), among(OWN)]),
                     CiliumEntity::ClusterMesh => others.push(among(MESH)),
                     // The node may always send to it.
                     CiliumEntity::KubeApiserver if side.direction == PolicyType::Ingress => {
@@ -214,6 +222,7 @@ impl PolicyRecords {
             let pods = host.named_pods.iter();
             let pods = pods.filter_map(|(pod, identity)| meant.contains(identity).then_some(*pod));
             others.push(Rule::new().address_in(end, ip, pods));
+            others.push(Rule::new().address_in(end, ip, selected.iter().copied()));
         }
         let blocks = side.blocks().filter_map(|block| block.ranges());
         for (whole, holes) in blocks.chain(self.ranges_of_groups(side)) {
@@ -267,6 +276,28 @@ impl PolicyRecords {
         }
         all
     }
+}
+
+/// The denials of one direction, its permissions, and its default. `others` gives the matches for the peers of a rule.
+fn verdicts(
+    rules: &[&CiliumRule],
+    direction: PolicyType,
+    others: impl Fn(&CiliumSide<'_>) -> Vec<Rule>,
+    allow: fn(Rule) -> Rule,
+) -> Vec<Rule> {
+    let (mut denied, mut allowed) = (Vec::new(), Vec::new());
+    let sides = rules.iter().flat_map(|rule| rule.sides());
+    for side in sides.filter(|side| side.direction == direction) {
+        let others = others(&side).into_iter();
+        let matches = others.flat_map(|other| with_ports(&other, &side));
+        match side.is_deny {
+            true => denied.extend(matches.map(Rule::drop)),
+            false => allowed.extend(matches.map(allow)),
+        }
+    }
+    let is_closed = rules.iter().any(|rule| rule.is_default_deny(direction));
+    let default = is_closed.then(|| Rule::new().counter().drop());
+    denied.into_iter().chain(allowed).chain(default).collect()
 }
 
 /// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed

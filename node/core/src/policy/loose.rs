@@ -37,7 +37,7 @@ fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>) -> bool {
         || side.cidr_set.is_some()
         || side.names.is_some();
     if side.direction == PolicyType::Ingress {
-        return is_external && rule.node_selector.is_some();
+        return rule.node_selector.is_some();
     }
     let is_broad = !side.names_peers() || has(CiliumEntity::All) || has(CiliumEntity::Cluster);
     is_external

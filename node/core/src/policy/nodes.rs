@@ -26,6 +26,8 @@ pub struct PolicyNode {
     workload: Option<u32>,
     /// It is the node for which policies are compiled.
     is_local: bool,
+    /// Its further addresses, if it enforces host policies.
+    firewalled: Box<[IpAddr]>,
     /// Only a [strict](Self::into_strict) node has these two.
     is_of_peer: bool,
     pod_ranges: Box<[IpNetwork]>,
@@ -82,7 +84,13 @@ impl PolicyNode {
                 is_its_own: is_its_own(*ip),
             }));
         }
+        let further = record
+            .other_addresses
+            .iter()
+            .chain(&record.virtual_addresses);
+        let firewalled = further.filter(|ip| record.has_host_firewall && is_its_own(**ip));
         Self {
+            firewalled: firewalled.copied().collect(),
             cluster: cluster.into(),
             name: name.into(),
             is_machine: record.machine_key.is_some(),
@@ -156,6 +164,10 @@ impl PolicyNode {
 
     pub(super) const fn is_of_peer(&self) -> bool {
         self.is_of_peer
+    }
+
+    pub(super) fn firewalled(&self) -> &[IpAddr] {
+        &self.firewalled
     }
 
     pub(super) fn pod_ranges(&self) -> &[IpNetwork] {

@@ -297,3 +297,44 @@ fn the_entity_ingress_is_the_listeners_on_their_nodes_and_at_their_load_balancer
         }
     }
 }
+
+#[test]
+fn a_host_policy_admits_a_vm_by_its_labels_and_not_as_a_node() {
+    use clustermesh_nftables::{End::Source, Ip, Rule, TableId};
+
+    let of_vm = ["192.0.2.3", "10.1.3.1"].map(ip);
+    let nodes = || Rule::new().in_set(Source, Ip::V4, "nodes");
+    for (peers, expected) in [
+        (
+            r#""fromEntities":["remote-node"]"#,
+            nodes().address_not_in(Source, Ip::V4, of_vm),
+        ),
+        (
+            r#""fromEndpoints":[{"matchLabels":{"app":"db"}}]"#,
+            Rule::new().address_in(Source, Ip::V4, of_vm),
+        ),
+    ] {
+        let rule = format!(r#"{{"nodeSelector":{{}},"ingress":[{{{peers}}}]}}"#);
+        let rule: CiliumRule = serde_json::from_str(&rule).unwrap();
+        let mut records = records();
+        records.has_strict_peers = true;
+        records.cilium.insert(name("/hosts"), [rule].into());
+        let table = records.host_rules(&Host {
+            table: TableId::inet("host"),
+            cluster: "east",
+            node: "n1",
+            pod_devices: "cm_*",
+            pods: &[],
+            mesh: &BTreeSet::new(),
+            named_pods: &BTreeMap::new(),
+            udp_ports: &[],
+            tcp_ports: &[],
+            relay_port: None,
+            server_ports: &[],
+            dns_port: 53,
+        });
+        let table = format!("{table:?}");
+        let has = |rule: Rule| table.contains(&format!("{:?}", rule.accept()));
+        assert!(has(expected) && !has(nodes()), "{peers}");
+    }
+}

@@ -1,0 +1,151 @@
+//! Policies at the addresses of a node that the mesh does not route to.
+
+use std::path::Path;
+
+use clustermesh_integration::lab::host::{ip_batch, run, run_unchecked};
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use crate::verdict::Drops;
+
+/// A server on the second node of the first cluster.
+const TARGETS: [&str; 3] = [
+    "172.30.1.201:9100",
+    "172.30.1.202:9100",
+    "[fd30:1::201]:9100",
+];
+const ADDRESSES: &str = "address add 172.30.1.201/24 dev eth0\naddress add 172.30.1.202/32 dev lo\n\
+    address add fd30:1::201/64 dev eth0 nodad preferred_lft 0\n";
+
+async fn start(config: LabConfig) -> (Lab, Process) {
+    let mut lab = Lab::build(config).await.unwrap();
+    for index in 0..2 {
+        let settings = "host_firewall = true\negress_policies_for_node = true";
+        let node = lab.cluster_mut(0).node_mut(index);
+        node.edit_config(|text| format!("{settings}\n{text}"));
+    }
+    let netns = lab.cluster(0).node(1).netns();
+    ip_batch(Some(netns), ADDRESSES).await.unwrap();
+    lab.start().await.unwrap();
+    let mut serve = lab.cluster(0).node(1).traffic_command();
+    serve.args(["serve", "--name", "host", "--tcp", "9100"]);
+    let log = lab.folder().join("host.log");
+    let server = Process::start_ready("host", &mut serve, &log).await;
+    lab.cluster(0).wait_converged().await.unwrap();
+    (lab, server.unwrap())
+}
+
+async fn enforce(lab: &Lab, spec: Value) {
+    let policy = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumClusterwideNetworkPolicy",
+        "metadata": {"name": "only"}, "spec": spec});
+    lab.cluster(0).apply(&policy.to_string()).await.unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
+}
+
+async fn ask(lab: &Lab, arguments: &[&str]) -> Value {
+    let mut command = lab.cluster(0).cli(arguments).unwrap();
+    let answer = run_unchecked(command.args(["-o", "json"])).await.unwrap();
+    serde_json::from_slice(&answer.stdout).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn world_opens_no_address_of_a_node_unless_the_cluster_keeps_the_old_default() {
+    let (mut lab, _server) = start(LabConfig::one_cluster(2).unwrap()).await;
+    let mut pods = Vec::new();
+    for (index, name) in ["far", "near"].into_iter().enumerate() {
+        let cluster = lab.cluster(0);
+        cluster.apply(&workload(name, name)).await.unwrap();
+        pods.push(cluster.node(index).add_pod(NAMESPACE, name).await.unwrap());
+    }
+    let check = async |lab: &Lab, expected: [bool; 2]| {
+        for (pod, is_allowed) in pods.iter().zip(expected) {
+            let from = format!("{NAMESPACE}/{}", pod.name());
+            for to in TARGETS {
+                Drops::of(lab).check_pod(pod, to, is_allowed).await.unwrap();
+                let answer = ask(lab, &["explain", &from, to]).await;
+                assert_eq!(answer["verdict"] == "allowed", is_allowed, "{answer:#}");
+            }
+        }
+    };
+    for (entity, expected) in [
+        ("remote-node", [true, false]),
+        ("host", [false, true]),
+        ("world", [false, false]),
+    ] {
+        enforce(
+            &lab,
+            json!({"endpointSelector": {}, "egress": [{"toEntities": [entity]}]}),
+        )
+        .await;
+        check(&lab, expected).await;
+    }
+    assert_eq!(ask(&lab, &["status"]).await["oldDefaults"], json!([]));
+
+    // After the first restart, the store has the record of a released server.
+    let declined = "[cluster]\ndefaults.strict_policy_peers = false\n";
+    for (before, after) in [("[cluster]\n", declined), (declined, "[cluster]\n")] {
+        let cluster = lab.cluster_mut(0);
+        let edit = |text: String| text.replace(before, after);
+        cluster.edit_server_config(edit).unwrap();
+        cluster.stop_server(Signal::SIGTERM).await.unwrap();
+        cluster.restart_server().await.unwrap();
+        cluster.wait_converged().await.unwrap();
+    }
+    check(&lab, [true, true]).await;
+    let status = lab.cluster(0).run_cli(&["status"]).await.unwrap();
+    for part in [
+        "strict_policy_peers is off",
+        "CiliumClusterwideNetworkPolicy only",
+    ] {
+        assert!(status.contains(part), "{status}");
+    }
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_pod_passes_a_host_firewall_as_its_node() {
+    let (lab, _server) = start(LabConfig::two_by_two().unwrap()).await;
+    let drops = Drops::of(&lab);
+    let mut pods = Vec::new();
+    for (index, name) in [(0, "monitor"), (0, "guest"), (1, "stranger")] {
+        let cluster = lab.cluster(index);
+        cluster.apply(&workload(name, name)).await.unwrap();
+        let pod = cluster.node(0).add_pod(NAMESPACE, name).await.unwrap();
+        for to in TARGETS {
+            drops.check_pod(&pod, to, true).await.unwrap();
+        }
+        pods.push(pod);
+    }
+    let rules = json!([{"fromEntities": ["remote-node"]}, {"fromEndpoints": [{"matchLabels": {"app": "monitor"}}]}]);
+    enforce(&lab, json!({"nodeSelector": {}, "ingress": rules})).await;
+    let cluster = lab.cluster(0);
+    for to in TARGETS {
+        let of_node = cluster.node(0).traffic_command();
+        drops.check(of_node, to, true).await.unwrap();
+        drops.check_pod(&pods[0], to, true).await.unwrap();
+        for (pod, node, table, chain) in [
+            (&pods[1], 0, "clustermesh_host_forward", "nodes_0"),
+            (&pods[2], 1, "clustermesh_host", "unidentified"),
+        ] {
+            let counters = async || {
+                let mut nft = cluster.node(node).command(Path::new("nft"));
+                nft.args(["list", "chain", "inet", table, chain]);
+                run(&mut nft).await.unwrap().stdout
+            };
+            let before = counters().await;
+            until("the host policy drops the connection", || async {
+                let probe = ["probe", "--to", to, "--attempts", "1"];
+                assert_eq!(pod.traffic(&probe).await?["ok"], 0, "{chain} {to}");
+                Ok((counters().await != before).then_some(()))
+            })
+            .await
+            .unwrap();
+        }
+        let answer = ask(&lab, &["explain", "shop/guest", to]).await;
+        assert_eq!(answer["verdict"], "unknown", "{answer:#}");
+    }
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
