@@ -40,7 +40,7 @@ use crate::setup::replace;
 use crate::threads;
 use crate::translate::Served;
 use crate::watch::{Followed, Object, follow_kind};
-use crate::writer::{Change, Metrics, Store, Writer};
+use crate::writer::{Change, Metrics, Store, Writer, routing};
 
 /// Changes that wait; past it the watches wait.
 const QUEUE: usize = 1024;
@@ -241,17 +241,18 @@ async fn lead(
         tasks.spawn("cloud", keeper.run(nodes));
     }
     if let Some(exposure) = args.gateways {
-        let (namespace, objects) = (args.namespace.clone(), changes.clone());
+        let (namespace, metrics) = (args.namespace.clone(), metrics.clone());
         let supervisor = process.clone();
         let gateways = on_own_thread("gateways", store.clone(), move |client, store| {
-            gateway::run(client, store, namespace, exposure, objects, supervisor)
+            gateway::run(client, store, namespace, exposure, metrics, supervisor)
         });
         tasks.spawn("gateways", gateways);
     } else {
-        // This deletes what an earlier setting has left, private keys included. The queue is still empty.
-        let _ = changes.try_send(Box::new(|objects| {
-            objects.set_routing(Default::default(), true)
-        }));
+        // This deletes what an earlier setting has left, private keys included.
+        let updates = routing::start(store.clone(), metrics.clone(), &mut tasks);
+        let _ = updates.try_send(routing::Update::default());
+        // The writer goes on comparing, because a restored snapshot may bring them back.
+        tasks.spawn_finite("routing-off", async move { updates.closed().await });
     }
     let (lacks_proxy, own) = (!args.proxy, args.cluster.clone());
     let _ = changes.try_send(Box::new(move |objects| {

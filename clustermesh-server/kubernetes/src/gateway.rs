@@ -1,6 +1,6 @@
 //! Ingress and Gateway API. Both become ProxyGateways, ProxyRoutes and ProxyCertificates, which the nodes' proxies serve.
 //!
-//! Everything but `run` and `applied` is pure: `State::plan` turns all objects into manifests, Services, statuses and events.
+//! Everything but `run` and `applied` is pure: the `planner` turns changed objects into manifests, Services, statuses and events.
 
 mod api;
 mod applied;
@@ -11,8 +11,10 @@ mod classes;
 mod exposure;
 mod gateways;
 mod ingress;
+mod listed;
 mod listeners;
 mod mesh;
+mod planner;
 mod routes;
 mod rules;
 mod run;

@@ -7,7 +7,6 @@ mod kinds;
 mod lacks;
 mod load_balancers;
 mod notes;
-mod routing;
 mod selected;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,7 +140,6 @@ pub struct Objects {
     changed: BTreeSet<Key>,
     exports: exports::Exports,
     fabric: fabric::Fabric,
-    routing: routing::Routing,
     /// Our objects in the store; `None`: not known.
     stored: Option<BTreeMap<Key, Bytes>>,
     /// Objects that the mesh cannot have although somebody wants it to.
@@ -204,7 +202,6 @@ impl Objects {
         self.changed.extend(keys(KIND_SERVICE, &self.services));
         self.changed
             .extend(keys(KIND_NETWORK_POLICY, &self.policies));
-        self.changed.extend(self.routing.manifests.keys().cloned());
         self.touch_all_custom();
         self.fabric.has_changed = true;
         self.stored = Some(stored);
@@ -250,7 +247,6 @@ impl Objects {
                 continue;
             }
             if self.lacks_namespace(&key)
-                || self.routing.lacks(&key)
                 || self.lacks_kind(&key, stored.get(&key))
                 || self.fabric.lacks(&key, stored.get(&key))
                 || self.lacks_pools(&key)
@@ -337,7 +333,6 @@ impl Objects {
             return Some(manifest.map(|manifest| manifest.to_json()));
         }
         let manifest = match key.kind {
-            _ if key.is_routing() => return self.routing.manifests.get(key).cloned().map(Ok),
             KIND_NODE => return self.nodes.contains(&name).then(|| Ok(Bytes::new())),
             KIND_WORKLOAD => {
                 let labels = self.namespaces.get(&key.namespace)?;

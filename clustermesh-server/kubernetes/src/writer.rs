@@ -1,5 +1,7 @@
 //! Writes to the cluster's server what differs, by the same calls as `clustermesh apply` and `delete`.
 
+pub(crate) mod routing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -50,6 +52,8 @@ metrics! {
         refused: Counter,
         /// Calls to the server that failed
         failures: Counter,
+        /// Translations of one Ingress, route or BackendTLSPolicy, or of the gateways
+        gateway_translations: Counter,
         /// Pods, global services and policies that the mesh cannot have as they are written; the log says why
         left_out: Gauge,
     }
@@ -138,11 +142,9 @@ fn client(endpoints: &[String], tls: &TlsPaths) -> Result<clustermesh_client::Cl
 
 /// Keeps the store equal to the objects.
 pub struct Writer {
-    store: Store,
+    calls: Calls,
     cluster: String,
-    metrics: Metrics,
     objects: Objects,
-    refused: Refused,
     notes: watch::Sender<BTreeSet<Note>>,
     /// The claims of Services on address pools, with the server's answers.
     claims: Vec<StoredLoadBalancerIp>,
@@ -174,11 +176,9 @@ impl Writer {
     #[must_use]
     pub fn new(store: Store, cluster: String, served: Served, metrics: Metrics) -> Self {
         Self {
-            store,
+            calls: Calls::new(store, metrics),
             cluster,
-            metrics,
             objects: Objects::new(served),
-            refused: Refused::default(),
             notes: watch::Sender::default(),
             claims: Vec::new(),
             statuses: watch::Sender::default(),
@@ -223,14 +223,14 @@ impl Writer {
             let mut last = LastFault::default();
             // Pods that start wait for their Workload, so a failure is not left for the next change.
             while let Err(error) = self.write().await {
-                self.metrics.failures.inc();
+                self.calls.metrics.failures.inc();
                 self.objects.forget_stored();
                 let error = error.to_string();
                 if last.raise(&error) {
                     warn!(error, "cannot write to the server; trying again");
                 }
                 sleep(backoff.pause()).await;
-                self.store.look_again().await;
+                self.calls.store.look_again().await;
                 self.take_waiting(&mut queue);
             }
             if self.objects.is_complete() {
@@ -248,7 +248,7 @@ impl Writer {
     /// Each kind has its own watch, so an object may arrive before the one that it names, such as a policy before its pool. The
     /// server refuses it then, and it need not wait for the next comparison of everything.
     async fn write(&mut self) -> Result<(), ClientError> {
-        if self.write_difference().await? && !self.refused.0.is_empty() {
+        if self.write_difference().await? && !self.calls.refused.0.is_empty() {
             self.objects.forget_stored();
             self.write_difference().await?;
         }
@@ -265,7 +265,7 @@ impl Writer {
             let stored = self.stored().await?;
             self.objects.set_stored(stored);
             // The next round applies what the store lacks.
-            self.refused = Refused::default();
+            self.calls.refused = Refused::default();
         }
         let Difference {
             delete,
@@ -280,20 +280,15 @@ impl Writer {
             warn!("{} {namespace}/{name} {lack}", key.kind);
         }
         let count = self.objects.left_out().len();
-        self.metrics
+        self.calls
+            .metrics
             .left_out
             .set(i64::try_from(count).unwrap_or(i64::MAX));
-        // A route or certificate stays until its replacement is there, so that no request fails in between.
-        let (replaced, delete): (Vec<Key>, Vec<Key>) =
-            delete.into_iter().partition(Key::is_routing);
         for keys in delete.chunks(BATCH_MANIFESTS) {
-            self.delete(keys).await?;
+            self.calls.delete(keys).await?;
         }
         for batch in batches(&apply) {
-            self.apply(batch).await?;
-        }
-        for keys in replaced.chunks(BATCH_MANIFESTS) {
-            self.delete(keys).await?;
+            self.calls.apply(batch).await?;
         }
         let mut written = delete.iter().chain(apply.iter().map(|(key, _)| key));
         if is_compared_anew
@@ -308,16 +303,72 @@ impl Writer {
         // After the writes: what the server refuses is among them.
         let mut notes = self.objects.notes();
         notes.extend(pending);
-        notes.extend(self.refused.notes(&self.objects));
+        notes.extend(self.calls.refused.notes(&self.objects));
         self.notes.send_if_modified(|held| {
             let is_news = *held != notes;
             *held = notes;
             is_news
         });
-        let is_taken = |key: &Key| !self.refused.0.contains_key(key);
+        let is_taken = |key: &Key| !self.calls.refused.0.contains_key(key);
         Ok(apply
             .iter()
             .any(|(key, _)| key.namespace.is_empty() && is_taken(key)))
+    }
+
+    async fn stored_nodes(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {
+        let mut nodes = BTreeMap::new();
+        let prefix = Kind::Nodes.state_prefix(&self.cluster);
+        let mut pages = self.calls.store.client.list_prefix(&prefix);
+        while let Some(kvs) = pages.next_page().await? {
+            let found = kvs.iter().filter_map(|kv| node_of_kubernetes(&kv.value));
+            nodes.extend(found.map(|key| (key, Bytes::new())));
+        }
+        Ok(nodes)
+    }
+
+    async fn stored_claims(&self) -> Result<Vec<StoredLoadBalancerIp>, ClientError> {
+        let mut claims = Vec::new();
+        let mut pages = self
+            .calls
+            .store
+            .client
+            .list_prefix(ManifestKind::LoadBalancerIp.prefix());
+        while let Some(kvs) = pages.next_page().await? {
+            claims.extend(
+                kvs.iter()
+                    .filter_map(|kv| StoredLoadBalancerIp::decode(&kv.value).ok()),
+            );
+        }
+        Ok(claims)
+    }
+
+    /// Reads our objects from the store.
+    async fn stored(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {
+        let mut stored = self.stored_nodes().await?;
+        let is_watched = |kind: &ApiKind| !matches!(kind.kubernetes, InKubernetes::Absent);
+        let mut kinds = ManifestKind::ALL.to_vec();
+        kinds.retain(|kind| {
+            kind.descriptor().kinds.iter().any(is_watched) && !routing::KINDS.contains(kind)
+        });
+        stored.extend(self.calls.stored(&kinds).await?);
+        Ok(stored)
+    }
+}
+
+/// A writer's calls to the server.
+struct Calls {
+    store: Store,
+    metrics: Metrics,
+    refused: Refused,
+}
+
+impl Calls {
+    fn new(store: Store, metrics: Metrics) -> Self {
+        Self {
+            store,
+            metrics,
+            refused: Refused::default(),
+        }
     }
 
     /// One bad object does not keep the others out. It is tried again with the next comparison of everything.
@@ -378,40 +429,10 @@ impl Writer {
         Ok(())
     }
 
-    async fn stored_nodes(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {
-        let mut nodes = BTreeMap::new();
-        let prefix = Kind::Nodes.state_prefix(&self.cluster);
-        let mut pages = self.store.client.list_prefix(&prefix);
-        while let Some(kvs) = pages.next_page().await? {
-            let found = kvs.iter().filter_map(|kv| node_of_kubernetes(&kv.value));
-            nodes.extend(found.map(|key| (key, Bytes::new())));
-        }
-        Ok(nodes)
-    }
-
-    async fn stored_claims(&self) -> Result<Vec<StoredLoadBalancerIp>, ClientError> {
-        let mut claims = Vec::new();
-        let mut pages = self
-            .store
-            .client
-            .list_prefix(ManifestKind::LoadBalancerIp.prefix());
-        while let Some(kvs) = pages.next_page().await? {
-            claims.extend(
-                kvs.iter()
-                    .filter_map(|kv| StoredLoadBalancerIp::decode(&kv.value).ok()),
-            );
-        }
-        Ok(claims)
-    }
-
-    /// Reads our objects from the store.
-    async fn stored(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {
-        let mut stored = self.stored_nodes().await?;
-        let is_watched = |kind: &ApiKind| !matches!(kind.kubernetes, InKubernetes::Absent);
-        for kind in ManifestKind::ALL {
-            if !kind.descriptor().kinds.iter().any(is_watched) {
-                continue;
-            }
+    /// Reads our manifests of these kinds.
+    async fn stored(&self, kinds: &[ManifestKind]) -> Result<BTreeMap<Key, Bytes>, ClientError> {
+        let mut stored = BTreeMap::new();
+        for kind in kinds {
             let mut pages = self.store.client.list_prefix(kind.prefix());
             while let Some(kvs) = pages.next_page().await? {
                 let found = kvs.iter().filter_map(|kv| kind.decode(&kv.value).ok());

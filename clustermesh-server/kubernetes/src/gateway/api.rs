@@ -36,7 +36,7 @@ pub fn versions(kind: &str) -> Vec<ApiResource> {
 }
 
 /// The kinds of routes. One type, [`Route`], reads them all.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteKind {
     Http,
     Grpc,
@@ -64,7 +64,7 @@ impl RouteKind {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Custom<Spec> {
     pub types: Option<TypeMeta>,
     pub metadata: ObjectMeta,
@@ -80,6 +80,14 @@ impl<Spec> Custom<Spec> {
             .as_ref()
             .and_then(|of| of.api_version.split_once('/'));
         in_version(kind, parts.map_or("v1", |(_, version)| version))
+    }
+}
+
+impl<Spec: PartialEq> Custom<Spec> {
+    /// Whether two versions mean the same for other objects.
+    pub fn is_alike(&self, other: &Self) -> bool {
+        self.spec == other.spec
+            && self.metadata.creation_timestamp == other.metadata.creation_timestamp
     }
 }
 
@@ -101,14 +109,14 @@ impl<Spec: DeserializeOwned + Default> Custom<Spec> {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct GatewayClass {
     pub controller_name: String,
     pub parameters_ref: Option<Value>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Gateway {
     pub gateway_class_name: String,
@@ -121,53 +129,53 @@ pub struct Gateway {
     pub others: Others,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Address {
     pub r#type: Option<String>,
     pub value: String,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AllowedListeners {
     pub namespaces: AllowedNamespaces,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct GatewayTls {
     pub backend: GatewayBackendTls,
     pub frontend: FrontendTls,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct GatewayBackendTls {
     pub client_certificate_ref: Option<ObjectRef>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FrontendTls {
     pub default: ClientTls,
     pub per_port: Vec<PortTls>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PortTls {
     pub port: u16,
     pub tls: ClientTls,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClientTls {
     pub validation: Option<FrontendValidation>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FrontendValidation {
     pub ca_certificate_refs: Vec<ObjectRef>,
@@ -180,7 +188,7 @@ impl FrontendValidation {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ListenerSet {
     pub parent_ref: ObjectRef,
@@ -195,7 +203,7 @@ impl ListenerSet {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Infrastructure {
     pub labels: BTreeMap<String, String>,
@@ -203,7 +211,7 @@ pub struct Infrastructure {
     pub parameters_ref: Option<Value>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Listener {
     pub name: String,
@@ -214,7 +222,7 @@ pub struct Listener {
     pub allowed_routes: AllowedRoutes,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ListenerTls {
     pub mode: Option<String>,
@@ -223,14 +231,14 @@ pub struct ListenerTls {
     pub others: Others,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct AllowedRoutes {
     pub namespaces: AllowedNamespaces,
     pub kinds: Vec<ObjectRef>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct AllowedNamespaces {
     pub from: Option<String>,
@@ -238,7 +246,7 @@ pub struct AllowedNamespaces {
 }
 
 /// All kinds of references.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ObjectRef {
     pub group: Option<String>,
@@ -265,14 +273,14 @@ impl ObjectRef {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ReferenceGrant {
     pub from: Vec<ObjectRef>,
     pub to: Vec<ObjectRef>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Route {
     /// Each an [`ObjectRef`]. The status repeats them as they are written.
@@ -281,7 +289,7 @@ pub struct Route {
     pub rules: Vec<Rule>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Rule {
     pub name: Option<String>,
@@ -295,14 +303,14 @@ pub struct Rule {
     pub others: Others,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Timeouts {
     pub request: Option<String>,
     pub backend_request: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Retry {
     pub codes: Vec<u16>,
@@ -310,7 +318,7 @@ pub struct Retry {
     pub backoff: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SessionPersistence {
     pub session_name: Option<String>,
@@ -321,13 +329,13 @@ pub struct SessionPersistence {
     pub others: Others,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct CookieConfig {
     pub lifetime_type: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Match {
     pub path: Option<Term>,
@@ -336,7 +344,7 @@ pub struct Match {
     pub query_params: Vec<Term>,
 }
 
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(untagged)]
 pub enum Method {
     Http(String),
@@ -348,7 +356,7 @@ pub enum Method {
 }
 
 /// A path, a header or a query parameter.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Term {
     pub r#type: Option<String>,
@@ -356,7 +364,7 @@ pub struct Term {
     pub value: String,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Filter {
     pub r#type: String,
@@ -375,7 +383,7 @@ impl Filter {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Auth {
     pub protocol: String,
@@ -384,7 +392,7 @@ pub struct Auth {
     pub forward_body: ForwardBody,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct HttpAuth {
     pub path: String,
@@ -392,13 +400,13 @@ pub struct HttpAuth {
     pub allowed_response_headers: Vec<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ForwardBody {
     pub max_size: u32,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Mirror {
     pub backend_ref: ObjectRef,
@@ -406,14 +414,14 @@ pub struct Mirror {
     pub fraction: Fraction,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Fraction {
     pub numerator: Option<u32>,
     pub denominator: Option<u32>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Cors {
     pub allow_origins: Vec<String>,
@@ -424,7 +432,7 @@ pub struct Cors {
     pub max_age: Option<u32>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct HeaderModifier {
     pub set: Vec<Term>,
@@ -432,7 +440,7 @@ pub struct HeaderModifier {
     pub remove: Vec<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct UrlChange {
     pub scheme: Option<String>,
@@ -442,14 +450,14 @@ pub struct UrlChange {
     pub path: PathChange,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PathChange {
     pub replace_full_path: Option<String>,
     pub replace_prefix_match: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackendTlsPolicy {
     target_refs: Vec<ObjectRef>,
@@ -466,7 +474,7 @@ impl BackendTlsPolicy {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackendValidation {
     #[serde(alias = "caCertRefs")]
@@ -477,7 +485,7 @@ pub struct BackendValidation {
     pub subject_alt_names: Vec<SubjectAltName>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SubjectAltName {
     pub hostname: Option<String>,

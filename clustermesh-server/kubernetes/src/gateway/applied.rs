@@ -52,10 +52,17 @@ impl Applied {
         }
     }
 
-    pub fn hold_back(&self, state: &State, plan: &mut Plan) {
-        let new = hold_back(state, plan, &self.outcomes.borrow());
+    /// Returns the actions of the gateways' plan that may be performed now.
+    pub fn hold_back(&self, state: &State, of: &Plan) -> Vec<Action> {
+        let mut plan = Plan {
+            manifests: of.manifests.clone(),
+            actions: of.actions.clone(),
+            ..Plan::default()
+        };
+        let new = hold_back(state, &mut plan, &self.outcomes.borrow());
         self.awaited
             .send_if_modified(|held| std::mem::replace(held, new) != *held);
+        plan.actions
     }
 }
 
@@ -100,9 +107,9 @@ pub fn hold_back(state: &State, plan: &mut Plan, outcomes: &Outcomes) -> Awaited
 fn gateway_of<'a>(state: &'a State, action: &Action) -> Option<(Name, &'a Value)> {
     let name = &action.name;
     match action.resource.kind.as_str() {
-        "Gateway" => Some((name.clone(), &state.gateways.all.get(name)?.status)),
+        "Gateway" => Some((name.clone(), &state.gateways.all().get(name)?.status)),
         "ListenerSet" => {
-            let set = state.listener_sets.all.get(name)?;
+            let set = state.listener_sets.all().get(name)?;
             Some((set.spec.gateway(&name.0)?, &set.status))
         }
         _ => None,

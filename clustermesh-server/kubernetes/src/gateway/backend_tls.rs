@@ -8,10 +8,11 @@ use serde_json::json;
 use super::CONTROLLER;
 use super::api::{BackendTlsPolicy, Custom, ObjectRef};
 use super::backends::Target;
+use super::listed::Keys;
 use super::state::{Name, Plan, State, created, name_of};
 use super::status::{Condition, Problem, list};
 
-const KIND: &str = "BackendTLSPolicy";
+pub const KIND: &str = "BackendTLSPolicy";
 /// Gateway API's limit, for the entries of all controllers.
 const ANCESTORS_MAX: usize = 16;
 
@@ -19,8 +20,21 @@ type Policy = Custom<BackendTlsPolicy>;
 
 /// Group, kind and name of a route's parent.
 pub type Ancestor = ((&'static str, &'static str), Name);
-/// The Gateways and Services whose routes use each backend.
-pub type Users = BTreeMap<Target, BTreeSet<Ancestor>>;
+/// The backends that a route uses, with each of its parents.
+pub type Users = BTreeSet<(Target, Ancestor)>;
+
+/// Indexes a policy by its targets in its own namespace.
+pub fn keys((namespace, _): &Name, policy: &Policy) -> Keys {
+    let targets = policy
+        .spec
+        .targets()
+        .filter_map(|of| Target::of(of, namespace));
+    let own = targets.filter(|target| target.namespace == *namespace);
+    (
+        created(&policy.metadata),
+        own.map(|target| target.to_string()).collect(),
+    )
+}
 
 impl State {
     /// The oldest policy for exactly this port name, or for the whole backend.
@@ -29,13 +43,10 @@ impl State {
             Target::of(of, &target.namespace).as_ref() == Some(target)
                 && of.section_name.as_deref() == section
         };
-        let policies = self
-            .tls_policies
-            .of(&target.namespace)
-            .map(|(_, policy)| policy);
+        let policies = self.tls_policies.with_key(&target.to_string()).into_iter();
         policies
-            .filter(|policy| policy.spec.targets().any(is_meant))
-            .min_by_key(|policy| created(&policy.metadata))
+            .map(|(_, policy)| policy)
+            .find(|policy| policy.spec.targets().any(is_meant))
     }
 
     /// The TLS settings for a port of a backend. An invalid policy is an error, so that no request goes out in clear text.
@@ -95,30 +106,31 @@ impl State {
         })
     }
 
-    /// Each policy gets an entry for every parent whose routes use one of its targets.
-    pub fn plan_tls_policies(&self, plan: &mut Plan, users: &Users) {
-        for ((namespace, _), policy) in &self.tls_policies.all {
-            let mut references = Vec::new();
-            let invalid = self.settings(policy, &mut references).err();
-            let mut ancestors: BTreeMap<&Ancestor, Vec<Problem>> = BTreeMap::new();
-            for written in policy.spec.targets() {
-                let Some(target) = Target::of(written, namespace) else {
-                    continue;
-                };
-                let problem = self.target_problem(policy, &target, written.section_name.as_deref());
-                for ancestor in users.get(&target).into_iter().flatten() {
-                    ancestors
-                        .entry(ancestor)
-                        .or_default()
-                        .extend(problem.clone());
-                }
+    /// A policy gets an entry for every parent whose routes use one of its targets.
+    pub fn plan_tls_policy(&self, plan: &mut Plan, namespace: &str, policy: &Policy) {
+        let mut references = Vec::new();
+        let invalid = self.settings(policy, &mut references).err();
+        let mut ancestors: BTreeMap<&Ancestor, Vec<Problem>> = BTreeMap::new();
+        for written in policy.spec.targets() {
+            let Some(target) = Target::of(written, namespace) else {
+                continue;
+            };
+            let problem = self.target_problem(policy, &target, written.section_name.as_deref());
+            for (_, (ancestor, _)) in self.users.of(&target.to_string()) {
+                ancestors
+                    .entry(ancestor)
+                    .or_default()
+                    .extend(problem.clone());
             }
-            let others = list(&policy.status["ancestors"]).iter();
-            let others = others
-                .filter(|of| of["controllerName"] != CONTROLLER)
-                .count();
-            let entries = ancestors.into_iter().map(
-                |(((group, kind), (namespace, name)), problems)| {
+        }
+        let others = list(&policy.status["ancestors"]).iter();
+        let others = others
+            .filter(|of| of["controllerName"] != CONTROLLER)
+            .count();
+        let entries =
+            ancestors
+                .into_iter()
+                .map(|(((group, kind), (namespace, name)), problems)| {
                     let conditions = vec![
                         Condition::unless(
                             "Accepted",
@@ -130,11 +142,9 @@ impl State {
                         json!({"group": group, "kind": kind, "namespace": namespace, "name": name}),
                         conditions,
                     )
-                },
-            );
-            let entries = entries.take(ANCESTORS_MAX.saturating_sub(others));
-            plan.set_entries(KIND, policy, ("ancestors", "ancestorRef"), entries);
-        }
+                });
+        let entries = entries.take(ANCESTORS_MAX.saturating_sub(others));
+        plan.set_entries(KIND, policy, ("ancestors", "ancestorRef"), entries);
     }
 
     fn target_problem(

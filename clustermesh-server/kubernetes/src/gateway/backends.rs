@@ -12,7 +12,8 @@ use kube::ResourceExt as _;
 
 use super::api::{ObjectRef, RouteKind};
 use super::backend_tls::Ancestor;
-use super::state::{State, reference};
+use super::listed::Keys;
+use super::state::{Name, State, reference};
 use super::status::Problem;
 use crate::multicluster::api::{GROUP as IMPORT_GROUP, ImportPort, address_name};
 use crate::translate::{self, endpoints::endpoints};
@@ -23,10 +24,16 @@ const HTTP2: [&str; 5] = ["kubernetes.io/h2c", "h2c", "http2", "grpc", "grpcs"];
 const TLS: [&str; 3] = ["kubernetes.io/wss", "https", "grpcs"];
 
 /// The endpoints of a slice that may belong to a headless Service. The nodes know those of all other Services.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct HeadlessSlice {
     service: String,
     groups: Vec<ServiceEndpoints>,
+}
+
+impl HeadlessSlice {
+    pub fn keys((namespace, _): &Name, slice: &Self) -> Keys {
+        (0, vec![format!("{namespace}/{}", slice.service)])
+    }
 }
 
 pub fn headless_slice(object: EndpointSlice) -> Option<HeadlessSlice> {
@@ -225,10 +232,10 @@ impl State {
 
     /// The ready endpoints of a headless Service in one address family, or else those that terminate.
     fn endpoints(&self, target: &Target, port: &ServicePort) -> Vec<SocketAddr> {
-        let slices = self.slices.of(&target.namespace).map(|(_, slice)| slice);
-        let groups = slices
-            .filter(|of| of.service == target.name)
-            .flat_map(|of| &of.groups);
+        let slices = self
+            .slices
+            .with_key(&format!("{}/{}", target.namespace, target.name));
+        let groups = slices.into_iter().flat_map(|(_, of)| &of.groups);
         let mut ranked = BTreeSet::new();
         for group in groups {
             let name = port.name.as_deref().unwrap_or_default();

@@ -32,7 +32,7 @@ impl State {
     pub fn plan_classes(&self, plan: &mut Plan) -> BTreeMap<&String, Result<Exposure, Problem>> {
         self.plan_default_class(plan);
         let mut classes = BTreeMap::new();
-        for ((_, name), class) in &self.classes.all {
+        for ((_, name), class) in self.classes.all() {
             if class.spec.controller_name != CONTROLLER {
                 continue;
             }

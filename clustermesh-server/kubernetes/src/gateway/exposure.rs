@@ -18,7 +18,8 @@ use kube::api::ApiResource;
 use serde_json::json;
 
 use super::api::Infrastructure;
-use super::state::{Action, Plan, State, Verb, annotation, digest};
+use super::listed::Keys;
+use super::state::{Action, Name, Plan, State, Verb, annotation, digest};
 use super::status::Problem;
 
 /// On a class, it overrides the chart's value.
@@ -97,7 +98,7 @@ impl Wish<'_> {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Exposed {
     /// By the listeners' ports, for both TCP and UDP. One that is missing is not available.
     pub host_ports: BTreeMap<u16, u16>,
@@ -109,6 +110,12 @@ pub struct Exposed {
     pub problem: Option<Problem>,
     /// Tells people where to connect.
     pub message: String,
+}
+
+/// Indexes the Services that the controller keeps by their namespace.
+pub fn service_keys((namespace, _): &Name, service: &Service) -> Keys {
+    let is_own = service.labels().contains_key(OWNER_LABEL);
+    (0, Vec::from_iter(is_own.then(|| namespace.clone())))
 }
 
 /// The node's port for each port of a Service.
@@ -169,7 +176,7 @@ impl State {
     pub fn nodes(&self) -> Vec<String> {
         let nodes = self
             .proxies
-            .all
+            .all()
             .values()
             .flatten()
             .map(|proxy| proxy.node.clone());
@@ -177,8 +184,8 @@ impl State {
     }
 
     fn own_services(&self) -> impl Iterator<Item = (&String, &Service)> {
-        let services = self.services.of(&self.namespace);
-        services.filter(|(_, service)| service.labels().contains_key(OWNER_LABEL))
+        let services = self.services.with_key(&self.namespace).into_iter();
+        services.map(|((_, name), service)| (name, service))
     }
 
     pub fn ports_in_use(&self) -> Ports {
@@ -217,7 +224,7 @@ impl State {
 
     /// Reserves ports on the nodes, plans the Service, and finds the addresses.
     pub fn expose(&self, plan: &mut Plan, wish: &Wish<'_>) -> Exposed {
-        let proxies = self.proxies.all.values().flatten();
+        let proxies = self.proxies.all().values().flatten();
         let of_nodes: BTreeSet<&String> = proxies.flat_map(|proxy| &proxy.addresses).collect();
         let mut exposed = Exposed {
             addresses: of_nodes.iter().map(|address| (*address).clone()).collect(),
@@ -324,7 +331,7 @@ impl State {
         } else {
             exposed.addresses.clear();
         }
-        if let Some(refusal) = self.refusals.get(&object) {
+        if let Some(refusal) = self.refusals.get("", &object) {
             exposed.problem = Some(Problem::new(
                 "NoResources",
                 format!("cannot write {object}: {refusal}"),

@@ -8,10 +8,10 @@ use clustermesh_api::manifest::{
 };
 use serde_json::{Value, json};
 
-use super::api::{Address, Custom, Gateway, ListenerSet, RouteKind, resource};
-use super::backend_tls::Users;
+use super::api::{Address, Custom, Gateway, ListenerSet, resource};
 use super::exposure::{Exposed, Exposure, Wish};
 use super::listeners::{self, Checked, unserved};
+use super::routes::{Parent, Section, listener_key};
 use super::state::{Name, Plan, State, created, hashed};
 use super::status::{Condition, Problem};
 
@@ -21,18 +21,39 @@ pub const PREFIX: &str = "gateway.";
 const LABEL_BYTES_MAX: usize = 63;
 
 /// A Gateway of one of our classes.
-pub struct Ours<'a> {
+struct Ours<'a> {
     object: &'a Custom<Gateway>,
     exposure: Result<Exposure, Problem>,
     /// The ListenerSets that it allows, the oldest first.
     sets: Vec<(&'a Name, &'a Custom<ListenerSet>)>,
     /// Its own listeners, then those of its ListenerSets.
-    pub listeners: Vec<Checked<'a>>,
+    listeners: Vec<Checked<'a>>,
     /// The certificate that it shows to backends.
-    pub client_certificate: Option<Result<Reference, Problem>>,
+    client_certificate: Option<Result<Reference, Problem>>,
 }
 
 impl<'a> Ours<'a> {
+    /// The view that routes have of this Gateway, or of a ListenerSet that names it.
+    fn parent(&self, gateway: &Name, set: Option<&Name>) -> Parent {
+        let own = self
+            .listeners
+            .iter()
+            .enumerate()
+            .filter(|(_, of)| of.set == set);
+        let sections = own.map(|(place, of)| Section {
+            place,
+            name: of.name.clone(),
+            namespace: of.namespace.to_owned(),
+            kinds: of.kinds.clone(),
+            written: of.written.clone(),
+        });
+        Parent {
+            gateway: gateway.clone(),
+            sections: sections.collect(),
+            client_certificate: self.client_certificate.clone().and_then(Result::ok),
+        }
+    }
+
     fn listeners_of(&self, set: Option<&Name>) -> Vec<&Checked<'a>> {
         self.listeners.iter().filter(|of| of.set == set).collect()
     }
@@ -77,7 +98,7 @@ impl State {
     pub fn plan_gateways(&self, plan: &mut Plan) {
         let classes = self.plan_classes(plan);
         let mut ours = BTreeMap::new();
-        for (name, object) in &self.gateways.all {
+        for (name, object) in self.gateways.all() {
             if let Some(exposure) = classes.get(&object.spec.gateway_class_name) {
                 ours.insert(
                     name.clone(),
@@ -86,13 +107,14 @@ impl State {
             }
         }
         self.add_listener_sets(plan, &mut ours);
-        let mut users = Users::new();
-        for (kind, routes) in RouteKind::ALL.into_iter().zip(&self.routes) {
-            for route in routes.all.values() {
-                self.plan_route(plan, (kind, route), &mut ours, &mut users);
+        for (name, gateway) in &mut ours {
+            let key = (name.0.clone(), format!("Gateway/{}", name.1));
+            plan.parents.insert(key, gateway.parent(name, None));
+            for listener in &mut gateway.listeners {
+                let (namespace, key) = listener_key(name, &listener.name);
+                listener.attached = self.attached.get(&namespace, &key).copied().unwrap_or(0);
             }
         }
-        self.plan_tls_policies(plan, &users);
         let mut oldest_first = Vec::from_iter(ours);
         oldest_first.sort_by_key(|(_, gateway)| created(&gateway.object.metadata));
         for (name, gateway) in oldest_first {
@@ -144,7 +166,7 @@ impl State {
     }
 
     fn add_listener_sets<'a>(&'a self, plan: &mut Plan, gateways: &mut BTreeMap<Name, Ours<'a>>) {
-        let mut oldest_first = Vec::from_iter(&self.listener_sets.all);
+        let mut oldest_first = Vec::from_iter(self.listener_sets.all());
         oldest_first.sort_by_key(|(_, set)| created(&set.metadata));
         for (name, set) in oldest_first {
             let Some(parent) = set.spec.gateway(&name.0) else {
@@ -174,6 +196,9 @@ impl State {
                     json!([]),
                 );
             }
+            let key = (name.0.clone(), format!("ListenerSet/{}", name.1));
+            plan.parents
+                .insert(key, gateway.parent(&parent, Some(name)));
         }
     }
 

@@ -8,6 +8,7 @@ mod class;
 mod options;
 mod passwords;
 mod rules;
+mod site;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,14 +28,25 @@ use super::exposure::{Exposed, Wish};
 use super::state::{Plan, State, annotation, created, hashed};
 use super::status::Problem;
 use super::{CONTROLLER, INGRESS_PREFIX};
-pub(super) use class::directory;
-use class::{Class, Site};
+pub use class::{Cache, is_alike, keys};
+use class::{Class, class_name};
 pub use passwords::PasswordSecret;
 use rules::Accesses;
+use site::Site;
+pub(super) use site::directory;
+
+/// All that Ingresses need of their class.
+#[derive(Debug, PartialEq)]
+pub struct Front {
+    is_default: bool,
+    hidden_clients: Option<Problem>,
+    /// Its gateway, or why it has none.
+    served: Result<(Reference, Exposed), Problem>,
+}
 
 impl State {
-    pub fn plan_ingresses(&self, plan: &mut Plan) {
-        for ((_, name), class) in &self.ingress_classes.all {
+    pub fn plan_ingress_classes(&self, plan: &mut Plan) {
+        for ((_, name), class) in self.ingress_classes.all() {
             if class
                 .spec
                 .as_ref()
@@ -47,13 +59,13 @@ impl State {
                 &class.metadata,
                 "ingressclass.kubernetes.io/is-default-class",
             ) == Some("true");
-            let ingresses = self.ingresses.all.values().filter(|ingress| {
-                let named = annotation(&ingress.metadata, "kubernetes.io/ingress.class");
-                let named = named.or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref());
-                named.map_or(is_default, |named| named == name)
-            });
-            let mut sites = Vec::from_iter(ingresses.map(Site::new));
-            sites.sort_by_key(|site| created(&site.ingress.metadata));
+            let cache = Cache::default();
+            let sites = Class {
+                state: self,
+                cache: &cache,
+                name,
+                is_default,
+            };
             let plain = format!("ingress-{name}");
             let service = if check_dns_label(&plain).is_ok() {
                 plain
@@ -66,62 +78,81 @@ impl State {
             }
             let hidden_clients = self.check_client_addresses(&service).err();
             let served = self.plan_class(plan, class, service);
-            let mut all = Class::new(&sites);
-            for site in sites
-                .iter()
-                .filter(|site| site.is_guarded() && site.canary.is_none())
-            {
-                let trial = self.ingress_access(&mut Plan::default(), &all, site, &mut Vec::new());
-                all.close(site, trial.is_err());
+            plan.fronts.insert(
+                (String::new(), name.clone()),
+                Front {
+                    is_default,
+                    hidden_clients,
+                    served,
+                },
+            );
+        }
+    }
+
+    pub fn plan_ingress<'a>(&'a self, plan: &mut Plan, cache: &Cache<'a>, ingress: &'a Ingress) {
+        let fronts: Vec<(&str, &Front)> = match class_name(ingress) {
+            Some(name) => Vec::from_iter(self.fronts.get("", name).map(|front| (name, front))),
+            None => {
+                let defaults = self.fronts.all().iter().filter(|(_, of)| of.is_default);
+                defaults
+                    .map(|((_, name), of)| (name.as_str(), of))
+                    .collect()
             }
-            for site in &sites {
-                let (ingress, mut problems) = (site.ingress, Vec::new());
-                problems.extend(
-                    hidden_clients
-                        .clone()
-                        .filter(|_| site.guard.needs_addresses()),
-                );
-                let addresses = match &served {
-                    Ok((gateway, exposed)) => {
-                        problems.extend(exposed.problem.clone());
-                        let is_served = match site.canary {
-                            Some(_) => self.check_canary(&all, site, &mut problems),
-                            None => self.plan_ingress(plan, &all, site, gateway, &mut problems),
-                        };
-                        let ignored = site.annotations.ignored.join(", ");
-                        let message = format!("these annotations have no effect: {ignored}");
-                        problems.extend(
-                            (!ignored.is_empty()).then(|| Problem::new("Ignored", message)),
-                        );
-                        if is_served {
-                            &exposed.addresses[..]
-                        } else {
-                            &[]
-                        }
-                    }
-                    Err(problem) => {
-                        problems.push(Problem::new(
-                            "Refused",
-                            format!("IngressClass {name}: {}", problem.message),
-                        ));
+        };
+        for (name, front) in fronts {
+            let all = Class {
+                state: self,
+                cache,
+                name,
+                is_default: front.is_default,
+            };
+            let (site, mut problems) = (all.site(ingress), Vec::new());
+            problems.extend(
+                front
+                    .hidden_clients
+                    .clone()
+                    .filter(|_| site.guard.needs_addresses()),
+            );
+            let addresses = match &front.served {
+                Ok((gateway, exposed)) => {
+                    problems.extend(exposed.problem.clone());
+                    let is_served = match site.canary {
+                        Some(_) => self.check_canary(&all, &site, &mut problems),
+                        None => self.plan_site(plan, &all, &site, gateway, &mut problems),
+                    };
+                    let ignored = site.annotations.ignored.join(", ");
+                    let message = format!("these annotations have no effect: {ignored}");
+                    problems
+                        .extend((!ignored.is_empty()).then(|| Problem::new("Ignored", message)));
+                    if is_served {
+                        &exposed.addresses[..]
+                    } else {
                         &[]
                     }
-                };
-                for Problem { reason, message } in problems {
-                    plan.note("Ingress", &ingress.metadata, reason, message);
                 }
-                let entry = |address: &String| match address.parse::<IpAddr>() {
-                    Ok(_) => json!({"ip": address}),
-                    Err(_) => json!({"hostname": address}),
-                };
-                let status = json!({"loadBalancer": {"ingress": Vec::from_iter(addresses.iter().map(entry))}});
-                plan.set_status(
-                    ApiResource::erase::<Ingress>(&()),
-                    &ingress.metadata,
-                    &json!(ingress.status),
-                    status,
-                );
+                Err(problem) => {
+                    problems.push(Problem::new(
+                        "Refused",
+                        format!("IngressClass {name}: {}", problem.message),
+                    ));
+                    &[]
+                }
+            };
+            for Problem { reason, message } in problems {
+                plan.note("Ingress", &ingress.metadata, reason, message);
             }
+            let entry = |address: &String| match address.parse::<IpAddr>() {
+                Ok(_) => json!({"ip": address}),
+                Err(_) => json!({"hostname": address}),
+            };
+            let status =
+                json!({"loadBalancer": {"ingress": Vec::from_iter(addresses.iter().map(entry))}});
+            plan.set_status(
+                ApiResource::erase::<Ingress>(&()),
+                &ingress.metadata,
+                &json!(ingress.status),
+                status,
+            );
         }
     }
 
@@ -196,10 +227,10 @@ impl State {
     }
 
     /// Returns whether requests can reach one of its backends.
-    fn check_canary<'a>(
+    fn check_canary(
         &self,
-        class: &Class<'a>,
-        site: &Site<'a>,
+        class: &Class<'_, '_>,
+        site: &Site<'_>,
         problems: &mut Vec<Problem>,
     ) -> bool {
         let mut is_served = false;
@@ -221,11 +252,11 @@ impl State {
     }
 
     /// Returns whether requests reach its backends.
-    fn plan_ingress<'a>(
+    fn plan_site(
         &self,
         plan: &mut Plan,
-        class: &Class<'a>,
-        site: &Site<'a>,
+        class: &Class<'_, '_>,
+        site: &Site<'_>,
         gateway: &Reference,
         problems: &mut Vec<Problem>,
     ) -> bool {
@@ -256,11 +287,7 @@ impl State {
             format!("its requests get status 403, because {refusal}"),
         ));
         // The refusal must win against an older Ingress with the same path. Only those of its namespace can reach its Services.
-        let beside = self
-            .ingresses
-            .of(namespace)
-            .map(|(_, of)| created(&of.metadata));
-        route.order = beside.fold(route.order, i64::min) - 1;
+        route.order = self.ingresses.oldest(namespace).unwrap_or(route.order) - 1;
         route.rules = self.ingress_rules(class, site, &Accesses::new(), problems);
         let added = plan.add(KIND_PROXY_ROUTE, namespace, name, route);
         problems.extend(added.err().map(|error| Problem::new("Refused", error)));

@@ -14,7 +14,6 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::api::{Custom, GROUP, ObjectRef, Route, RouteKind};
-use super::backend_tls::Users;
 use super::backends::Target;
 use super::rules::translate_rules;
 use super::state::{Plan, State, created, name_of};
@@ -91,7 +90,6 @@ impl State {
         plan: &mut Plan,
         kind: RouteKind,
         route: &Custom<Route>,
-        users: &mut Users,
     ) -> Vec<(Value, Vec<Condition>)> {
         let (metadata, (namespace, name)) = (&route.metadata, name_of(&route.metadata));
         let mut outcomes = self.mesh_parents(route, &namespace);
@@ -143,7 +141,11 @@ impl State {
             parent.ok().map(Target::into_ancestor)
         });
         for backend in translated.targets {
-            users.entry(backend).or_default().extend(ancestors.clone());
+            plan.users.extend(
+                ancestors
+                    .clone()
+                    .map(|ancestor| (backend.clone(), ancestor)),
+            );
         }
         let entries = outcomes.into_iter().map(|(written, outcome)| {
             let problem = outcome.err().or_else(|| refusal.clone());

@@ -1,44 +1,63 @@
 //! Routes of all kinds: the listeners that they attach to, and their status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use clustermesh_api::manifest::{KIND_PROXY_ROUTE, ProxyRouteSpec, RouteParent};
+use clustermesh_api::manifest::{KIND_PROXY_ROUTE, ProxyRouteSpec, Reference, RouteParent};
 use serde::Deserialize as _;
 
-use super::api::{Custom, GROUP, ObjectRef, Route, RouteKind};
-use super::backend_tls::Users;
-use super::gateways::{self, Ours};
-use super::listeners::Checked;
+use super::api::{Custom, GROUP, Listener, ObjectRef, Route, RouteKind};
+use super::gateways;
 use super::rules::Translated;
 use super::state::{Name, Plan, State, created, name_of, reference};
 use super::status::{Condition, Problem};
 
+/// All that routes need of a Gateway or ListenerSet. A change of its status or its addresses does not show here.
+#[derive(Debug, PartialEq)]
+pub struct Parent {
+    pub gateway: Name,
+    pub sections: Vec<Section>,
+    pub client_certificate: Option<Reference>,
+}
+
+/// A listener of a [`Parent`].
+#[derive(Debug, PartialEq)]
+pub struct Section {
+    /// Its place among all listeners of the Gateway.
+    pub place: usize,
+    /// Its name in the ProxyGateway.
+    pub name: String,
+    pub namespace: String,
+    pub kinds: Vec<RouteKind>,
+    pub written: Listener,
+}
+
+pub fn listener_key((namespace, gateway): &Name, listener: &str) -> Name {
+    (namespace.clone(), format!("{gateway}/{listener}"))
+}
+
 impl State {
-    pub fn plan_route(
-        &self,
-        plan: &mut Plan,
-        (kind, route): (RouteKind, &Custom<Route>),
-        gateways: &mut BTreeMap<Name, Ours<'_>>,
-        users: &mut Users,
-    ) {
+    pub fn plan_route(&self, plan: &mut Plan, kind: RouteKind, route: &Custom<Route>) {
         let (metadata, (namespace, name)) = (&route.metadata, name_of(&route.metadata));
         let mut outcomes = Vec::new();
-        // The places of the listeners, by Gateway.
-        let mut attached: BTreeMap<Name, BTreeSet<usize>> = BTreeMap::new();
+        // For each Gateway, the names of the listeners by their places.
+        let mut attached: BTreeMap<&Name, (&Parent, BTreeMap<usize, &String>)> = BTreeMap::new();
         for written in &route.spec.parent_refs {
             let parent = ObjectRef::deserialize(written).unwrap_or_default();
-            let Some((key, listeners)) = self.listeners_of(&parent, &namespace, gateways) else {
+            let Some(ours) = self.parent(&parent, &namespace) else {
                 continue;
             };
             let found = self.attach(
                 (kind, &namespace),
                 &route.spec.hostnames,
                 &parent,
-                listeners,
+                ours.sections.iter().collect(),
             );
             outcomes.push((written, found.as_ref().err().cloned()));
-            if let Ok(places) = found {
-                attached.entry(key).or_default().extend(places);
+            if let Ok(sections) = found {
+                let (_, names) = attached
+                    .entry(&ours.gateway)
+                    .or_insert((ours, BTreeMap::new()));
+                names.extend(sections.into_iter().map(|of| (of.place, &of.name)));
             }
         }
         let translated = match outcomes.is_empty() {
@@ -49,18 +68,11 @@ impl State {
         let mut refusal = invalid.clone().filter(|_| !translated.has_valid_rule);
         if !attached.is_empty() {
             let has_tls = !translated.targets.is_empty();
-            let parents = attached.iter().filter_map(|(key, places)| {
-                let gateway = gateways.get(key)?;
-                let certificate = gateway.client_certificate.clone().and_then(Result::ok);
-                Some(RouteParent {
-                    gateway: reference(&key.0, format!("{}{}", gateways::PREFIX, key.1)),
-                    listeners: places
-                        .iter()
-                        .map(|at| gateway.listeners[*at].name.clone())
-                        .collect(),
-                    client_certificate: certificate.filter(|_| has_tls),
-                    ..RouteParent::default()
-                })
+            let parents = attached.iter().map(|(key, (ours, names))| RouteParent {
+                gateway: reference(&key.0, format!("{}{}", gateways::PREFIX, key.1)),
+                listeners: names.values().copied().cloned().collect(),
+                client_certificate: ours.client_certificate.clone().filter(|_| has_tls),
+                ..RouteParent::default()
             });
             let manifest = ProxyRouteSpec {
                 parents: parents.collect(),
@@ -73,18 +85,13 @@ impl State {
                 refusal = Some(Problem::new("UnsupportedValue", error));
             }
         }
-        for (key, places) in attached.iter().filter(|_| refusal.is_none()) {
+        for (key, (_, names)) in attached.into_iter().filter(|_| refusal.is_none()) {
             for target in &translated.targets {
-                users
-                    .entry(target.clone())
-                    .or_default()
-                    .insert(((GROUP, "Gateway"), key.clone()));
+                plan.users
+                    .insert((target.clone(), ((GROUP, "Gateway"), key.clone())));
             }
-            if let Some(gateway) = gateways.get_mut(key) {
-                places
-                    .iter()
-                    .for_each(|at| gateway.listeners[*at].attached += 1);
-            }
+            plan.attached
+                .extend(names.values().map(|name| listener_key(key, name)));
         }
         for message in translated.ignored {
             plan.note(kind.name(), metadata, "Ignored", message);
@@ -99,43 +106,29 @@ impl State {
             conditions.extend(partly.map(|why| Condition::because("PartiallyInvalid", why)));
             (parent.clone(), conditions)
         });
-        let entries = entries.chain(self.plan_mesh_route(plan, kind, route, users));
+        let entries = entries.chain(self.plan_mesh_route(plan, kind, route));
         plan.set_entries(kind.name(), route, ("parents", "parentRef"), entries);
     }
 
-    /// The Gateway behind a parent, and the parent's own listeners with their places in it. `None` if the parent is not ours.
-    fn listeners_of<'a>(
-        &self,
-        parent: &ObjectRef,
-        own: &str,
-        gateways: &'a BTreeMap<Name, Ours<'a>>,
-    ) -> Option<(Name, Vec<(usize, &'a Checked<'a>)>)> {
-        let name = parent.resolve(own);
-        let (key, set) = if parent.is(GROUP, "Gateway") {
-            (name, None)
-        } else if parent.is(GROUP, "ListenerSet") {
-            let set = self.listener_sets.all.get(&name)?;
-            (set.spec.gateway(&name.0)?, Some(name))
-        } else {
-            return None;
-        };
-        let listeners = gateways.get(&key)?.listeners.iter().enumerate();
-        Some((
-            key,
-            listeners.filter(|(_, of)| of.set == set.as_ref()).collect(),
-        ))
+    /// `None` if the parent is not ours.
+    fn parent(&self, written: &ObjectRef, own: &str) -> Option<&Parent> {
+        let (namespace, name) = written.resolve(own);
+        let kind = ["Gateway", "ListenerSet"]
+            .into_iter()
+            .find(|kind| written.is(GROUP, kind))?;
+        self.parents.get(&namespace, &format!("{kind}/{name}"))
     }
 
-    /// The places of the listeners that take the route.
-    fn attach(
+    /// The listeners that take the route.
+    fn attach<'a>(
         &self,
         (kind, namespace): (RouteKind, &str),
         hostnames: &[String],
         parent: &ObjectRef,
-        mut left: Vec<(usize, &Checked<'_>)>,
-    ) -> Result<Vec<usize>, Problem> {
-        let mut keep = |reason, message: &str, fits: &dyn Fn(&Checked<'_>) -> bool| {
-            left.retain(|(_, listener)| fits(listener));
+        mut left: Vec<&'a Section>,
+    ) -> Result<Vec<&'a Section>, Problem> {
+        let mut keep = |reason, message: &str, fits: &dyn Fn(&Section) -> bool| {
+            left.retain(|listener| fits(listener));
             match left.is_empty() {
                 true => Err(Problem::new(reason, message)),
                 false => Ok(()),
@@ -155,7 +148,7 @@ impl State {
             "no listener's protocol and allowedRoutes admit this kind of route from this namespace",
             &|of| {
                 let allowed = &of.written.allowed_routes.namespaces;
-                of.kinds.contains(&kind) && self.admits(allowed, "Same", of.namespace, namespace)
+                of.kinds.contains(&kind) && self.admits(allowed, "Same", &of.namespace, namespace)
             },
         )?;
         keep(
@@ -170,7 +163,7 @@ impl State {
                 hostnames.is_empty() || of.written.hostname.as_ref().is_none_or(fits)
             },
         )?;
-        Ok(left.into_iter().map(|(place, _)| place).collect())
+        Ok(left)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Watches the objects of both APIs and carries out the plan. It has watches of its own, so that no pod waits for it.
+//! Watches the objects of both APIs and carries out the plan. It has a thread, watches and a writer of its own, so that no pod waits for it.
 
 use std::collections::BTreeSet;
 use std::convert::identity;
@@ -19,7 +19,9 @@ use super::authorities::bundle;
 use super::backends::headless_slice;
 use super::exposure::{Exposure, proxy};
 use super::ingress::PasswordSecret;
-use super::state::{Action, Listed, State, Verb, certificate, name_of};
+use super::listed::Listed;
+use super::planner::Planner;
+use super::state::{Action, State, Verb, certificate, name_of};
 use crate::cluster::{CONFLICT, reason};
 use crate::multicluster::api::MANAGER;
 use crate::objects::Seen;
@@ -36,8 +38,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const NOT_FOUND: u16 = 404;
 
-/// Returns whether it has changed the state.
-type Change = Box<dyn FnOnce(&mut State) -> bool + Send>;
+type Change = Box<dyn FnOnce(&mut State) + Send>;
 
 struct Watches {
     client: Client,
@@ -49,7 +50,7 @@ struct Watches {
 
 impl Watches {
     /// Keeps one list of the state current, with the part of each object that `read` returns. `kind` lists the versions to try.
-    fn add<K: Object, T: 'static>(
+    fn add<K: Object, T: PartialEq + 'static>(
         &mut self,
         kind: impl Into<Vec<K::DynamicType>>,
         fields: Option<String>,
@@ -61,8 +62,8 @@ impl Watches {
         self.add_some(kind, fields, move |object| Some(read(object)), place);
     }
 
-    /// The same for the objects of which `read` returns something. Changes of the others cause no new plan.
-    fn add_some<K: Object, T: 'static>(
+    /// The same for the objects of which `read` returns something.
+    fn add_some<K: Object, T: PartialEq + 'static>(
         &mut self,
         kind: impl Into<Vec<K::DynamicType>>,
         fields: Option<String>,
@@ -115,42 +116,31 @@ impl Watches {
     }
 }
 
-/// Returns whether the list has changed.
-fn learn<K: Object, T>(
+fn learn<K: Object, T: PartialEq>(
     listed: &mut Listed<T>,
     seen: Seen<K>,
     read: impl Fn(K) -> Option<T>,
     is_optional: bool,
-) -> bool {
+) {
     let entry = |mut object: K| {
         object.meta_mut().managed_fields = None;
         Some((name_of(object.meta()), read(object)?))
     };
     match seen {
-        Seen::All(objects) => {
-            listed.all = objects.into_iter().filter_map(entry).collect();
-            listed.is_listed = true;
-            true
-        }
-        Seen::Changed(object) => {
-            let old = listed.all.remove(&name_of(object.meta()));
-            let new = entry(object);
-            let is_change = old.is_some() || new.is_some();
-            listed.all.extend(new);
-            is_change
-        }
-        Seen::Gone(object) => listed.all.remove(&name_of(object.meta())).is_some(),
-        Seen::Hidden => is_optional && !std::mem::replace(&mut listed.is_listed, true),
+        Seen::All(objects) => listed.replace(objects.into_iter().filter_map(entry).collect()),
+        Seen::Changed(object) => listed.set(name_of(object.meta()), entry(object).map(|of| of.1)),
+        Seen::Gone(object) => listed.set(name_of(object.meta()), None),
+        Seen::Hidden => listed.is_listed |= is_optional,
     }
 }
 
-/// Serves Ingress, and Gateway API once its CRDs are installed. `namespace` is the chart's, and `objects` gets the manifests.
+/// Serves Ingress, and Gateway API once its CRDs are installed. `namespace` is the chart's.
 pub async fn run(
     client: Client,
     store: writer::Store,
     namespace: String,
     exposure: Exposure,
-    objects: mpsc::Sender<writer::Change>,
+    metrics: writer::Metrics,
     process: Tasks,
 ) {
     let (changes, mut queue) = mpsc::channel(QUEUE);
@@ -192,22 +182,25 @@ pub async fn run(
     watches
         .tasks
         .spawn_finite("gateways-events", events::tell(client.clone(), for_events));
+    let updates = writer::routing::start(store.clone(), metrics.clone(), &mut watches.tasks);
     let mut applied = Applied::start(store, &mut watches.tasks);
-    let mut state = State {
-        namespace,
-        exposure,
-        ..State::default()
-    };
+    let (mut state, mut planner) = (State::new(namespace, exposure), Planner::default());
     // Objects whose last write has failed. They wait for the next tick, so that they cannot starve the others.
-    let mut failed = BTreeSet::new();
+    let mut failed = BTreeSet::<String>::new();
     let mut retry = interval(RETRY_EVERY);
     retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_more = false;
     loop {
+        if state.classes.is_listed && !watches.has_gateway_api {
+            watches.add_optional_kinds();
+        }
         tokio::select! {
-            Some(change) = queue.recv() => if !change(&mut state) {
-                continue;
-            },
+            Some(change) = queue.recv() => {
+                change(&mut state);
+                if !planner.is_due(&state) {
+                    continue;
+                }
+            }
             _ = retry.tick(), if !failed.is_empty() => failed.clear(),
             () = applied.changed() => {}
             () = async {}, if has_more => {}
@@ -216,31 +209,36 @@ pub async fn run(
         while let Ok(change) = queue.try_recv() {
             change(&mut state);
         }
-        if state.classes.is_listed && !watches.has_gateway_api {
-            watches.add_optional_kinds();
+        if let Some(round) = planner.update(&mut state, &format!("{:.0}", Timestamp::now())) {
+            // If the Lease was lost meanwhile, the thread ends here and writes nothing.
+            tokio::task::yield_now().await;
+            metrics
+                .gateway_translations
+                .inc_by(round.translated.len() as u64);
+            if updates.send(round.update).await.is_err() {
+                return;
+            }
+            if round.has_new_notes {
+                notes.send_replace(planner.notes.clone());
+            }
         }
-        let Some(mut plan) = state.plan(format!("{:.0}", Timestamp::now())) else {
-            continue;
-        };
-        applied.hold_back(&state, &mut plan);
-        let manifests: writer::Change =
-            Box::new(move |objects| objects.set_routing(plan.manifests, plan.is_complete));
-        if objects.send(manifests).await.is_err() {
-            return;
+        let of_gateways = applied.hold_back(&state, &planner.gateways);
+        let planned = || of_gateways.iter().chain(planner.actions());
+        if !state.refusals.all().is_empty() {
+            let objects = BTreeSet::from_iter(planned().map(Action::object));
+            let mut refusals = state.refusals.all().clone();
+            refusals.retain(|(_, object), _| objects.contains(object));
+            state.refusals.replace(refusals);
         }
-        notes.send_if_modified(|held| std::mem::replace(held, plan.notes) != *held);
-        let planned: BTreeSet<String> = plan.actions.iter().map(Action::object).collect();
-        let refusals_before = state.refusals.clone();
-        state.refusals.retain(|object, _| planned.contains(object));
-        plan.actions
-            .retain(|action| !failed.contains(&action.object()));
-        has_more = plan.actions.len() > ACTIONS_AT_ONCE_MAX;
-        for action in plan.actions.into_iter().take(ACTIONS_AT_ONCE_MAX) {
+        let due = planned().filter(|action| !failed.contains(&action.object()));
+        let actions = Vec::from_iter(due.take(ACTIONS_AT_ONCE_MAX).cloned());
+        has_more = actions.len() == ACTIONS_AT_ONCE_MAX;
+        for action in actions {
             let object = action.object();
             let is_update = matches!(action.verb, Verb::Status(_));
             let done = timeout(CALL_TIMEOUT, perform(&client, action)).await;
             match done.unwrap_or_else(|_| Err(Error::Service("no answer".into()))) {
-                Ok(()) => drop(state.refusals.remove(&object)),
+                Ok(()) => state.refusals.set((String::new(), object), None),
                 // The watch brings the newer version.
                 Err(Error::Api(status)) if is_update && status.code == CONFLICT => {}
                 // The object is gone, or its CRD is not installed.
@@ -249,9 +247,12 @@ pub async fn run(
                 }
                 Err(error) => {
                     let text = reason(&error);
-                    if state.refusals.insert(object.clone(), text.clone()).as_ref() != Some(&text) {
+                    if state.refusals.get("", &object) != Some(&text) {
                         warn!(error = text, "cannot write {object}; trying again");
                     }
+                    state
+                        .refusals
+                        .set((String::new(), object.clone()), Some(text));
                     failed.insert(object);
                     // Without an API server the other actions would only wait, too.
                     if !matches!(error, Error::Api(_)) {
@@ -260,7 +261,7 @@ pub async fn run(
                 }
             }
         }
-        has_more |= state.refusals != refusals_before;
+        has_more |= planner.is_due(&state);
     }
 }
 

@@ -1,6 +1,7 @@
 //! The objects that the controller knows, the plan that follows from them, and the look-ups that both APIs need.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use clustermesh_api::limits::MAX_MANIFEST_BYTES;
@@ -19,12 +20,15 @@ use serde_json::Value;
 
 use super::api::{
     BackendTlsPolicy, Custom, GROUP, Gateway, GatewayClass, ListenerSet, ObjectRef, ReferenceGrant,
-    Route,
+    Route, RouteKind,
 };
 use super::authorities::Bundle;
+use super::backend_tls::{self, Ancestor, Users};
 use super::backends::HeadlessSlice;
-use super::exposure::{Exposure, Ports, Proxy};
-use super::ingress::PasswordSecret;
+use super::exposure::{Exposure, Ports, Proxy, service_keys};
+use super::ingress::{self, Front, PasswordSecret};
+use super::listed::{Listed, Trace};
+use super::routes::Parent;
 use super::status::Problem;
 use crate::events::Note;
 use crate::labels::Labels;
@@ -34,35 +38,6 @@ use crate::translate::OWNER;
 
 /// Namespace and name.
 pub type Name = (String, String);
-
-/// The objects of one kind.
-#[derive(Debug)]
-pub struct Listed<T> {
-    pub all: BTreeMap<Name, T>,
-    /// Before the first complete listing, nothing is known to be absent.
-    pub is_listed: bool,
-}
-
-impl<T> Default for Listed<T> {
-    fn default() -> Self {
-        Self {
-            all: BTreeMap::new(),
-            is_listed: false,
-        }
-    }
-}
-
-impl<T> Listed<T> {
-    pub fn get(&self, namespace: &str, name: &str) -> Option<&T> {
-        self.all.get(&(namespace.to_owned(), name.to_owned()))
-    }
-
-    pub fn of(&self, namespace: &str) -> impl Iterator<Item = (&String, &T)> {
-        let from_there = self.all.range((namespace.to_owned(), String::new())..);
-        from_there
-            .map_while(move |((of, name), object)| (of == namespace).then_some((name, object)))
-    }
-}
 
 /// A Secret's certificate, or why it cannot be used.
 pub type Certificate = Result<ProxyCertificateSpec, String>;
@@ -81,8 +56,8 @@ pub fn certificate(secret: Secret) -> Certificate {
     Ok(ProxyCertificateSpec { chain, private_key })
 }
 
-#[derive(Debug, Default)]
 pub struct State {
+    pub trace: Rc<Trace>,
     /// The chart's namespace.
     pub namespace: String,
     /// For classes without an annotation.
@@ -107,7 +82,15 @@ pub struct State {
     /// The ConfigMaps that have the key `ca.crt`.
     pub bundles: Listed<Bundle>,
     /// Why the API server has refused actions, by [`Action::object`].
-    pub refusals: BTreeMap<String, String>,
+    pub refusals: Listed<String>,
+    /// Our IngressClasses. This list and the following ones are results of translations, which others read.
+    pub fronts: Listed<Front>,
+    /// Our Gateways and their ListenerSets, by namespace and `KIND/NAME`.
+    pub parents: Listed<Parent>,
+    /// The number of routes of each listener, by `listener_key`.
+    pub attached: Listed<u32>,
+    /// The parents whose routes use a backend, with the number of those routes. The backend stands in place of the namespace.
+    pub users: Listed<(Ancestor, u32)>,
 }
 
 /// A write to the API server.
@@ -134,6 +117,7 @@ impl Action {
     }
 }
 
+/// The result of one translation.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub manifests: BTreeMap<Key, Bytes>,
@@ -144,6 +128,11 @@ pub struct Plan {
     pub ports: Ports,
     /// RFC 3339, for conditions that change.
     pub now: String,
+    /// This field and the following ones go into the lists of [`State`] with the same names.
+    pub fronts: BTreeMap<Name, Front>,
+    pub parents: BTreeMap<Name, Parent>,
+    pub attached: BTreeSet<Name>,
+    pub users: Users,
 }
 
 impl Plan {
@@ -264,38 +253,63 @@ pub fn digest(text: &str) -> u64 {
 }
 
 impl State {
-    /// `None` until the kinds that every API server has are listed.
-    pub fn plan(&self, now: String) -> Option<Plan> {
-        let is_ready = self.namespaces.is_listed
+    pub fn new(namespace: String, exposure: Exposure) -> Self {
+        let trace = Rc::<Trace>::default();
+        Self {
+            namespace,
+            exposure,
+            namespaces: Listed::new("Namespace", &trace),
+            services: Listed::new("Service", &trace).indexed(service_keys),
+            slices: Listed::new("EndpointSlice", &trace).indexed(HeadlessSlice::keys),
+            secrets: Listed::new("Secret", &trace),
+            passwords: Listed::new("passwords", &trace),
+            proxies: Listed::new("Pod", &trace),
+            ingress_classes: Listed::new("IngressClass", &trace),
+            ingresses: Listed::new("Ingress", &trace)
+                .indexed(ingress::keys)
+                .alike(ingress::is_alike),
+            classes: Listed::new("GatewayClass", &trace),
+            gateways: Listed::new("Gateway", &trace),
+            listener_sets: Listed::new("ListenerSet", &trace),
+            routes: RouteKind::ALL
+                .map(|kind| Listed::new(kind.name(), &trace).alike(Custom::is_alike)),
+            grants: Listed::new("ReferenceGrant", &trace),
+            tls_policies: Listed::new(backend_tls::KIND, &trace)
+                .indexed(backend_tls::keys)
+                .alike(Custom::is_alike),
+            imports: Listed::new("ServiceImport", &trace),
+            bundles: Listed::new("ConfigMap", &trace),
+            refusals: Listed::new("refusals", &trace),
+            fronts: Listed::new("fronts", &trace),
+            parents: Listed::new("parents", &trace),
+            attached: Listed::new("attached", &trace),
+            users: Listed::new("users", &trace),
+            trace,
+        }
+    }
+
+    /// Whether the kinds that every API server has are listed.
+    pub fn is_ready(&self) -> bool {
+        self.namespaces.is_listed
             && self.services.is_listed
             && self.slices.is_listed
             && self.secrets.is_listed
             && self.passwords.is_listed
             && self.proxies.is_listed
             && self.ingress_classes.is_listed
-            && self.ingresses.is_listed;
-        if !is_ready {
-            return None;
-        }
-        let mut plan = Plan {
-            is_complete: self.classes.is_listed
-                && self.gateways.is_listed
-                && self.listener_sets.is_listed
-                && self.routes.iter().all(|of| of.is_listed)
-                && self.grants.is_listed
-                && self.tls_policies.is_listed
-                && self.imports.is_listed
-                && self.bundles.is_listed,
-            ports: self.ports_in_use(),
-            now,
-            ..Plan::default()
-        };
-        self.plan_ingresses(&mut plan);
-        if plan.is_complete {
-            self.plan_gateways(&mut plan);
-        }
-        self.plan_deletions(&mut plan);
-        Some(plan)
+            && self.ingresses.is_listed
+    }
+
+    /// Whether those of Gateway API are listed.
+    pub fn is_complete(&self) -> bool {
+        self.classes.is_listed
+            && self.gateways.is_listed
+            && self.listener_sets.is_listed
+            && self.routes.iter().all(|of| of.is_listed)
+            && self.grants.is_listed
+            && self.tls_policies.is_listed
+            && self.imports.is_listed
+            && self.bundles.is_listed
     }
 
     /// Checks that an object of Gateway API in namespace `from` may use its reference `to`. Returns the target's name.

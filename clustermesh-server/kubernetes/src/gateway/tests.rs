@@ -2,6 +2,8 @@ mod ingress;
 mod kinds;
 mod mesh;
 
+use std::collections::BTreeMap;
+
 use clustermesh_api::manifest::{KIND_PROXY_CERTIFICATE, KIND_PROXY_GATEWAY, KIND_PROXY_ROUTE};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -11,7 +13,8 @@ use super::api::{Custom, RouteKind};
 use super::authorities::bundle;
 use super::backends::headless_slice;
 use super::ingress::PasswordSecret;
-use super::state::{Listed, Plan, State, Verb, certificate};
+use super::planner::{Planner, Unit};
+use super::state::{Name, Plan, State, Verb, certificate};
 use super::{CONTROLLER, Exposure, exposure};
 
 const CLUSTER: &str = r#"
@@ -64,6 +67,44 @@ fn merge_patch(into: &mut Value, patch: &Value) {
     }
 }
 
+impl Planner {
+    /// Brings `plan` up to date, as the writer and the events see it. Returns the units that were translated.
+    fn follow(&mut self, state: &mut State, plan: &mut Plan) -> Option<Vec<Unit>> {
+        let round = self.update(state, &plan.now)?;
+        for (key, json) in round.update.manifests {
+            plan.manifests.remove(&key);
+            plan.manifests.extend(json.map(|json| (key, json)));
+        }
+        if round.has_new_notes {
+            plan.notes = self.notes.clone();
+        }
+        plan.actions = self
+            .actions()
+            .chain(&self.gateways.actions)
+            .cloned()
+            .collect();
+        Some(
+            round
+                .translated
+                .iter()
+                .map(|unit| Unit::clone(unit))
+                .collect(),
+        )
+    }
+}
+
+impl State {
+    /// Translates all objects from scratch.
+    fn plan(mut self, now: String) -> Option<Plan> {
+        let mut plan = Plan {
+            now,
+            ..Plan::default()
+        };
+        Planner::default().follow(&mut self, &mut plan)?;
+        Some(plan)
+    }
+}
+
 impl Cluster {
     fn new(yaml: &str) -> Self {
         let mut objects: Vec<Value> = serde_saphyr::from_str(&format!("{CLUSTER}{yaml}")).unwrap();
@@ -79,7 +120,11 @@ impl Cluster {
         Self(objects, Exposure::LoadBalancer)
     }
 
-    fn listed<K: serde::de::DeserializeOwned, T>(&self, kind: &str, read: fn(K) -> T) -> Listed<T> {
+    fn listed<K: serde::de::DeserializeOwned, T>(
+        &self,
+        kind: &str,
+        read: fn(K) -> T,
+    ) -> BTreeMap<Name, T> {
         let all = self
             .0
             .iter()
@@ -96,44 +141,58 @@ impl Cluster {
                     read(from_value(object.clone()).unwrap()),
                 )
             });
-        Listed {
-            all: all.collect(),
-            is_listed: true,
-        }
+        all.collect()
     }
 
-    fn passwords(&self) -> Listed<PasswordSecret> {
-        let all = self.listed("Secret", PasswordSecret::read).all.into_iter();
-        Listed {
-            all: all.filter_map(|(name, read)| Some((name, read?))).collect(),
-            is_listed: true,
+    /// Lists all objects again.
+    fn show(&self, state: &mut State) {
+        state
+            .namespaces
+            .replace(self.listed("Namespace", |of: Value| {
+                from_value(of["metadata"]["labels"].clone()).unwrap()
+            }));
+        let passwords = self.listed("Secret", PasswordSecret::read).into_iter();
+        state.passwords.replace(
+            passwords
+                .filter_map(|(name, read)| Some((name, read?)))
+                .collect(),
+        );
+        state.services.replace(self.listed("Service", |of| of));
+        state.secrets.replace(self.listed("Secret", certificate));
+        state.proxies.replace(self.listed("Pod", exposure::proxy));
+        state
+            .ingress_classes
+            .replace(self.listed("IngressClass", |of| of));
+        state.ingresses.replace(self.listed("Ingress", |of| of));
+        state
+            .classes
+            .replace(self.listed("GatewayClass", Custom::read));
+        state.gateways.replace(self.listed("Gateway", Custom::read));
+        state
+            .listener_sets
+            .replace(self.listed("ListenerSet", Custom::read));
+        state
+            .grants
+            .replace(self.listed("ReferenceGrant", Custom::read));
+        state
+            .tls_policies
+            .replace(self.listed("BackendTLSPolicy", Custom::read));
+        state.imports.replace(self.listed("ServiceImport", |of| of));
+        state
+            .bundles
+            .replace(self.listed("ConfigMap", |of| bundle(of).unwrap()));
+        state
+            .slices
+            .replace(self.listed("EndpointSlice", |of| headless_slice(of).unwrap()));
+        for kind in RouteKind::ALL {
+            state.routes[kind as usize].replace(self.listed(kind.name(), Custom::read));
         }
     }
 
     fn state(&self) -> State {
-        State {
-            namespace: "mesh".to_owned(),
-            exposure: self.1,
-            namespaces: self.listed("Namespace", |of: Value| {
-                from_value(of["metadata"]["labels"].clone()).unwrap()
-            }),
-            services: self.listed("Service", |of| of),
-            secrets: self.listed("Secret", certificate),
-            passwords: self.passwords(),
-            proxies: self.listed("Pod", exposure::proxy),
-            ingress_classes: self.listed("IngressClass", |of| of),
-            ingresses: self.listed("Ingress", |of| of),
-            classes: self.listed("GatewayClass", Custom::read),
-            gateways: self.listed("Gateway", Custom::read),
-            listener_sets: self.listed("ListenerSet", Custom::read),
-            routes: RouteKind::ALL.map(|kind| self.listed(kind.name(), Custom::read)),
-            grants: self.listed("ReferenceGrant", Custom::read),
-            tls_policies: self.listed("BackendTLSPolicy", Custom::read),
-            imports: self.listed("ServiceImport", |of| of),
-            bundles: self.listed("ConfigMap", |of| bundle(of).unwrap()),
-            slices: self.listed("EndpointSlice", |of| headless_slice(of).unwrap()),
-            ..State::default()
-        }
+        let mut state = State::new("mesh".to_owned(), self.1);
+        self.show(&mut state);
+        state
     }
 
     /// Carries plans out until one has nothing to write, although the time changes.
@@ -146,25 +205,29 @@ impl Cluster {
             if plan.actions.is_empty() {
                 return plan;
             }
-            for action in plan.actions {
-                let is_meant = |of: &Value| {
-                    of["kind"] == action.resource.kind && of["metadata"]["name"] == action.name.1
-                };
-                match &action.verb {
-                    Verb::Status(patch) => {
-                        merge_patch(self.0.iter_mut().find(|of| is_meant(of)).unwrap(), patch)
-                    }
-                    Verb::Delete => self.0.retain(|of| !is_meant(of)),
-                    Verb::Apply(object) | Verb::Create(object) => {
-                        self.0.retain(|of| !is_meant(of));
-                        let mut object = object.clone();
-                        object["metadata"]["namespace"] = json!(action.name.0);
-                        self.0.push(object);
-                    }
+            self.perform(&plan);
+        }
+        panic!("the controller writes for ever");
+    }
+
+    fn perform(&mut self, plan: &Plan) {
+        for action in &plan.actions {
+            let is_meant = |of: &Value| {
+                of["kind"] == action.resource.kind && of["metadata"]["name"] == action.name.1
+            };
+            match &action.verb {
+                Verb::Status(patch) => {
+                    merge_patch(self.0.iter_mut().find(|of| is_meant(of)).unwrap(), patch)
+                }
+                Verb::Delete => self.0.retain(|of| !is_meant(of)),
+                Verb::Apply(object) | Verb::Create(object) => {
+                    self.0.retain(|of| !is_meant(of));
+                    let mut object = object.clone();
+                    object["metadata"]["namespace"] = json!(action.name.0);
+                    self.0.push(object);
                 }
             }
         }
-        panic!("the controller writes for ever");
     }
 
     fn find(&mut self, kind: &str, start: &str) -> &mut Value {
@@ -217,7 +280,8 @@ fn programmed_waits_for_the_nodes_once_for_each_generation() {
         second += 1;
         let state = cluster.state();
         let plan = || {
-            state
+            cluster
+                .state()
                 .plan(format!("2026-01-02T00:00:{second:02}Z"))
                 .unwrap()
         };

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use clustermesh_api::manifest::{ExternalAuth, ListenerProtocol, RouteBackend};
 
 use super::annotations::{Annotations, Url, items};
-use super::class::{Class, Path, Site};
+use super::class::{Class, Served};
 use super::options::unverified_tls;
+use super::site::Site;
 use crate::gateway::state::{State, annotation};
 
 /// On a Service: the namespaces whose `auth-url` may name it, or `*`.
@@ -84,7 +85,7 @@ impl State {
     /// The external authentication for one host of an Ingress.
     pub(super) fn external_auth(
         &self,
-        class: &Class<'_>,
+        class: &Class<'_, '_>,
         site: &Site<'_>,
         host: Option<&str>,
         wish: &AuthUrl<'_>,
@@ -113,7 +114,7 @@ impl State {
                 )?;
                 // The application itself would answer there, and often with status 200 for any path.
                 let is_application = found.is_root_of(host);
-                if is_application || !owner.is_public(found) {
+                if is_application || !owner.is_public(&found) {
                     return Err("this URL needs an Ingress path of its own, without access control, rewrite or redirect".to_owned());
                 }
                 let backend = self.ingress_backend(owner.namespace, found.backend);
@@ -149,7 +150,7 @@ impl State {
 
     fn check_consent(
         &self,
-        class: &Class<'_>,
+        class: &Class<'_, '_>,
         from: &str,
         backend: &RouteBackend,
         path: Option<&str>,
@@ -161,9 +162,9 @@ impl State {
         );
         let object = self.services.get(namespace, name);
         let consent = object.and_then(|of| annotation(&of.metadata, CONSENT_ANNOTATION));
-        let is_open = |(site, found): (&Site<'_>, &Path<'_>)| {
+        let is_open = |(site, found): Served<'_>| {
             let served = self.ingress_backend(namespace, found.backend);
-            site.is_public(found) && served.is_ok_and(|served| served.port == backend.port)
+            site.is_public(&found) && served.is_ok_and(|served| served.port == backend.port)
         };
         let is_permitted = namespace == from
             || items(consent.unwrap_or_default()).any(|of| of == from || of == "*")

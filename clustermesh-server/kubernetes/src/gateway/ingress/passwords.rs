@@ -6,7 +6,7 @@ use clustermesh_api::manifest::{PasswordHash, ProxyPasswordFileSpec};
 use k8s_openapi::api::core::v1::Secret;
 
 /// The usable entries of a Secret, and the number of the others.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Users {
     pub spec: ProxyPasswordFileSpec,
     pub unusable: usize,
@@ -34,7 +34,7 @@ impl Users {
 }
 
 /// A Secret in both forms of `auth-secret-type`.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct PasswordSecret {
     /// An htpasswd file in the key `auth`.
     pub(super) file: Users,

@@ -8,7 +8,8 @@ use clustermesh_api::manifest::{
 use k8s_openapi::api::networking::v1::IngressBackend;
 use kube::ResourceExt as _;
 
-use super::class::{Class, Path, Site, wildcard};
+use super::class::Class;
+use super::site::{Path, Site, wildcard};
 use crate::gateway::state::{Plan, State};
 use crate::gateway::status::Problem;
 
@@ -23,7 +24,7 @@ impl State {
     pub(super) fn ingress_access<'a>(
         &self,
         plan: &mut Plan,
-        class: &Class<'a>,
+        class: &Class<'_, '_>,
         site: &Site<'a>,
         problems: &mut Vec<Problem>,
     ) -> Result<Accesses<'a>, String> {
@@ -57,7 +58,7 @@ impl State {
     /// A path whose host is not in `accesses` is refused. It keeps a rule, or another Ingress could serve it without access control.
     pub(super) fn ingress_rules<'a>(
         &self,
-        class: &Class<'a>,
+        class: &Class<'_, '_>,
         site: &Site<'a>,
         accesses: &Accesses<'a>,
         problems: &mut Vec<Problem>,
@@ -138,7 +139,7 @@ impl State {
 
     fn with_backends<'a>(
         &self,
-        class: &Class<'a>,
+        class: &Class<'_, '_>,
         (site, path): (&Site<'a>, &Path<'a>),
         mut rule: RouteRule,
         problems: &mut Vec<Problem>,
@@ -208,7 +209,7 @@ fn filtered(
 
 /// The rules for `app-root` and `from-to-www-redirect`.
 fn own_redirects(
-    class: &Class<'_>,
+    class: &Class<'_, '_>,
     site: &Site<'_>,
     problems: &mut Vec<Problem>,
 ) -> Vec<RouteRule> {

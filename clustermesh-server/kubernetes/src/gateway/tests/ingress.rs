@@ -2,6 +2,7 @@
 
 mod access;
 mod annotations;
+mod changes;
 
 use clustermesh_proxy_core::head;
 use clustermesh_proxy_core::route::{Arrival, Decision, Item, Router};
@@ -179,7 +180,7 @@ fn an_ingress_is_served_without_gateway_api_and_gets_an_address() {
     edge.expect(&[("a.example/", "web /"), ("b.example/", "404")]);
     edge.expect_events(&[]);
     let mut state = edge.cluster.state();
-    state.classes = Listed::default();
+    state.classes.is_listed = false;
     assert_eq!(
         state.plan(String::new()).unwrap().manifests,
         edge.plan.manifests
