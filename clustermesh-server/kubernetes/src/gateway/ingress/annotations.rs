@@ -49,6 +49,27 @@ const ACCESS_WORDS: [&str; 25] = [
 ];
 /// These only tune what other annotations restrict.
 const HARMLESS_WORDS: [&str; 4] = ["cors", "auth-cache", "auth-keepalive", "verify-depth"];
+/// Parts of the names of those that protect a whole host: they configure its TLS handshake, or nginx's `server` block.
+const HOST_WORDS: [&str; 7] = [
+    "auth-tls-secret",
+    "client-ca",
+    "mtls",
+    "mutual-auth",
+    "passthrough",
+    "server-snippet",
+    "tls.options",
+];
+/// With these values, other controllers serve an Ingress only by HTTPS.
+const HTTPS_ONLY: [(&str, &str); 8] = [
+    ("/router.entrypoints", "websecure"),
+    ("/router.entrypoints", "https"),
+    ("/router.tls", "true"),
+    ("/force-ssl-redirect", "true"),
+    ("/redirect-to-https", "true"),
+    ("/force-https", "enabled"),
+    ("/force-https", "true"),
+    ("/protocols", "https"),
+];
 /// The proxy streams all bodies, and takes heads of 60 KiB.
 const BUFFERING: [&str; 7] = [
     "proxy-buffering",
@@ -148,6 +169,39 @@ impl<'a> Annotations<'a> {
             false => &mut self.ignored,
         };
         list.push(format!("{key} ({reason})"));
+    }
+
+    /// An annotation that protects all paths of the Ingress's hosts, also those of other Ingresses. None of them can be enforced.
+    pub fn host_guard(&self) -> Option<&'a str> {
+        let value = |key: &str| self.unread.get(key).copied();
+        // The minions of NGINX's own controller inherit the annotations of their master.
+        let is_master = value("nginx.org/mergeable-ingress-type") == Some("master");
+        let is_unverified = value(&format!("{NGINX}auth-tls-verify-client")) == Some("off");
+        self.guards.keys().copied().find(|key| {
+            let is_off = is_unverified && key.contains("auth-tls");
+            (HOST_WORDS.iter().any(|word| key.contains(word)) && !is_off)
+                || (is_master && !key.starts_with(NGINX))
+        })
+    }
+
+    /// Takes an annotation by which another controller refuses clear text.
+    pub fn take_https_only(&mut self) -> bool {
+        let found = self.unread.iter().find(|(key, value)| {
+            let is_secure = |item: &str| {
+                HTTPS_ONLY
+                    .iter()
+                    .any(|(name, secure)| key.ends_with(name) && item.eq_ignore_ascii_case(secure))
+            };
+            value.split(',').map(str::trim).all(is_secure)
+        });
+        let Some(key) = found.map(|(key, _)| *key) else {
+            return false;
+        };
+        self.unread.remove(key);
+        self.ignored.push(format!(
+            "{key} (except that HTTP is redirected to HTTPS, which needs a certificate in spec.tls)"
+        ));
+        true
     }
 
     /// Reports all that nobody has taken.

@@ -114,7 +114,7 @@ impl State {
                 )?;
                 // The application itself would answer there, and often with status 200 for any path.
                 let is_application = found.is_root_of(host);
-                if is_application || !owner.is_public(&found) {
+                if is_application || !class.is_public(&owner, &found) {
                     return Err("this URL needs an Ingress path of its own, without access control, rewrite or redirect".to_owned());
                 }
                 let backend = self.ingress_backend(owner.namespace, found.backend);
@@ -164,7 +164,7 @@ impl State {
         let consent = object.and_then(|of| annotation(&of.metadata, CONSENT_ANNOTATION));
         let is_open = |(site, found): Served<'_>| {
             let served = self.ingress_backend(namespace, found.backend);
-            site.is_public(&found) && served.is_ok_and(|served| served.port == backend.port)
+            class.is_public(&site, &found) && served.is_ok_and(|served| served.port == backend.port)
         };
         let is_permitted = namespace == from
             || items(consent.unwrap_or_default()).any(|of| of == from || of == "*")

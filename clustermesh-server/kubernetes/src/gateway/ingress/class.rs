@@ -29,6 +29,9 @@ enum Key<'a> {
     /// A host, and a path without a slash at its end. An Ingress with access control also has this key for the path's directory.
     Place(Option<&'a str>, Option<&'a str>),
     Service(&'a str, &'a str),
+    Tls(&'a str),
+    /// The whole host has access control that cannot be enforced.
+    Closed(Option<&'a str>),
 }
 
 impl Key<'_> {
@@ -57,6 +60,10 @@ pub fn keys((namespace, _): &Name, ingress: &Ingress) -> Keys {
             .map(|of| Key::Place(of.host, trimmed(of.text))),
     );
     if site.canary.is_none() {
+        keys.extend(site.tls_hosts().into_iter().map(Key::Tls));
+        if site.host_guard.is_some() {
+            keys.extend(site.servers().into_iter().map(Key::Closed));
+        }
         for path in &site.paths {
             keys.extend([
                 Key::Host(path.host),
@@ -248,6 +255,22 @@ impl<'a> Class<'_, 'a> {
         self.has(Key::Host(Some(host)))
     }
 
+    pub fn has_tls(&self, host: &str) -> bool {
+        self.has(Key::Tls(host))
+    }
+
+    /// The oldest Ingress that closes the whole host. As in ingress-nginx, its namespace does not matter.
+    pub fn closer_of_host(&self, host: Option<&str>) -> Option<Rc<Site<'a>>> {
+        self.sites(Key::Closed(host)).into_iter().next()
+    }
+
+    /// Whether anybody can send requests to the backend of this path, with their own URL.
+    pub fn is_public(&self, site: &Site<'_>, path: &Path<'_>) -> bool {
+        !site.is_guarded()
+            && site.options.is_transparent(path.text)
+            && !self.has(Key::Closed(path.host))
+    }
+
     /// Why the proxy cannot match a path.
     fn fault(&self, path: &Path<'_>) -> Option<String> {
         let text = path.text.filter(|_| !path.is_solver())?;
@@ -352,7 +375,7 @@ impl<'a> Class<'_, 'a> {
             })
             .into_iter();
         let ranked = all.filter_map(|served| Some((self.rank(&served.1, request)?, served)));
-        let best = ranked.max_by_key(|(rank, (site, path))| (*rank, !site.is_public(path)));
+        let best = ranked.max_by_key(|(rank, (site, path))| (*rank, !self.is_public(site, path)));
         best.map(|(_, served)| served)
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1::IngressBackend;
 use kube::ResourceExt as _;
 
 use super::class::Class;
-use super::site::{Path, Site, wildcard};
+use super::site::{Path, Site};
 use crate::gateway::state::{Plan, State};
 use crate::gateway::status::Problem;
 
@@ -95,7 +95,7 @@ impl State {
             let access = accesses
                 .get(&path.host)
                 .filter(|_| matched.status.is_none() && !path.is_solver());
-            let rule = match access.map(|access| filtered(site, path, &matched, access)) {
+            let rule = match access.map(|access| filtered(class, site, path, &matched, access)) {
                 Some(Ok(rule)) => rule,
                 other => match (matched.check(), other) {
                     (Err((_, fault)), _) => {
@@ -111,13 +111,12 @@ impl State {
                     _ => closed(matched, 403),
                 },
             };
-            match (rule.status, class.closer_of(site, path)) {
+            match (rule.status, closer(class, site, path)) {
                 (Some(_), _) => rules.push(rule),
-                (None, Some(closer)) => {
+                (None, Some(reason)) => {
                     let message = format!(
-                        "path {} gets status 403, because Ingress {} closes it; see the events there",
+                        "path {} gets status 403, because {reason}; see the events there",
                         path.text.unwrap_or("/"),
-                        closer.name_any()
                     );
                     problems.push(Problem::new("Refused", message));
                     rules.push(closed(
@@ -132,6 +131,15 @@ impl State {
                     rules.extend(self.with_backends(class, (site, path), rule, problems))
                 }
             }
+        }
+        if site.host_guard.is_some() {
+            // Otherwise a wildcard host would get the paths that no Ingress has.
+            let hosts = Vec::from_iter(site.servers().into_iter().flatten().map(str::to_owned));
+            rules.extend((!hosts.is_empty()).then(|| RouteRule {
+                hostnames: hosts,
+                status: Some(403),
+                ..RouteRule::default()
+            }));
         }
         rules.extend(own_redirects(class, site, problems));
         rules
@@ -181,6 +189,25 @@ impl State {
     }
 }
 
+/// Says which other Ingress closes a path.
+fn closer(class: &Class<'_, '_>, site: &Site<'_>, path: &Path<'_>) -> Option<String> {
+    match class
+        .closer_of_host(path.host)
+        .filter(|_| !path.is_solver())
+    {
+        Some(of) => Some(format!(
+            "Ingress {}/{} protects the whole host by {}",
+            of.namespace,
+            of.ingress.name_any(),
+            of.host_guard.unwrap_or_default()
+        )),
+        None => Some(format!(
+            "Ingress {} closes it",
+            class.closer_of(site, path)?.name_any()
+        )),
+    }
+}
+
 fn on(path: RoutePath) -> RouteMatch {
     RouteMatch {
         path,
@@ -190,6 +217,7 @@ fn on(path: RoutePath) -> RouteMatch {
 
 /// The rule for the requests that `matched` selects, still without backends.
 fn filtered(
+    class: &Class<'_, '_>,
     site: &Site<'_>,
     path: &Path<'_>,
     matched: &RouteRule,
@@ -198,7 +226,7 @@ fn filtered(
     let rule = RouteRule {
         hostnames: matched.hostnames.clone(),
         matches: matched.matches.clone(),
-        https_only: is_https_only(site, path.host),
+        https_only: is_https_only(class, site, path.host),
         access: (*access != RouteAccess::default()).then(|| Box::new(access.clone())),
         ..site.options.rule(path.text, path.directory())?
     };
@@ -219,7 +247,7 @@ fn own_redirects(
             let mut rule = RouteRule {
                 hostnames: Vec::from_iter(host.map(str::to_owned)),
                 matches: vec![on(RoutePath::Exact("/".to_owned()))],
-                https_only: is_https_only(site, host),
+                https_only: is_https_only(class, site, host),
                 redirect: Some(RouteRedirect::default()),
                 ..RouteRule::default()
             };
@@ -259,19 +287,9 @@ fn own_redirects(
     checked.collect()
 }
 
-/// By default, whether `spec.tls` names the host. A missing Secret must not turn the redirect into clear text.
-fn is_https_only(site: &Site<'_>, host: Option<&str>) -> bool {
-    let has_tls = |host: &str| {
-        let (spec, wildcard) = (site.ingress.spec.iter(), wildcard(host));
-        spec.flat_map(|spec| spec.tls.iter().flatten()).any(|tls| {
-            let named = tls.hosts.as_deref().unwrap_or_default();
-            named.is_empty()
-                || named
-                    .iter()
-                    .any(|name| name == host || Some(name) == wildcard.as_ref())
-        })
-    };
+/// By default, whether any Ingress has TLS for the host.
+fn is_https_only(class: &Class<'_, '_>, site: &Site<'_>, host: Option<&str>) -> bool {
     site.options
         .https_only
-        .unwrap_or_else(|| host.is_some_and(has_tls))
+        .unwrap_or_else(|| host.is_some_and(|host| class.has_tls(host)))
 }

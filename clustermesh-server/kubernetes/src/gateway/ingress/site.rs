@@ -79,6 +79,8 @@ pub(super) struct Site<'a> {
     pub annotations: Annotations<'a>,
     pub options: Options<'a>,
     pub guard: Guard<'a>,
+    /// The annotation that closes its hosts as a whole.
+    pub host_guard: Option<&'a str>,
     pub canary: Option<Canary>,
     pub paths: Vec<Path<'a>>,
 }
@@ -87,11 +89,14 @@ impl<'a> Site<'a> {
     pub fn new(ingress: &'a Ingress) -> Self {
         let mut annotations = Annotations::new(ingress.annotations());
         let mut options = Options::read(&mut annotations);
-        if annotation(&ingress.metadata, "kubernetes.io/ingress.allow-http") == Some("false") {
+        if annotations.take_https_only()
+            || annotation(&ingress.metadata, "kubernetes.io/ingress.allow-http") == Some("false")
+        {
             options.https_only = Some(true);
         }
         let guard = Guard::read(&mut annotations, &ingress.name_any());
         let canary = Canary::read(&mut annotations);
+        let host_guard = annotations.host_guard();
         annotations.finish();
         let mut site = Self {
             ingress,
@@ -99,6 +104,7 @@ impl<'a> Site<'a> {
             annotations,
             options,
             guard,
+            host_guard,
             canary,
             paths: Vec::new(),
         };
@@ -145,13 +151,40 @@ impl<'a> Site<'a> {
         hosts.collect::<Option<_>>().unwrap_or_default()
     }
 
-    pub fn is_guarded(&self) -> bool {
-        !self.annotations.guards.is_empty() || !self.annotations.refused.is_empty()
+    /// The hosts of its paths, and of its rules without paths.
+    pub fn servers(&self) -> BTreeSet<Option<&'a str>> {
+        let rules = self
+            .ingress
+            .spec
+            .iter()
+            .flat_map(|spec| spec.rules.iter().flatten());
+        let hosts = rules.map(|rule| rule.host.as_deref().filter(|host| !host.is_empty()));
+        hosts
+            .chain(self.paths.iter().map(|path| path.host))
+            .collect()
     }
 
-    /// Whether anybody can send requests to the backend of this path, with their own URL.
-    pub fn is_public(&self, path: &Path<'_>) -> bool {
-        !self.is_guarded() && self.options.is_transparent(path.text)
+    /// The hosts that `spec.tls` names, and those of its rules that it covers. A missing Secret must not turn them into clear text.
+    pub fn tls_hosts(&self) -> BTreeSet<&'a str> {
+        let (mut hosts, own) = (BTreeSet::<&str>::new(), self.servers());
+        for tls in self
+            .ingress
+            .spec
+            .iter()
+            .flat_map(|spec| spec.tls.iter().flatten())
+        {
+            let named = tls.hosts.as_deref().unwrap_or_default();
+            hosts.extend(named.iter().map(String::as_str));
+            let is_covered = |host: &&str| {
+                named.is_empty() || wildcard(host).is_some_and(|all| named.contains(&all))
+            };
+            hosts.extend(own.iter().flatten().copied().filter(is_covered));
+        }
+        hosts
+    }
+
+    pub fn is_guarded(&self) -> bool {
+        !self.annotations.guards.is_empty() || !self.annotations.refused.is_empty()
     }
 }
 

@@ -338,6 +338,7 @@ fn the_challenge_of_cert_manager_is_served_in_clear_text_whatever_the_site_asks_
         "auth-type: basic\nauth-secret: missing",
         "auth-url: http://api.shop.svc/auth\nwhitelist-source-range: 10.0.0.0/8",
         "configuration-snippet: deny all;",
+        "auth-tls-secret: shop/ca",
         "permanent-redirect: https://b.example",
     ] {
         for kind in ["Exact", "Specific"] {

@@ -372,3 +372,93 @@ fn auth_url_reaches_nothing_that_the_tenant_could_not_reach_anyway() {
             .expect(&[("a.example/x", "web /x guarded")]);
     }
 }
+
+#[test]
+fn access_control_of_a_host_closes_the_paths_of_all_its_ingresses() {
+    for (annotations, is_of_host) in [
+        ("auth-tls-secret: shop/ca", true),
+        ("server-snippet: deny all;", true),
+        ("ssl-passthrough: true", true),
+        (
+            "traefik.ingress.kubernetes.io/router.tls.options: mtls",
+            true,
+        ),
+        (
+            "nginx.org/mergeable-ingress-type: master\nnginx.org/basic-auth-secret: users",
+            true,
+        ),
+        (
+            "auth-tls-secret: shop/ca\nauth-tls-verify-client: off",
+            false,
+        ),
+        ("ssl-passthrough: false", false),
+        ("configuration-snippet: deny all;", false),
+    ] {
+        let guard = ingress("guard", annotations, &["a.example Exact / web"]);
+        let without_paths = with(guard.clone(), "rules", json!([{"host": "a.example"}]));
+        for guard in [guard, without_paths] {
+            let edge = Edge::new([
+                ingress(
+                    "api",
+                    "",
+                    &["a.example Prefix /api api", "*.example Prefix / api"],
+                ),
+                ingress("auth/sso", "", &["a.example Exact /sso sso"]),
+                guard,
+            ]);
+            let unless_closed = |open| if is_of_host { "403" } else { open };
+            edge.expect(&[
+                ("a.example/api", unless_closed("api /api")),
+                ("a.example/sso", unless_closed("sso /sso")),
+                ("a.example/x", unless_closed("api /x")),
+                ("b.example/x", "api /x"),
+            ]);
+            let events = notes(&edge.plan);
+            assert_eq!(
+                events.contains("shop/guard protects the whole host"),
+                is_of_host
+            );
+        }
+    }
+}
+
+#[test]
+fn tls_of_a_host_redirects_the_paths_of_all_its_ingresses() {
+    for hosts in [json!(["a.example"]), json!(["*.example"]), Value::Null] {
+        let site = ingress("site", "", &["a.example Prefix / web"]);
+        Edge::new([
+            opaque("users", "auth", &format!("ann:{HASH}")),
+            ingress(
+                "admin",
+                "auth-type: basic\nauth-secret: users",
+                &["a.example Prefix /admin api"],
+            ),
+            ingress(
+                "plain",
+                "ssl-redirect: false",
+                &["a.example Prefix /plain api"],
+            ),
+            ingress("other", "", &["b.example Prefix / api"]),
+            with(site, "tls", json!([{"hosts": hosts, "secretName": "tls"}])),
+        ])
+        .expect(&[
+            ("a.example/admin", "308 https://a.example/admin"),
+            ("https://a.example/admin", "api /admin guarded"),
+            ("a.example/plain", "api /plain"),
+            ("b.example/", "api /"),
+        ]);
+    }
+}
+
+#[test]
+fn an_ingress_for_a_secure_entry_point_is_not_served_in_clear_text() {
+    for (names, expected) in [
+        ("websecure", "308 https://a.example/"),
+        ("web, websecure", "web /"),
+    ] {
+        let annotation = format!("traefik.ingress.kubernetes.io/router.entrypoints: {names}");
+        let edge = Edge::new([ingress("site", &annotation, &["a.example Prefix / web"])]);
+        edge.expect(&[("a.example/", expected)]);
+        edge.expect_events(&["router.entrypoints"]);
+    }
+}
