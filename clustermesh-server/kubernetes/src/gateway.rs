@@ -1,6 +1,6 @@
 //! Ingress and Gateway API. Both become ProxyGateways, ProxyRoutes and ProxyCertificates, which the nodes' proxies serve.
 //!
-//! Everything but `run` and `applied` is pure: the `planner` turns changed objects into manifests, Services, statuses and events.
+//! Everything but `run`, `applied` and `foreign::kinds` is pure: the `planner` turns changed objects into manifests, Services, statuses and events.
 
 mod api;
 mod applied;
@@ -9,6 +9,7 @@ mod backend_tls;
 mod backends;
 mod classes;
 mod exposure;
+mod foreign;
 mod gateways;
 mod ingress;
 mod listed;

@@ -378,6 +378,11 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Other implementations attach their authentication as an extension.
+    pub fn may_restrict(&self) -> bool {
+        self.is_access_check() || self.r#type == "ExtensionRef"
+    }
+
     pub fn is_access_check(&self) -> bool {
         self.r#type == "ExternalAuth"
     }

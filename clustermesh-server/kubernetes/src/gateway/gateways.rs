@@ -292,6 +292,34 @@ impl State {
         plan.set_status(resource("Gateway"), metadata, status, new);
     }
 
+    /// Refuses the listeners to which another implementation's access control is attached.
+    fn refuse_guarded(&self, plan: &mut Plan, ours: &mut Ours<'_>) {
+        let gateway = ("Gateway", &ours.object.metadata);
+        let class = self.classes.get("", &ours.object.spec.gateway_class_name);
+        let mut targets = vec![(None::<&Name>, gateway, gateway)];
+        targets.extend(class.map(|class| (None, gateway, ("GatewayClass", &class.metadata))));
+        for (name, set) in &ours.sets {
+            let set = ("ListenerSet", &set.metadata);
+            targets.push((Some(*name), set, set));
+        }
+        for (set, subject, target) in targets {
+            for guard in self.guards(plan, subject, target) {
+                let guarded = ours.listeners.iter_mut().filter(|of| match &guard.section {
+                    Some(name) => of.set == set && of.written.name == *name,
+                    None => of.set == set || set.is_none(),
+                });
+                for listener in guarded {
+                    let message = format!(
+                        "listener {} is not served, because {}",
+                        listener.written.name, guard.reason
+                    );
+                    plan.note(subject.0, subject.1, "Refused", message);
+                    listener.refusal = Some(Problem::new("UnsupportedValue", &guard.reason));
+                }
+            }
+        }
+    }
+
     /// Plans the Service and the manifests for the listeners that can work.
     fn serve(
         &self,
@@ -322,6 +350,8 @@ impl State {
             infrastructure: &infrastructure,
         };
         let exposed = self.expose(plan, &wish);
+        // Only now, so that a refused Gateway keeps its address.
+        self.refuse_guarded(plan, ours);
         let gateway = ProxyGatewaySpec {
             nodes: self.nodes(),
             load_balancer_ips: exposed.load_balancer_ips.clone(),

@@ -48,6 +48,7 @@ impl Unit {
                 if plan.is_complete {
                     state.plan_gateways(&mut plan);
                 }
+                state.note_unknown_policies(&mut plan);
                 state.plan_deletions(&mut plan);
             }
             Self::Ingress((namespace, name)) => {

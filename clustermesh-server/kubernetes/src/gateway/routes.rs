@@ -62,7 +62,7 @@ impl State {
         }
         let translated = match outcomes.is_empty() {
             true => Translated::default(),
-            false => self.translate_rules(kind, route),
+            false => self.translate_rules(plan, kind, route),
         };
         let invalid = Problem::of_all(&translated.invalid);
         let mut refusal = invalid.clone().filter(|_| !translated.has_valid_rule);
@@ -92,6 +92,9 @@ impl State {
             }
             plan.attached
                 .extend(names.values().map(|name| listener_key(key, name)));
+        }
+        for message in translated.refused {
+            plan.note(kind.name(), metadata, "Refused", message);
         }
         for message in translated.ignored {
             plan.note(kind.name(), metadata, "Ignored", message);

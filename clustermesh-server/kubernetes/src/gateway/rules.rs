@@ -15,7 +15,7 @@ use super::api::{
 };
 use super::backends::Target;
 use super::ingress::directory;
-use super::state::{State, digest, name_of};
+use super::state::{Plan, State, digest, name_of};
 use super::status::Problem;
 
 /// The rules of a route, and what is wrong with them.
@@ -27,6 +27,8 @@ pub struct Translated {
     pub invalid: Vec<Problem>,
     pub references: Vec<Problem>,
     pub ignored: Vec<String>,
+    /// About rules whose access control cannot be enforced.
+    pub refused: Vec<String>,
     /// The backends to which BackendTLSPolicies apply.
     pub targets: BTreeSet<Target>,
 }
@@ -43,9 +45,44 @@ struct Translation<'a> {
 }
 
 impl State {
-    pub fn translate_rules(&self, kind: RouteKind, route: &Custom<Route>) -> Translated {
+    /// The rules for Gateways. `plan` gets the events about attached policies that restrict nothing.
+    pub fn translate_rules(
+        &self,
+        plan: &mut Plan,
+        kind: RouteKind,
+        route: &Custom<Route>,
+    ) -> Translated {
         let (namespace, _) = name_of(&route.metadata);
-        translate_rules(kind, route, &|written, used| {
+        let (subject, rules) = ((kind.name(), &route.metadata), &route.spec.rules);
+        let mut guards = BTreeMap::<usize, String>::new();
+        for guard in self.guards(plan, subject, subject) {
+            // Some implementations make up names for rules that have none. An unknown name therefore stands for all rules.
+            let is_for_one =
+                guard.section.is_some() && rules.iter().any(|of| of.name == guard.section);
+            let meant = rules
+                .iter()
+                .enumerate()
+                .filter(|(_, of)| !is_for_one || of.name == guard.section);
+            guards.extend(meant.map(|(index, _)| (index, guard.reason.clone())));
+        }
+        for (index, rule) in rules.iter().enumerate() {
+            for written in &rule.backend_refs {
+                let (namespace, name) = written.resolve(&namespace);
+                let backend = match written.kind.as_deref() {
+                    Some("ServiceImport") => self
+                        .imports
+                        .get(&namespace, &name)
+                        .map(|of| ("ServiceImport", &of.metadata)),
+                    _ => self
+                        .services
+                        .get(&namespace, &name)
+                        .map(|of| ("Service", &of.metadata)),
+                };
+                let guard = backend.and_then(|of| self.guards(plan, subject, of).pop());
+                guards.extend(guard.map(|guard| (index, guard.reason)));
+            }
+        }
+        translate_guarded(kind, route, &guards, &|written, used| {
             self.route_backend((kind, &namespace), written, used)
         })
     }
@@ -54,6 +91,16 @@ impl State {
 pub fn translate_rules(
     kind: RouteKind,
     route: &Custom<Route>,
+    resolve: &Resolve<'_>,
+) -> Translated {
+    translate_guarded(kind, route, &BTreeMap::new(), resolve)
+}
+
+/// `guards` says why rules must be refused, by their places.
+fn translate_guarded(
+    kind: RouteKind,
+    route: &Custom<Route>,
+    guards: &BTreeMap<usize, String>,
     resolve: &Resolve<'_>,
 ) -> Translated {
     let (namespace, name) = name_of(&route.metadata);
@@ -65,7 +112,7 @@ pub fn translate_rules(
         result: Translated::default(),
     };
     for (index, rule) in route.spec.rules.iter().enumerate() {
-        translation.add_rule(&route.spec.hostnames, index, rule);
+        translation.add_rule(&route.spec.hostnames, index, rule, guards.get(&index));
     }
     translation.result
 }
@@ -78,14 +125,27 @@ impl Translation<'_> {
             .push(Problem::new("UnsupportedValue", message));
     }
 
-    fn add_rule(&mut self, hostnames: &[String], index: usize, rule: &Rule) {
+    fn add_rule(
+        &mut self,
+        hostnames: &[String],
+        index: usize,
+        rule: &Rule,
+        guard: Option<&String>,
+    ) {
+        let of_backends = rule.backend_refs.iter().flat_map(|of| &of.filters);
+        let is_guarded = guard.is_some()
+            || rule
+                .filters
+                .iter()
+                .chain(of_backends)
+                .any(Filter::may_restrict);
         let takes_all = self.kind.is_http() && rule.matches.is_empty();
         let mut matches = Vec::from_iter(takes_all.then(RouteMatch::default));
         for (place, written) in rule.matches.iter().enumerate() {
             match route_match(written) {
                 Ok(found) => matches.push(found),
                 // Otherwise a wider rule would take the requests without authentication.
-                Err(text) if rule.filters.iter().any(Filter::is_access_check) => {
+                Err(text) if is_guarded => {
                     let path = written.path.as_ref().map_or("/", |of| directory(&of.value));
                     let path = if path.starts_with('/') { path } else { "/" };
                     self.invalid(
@@ -124,16 +184,21 @@ impl Translation<'_> {
             let text = format!("rule {index} is served without {field}, which is not supported");
             self.result.ignored.push(text);
         }
-        match self.actions(index, rule, selection.clone()) {
+        let actions = self.actions(index, rule, selection.clone());
+        let status = if guard.is_some() { 403 } else { 500 };
+        match guard.map_or(actions, |reason| Err(reason.clone())) {
             Ok(translated) => {
                 self.result.has_valid_rule = true;
                 self.result.rules.push(translated);
             }
             // A filter may be an access check, so its requests must not reach another rule either.
             Err(text) => {
-                self.invalid(index, &format!("its requests get status 500: {text}"));
+                self.invalid(index, &format!("its requests get status {status}: {text}"));
+                self.result
+                    .refused
+                    .extend(is_guarded.then(|| format!("rule {index} is not served: {text}")));
                 self.result.rules.push(RouteRule {
-                    status: Some(500),
+                    status: Some(status),
                     ..selection
                 });
             }

@@ -18,6 +18,7 @@ use super::applied::Applied;
 use super::authorities::bundle;
 use super::backends::headless_slice;
 use super::exposure::{Exposure, proxy};
+use super::foreign;
 use super::ingress::PasswordSecret;
 use super::listed::Listed;
 use super::planner::Planner;
@@ -29,16 +30,16 @@ use crate::watch::{Object, follow_versions};
 use crate::{events, multicluster, writer};
 
 /// Limit of changes that wait. Beyond it the watches wait.
-const QUEUE: usize = 1024;
+pub const QUEUE: usize = 1024;
 /// Changes within this time are planned together.
 const GROUP_PAUSE: Duration = Duration::from_millis(50);
 /// Limit of writes between two plans, so that a new route does not wait for thousands of status updates.
 const ACTIONS_AT_ONCE_MAX: usize = 64;
 const RETRY_EVERY: Duration = Duration::from_secs(10);
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const NOT_FOUND: u16 = 404;
 
-type Change = Box<dyn FnOnce(&mut State) + Send>;
+pub type Change = Box<dyn FnOnce(&mut State) + Send>;
 
 struct Watches {
     client: Client,
@@ -193,6 +194,9 @@ pub async fn run(
     loop {
         if state.classes.is_listed && !watches.has_gateway_api {
             watches.add_optional_kinds();
+            let policies =
+                foreign::kinds::follow(client.clone(), watches.changes.clone(), process.group());
+            watches.tasks.spawn_finite("gateways-kinds", policies);
         }
         tokio::select! {
             Some(change) = queue.recv() => {

@@ -26,6 +26,7 @@ use super::authorities::Bundle;
 use super::backend_tls::{self, Ancestor, Users};
 use super::backends::HeadlessSlice;
 use super::exposure::{Exposure, Ports, Proxy, service_keys};
+use super::foreign::{Policy, kinds::Reading};
 use super::ingress::{self, Front, PasswordSecret};
 use super::listed::{Listed, Trace};
 use super::routes::Parent;
@@ -81,6 +82,10 @@ pub struct State {
     pub imports: Listed<ServiceImport>,
     /// The ConfigMaps that have the key `ca.crt`.
     pub bundles: Listed<Bundle>,
+    /// The policies of other implementations, by their CRD and `NAMESPACE/NAME`.
+    pub foreign: Listed<Policy>,
+    /// By the names of their CRDs.
+    pub foreign_kinds: Listed<Reading>,
     /// Why the API server has refused actions, by [`Action::object`].
     pub refusals: Listed<String>,
     /// Our IngressClasses. This list and the following ones are results of translations, which others read.
@@ -279,6 +284,8 @@ impl State {
                 .alike(Custom::is_alike),
             imports: Listed::new("ServiceImport", &trace),
             bundles: Listed::new("ConfigMap", &trace),
+            foreign: Listed::new("policies", &trace).indexed(Policy::keys),
+            foreign_kinds: Listed::new("CustomResourceDefinition", &trace),
             refusals: Listed::new("refusals", &trace),
             fronts: Listed::new("fronts", &trace),
             parents: Listed::new("parents", &trace),
@@ -310,6 +317,12 @@ impl State {
             && self.tls_policies.is_listed
             && self.imports.is_listed
             && self.bundles.is_listed
+            && self.foreign_kinds.is_listed
+            && self
+                .foreign_kinds
+                .all()
+                .values()
+                .all(|of| matches!(of, Reading::Listed | Reading::Unreadable))
     }
 
     /// Checks that an object of Gateway API in namespace `from` may use its reference `to`. Returns the target's name.

@@ -1,3 +1,4 @@
+mod foreign;
 mod ingress;
 mod kinds;
 mod mesh;
@@ -184,6 +185,10 @@ impl Cluster {
         state
             .slices
             .replace(self.listed("EndpointSlice", |of| headless_slice(of).unwrap()));
+        state.foreign_kinds.is_listed = true;
+        state
+            .foreign
+            .replace(self.0.iter().filter_map(foreign::read).collect());
         for kind in RouteKind::ALL {
             state.routes[kind as usize].replace(self.listed(kind.name(), Custom::read));
         }

@@ -28,6 +28,7 @@ rules:
     verbs: [patch]
   - apiGroups: [gateway.networking.k8s.io]
     resources:
+      - backendlbpolicies
       - backendtlspolicies
       - gatewayclasses
       - gateways
@@ -54,6 +55,31 @@ rules:
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses]
     verbs: [create]
+  # The policies of other implementations. The controller refuses routes and listeners that would lose their access control.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [get, list, watch]
+  - apiGroups:
+      - agentgateway.dev
+      - alb.networking.azure.io
+      - application-networking.k8s.aws
+      - consul.hashicorp.com
+      - extensions.istio.io
+      - extensions.kuadrant.io
+      - gateway.envoyproxy.io
+      - gateway.kgateway.dev
+      - gateway.networking.x-k8s.io
+      - gateway.nginx.org
+      - gateway.solo.io
+      - kuadrant.io
+      - microgateway.airlock.com
+      - networking.gke.io
+      - security.istio.io
+    resources: ["*"]
+    verbs: [list, watch]
+  - apiGroups: [networking.istio.io]
+    resources: [envoyfilters]
+    verbs: [list, watch]
 ---
 # The Services that give gateways their addresses
 apiVersion: rbac.authorization.k8s.io/v1

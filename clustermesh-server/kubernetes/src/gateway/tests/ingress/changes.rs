@@ -229,6 +229,17 @@ fn others() -> Vec<Value> {
             "grant",
             "from: [{namespace: blog}], to: [{kind: Service}]",
         ),
+        object(
+            "AuthPolicy",
+            "guard",
+            "targetRef: {kind: HTTPRoute, name: r1}",
+        ),
+        object(
+            "AuthPolicy",
+            "guard",
+            "targetRef: {kind: Gateway, name: edge}",
+        ),
+        object("AuthPolicy", "guard", "targetSelectors: [{kind: Service}]"),
         tls("p1", "web"),
         tls("p1", "api"),
         tls("p2", "api"),

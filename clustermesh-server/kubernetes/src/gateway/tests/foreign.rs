@@ -1,0 +1,287 @@
+//! The policies of other implementations.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use http::{Request, Response};
+use kube::api::{ApiResource, GroupVersionKind};
+use kube::client::Body;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::*;
+use crate::gateway::foreign::{Policy, kinds};
+
+const ROUTE: &str = "
+- kind: HTTPRoute
+  metadata: {namespace: shop, name: cart, labels: {tier: staff}}
+  spec:
+    parentRefs: [{name: edge}]
+    rules:
+      - {name: admin, matches: [{path: {value: /admin}}]}
+      - backendRefs: [{name: web, port: 80}]
+";
+const OPEN: &str = "null null http https";
+const CLOSED: &str = "403 403 http https";
+
+pub fn read(object: &Value) -> Option<(Name, Policy)> {
+    let kind = object["kind"]
+        .as_str()
+        .filter(|kind| kind.ends_with("Policy") && *kind != "BackendTLSPolicy")?;
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("a.example", "v1", kind));
+    let policy = Policy::read(&resource, &from_value(object.clone()).unwrap())?;
+    Some((
+        (kind.to_owned(), object["metadata"]["name"].to_string()),
+        policy,
+    ))
+}
+
+fn with_policy(kind: &str, namespace: &str, spec: &str) -> Cluster {
+    let metadata = format!("{{namespace: {namespace}, name: p}}");
+    Cluster::new(&format!(
+        "{EDGE}{ROUTE}- {{kind: {kind}, metadata: {metadata}, spec: {{{spec}}}}}\n"
+    ))
+}
+
+/// The fixed statuses of the rules, and the names of the listeners.
+fn served(plan: &Plan) -> String {
+    let mut words = Vec::<String>::new();
+    for (kind, list, field) in [
+        (KIND_PROXY_ROUTE, "rules", "status"),
+        (KIND_PROXY_GATEWAY, "listeners", "name"),
+    ] {
+        let spec = specs(plan, kind).remove(0);
+        words.extend(
+            spec[list]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|of| of[field].to_string()),
+        );
+    }
+    words.join(" ").replace('"', "")
+}
+
+#[test]
+fn access_control_refuses_its_target_and_other_policies_become_events() {
+    for (kind, settings, expected) in [
+        (
+            "SecurityPolicy",
+            "authorization: {defaultAction: Deny}",
+            CLOSED,
+        ),
+        ("SecurityPolicy", "cors: {}, novelty: {}", CLOSED),
+        (
+            "SecurityPolicy",
+            "cors: {allowHeaders: [authorization]}",
+            OPEN,
+        ),
+        ("AuthorizationPolicy", "rules: null", CLOSED),
+        ("OIDCPolicy", "provider: {}", CLOSED),
+        ("EnvoyExtensionPolicy", "lua: [{type: Inline}]", CLOSED),
+        ("ClientTrafficPolicy", "tls: {clientValidation: {}}", CLOSED),
+        (
+            "ClientTrafficPolicy",
+            "tls: {minVersion: '1.2'}, http3: {}",
+            OPEN,
+        ),
+        ("RateLimitPolicy", "limits: {authenticated: {}}", OPEN),
+        (
+            "TrafficPolicy",
+            "extAuth: {extensionRef: {name: sso}}",
+            CLOSED,
+        ),
+        ("TrafficPolicy", "extAuth: {disable: {}}", OPEN),
+        (
+            "GCPBackendPolicy",
+            "default: {iap: {enabled: true}}",
+            CLOSED,
+        ),
+        ("GCPBackendPolicy", "default: {iap: {enabled: false}}", OPEN),
+        ("AccessLogPolicy", "destinationArn: a", OPEN),
+    ] {
+        let spec = format!("targetRefs: [{{kind: HTTPRoute, name: cart}}], {settings}");
+        let mut cluster = with_policy(kind, "shop", &spec);
+        let plan = cluster.settle();
+        assert_eq!(served(&plan), expected, "{kind} {settings}");
+        let (event, conditions) = match expected {
+            OPEN => ("cart Ignored", "Accepted ResolvedRefs"),
+            _ => ("cart Refused", "!UnsupportedValue ResolvedRefs"),
+        };
+        let events = notes(&plan);
+        assert!(
+            events.contains(event) && events.contains(&format!("{kind} shop/p")),
+            "{events}"
+        );
+        let parent = &cluster.find("HTTPRoute", "cart")["status"]["parents"][0];
+        assert_eq!(reasons(parent), conditions);
+    }
+}
+
+#[test]
+fn each_form_of_target_closes_only_what_it_names() {
+    for (target, expected) in [
+        ("targetRef: {kind: HTTPRoute, name: other}", OPEN),
+        ("targetRef: {kind: GRPCRoute, name: cart}", OPEN),
+        (
+            "targetRef: {kind: HTTPRoute, name: cart, sectionName: admin}",
+            "403 null http https",
+        ),
+        (
+            "targetRef: {kind: HTTPRoute, name: cart, sectionName: rule-2}",
+            CLOSED,
+        ),
+        (
+            "targetSelectors: [{kind: HTTPRoute, matchLabels: {tier: staff}}]",
+            CLOSED,
+        ),
+        (
+            "targetSelectors: [{kind: HTTPRoute, matchLabels: {tier: public}}]",
+            OPEN,
+        ),
+        (
+            "targetRef: {kind: Service, name: web}",
+            "null 403 http https",
+        ),
+        (
+            "targetRef: {kind: Gateway, name: edge, sectionName: https}",
+            "null null http",
+        ),
+        ("targetSelectors: [{kind: Gateway}]", "null null"),
+        (
+            "targetRef: {kind: GatewayClass, name: clustermesh}",
+            "null null",
+        ),
+        (
+            "selector: {matchLabels: {istio.io/gateway-name: edge}}",
+            "null null",
+        ),
+    ] {
+        let mut cluster = with_policy("AuthPolicy", "shop", target);
+        let plan = cluster.settle();
+        assert_eq!(served(&plan), expected, "{target}");
+        assert_eq!(notes(&plan).contains("Refused"), expected != OPEN);
+        assert_eq!(cluster.state().services.of("mesh").count(), 1);
+        let of_stranger = with_policy("AuthPolicy", "blog", target).settle();
+        assert_eq!(served(&of_stranger), OPEN, "{target}");
+    }
+}
+
+#[test]
+fn a_policy_of_another_namespace_needs_a_grant() {
+    let target = "targetRef: {kind: HTTPRoute, namespace: shop, name: cart}";
+    let mut cluster = with_policy("AuthPolicy", "blog", target);
+    assert_eq!(served(&cluster.settle()), OPEN);
+    assert!(notes(&cluster.settle()).contains("cart NotEnforced"));
+    let spec = json!({"from": [{"kind": "AuthPolicy", "namespace": "blog"}], "to": [{"kind": "HTTPRoute"}]});
+    let grant = json!({"kind": "ReferenceGrant", "metadata": {"namespace": "shop", "name": "g"}, "spec": spec});
+    cluster.0.push(grant);
+    assert_eq!(served(&cluster.settle()), CLOSED);
+}
+
+#[test]
+fn extensions_and_plugins_are_refused_with_an_event() {
+    let mut cluster = Cluster::new(&format!(
+        "{EDGE}{ROUTE}        filters: [{{type: ExtensionRef}}]\n"
+    ));
+    assert!(notes(&cluster.settle()).contains("cart Refused: rule 1"));
+    cluster.find("HTTPRoute", "cart")["metadata"]["annotations"] =
+        json!({"konghq.com/plugins": "key"});
+    assert_eq!(served(&cluster.settle()), CLOSED);
+}
+
+#[test]
+fn the_chart_lets_the_controller_read_the_known_groups() {
+    let chart = crate::chart::render("mesh", "", &["gateway.enabled=true".to_owned()]).unwrap();
+    for group in kinds::GROUPS {
+        assert!(chart.contains(&format!("- {group}\n")), "{group}");
+    }
+}
+
+/// An API server with two kinds of policies. One is forbidden. The other is hidden for a minute and fails for another 90 seconds.
+/// Its CRD is deleted later.
+async fn answer(request: Request<Body>, seconds: u64) -> Result<Response<Body>, Infallible> {
+    let (request, _) = request.into_parts();
+    let known = json!({"metadata": {"name": "securitypolicies.gateway.envoyproxy.io", "resourceVersion": "2"}});
+    let page = |items: Value| json!({"metadata": {"resourceVersion": "1"}, "items": items});
+    let failure = |code: u16| {
+        (
+            code,
+            json!({"kind": "Status", "status": "Failure", "code": code}),
+        )
+    };
+    let query = request.uri.query().unwrap_or_default();
+    let is_watch = query.contains("watch=true");
+    let (status, body) = match request.uri.path().rsplit_once('/').unwrap().1 {
+        "customresourcedefinitions" if is_watch => {
+            sleep(Duration::from_secs(20)).await;
+            let change = if seconds < 200 { "MODIFIED" } else { "DELETED" };
+            (200, json!({"type": change, "object": known}))
+        }
+        _ if is_watch => std::future::pending::<(u16, Value)>().await,
+        "customresourcedefinitions" => {
+            assert!(
+                request.headers["accept"]
+                    .to_str()
+                    .unwrap()
+                    .contains("PartialObjectMetadata")
+            );
+            let labels = json!({"gateway.networking.k8s.io/policy": "Direct"});
+            let labelled = json!({"metadata": {"name": "doors.a.example", "labels": labels}});
+            (
+                200,
+                page(json!([known, labelled, {"metadata": {"name": "toys.a.example"}}])),
+            )
+        }
+        "securitypolicies" if seconds < 60 => failure(403),
+        "securitypolicies" if seconds < 150 => failure(500),
+        "securitypolicies" => {
+            let spec = json!({"targetRef": {"kind": "HTTPRoute", "name": "cart"}, "oidc": {}});
+            (
+                200,
+                page(json!([{"metadata": {"namespace": "shop", "name": "p"}, "spec": spec}])),
+            )
+        }
+        "doors" => failure(403),
+        crd => {
+            let (plural, group) = crd.split_once('.').unwrap();
+            let versions = json!([{"name": "v1alpha1", "served": true, "storage": true}]);
+            let spec = json!({"group": group, "names": {"kind": "SecurityPolicy", "plural": plural}, "versions": versions});
+            let status = json!({"conditions": [{"type": "Established", "status": "True"}]});
+            (200, json!({"metadata": {}, "spec": spec, "status": status}))
+        }
+    };
+    let body = Body::from(format!("{body}\n").into_bytes());
+    Ok(Response::builder().status(status).body(body).unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_is_never_open_before_the_policies_are_listed() {
+    let begun = Instant::now();
+    let server =
+        tower::service_fn(move |request: Request<Body>| answer(request, begun.elapsed().as_secs()));
+    let client = kube::Client::new(server, "default");
+    let (_trigger, drain) = clustermesh_process::drain();
+    let (changes, mut queue) = tokio::sync::mpsc::channel(8);
+    tokio::spawn(kinds::follow(client, changes, drain.group()));
+    let mut state = Cluster::new(&format!("{EDGE}{ROUTE}")).state();
+    state.foreign_kinds.is_listed = false;
+    let (mut planner, mut plan) = (Planner::default(), Plan::default());
+    let mut history = Vec::<String>::new();
+    let _ = timeout(Duration::from_secs(300), async {
+        while let Some(change) = queue.recv().await {
+            change(&mut state);
+            planner.follow(&mut state, &mut plan);
+            history.extend(
+                notes(&plan)
+                    .contains("cannot list")
+                    .then(|| "stalled".to_owned()),
+            );
+            history.extend((!plan.manifests.is_empty()).then(|| served(&plan)));
+        }
+    })
+    .await;
+    history.dedup();
+    assert_eq!(history, ["stalled", CLOSED, OPEN]);
+    assert!(notes(&plan).contains("cannot read doors.a.example"));
+    assert_eq!(drain.failure(), None);
+}
