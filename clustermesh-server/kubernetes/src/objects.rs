@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use clustermesh_api::manifest::{
     KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_NODE,
-    KIND_SERVICE, KIND_WORKLOAD, WorkloadManifest,
+    KIND_SERVICE, KIND_WORKLOAD, Manifest, WorkloadManifest,
 };
 use clustermesh_api::v1::ObjectRef;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
@@ -130,6 +130,8 @@ pub struct Objects {
     policies: BTreeMap<Name, NetworkPolicy>,
     /// Custom resources, by the kinds that they have in Kubernetes.
     custom: BTreeMap<Key, DynamicObject>,
+    /// Their manifests. HTTP rules have regular expressions, which each comparison of everything would compile while pods wait.
+    translated: BTreeMap<Key, Result<Manifest, LeftOut>>,
     slices: BTreeMap<Name, Slice>,
     /// Names of a service's slices.
     slices_of: BTreeMap<Name, BTreeSet<String>>,
@@ -349,8 +351,8 @@ impl Objects {
                 let grant = self.egress_grants.get(&key.namespace)?;
                 grant.policy(self.custom.get(key)?)
             }
-            _ => match self.source(key) {
-                Some((kind, object)) => translate::custom(kind, object),
+            _ => match self.translation(key) {
+                Some(manifest) => manifest.clone(),
                 None => self
                     .fabric
                     .output

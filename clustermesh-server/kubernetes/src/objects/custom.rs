@@ -8,6 +8,7 @@ use kube::api::DynamicObject;
 
 use super::{Key, Name, Objects, Seen, name_of};
 use crate::custom;
+use crate::translate::{self, LeftOut};
 
 impl Objects {
     /// Takes what the watch of a custom kind has seen.
@@ -37,12 +38,19 @@ impl Objects {
         if let Some(fields) = object.data.as_object_mut() {
             fields.remove("status");
         }
+        object.metadata.resource_version = None;
         let name = name_of(&object.metadata);
         self.touch(kind.stored_name(), &name);
-        self.custom.insert(Key::new(kind.name, &name), object);
+        let key = Key::new(kind.name, &name);
+        if self.custom.get(&key) != Some(&object) {
+            self.translated
+                .insert(key.clone(), translate::custom(kind, &object));
+            self.custom.insert(key, object);
+        }
     }
 
     fn remove_custom(&mut self, kind: &ApiKind, name: &Name) {
+        self.translated.remove(&Key::new(kind.name, name));
         if self.custom.remove(&Key::new(kind.name, name)).is_some() {
             self.touch(kind.stored_name(), name);
         }
@@ -60,6 +68,12 @@ impl Objects {
     pub(super) fn source(&self, key: &Key) -> Option<(&'static ApiKind, &DynamicObject)> {
         custom::sources(key.kind)
             .find_map(|kind| Some((kind, self.custom.get(&Key::new(kind.name, &key.name()))?)))
+    }
+
+    /// The manifest that is made from that resource.
+    pub(super) fn translation(&self, key: &Key) -> Option<&Result<Manifest, LeftOut>> {
+        let (kind, _) = self.source(key)?;
+        self.translated.get(&Key::new(kind.name, &key.name()))
     }
 
     /// Names the resource of another kind that has the same name, and that the mesh therefore ignores.

@@ -87,8 +87,7 @@ impl Objects {
 
     /// Names the fields of a policy that allow nothing, because the mesh does not enforce them.
     fn unenforced(&self, key: &Key) -> Option<String> {
-        let (kind, object) = self.source(key)?;
-        let policy = translate::custom(kind, object).ok()?;
+        let policy = self.translation(key)?.clone().ok()?;
         let Manifest::CiliumPolicy(policy) = policy else {
             return None;
         };
