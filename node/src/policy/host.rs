@@ -121,9 +121,9 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
     }
 }
 
-/// False while the records are not listed, or may lack policies.
+/// False while the records are not listed, or lack policies or nodes. Rules without those nodes would cut them off.
 fn is_complete(model: &&Model) -> bool {
-    model.is_listed() && !model.is_distrusted()
+    model.is_listed() && (!model.is_distrusted() || model.has_known_policies_and_nodes())
 }
 
 /// True if a store that may lack policies has none for this node. Keeping the present rules is then all that there is to do.

@@ -114,6 +114,13 @@ impl Model {
         self.retained.unchanged(&self.policies.records, own)
     }
 
+    /// Whether a new store has all policies and nodes that this node knew before.
+    #[must_use]
+    pub fn has_known_policies_and_nodes(&self) -> bool {
+        let is_node = |key: &Key| matches!(key, Key::Node(_));
+        self.retained.lacks_no_policy() && !self.absence.keys.iter().any(is_node)
+    }
+
     /// The policies and labels from before the last listing.
     #[must_use]
     pub const fn retained(&self) -> &Retained {

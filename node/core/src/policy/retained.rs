@@ -178,6 +178,10 @@ impl Retained {
         valid
     }
 
+    pub(crate) fn lacks_no_policy(&self) -> bool {
+        self.is_merged && self.policies.is_empty()
+    }
+
     /// The policies that are in force although the store lacks them.
     #[must_use]
     pub const fn policies(&self) -> &BTreeSet<PolicyRef> {

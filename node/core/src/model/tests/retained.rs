@@ -134,3 +134,24 @@ fn a_cidr_group_that_the_new_store_never_names_ends_with_the_grace() {
     model.pass_time(ABSENCE_GRACE_MS);
     assert_eq!(count(&mut model), 1);
 }
+
+#[test]
+fn host_policies_need_a_new_store_with_the_known_policies_and_nodes() {
+    let round = |model: &mut Model| {
+        settle(model);
+        model.retain_policies(&BTreeSet::new());
+        model.has_known_policies_and_nodes()
+    };
+    let known = || vec![admits(0, 1), node("east", "e2", "192.0.2.2", "10.1.2.1")];
+    for lost in 0..2 {
+        let mut model = listed(known(), Tables::default());
+        round(&mut model);
+        model.begin_listing();
+        model.distrust_absence(0);
+        model.apply(known().remove(1 - lost));
+        model.end_listing();
+        assert!(!model.has_known_policies_and_nodes() && !round(&mut model));
+        model.apply(known().remove(lost));
+        assert!(round(&mut model));
+    }
+}
