@@ -219,6 +219,13 @@ rules:
   - apiGroups: [""]
     resources: [namespaces, pods]
     verbs: [get]
+  # Policies decide which of those labels count.
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [list]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -498,14 +505,20 @@ spec:
                   - --pod-cidr=10.244.0.0/16
                   - --port=12379
                   - --replicas=1
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 600
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9962, path: /readyz}
             periodSeconds: 5
+            timeoutSeconds: 10
           livenessProbe:
             httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
-            initialDelaySeconds: 60
-            periodSeconds: 20
-            failureThreshold: 6
+            periodSeconds: 60
+            timeoutSeconds: 10
+            failureThreshold: 10
           resources: {"requests":{"cpu":"100m","memory":"128Mi"}}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}
@@ -594,6 +607,7 @@ spec:
             - --services=all
             - --configure-coredns
             - --update-crds
+            - --ready-socket=/run/clustermesh-controller/ready.sock
             - --clear-network-unavailable
           env:
             - name: NAMESPACE
@@ -603,9 +617,21 @@ spec:
               value: info,kube_client=off
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          # Two controllers may share a node, and so its ports.
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/clustermesh-controller/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 600
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9966, path: /readyz}
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/clustermesh-controller/ready.sock]}
             periodSeconds: 5
+            timeoutSeconds: 10
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/clustermesh-controller/ready.sock]}
+            periodSeconds: 60
+            timeoutSeconds: 10
+            failureThreshold: 10
           resources: {"requests":{"cpu":"50m","memory":"64Mi"}}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-controller}
@@ -751,14 +777,20 @@ spec:
               value: /var/lib/clustermesh/node/node.toml
           securityContext:
             privileged: true
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 600
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 9964, path: /readyz}
             periodSeconds: 5
+            timeoutSeconds: 10
           livenessProbe:
             httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
-            initialDelaySeconds: 60
-            periodSeconds: 20
-            failureThreshold: 6
+            periodSeconds: 60
+            timeoutSeconds: 10
+            failureThreshold: 10
           resources: {"requests":{"cpu":"50m","memory":"64Mi"}}
           volumeMounts:
             - {name: state, mountPath: /var/lib/clustermesh/node}
