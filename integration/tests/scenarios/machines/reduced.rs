@@ -131,7 +131,9 @@ async fn joins_serves_and_leaves(encryption: &'static str) {
     let own = listed[0]["addresses"][0].as_str().unwrap().parse().unwrap();
     let to_machine = SocketAddr::new(own, DB_PORT).to_string();
     let reaches = async |wanted: u64| {
-        let probe = ["probe", "--to", &to_machine, "--attempts", "3"];
+        // The machine may close between a handshake and its answer. Without a timeout that attempt outlasts the whole wait.
+        let limits = ["--attempts", "3", "--timeout-ms", "1000"];
+        let probe = [&["probe", "--to", &to_machine][..], &limits].concat();
         until("the pod reaches the machine, or not", || async {
             Ok((web.traffic(&probe).await?["ok"] == wanted).then_some(()))
         })
