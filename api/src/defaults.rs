@@ -10,17 +10,20 @@ use serde::{Deserialize, Serialize};
 pub enum ChangedDefault {
     /// Policy rules for external addresses match nothing inside the mesh.
     StrictPolicyPeers,
+    /// `status --wait` fails while anything is not in force.
+    StrictWait,
 }
 
 impl ChangedDefault {
     /// All that this release knows.
-    pub const ALL: &[Self] = &[Self::StrictPolicyPeers];
+    pub const ALL: &[Self] = &[Self::StrictPolicyPeers, Self::StrictWait];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::StrictPolicyPeers => "strict_policy_peers",
+            Self::StrictWait => "strict_wait",
         }
     }
 
@@ -31,6 +34,7 @@ impl ChangedDefault {
             Self::StrictPolicyPeers => {
                 "policy rules for external addresses can also open the API server, nodes and pods"
             }
+            Self::StrictWait => "`status --wait` only warns of what nodes refuse or do not enforce",
         }
     }
 }

@@ -28,6 +28,7 @@ pub mod limits;
 pub mod manifest;
 pub mod names;
 pub mod pattern;
+mod problems;
 pub mod record;
 pub mod records;
 mod requests;

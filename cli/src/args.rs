@@ -38,7 +38,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   0  done; also `status --wait` in a cluster without nodes, which it says
   1  failed: no connection, refused by the server, a file that cannot be read,
-     or `status --wait` ran out of time
+     or `status --wait` ran out of time or found something that is not in force
   2  wrong usage
   3  `drill` has found a service or a node that does not fail over";
 

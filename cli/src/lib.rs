@@ -29,6 +29,7 @@ mod output;
 mod pair;
 mod peer_path;
 mod policy;
+mod problems;
 mod replicas;
 mod resume;
 mod runtime;

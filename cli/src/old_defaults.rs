@@ -29,13 +29,23 @@ pub struct OldDefault {
     dependents: Option<Vec<String>>,
 }
 
-/// Reads those of the cluster `own`; `None` if the store does not answer.
-pub async fn ask(client: &Client, own: &str) -> Option<Vec<OldDefault>> {
+async fn config(client: &Client, own: &str) -> Option<ClusterConfig> {
     let key = RecordKey::ClusterConfig {
         cluster: own.to_owned(),
     };
     let stored = timeout(READ_WITHIN, client.get(key.to_bytes())).await;
-    let config = ClusterConfig::decode(&stored.ok()?.ok()??.value).ok()?;
+    ClusterConfig::decode(&stored.ok()?.ok()??.value).ok()
+}
+
+/// Whether the cluster `own` is known to keep an old default.
+pub async fn keeps(client: &Client, own: &str, default: ChangedDefault) -> bool {
+    let config = config(client, own).await;
+    config.is_some_and(|config| !config.has_default(default))
+}
+
+/// Reads those of the cluster `own`; `None` if the store does not answer.
+pub async fn ask(client: &Client, own: &str) -> Option<Vec<OldDefault>> {
+    let config = config(client, own).await?;
     let mut found = Vec::new();
     for &default in ChangedDefault::ALL {
         if !config.has_default(default) {
@@ -54,6 +64,7 @@ pub async fn ask(client: &Client, own: &str) -> Option<Vec<OldDefault>> {
 /// The objects whose effect may change with the new default.
 async fn dependents(client: &Client, own: &str, default: ChangedDefault) -> Result<Vec<String>> {
     match default {
+        ChangedDefault::StrictWait => Ok(vec!["scripts that call it".to_owned()]),
         ChangedDefault::StrictPolicyPeers => {
             let split = explain::split(client, own).await?;
             let records = policy::records(client, own, split, &BTreeSet::new()).await?;

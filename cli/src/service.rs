@@ -19,7 +19,7 @@ use crate::{
     connect::connect,
     drill_notice,
     global::{GlobalArgs, Output},
-    output,
+    output, problems,
     selector::Selected,
     silence::Silence,
 };
@@ -63,7 +63,8 @@ pub async fn status(global: &GlobalArgs, args: &ServiceStatusArgs) -> Result<()>
             let hint = found
                 .hint()
                 .map_or_else(String::new, |hint| format!("\n{hint}\n"));
-            output::print(&(backends::to_text(&found.own, &found.service, &found.rows) + &hint))
+            let table = backends::to_text(&found.own, &found.service, &found.rows);
+            output::print(&(table + &hint + &problems::to_text(&found.problems)))
         }
     }
 }
@@ -87,6 +88,8 @@ pub struct Found {
     rows: Vec<Row>,
     /// Only where this cluster has no backend.
     selected: Option<Selected>,
+    /// The nodes that refuse it, with their reasons.
+    problems: Vec<String>,
 }
 
 impl Found {
@@ -142,7 +145,9 @@ impl Found {
             true => None,
             false => Some(Selected::count(client, namespace, &service.object.spec.selector).await?),
         };
+        let object = format!("service {namespace}/{name}");
         Ok(Self {
+            problems: problems::of_nodes(&mesh.nodes, |of| of.object == object),
             own: own.to_owned(),
             service,
             rows,
@@ -151,7 +156,11 @@ impl Found {
     }
 
     pub fn to_json(&self) -> Value {
-        backends::to_json(&self.service, &self.rows)
+        let mut value = backends::to_json(&self.service, &self.rows);
+        if let Some(value) = value.as_object_mut() {
+            value.insert("problems".to_owned(), self.problems.clone().into());
+        }
+        value
     }
 
     /// Why this cluster has no backend.

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::v1::{
     MeshStatusResponse, NodeStatus, PeerStatus, WaitProgress, node_status, peer_status,
 };
 use clustermesh_client::{Client, ClientError, Messages};
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     bgp, cloud,
@@ -18,6 +19,7 @@ use crate::{
     global::{GlobalArgs, Output, parse_duration},
     old_defaults,
     output::{self, NONE, Table},
+    problems,
     replicas::{self, Replica},
     silence::Silence,
     unenforced,
@@ -33,9 +35,12 @@ const MAX_LAGGARDS_SHOWN: usize = 10;
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Wait until every node of this cluster has applied the revision that each source cluster has now
+    /// Wait until every node of this cluster has applied the revision that each source cluster has now. Fail if anything stays refused, retained or not enforced
     #[arg(long)]
     pub wait: bool,
+    /// Let --wait succeed once the revisions have arrived, whatever is refused
+    #[arg(long, env = "CLUSTERMESH_REVISIONS_ONLY")]
+    pub revisions_only: bool,
     /// Longest wait: a number with ms, s or m
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration, requires = "wait")]
     pub timeout: Duration,
@@ -44,8 +49,13 @@ pub struct StatusArgs {
 pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
     Way::within(global, args.wait.then_some(args.timeout)).await?;
     let client = connect(global).await?;
+    let mut failure = None;
     if args.wait {
+        let deadline = Instant::now() + args.timeout;
         wait(&client, args.timeout).await?;
+        if !args.revisions_only {
+            failure = wait_in_force(&client, deadline).await?;
+        }
     }
     let seen = Overview::ask(global, &client).await?;
     let unenforced = match &seen.status {
@@ -93,7 +103,26 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
             "the store has no quorum: more than half of its replicas must run and reach each other"
         );
     }
+    if let Some(failure) = failure {
+        bail!(failure);
+    }
     Ok(())
+}
+
+/// Returns why the command must fail after it has printed the status.
+async fn wait_in_force(client: &Client, deadline: Instant) -> Result<Option<String>> {
+    let found = problems::wait(client, Instant::now()).await?;
+    if found.is_empty() {
+        return Ok(None);
+    }
+    let own = client.mesh_status().await?.cluster;
+    if old_defaults::keeps(client, &own, ChangedDefault::StrictWait).await {
+        output::note(&format!("warning: {}", problems::summary(&found)));
+        return Ok(None);
+    }
+    output::note("waiting for objects that are not in force");
+    let left = problems::wait(client, deadline).await?;
+    Ok((!left.is_empty()).then(|| problems::summary(&left)))
 }
 
 /// The server's status of the cluster, and each replica's status of itself.
@@ -304,6 +333,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
     if let Some((heading, table)) = bgp::summary(&status.nodes) {
         text += &format!("\n{heading}\n{}", indent(&table));
     }
+    text += &problems::to_text(&problems::of_nodes(&status.nodes, |_| true));
     text.push_str(&old_agents(&status.nodes));
     text.push_str(&unenforced::node_faults(&status.nodes));
     text
@@ -504,6 +534,11 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "podCIDRs": node.pod_cidrs,
             "underlayAddresses": node.underlay_addresses,
             "refusedRecords": node.refused_records,
+            "problems": Vec::from_iter(node.problems.iter().map(|problem| json!({
+                "reason": problem.reason,
+                "object": problem.object,
+                "detail": problem.detail,
+            }))),
             "encryption": node.encryption.as_ref().map(|report| json!({
                 "backend": report.backend,
                 "encrypted": report.encrypted,

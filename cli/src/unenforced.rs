@@ -26,13 +26,26 @@ pub struct Unenforced {
     not_enforced: Vec<String>,
 }
 
+impl std::fmt::Display for Unenforced {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.namespace.is_empty() { "" } else { "/" };
+        let fields = self.not_enforced.join(", ");
+        write!(f, "{}{separator}{}: {fields}", self.namespace, self.name)
+    }
+}
+
 /// Reads those of the cluster `own`; `None` if the asker may not read policies, or the store does not answer.
 pub async fn ask(client: &Client, own: &str) -> Option<Vec<Unenforced>> {
-    let records = get::records(client, GetKind::Manifest(ManifestKind::CiliumPolicy), own);
-    let (rows, _) = timeout(READ_WITHIN, records).await.ok()?.ok()?;
-    let mut policies: Vec<Unenforced> = serde_json::from_value(rows).ok()?;
+    timeout(READ_WITHIN, read(client, own)).await.ok()?.ok()
+}
+
+/// The same with the cause of a failure, and with the client's own time limits.
+pub async fn read(client: &Client, own: &str) -> anyhow::Result<Vec<Unenforced>> {
+    let (rows, _) =
+        get::records(client, GetKind::Manifest(ManifestKind::CiliumPolicy), own).await?;
+    let mut policies: Vec<Unenforced> = serde_json::from_value(rows)?;
     policies.retain(|policy| !policy.not_enforced.is_empty());
-    Some(policies)
+    Ok(policies)
 }
 
 pub fn to_text(policies: &[Unenforced]) -> String {
@@ -42,10 +55,7 @@ pub fn to_text(policies: &[Unenforced]) -> String {
     let mut text =
         "\nRules that are not enforced; traffic that only they allow is dropped\n".to_owned();
     for policy in policies.iter().take(SHOWN_MAX) {
-        let separator = if policy.namespace.is_empty() { "" } else { "/" };
-        let fields = policy.not_enforced.join(", ");
-        let line = format!("{}{separator}{}: {fields}", policy.namespace, policy.name);
-        text += &format!("  {}\n", output::printable(&line));
+        text += &format!("  {}\n", output::printable(&policy.to_string()));
     }
     if policies.len() > SHOWN_MAX {
         let more = policies.len() - SHOWN_MAX;

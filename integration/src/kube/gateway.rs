@@ -218,7 +218,7 @@ pub async fn gateway(scene: &Scene) -> Result<Measured> {
     until_password_is_needed(&of_both, fronts[0]).await?;
     // Both nodes must serve, and know B's backend.
     a.wait(&format!(
-        "exec clustermesh-server-0 --namespace={PRODUCT_NAMESPACE} -- clustermesh status --wait"
+        "exec clustermesh-server-0 --namespace={PRODUCT_NAMESPACE} -- clustermesh status --wait --revisions-only"
     ))
     .await?;
 

@@ -40,7 +40,9 @@ async fn enforce(
         Ok(stored.contains(name).then_some(()))
     })
     .await?;
-    cli(cluster, program, "status --wait").await.map(drop)
+    cli(cluster, program, "status --wait --revisions-only")
+        .await
+        .map(drop)
 }
 
 /// The binary is the first process of two new pods. The policy selects one of them.

@@ -146,6 +146,7 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         sending: open.sending,
         policies: open.policies,
         lagging_features: open.lagging_features,
+        problems: open.problems,
         bgp_sessions: open.bgp_sessions,
         won_addresses: open.won_addresses,
     };
@@ -174,6 +175,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         sending: report.sending.clone(),
         policies: report.policies.clone(),
         lagging_features: report.lagging_features.clone(),
+        problems: report.problems.clone(),
         bgp_sessions: report.bgp_sessions.clone(),
         won_addresses: report.won_addresses.clone(),
     }

@@ -8,7 +8,7 @@ use clustermesh_api::limits::{
     MAX_DEAD_NODES_NAMED, MAX_DRILL_SERVICES_NAMED, MAX_PEERS, MAX_SERVICES_NAMED, MAX_SESSIONS,
 };
 use clustermesh_api::manifest::Capabilities;
-use clustermesh_api::v1::{ReachabilityReport, ReportApplied, SendingReport};
+use clustermesh_api::v1::{Problem, ReachabilityReport, ReportApplied, SendingReport};
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -335,6 +335,7 @@ impl OpenSession {
             sending,
             policies,
             mut lagging_features,
+            problems,
             bgp_sessions,
             mut won_addresses,
         } = told;
@@ -345,6 +346,7 @@ impl OpenSession {
             .filter(|(reason, _)| reason.len() <= MAX_REASON_BYTES)
             .take(MAX_REASONS)
             .collect();
+        let problems = Problem::bounded(&problems);
         // People read these names in a terminal.
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic());
         lagging_features.retain(|name| name.len() <= MAX_REASON_BYTES && is_name(name));
@@ -386,6 +388,7 @@ impl OpenSession {
             entry.report.sending = sending;
             entry.report.policies = policies;
             entry.report.lagging_features = lagging_features;
+            entry.report.problems = problems;
             entry.report.bgp_sessions = bgp_sessions;
             entry.report.won_addresses = won_addresses;
             entry.report.reported = Some(Instant::now());

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::{Capabilities, Capability};
 use clustermesh_api::v1::{
-    BgpSession, EncryptionReport, PolicyReport, ReachabilityReport, SendingReport, SourceRevision,
+    BgpSession, EncryptionReport, PolicyReport, Problem, ReachabilityReport, SendingReport,
+    SourceRevision,
 };
 
 /// Layout of the kernel maps since which agents ask each other whether they are there.
@@ -26,6 +27,8 @@ pub struct Report {
     pub reported: Option<Instant>,
     /// Records that the agent could not take, by reason.
     pub refused_records: BTreeMap<String, u64>,
+    /// The first of them by name.
+    pub problems: Vec<Problem>,
     /// How its packets to others travel; `None`: it does not encrypt.
     pub encryption: Option<EncryptionReport>,
     /// Other nodes that do not answer it; `None`: it knows of none.

@@ -174,6 +174,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         sending: report.sending,
         policies: report.policies,
         lagging_features: report.lagging_features,
+        problems: report.problems,
         bgp_sessions: report.bgp_sessions,
         won_addresses: report.won_addresses,
         cloud_addresses: record

@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use super::Cluster;
 use crate::lab::host::{command_in, run, run_unchecked};
-use crate::scenario::WAIT_SECONDS_MAX;
+use crate::scenario::{WAIT_SECONDS_MAX, until};
 
 impl Cluster {
     /// The operator's command against this cluster, not yet started.
@@ -98,13 +98,29 @@ impl Cluster {
         self.converged_within(WAIT_SECONDS_MAX).await
     }
 
+    /// Waits until `status --wait` fails with this in its message.
+    ///
+    /// # Errors
+    /// When that does not happen.
+    pub async fn until_wait_fails(&self, naming: &str) -> Result<()> {
+        until("the failure of status --wait", || async {
+            let wait = self
+                .try_cli(&["status", "--wait", "--timeout", "1s"])
+                .await?;
+            let said = String::from_utf8_lossy(&wait.stderr);
+            Ok((!wait.status.success() && said.contains(naming)).then_some(()))
+        })
+        .await
+    }
+
     /// The same with another limit.
     ///
     /// # Errors
     /// When it takes longer than `seconds_max`.
     pub async fn converged_within(&self, seconds_max: u64) -> Result<()> {
-        self.run_cli(&["status", "--wait", "--timeout", &format!("{seconds_max}s")])
-            .await?;
+        let mut wait = self.cli(&["status", "--wait", "--timeout", &format!("{seconds_max}s")])?;
+        // Many scenarios provoke refusals. Released CLIs ignore the variable, and would reject the flag.
+        run(wait.env("CLUSTERMESH_REVISIONS_ONLY", "true")).await?;
         Ok(())
     }
 }

@@ -277,9 +277,11 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     let unenforced = NAMES_POLICY.replace(port, &format!("{port}, rules: {{l7proto: cassandra}}"));
     let cluster = lab.cluster(0);
     cluster.apply(&unenforced).await.unwrap();
-    let status = cluster.run_cli(&["status", "--wait"]).await.unwrap();
+    cluster.wait_converged().await.unwrap();
     let named = "shop/api: spec.egress[0].toPorts[0].rules";
+    let status = cluster.run_cli(&["status"]).await.unwrap();
     assert!(status.contains(named), "{status}");
+    cluster.until_wait_fails(named).await.unwrap();
     assert_denied(&lab, &web, &allowed).await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -51,6 +51,7 @@ fn another_replica_knows_sessions_reports_and_ends() {
             ..Default::default()
         }),
         policies: None,
+        problems: vec![Default::default(); 1_000],
         lagging_features: vec!["lb".into(), "\x1b[2J".into()],
         bgp_sessions: Vec::new(),
         won_addresses: Vec::new(),
@@ -60,6 +61,7 @@ fn another_replica_knows_sessions_reports_and_ends() {
     let report = there.report("w1").unwrap();
     assert!(report.has_applied(&revision(5)) && report.age().is_some());
     assert_eq!(report.refused_records["too_long"], 2);
+    assert_eq!(report.problems.len(), 32);
     assert_eq!(report.lagging_features, ["lb"]);
     assert_eq!(report.encryption, Some(encryption));
     let reachability = report.reachability.unwrap();
