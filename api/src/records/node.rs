@@ -157,6 +157,9 @@ pub struct NodeExtension {
     /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub virtual_addresses: Vec<IpAddr>,
+    /// The networks in which its own policies believe the further addresses of other nodes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub node_networks: Vec<Cidr>,
     /// It enforces host policies, so other nodes apply them to the pods that they masquerade.
     #[serde(skip_serializing_if = "is_default")]
     pub host_firewall: bool,

@@ -7,6 +7,7 @@ use clustermesh_api::address::{Cidr, parse_address, parse_cidr};
 use clustermesh_api::keys::{Kind, READINESS_PREFIX};
 use clustermesh_api::limits::{
     MAX_EGRESS_FAULT_CHARACTERS, MAX_EGRESS_FAULTS, MAX_LABELS_PER_OBJECT,
+    MAX_OTHER_ADDRESSES_PER_NODE,
 };
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::records::{
@@ -133,6 +134,12 @@ pub fn plan_hello_from(
             extension.other_addresses = checked(&hello.other_addresses);
             extension.virtual_addresses = checked(&hello.virtual_addresses);
             extension.host_firewall = hello.host_firewall;
+            let believed = hello
+                .node_networks
+                .iter()
+                .take(MAX_OTHER_ADDRESSES_PER_NODE);
+            let believed = believed.filter_map(|text| parse_cidr(text).ok());
+            extension.node_networks = believed.map(Cidr).collect();
             let networks = settings.pod_networks_of(hello).iter();
             extension.pod_networks = networks.copied().map(Cidr).collect();
             extension.srv6_block = super::srv6::accepted_block(settings, &hello.srv6_block);
