@@ -17,7 +17,7 @@ use clustermesh_api::records::{
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
 use ipnetwork::IpNetwork;
 
-use super::underlay::{accepted, is_for_tunnels_only, is_unusable, others};
+use super::underlay::{accepted, is_for_tunnels_only, is_unusable, others, predecessor};
 use super::wireguard::check_keys;
 use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
@@ -75,7 +75,11 @@ pub fn plan_hello_from(
         &hello.underlay_addresses,
         MAX_UNDERLAY_ADDRESSES,
     )?;
-    let underlay = accepted(reader, settings, hello, underlay, seen)?;
+    let mut draft = Draft::new(reader);
+    if let Some(gone) = predecessor(reader, settings, node, &underlay, seen) {
+        remove_node(&mut draft, settings, &gone)?;
+    }
+    let underlay = accepted(&draft, settings, hello, underlay, seen)?;
     check_texts(&object, hello)?;
     let wireguard = wireguard(&object, hello)?;
     let held = hello
@@ -90,7 +94,6 @@ pub fn plan_hello_from(
         })
         .collect::<Result<Vec<_>, _>>()?;
 
-    let mut draft = Draft::new(reader);
     let cidrs = assign_pod_cidrs(&mut draft, settings, node, &held)?;
     // A chained node cannot use any other block.
     let is_granted = |cidr: &IpNetwork| cidrs.iter().any(|granted| granted == *cidr);
@@ -153,7 +156,7 @@ pub fn plan_hello_from(
             extension.wireguard = Some(Box::new(keys.more));
         }
     }
-    check_keys(reader, &record, machine.is_some())?;
+    check_keys(&draft, &record, machine.is_some())?;
     draft.put(key, record.encode());
     Ok(Plan {
         txn: draft.into_txn(),

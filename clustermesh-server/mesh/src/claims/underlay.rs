@@ -10,6 +10,7 @@ use clustermesh_api::records::{AddressType, Node};
 use clustermesh_api::v1::Hello;
 
 use super::ClaimError;
+use super::node::is_stale;
 use crate::enrolment::member;
 use crate::keys;
 use crate::reader::Reader;
@@ -85,6 +86,25 @@ pub(super) fn accepted(
     }
 }
 
+/// The node whose address the network has given to `node`, as after autoscaling. Its session has expired, and the server sees the
+/// new one come from that address. A VM replaces nobody, because it may be behind a node's NAT, and it has an expiry of its own.
+pub(super) fn predecessor(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    node: &str,
+    named: &[IpAddr],
+    seen: Option<IpAddr>,
+) -> Option<String> {
+    let seen = seen?.to_canonical();
+    let Err(ClaimError::UnderlayTaken { holder, .. }) =
+        check_underlay(reader, settings, node, &[seen])
+    else {
+        return None;
+    };
+    let are_nodes = member(reader, node).is_none() && member(reader, &holder).is_none();
+    (are_nodes && named.contains(&seen) && is_stale(reader, &holder)).then_some(holder)
+}
+
 /// The further addresses for a node's record. Those that could not be its underlay addresses are left out.
 pub(super) fn others(
     reader: &dyn Reader,
@@ -151,10 +171,11 @@ fn check_underlay(
 mod tests {
     use std::collections::BTreeMap;
 
+    use clustermesh_api::records::SessionState;
     use clustermesh_api::v1::refused::Reason;
 
     use super::*;
-    use crate::claims::plan_hello_from;
+    use crate::claims::{plan_hello_from, plan_session};
     use crate::enrolment::{Redemption, TokenRecord, plan_create_token, plan_redeem};
     use crate::test_support::{Lab, commit, hello};
 
@@ -235,6 +256,33 @@ mod tests {
         let tunnel = ["240.1.2.3"];
         assert_eq!(says(&mut lab, &tunnel, BALANCER), own(&tunnel, true));
         assert!(says(&mut lab, &[OWN], BALANCER).is_err());
+    }
+
+    #[test]
+    fn a_node_that_connects_from_the_address_of_a_stale_one_replaces_it() {
+        let mut lab = lab();
+        lab.node("old", OWN);
+        let asks = |lab: &Lab, name: &str, seen: &str| {
+            plan_hello_from(
+                &lab.reader,
+                &lab.settings,
+                &hello(name, OWN),
+                seen.parse().ok(),
+            )
+        };
+        for state in [SessionState::Connected, SessionState::Stale] {
+            assert!(asks(&lab, "new", OWN).is_err());
+            let plan = plan_session(&lab.reader, "old", state, "run", 5, 0);
+            commit(&mut lab.reader, plan);
+        }
+        assert!(asks(&lab, "new", OTHERS).is_err() && asks(&lab, "db-1", OWN).is_err());
+        lab.node("new", OWN);
+        assert!(
+            lab.reader
+                .get(&keys::node(&lab.settings.name, "old"))
+                .is_none()
+        );
+        assert!(asks(&lab, "old", OWN).is_err());
     }
 
     #[test]
