@@ -12,6 +12,7 @@ mod list;
 mod namespace;
 mod nftables;
 mod offloads;
+mod packets;
 mod rate;
 mod raw;
 mod route;
@@ -46,6 +47,7 @@ pub use link::{
 pub use namespace::{id as namespace_id, inside, open as open_namespace};
 pub use nftables::{commit, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
+pub use packets::{Headers, Logged, PacketLog, PacketQueue, Queued};
 pub use rate::{Rate, limit_rate, limited_devices};
 pub use route::{
     ChosenRoute, DefaultRoute, Route, Table, Tunnel, add_neighbour, default_devices, default_route,

@@ -25,6 +25,18 @@ pub fn open(protocol: isize) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Puts the header in front of a request.
+pub fn request(kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<u8>> {
+    let length = u32::try_from(HEADER_BYTES + body.len()).map_err(io::Error::other)?;
+    let mut request = length.to_ne_bytes().to_vec();
+    request.extend(kind.to_ne_bytes());
+    request.extend((REQUEST | flags).to_ne_bytes());
+    // Sequence number and port.
+    request.extend([0; 8]);
+    request.extend(body);
+    Ok(request)
+}
+
 /// Sends a request, and gives `note` the body of each message of the answer.
 pub fn ask(
     socket: &Socket,
@@ -33,14 +45,7 @@ pub fn ask(
     body: &[u8],
     mut note: impl FnMut(&[u8]),
 ) -> io::Result<()> {
-    let length = u32::try_from(HEADER_BYTES + body.len()).map_err(io::Error::other)?;
-    let mut request = length.to_ne_bytes().to_vec();
-    request.extend(kind.to_ne_bytes());
-    request.extend((REQUEST | flags).to_ne_bytes());
-    // Sequence number and port.
-    request.extend([0; 8]);
-    request.extend(body);
-    socket.send(&request, 0)?;
+    socket.send(&request(kind, flags, body)?, 0)?;
     let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
     loop {
         datagram.clear();

@@ -225,6 +225,46 @@ pub fn tproxy() -> Expression {
     new("tproxy", numbers([(1, 0), (3, REG_1)]))
 }
 
+/// `NUM`, `FLAGS` (1 is `bypass`).
+pub fn queue(number: u16) -> Expression {
+    new(
+        "queue",
+        Attributes::new()
+            .bytes(1, &number.to_be_bytes())
+            .bytes(3, &[0, 1]),
+    )
+}
+
+/// The same by iptables' target. `NAME`, `REV`, `INFO` with an `xt_NFQ_info_v3`.
+pub fn xt_queue(number: u16) -> Expression {
+    let info = [number, 1, 1, 0].map(u16::to_ne_bytes).concat();
+    new(
+        "target",
+        numbers([(2, 3)]).string(1, "NFQUEUE").bytes(3, &info),
+    )
+}
+
+/// `TYPE` (1 is a TCP reset).
+pub fn reject() -> Expression {
+    new("reject", numbers([(1, 1)]))
+}
+
+/// `GROUP`, `PREFIX`.
+pub fn log(group: u16, prefix: &str) -> Expression {
+    new(
+        "log",
+        Attributes::new()
+            .bytes(1, &group.to_be_bytes())
+            .string(2, prefix),
+    )
+}
+
+/// `BURST`, `RATE`, `UNIT` in seconds.
+pub fn limit(per_second: u32) -> Expression {
+    let rate = numbers([(3, per_second)]).bytes(1, &u64::from(per_second).to_be_bytes());
+    new("limit", rate.bytes(2, &1_u64.to_be_bytes()))
+}
+
 /// `DREG`, `MODULUS`, `TYPE` (1 is random).
 pub fn numgen(modulus: u32) -> Expression {
     new("numgen", numbers([(1, REG_1), (2, modulus), (3, 1)]))

@@ -380,6 +380,27 @@ impl Rule {
             .then(op::tproxy())
     }
 
+    /// `queue flags bypass to NUMBER`
+    pub fn queue(self, number: u16) -> Self {
+        self.then(op::queue(number))
+    }
+
+    /// The same for kernels that have `xt_NFQUEUE` and no `nft_queue`.
+    pub fn xt_queue(self, number: u16) -> Self {
+        self.then(op::xt_queue(number))
+    }
+
+    /// `reject with tcp reset`
+    pub fn reset(self) -> Self {
+        self.protocols(&[Protocol::Tcp]).then(op::reject())
+    }
+
+    /// `limit rate RATE/second burst RATE packets log prefix PREFIX group GROUP`
+    pub fn log(self, per_second: u32, prefix: &str, group: u16) -> Self {
+        self.then(op::limit(per_second))
+            .then(op::log(group, prefix))
+    }
+
     /// `ether saddr set ADDRESS`
     pub fn set_ether_source(self, address: [u8; 6]) -> Self {
         const ARPHRD_ETHER: u16 = 1;
