@@ -2,9 +2,9 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
-    CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_POLICY, CONFIG_WORLD, DropReason, ENDPOINT_HOST,
-    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IdentitySplit,
-    NODE_CLEAR_REFUSED, NODE_DIRECT, NODE_INDEX_LOCAL, NodeConfig, NodeValue,
+    CONFIG_BALANCE, CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_POLICY, CONFIG_WORLD, DropReason,
+    ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
+    IdentitySplit, NODE_CLEAR_REFUSED, NODE_DIRECT, NODE_INDEX_LOCAL, NodeConfig, NodeValue,
     RESERVED_IDENTITY_MAX, TRANSLATED_MARK_BIT, TrafficPath, WireTraffic,
 };
 
@@ -169,7 +169,7 @@ fn to_stack(frame: Frame, wire: Wire) -> Action {
         Action::of_stage(ingress_host(frame.skb))
     } else {
         cleartext::count_opened(frame);
-        Action::PASS
+        Action::of_stage(ingress_opened(frame.skb))
     };
     if evaluated == Action::REDIRECTED && (action == Action::PASS || action.is_sent()) {
         return Action::of_stage(ingress_proxied(frame.skb));
@@ -181,6 +181,16 @@ fn to_stack(frame: Frame, wire: Wire) -> Action {
 #[inline(never)]
 extern "C" fn ingress_proxied(skb: *mut __sk_buff) -> u32 {
     stage(|config, seen| to_machine(Frame { skb }, config, seen))
+}
+
+/// NodePorts get the packets of pods at `cm_host`, however those have come.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ingress_opened(skb: *mut __sk_buff) -> u32 {
+    stage(|config, seen| match config.flags & CONFIG_BALANCE {
+        0 => Ok(Action::PASS),
+        _ => from_routed_pod(Frame { skb }, config, seen),
+    })
 }
 
 /// With direct routing, pods reach a machine's underlay address outside the tunnel. Its policies apply there, too.
@@ -247,6 +257,13 @@ fn to_stack_in_clear(
         frame.set_mark(frame.mark() & !TRANSLATED_MARK_BIT);
         return Ok(Action::PASS);
     }
+    from_routed_pod(frame, config, seen)
+}
+
+/// Gives the host a directly routed packet of a pod by the device that its routes to pods have.
+#[inline(always)]
+fn from_routed_pod(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action, DropReason> {
+    let outer = &seen.outer;
     let is_routed = config.flags & CONFIG_DIRECT != 0;
     if is_routed
         && let Some(source) = ipcache(&outer.source)
