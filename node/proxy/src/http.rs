@@ -1,5 +1,6 @@
 //! HTTP/1.1 and HTTP/2 on both sides of the proxy.
 
+mod dial;
 mod idle;
 mod lease;
 mod linger;
@@ -20,9 +21,9 @@ use http::{HeaderValue, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 
+pub(crate) use dial::{HalfOpen, dial};
 pub use idle::Watched;
-pub(crate) use pool::dial;
-pub use pool::expire_idle;
+pub use pool::{Dedicated, expire_idle};
 pub(crate) use replay::Replay;
 pub use server::{Ending, serve};
 pub(crate) use tls::PROVIDER;

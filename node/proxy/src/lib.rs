@@ -5,6 +5,8 @@
 
 mod gateway;
 pub mod handover;
+mod handshake;
+mod health;
 mod hello;
 pub mod http;
 pub mod limits;

@@ -7,9 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use anyhow::Context as _;
-use clustermesh_ebpf_abi::{MTLS_PORT, PROXY_MTLS_EGRESS_MARK};
+use clustermesh_ebpf_abi::{
+    MTLS_PORT, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, PROXY_ROUTED_MARK_BIT,
+};
 use clustermesh_netlink::{self as netlink, VethPair};
-use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority};
+use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority, tcp};
 use clustermesh_proxy_core::feed::{DEVICE, Device};
 use rtnetlink::Handle;
 use socket2::{Domain, Socket, Type};
@@ -20,6 +22,11 @@ use crate::namespace::Namespace;
 const INNER: &str = "pods";
 /// The kernel lowers this to `somaxconn`.
 const BACKLOG: i32 = 4_096;
+
+/// The netfilter queue in which SYNs wait.
+pub const SYN_QUEUE: u16 = 0;
+/// A SYN that leaves the queue with this mark gets a reset. No mark of the eBPF programs has this bit.
+pub const REFUSED_MARK: u32 = 1 << 9;
 
 const SETTINGS: [(&str, &str); 4] = [
     // An accepted socket gets the mark of its SYN, which has the client's identity.
@@ -86,15 +93,57 @@ async fn set_up(handle: &Handle, name: &str, device: Device) -> anyhow::Result<n
 pub async fn intercept(namespace: &Namespace) -> anyhow::Result<()> {
     let marked = Rule::new().mark(PROXY_MTLS_EGRESS_MARK, &[PROXY_MTLS_EGRESS_MARK]);
     let chain = Chain::filter("mtls", Hook::Prerouting, priority::MANGLE);
+    add_table(
+        namespace,
+        "clustermesh_proxy",
+        vec![chain.with([marked.tproxy(MTLS_PORT)])],
+    )
+    .await
+    .context("cannot intercept connections for mTLS; the kernel needs the module nft_tproxy")
+}
+
+/// Leads SYNs into [`SYN_QUEUE`], unless the proxy itself is their server.
+pub async fn queue_syns(namespace: &Namespace) -> anyhow::Result<()> {
+    let write = |queue: Rule| {
+        let hold = Chain::filter("hold", Hook::Prerouting, priority::RAW).with([
+            Rule::new()
+                .not_tcp_flags(tcp::SYN | tcp::ACK, tcp::SYN)
+                .accept(),
+            Rule::new()
+                .mark(PROXY_ROUTED_MARK_BIT, &[PROXY_ROUTED_MARK_BIT])
+                .accept(),
+            Rule::new()
+                .mark(PROXY_MTLS_EGRESS_MARK, &[PROXY_MTLS_MARK_BIT])
+                .accept(),
+            queue,
+        ]);
+        let refuse = Chain::filter("refuse", Hook::Input, priority::FILTER)
+            .with([Rule::new().mark(u32::MAX, &[REFUSED_MARK]).reset()]);
+        add_table(namespace, "clustermesh_syns", vec![hold, refuse])
+    };
+    let syns = Rule::new().tcp_flags(tcp::SYN, tcp::SYN);
+    if write(syns.clone().queue(SYN_QUEUE)).await.is_ok() {
+        return Ok(());
+    }
+    write(syns.xt_queue(SYN_QUEUE)).await
+}
+
+/// An earlier proxy's table stays, because the kernel drops all queued packets when a chain goes. So other rules need another name.
+async fn add_table(
+    namespace: &Namespace,
+    name: &'static str,
+    chains: Vec<Chain>,
+) -> anyhow::Result<()> {
+    let id = TableId::inet(name);
+    if namespace.enter(|| netlink::has_table(id).map_err(io::Error::other))? {
+        return Ok(());
+    }
     let batch = Batch::replace(&Table {
-        id: TableId::inet("clustermesh_proxy"),
+        id,
         sets: Vec::new(),
-        chains: vec![chain.with([marked.tproxy(MTLS_PORT)])],
+        chains,
     });
-    let written = netlink::inside(namespace.0.try_clone()?, move || netlink::commit(batch));
-    written
-        .await
-        .context("cannot intercept connections for mTLS; the kernel needs the module nft_tproxy")
+    Ok(netlink::inside(namespace.0.try_clone()?, move || netlink::commit(batch)).await?)
 }
 
 /// Listens on one port of all addresses, of both families.

@@ -16,7 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_ebpf_abi::{PROXY_EGRESS_MARK_BIT, PROXY_MTLS_MARK_BIT, identity_of_proxy_mark};
+use clustermesh_ebpf_abi::PROXY_MTLS_MARK_BIT;
 use clustermesh_process::feed::Change;
 use clustermesh_proxy_core::feed::{Event, Item};
 use clustermesh_proxy_core::mtls::{self, Refusal, Report, SOURCE, Workload};
@@ -24,15 +24,16 @@ use clustermesh_proxy_core::policy::Connection;
 use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::Context;
+use crate::handshake::Unprepared;
 use crate::http::{Protocol, Upstream, Watched, dial};
 use crate::namespace::Namespace;
 use tls::{Bundle, Bundles, Credential, Peer};
 
-pub use client::expire_idle;
+pub use client::{Opened, expire_idle};
 pub use tls::read_svid;
 
 /// The kernel gets a new pod before the proxy has its SVID. A connection waits so long for that, and for its peer's ID.
@@ -50,6 +51,10 @@ const STREAM_ERRORS_MAX: usize = 1 << 16;
 /// Only probes find a side that is gone. They also keep the conntrack entries of a half-closed connection.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(15);
+/// A connection that fails later than this has met silence. Its client has retransmitted, and may have another backend.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
+/// The header by which the server's proxy tells a closed port from a drop (RFC 9209).
+const PORT_CLOSED: (&str, &str) = ("proxy-status", "clustermesh; error=connection_refused");
 
 /// The entries of mTLS. Clones share them.
 #[derive(Clone, Default)]
@@ -113,11 +118,34 @@ impl Mtls {
         self.0.borrow().is_on
     }
 
+    /// Reaches the server of a connection whose SYN is held.
+    pub(crate) async fn prepare(
+        &self,
+        connection: Connection,
+        context: &Context,
+        namespace: &Namespace,
+    ) -> Result<Opened, Unprepared> {
+        let call = Call {
+            mtls: self,
+            connection,
+            context,
+            namespace: Some(namespace),
+        };
+        let began = Instant::now();
+        call.reach().await.map_err(|refusal| match refusal {
+            Refusal::Unreachable | Refusal::Tunnel if began.elapsed() >= SILENT_AFTER => {
+                Unprepared::Silent
+            }
+            _ => Unprepared::Refused,
+        })
+    }
+
     /// Serves a tunnel, or a connection that must go into one. Returns any other.
     pub async fn take(
         &self,
         io: Watched,
         source: SocketAddr,
+        opened: Option<Box<Opened>>,
         context: &Context,
         namespace: &Namespace,
     ) -> Option<Watched> {
@@ -128,18 +156,13 @@ impl Mtls {
         let local = io.socket().local_addr().ok()?;
         let call = Call {
             mtls: self,
-            connection: Connection {
-                source,
-                destination: SocketAddr::new(local.ip().to_canonical(), local.port()),
-                is_egress: mark & PROXY_EGRESS_MARK_BIT != 0,
-                identity: identity_of_proxy_mark(mark),
-            },
+            connection: Connection::marked(source, local, mark),
             context,
             namespace: Some(namespace),
         };
         // Boxed, so that connections under HTTP rules do not have their size.
         if call.connection.is_egress {
-            Box::pin(call.send(io)).await;
+            Box::pin(call.send(io, opened)).await;
         } else {
             Box::pin(call.receive(io)).await;
         }
@@ -243,6 +266,7 @@ impl Call<'_> {
             namespace: self.namespace.cloned(),
             protocol: Protocol::H2c,
             tls: None,
+            dedicated: None,
         };
         dial(&upstream).await
     }

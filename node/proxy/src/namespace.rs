@@ -1,11 +1,15 @@
 //! Network namespaces in which the proxy opens sockets. A socket stays in its namespace, whichever thread uses it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{Hash, Hasher};
 use std::io;
+use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use anyhow::Context as _;
 use nix::sched::{CloneFlags, setns, unshare};
 use tracing::error;
 
@@ -24,6 +28,25 @@ impl Namespace {
         let _back = Return::here()?;
         unshare(CloneFlags::CLONE_NEWNET)?;
         Ok(Self(Arc::new(File::open(OF_THIS_THREAD)?.into())))
+    }
+
+    /// That of the pod behind this interface. Equal namespaces share pooled connections.
+    pub(crate) fn of_pod(ifindex: u32, path: &str, address: IpAddr) -> anyhow::Result<Self> {
+        /// Only connections hold a namespace, so it does not outlive its pod for long.
+        static OPEN: Mutex<BTreeMap<u32, Weak<OwnedFd>>> = Mutex::new(BTreeMap::new());
+        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = open.get(&ifindex).and_then(Weak::upgrade) {
+            return Ok(Self(known));
+        }
+        let namespace = Self(Arc::new(clustermesh_netlink::open_namespace(Path::new(
+            path,
+        ))?));
+        // A path below /proc may be that of another process by now.
+        let bound = namespace.enter(|| UdpSocket::bind((address, 0)));
+        bound.with_context(|| format!("cannot use {address} in {path}"))?;
+        open.retain(|_, of| of.strong_count() > 0);
+        open.insert(ifindex, Arc::downgrade(&namespace.0));
+        Ok(namespace)
     }
 
     /// Runs `work` with this thread in the namespace.

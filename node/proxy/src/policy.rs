@@ -1,30 +1,36 @@
 //! Enforces HTTP rules, Kafka rules and `serverNames` on the connections that the eBPF programs redirect.
 
 mod kafka;
+mod resolver;
 pub(crate) mod server_name;
 mod visibility;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clustermesh_ebpf_abi::{MTLS_PORT, PROXY_EGRESS_MARK_BIT, identity_of_proxy_mark};
+use clustermesh_ebpf_abi::MTLS_PORT;
 use clustermesh_process::LastFault;
 use clustermesh_process::feed::Entries;
-use clustermesh_proxy_core::feed::{Device, Event, Item};
+use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Device, Event, Item, RESOLVER_SOCKET_NAME};
 use clustermesh_proxy_core::head;
 use clustermesh_proxy_core::policy::{Connection, Rules};
 use http::{Request, Response, StatusCode, Version};
 use socket2::SockRef;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 use crate::gateway::ServiceRoutes;
 use crate::handover::Ports;
-use crate::http::{Body, ForwardError, Protocol, Upstream, Watched, answer, forward, serve};
+use crate::handshake::{Handshakes, Prepared};
+use crate::http::{
+    Body, Dedicated, ForwardError, HalfOpen, Protocol, Upstream, Watched, answer, forward, serve,
+};
 use crate::limits::Limits;
 use crate::mtls::Mtls;
 use crate::namespace::Namespace;
@@ -56,10 +62,30 @@ pub struct Enforcer {
     intercepting: Option<Namespace>,
     listeners: Ports,
     fault: LastFault,
+    handshakes: Handshakes,
+    holding: Duty,
+    holding_fault: LastFault,
+    resolver: Duty,
+    resolver_socket: PathBuf,
+}
+
+/// A task that the owner of the listeners runs for the namespace.
+#[derive(Default)]
+struct Duty(Option<Namespace>, JoinSet<()>);
+
+impl Duty {
+    fn is_running(&mut self, namespace: &Namespace) -> bool {
+        self.1.try_join_next();
+        self.0.as_ref() == Some(namespace) && !self.1.is_empty()
+    }
+
+    fn start(namespace: &Namespace, task: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(Some(namespace.clone()), JoinSet::from_iter([task]))
+    }
 }
 
 impl Enforcer {
-    pub fn new(context: Context, routes: ServiceRoutes, mtls: Mtls) -> Self {
+    pub fn new(context: Context, routes: ServiceRoutes, mtls: Mtls, run_dir: &Path) -> Self {
         Self {
             routes,
             mtls,
@@ -71,6 +97,11 @@ impl Enforcer {
             ports: BTreeSet::new(),
             workloads: watch::Sender::default(),
             fault: LastFault::default(),
+            handshakes: Handshakes::default(),
+            holding: Duty::default(),
+            holding_fault: LastFault::default(),
+            resolver: Duty::default(),
+            resolver_socket: run_dir.join(DIRECTORY_NAME).join(RESOLVER_SOCKET_NAME),
         }
     }
 
@@ -138,13 +169,41 @@ impl Enforcer {
         }
         if self.mtls.is_on() && self.intercepting.as_ref() != Some(&namespace) {
             link::intercept(&namespace).await?;
-            self.intercepting = Some(namespace);
+            self.intercepting = Some(namespace.clone());
+        }
+        if self.context.sockets.is_owner() {
+            match self.hold_syns(&namespace).await {
+                Ok(()) => _ = self.holding_fault.clear(),
+                Err(error) if self.holding_fault.raise(&error) => warn!(
+                    error = format!("{error:#}"),
+                    "cannot hold SYNs, so connections through the proxy do not fail over; retrying"
+                ),
+                Err(_) => {}
+            }
+            if self.mtls.is_on() && !self.resolver.is_running(&namespace) {
+                let task = resolver::serve(&self.resolver_socket, namespace.clone());
+                self.resolver =
+                    Duty::start(&namespace, task.context("cannot listen for the resolver")?);
+            }
         }
         ensure!(
             self.ports.len() <= PORTS_MAX,
             "L7 rules name more than {PORTS_MAX} ports on this node; name fewer"
         );
         outcome
+    }
+
+    async fn hold_syns(&mut self, namespace: &Namespace) -> anyhow::Result<()> {
+        if !self.holding.is_running(namespace) {
+            link::queue_syns(namespace).await?;
+            let task = self.handshakes.clone().hold(
+                namespace.clone(),
+                self.context.clone(),
+                self.mtls.clone(),
+            );
+            self.holding = Duty::start(namespace, task.context("cannot bind the netfilter queue")?);
+        }
+        Ok(())
     }
 
     /// The shared namespace. Its owner creates and repairs it.
@@ -170,15 +229,22 @@ impl Enforcer {
             let (context, namespace) = (self.context.clone(), namespace.clone());
             let (rules, workloads) = (self.rules.subscribe(), self.workloads.subscribe());
             let (routes, mtls) = (self.routes.clone(), self.mtls.clone());
-            Ok(context.workers.clone().accept(socket, move |io, client| {
+            let handshakes = self.handshakes.clone();
+            let workers = context.workers.clone().after(handshakes.clone());
+            Ok(workers.accept(socket, move |io: Watched, client| {
+                let (server, opened) = match handshakes.take(io.socket(), client) {
+                    Some(Prepared::Direct(server)) => (Some(server), None),
+                    Some(Prepared::Tunnelled(opened)) => (None, Some(opened)),
+                    None => (None, None),
+                };
                 let (context, routes) = (context.clone(), routes.clone());
                 let (rules, workloads) = (rules.clone(), workloads.clone());
                 let (namespace, mtls) = (namespace.clone(), mtls.clone());
                 async move {
-                    if let Some(io) = mtls.take(io, client, &context, &namespace).await
+                    if let Some(io) = mtls.take(io, client, opened, &context, &namespace).await
                         && let Some(io) = routes.take(io, client, &context).await
                     {
-                        connection(io, client, context, rules, workloads, namespace).await;
+                        connection(io, client, server, context, rules, workloads, namespace).await;
                     }
                 }
             }))
@@ -201,6 +267,7 @@ struct Client {
 async fn connection(
     io: Watched,
     source: SocketAddr,
+    server: Option<HalfOpen>,
     context: Context,
     mut rules: watch::Receiver<Arc<Rules>>,
     workloads: watch::Receiver<Workloads>,
@@ -210,18 +277,11 @@ async fn connection(
         Ok(connection) => connection,
         Err(error) => return debug!(%error, %source, "cannot read a connection's destination"),
     };
+    let dedicated = Dedicated::new(server);
     let upstreams = [Protocol::Http1, Protocol::H2c].map(|protocol| Upstream {
-        address: connection.destination,
-        source: Some(source.ip()),
-        // It also keeps the pools apart: a connection for the server's rules has skipped them.
-        mark: if connection.is_egress {
-            PROXY_EGRESS_MARK_BIT
-        } else {
-            0
-        },
-        namespace: Some(namespace.clone()),
         protocol,
-        tls: None,
+        dedicated: Some(dedicated.clone()),
+        ..Upstream::transparent(&connection, &namespace)
     });
     if visibility::is_observed(io.socket()) {
         // Such pods have no entry in `workloads`, so each has a share of its own.
@@ -318,12 +378,7 @@ async fn connection(
 fn redirected(io: &Watched, source: SocketAddr) -> io::Result<Connection> {
     let local = io.socket().local_addr()?;
     let mark = SockRef::from(io.socket()).mark()?;
-    Ok(Connection {
-        source,
-        is_egress: mark & PROXY_EGRESS_MARK_BIT != 0,
-        identity: identity_of_proxy_mark(mark),
-        destination: SocketAddr::new(local.ip().to_canonical(), local.port()),
-    })
+    Ok(Connection::marked(source, local, mark))
 }
 
 impl Client {

@@ -1,7 +1,7 @@
 //! The command line of `clustermesh-proxy`, and its main loop.
 
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,7 +29,7 @@ use crate::mtls::Mtls;
 use crate::policy::Enforcer;
 use crate::telemetry::{Events, Fault};
 use crate::workers::Workers;
-use crate::{Context, service};
+use crate::{Context, health, service};
 
 /// Time that open requests get without a successor. New connections fail meanwhile, so it is short.
 const ALONE_DRAIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -175,7 +175,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     // Changes are applied during the drain too, because open connections must follow the rules.
     tokio::select! {
-        () = apply_changes(context.clone(), gateways, changed, unready) => {
+        () = apply_changes(context.clone(), gateways, changed, unready, &arguments.run_dir) => {
             anyhow::bail!("the task that follows the agent has ended; this is a bug, please report it")
         }
         ended = life => ended,
@@ -221,6 +221,7 @@ async fn apply_changes(
     mut gateways: Gateways,
     mut changes: mpsc::Receiver<(Change<Item>, oneshot::Sender<()>)>,
     unready: ReadyToken,
+    run_dir: &Path,
 ) {
     let (mut unready, mut is_configured, mut pause) = (Some(unready), false, REPAIR_EVERY);
     let sockets = context.sockets.clone();
@@ -228,7 +229,7 @@ async fn apply_changes(
     let events = context.events.clone();
     let routes = ServiceRoutes::default();
     let mtls = Mtls::default();
-    let mut enforcer = Enforcer::new(context, routes.clone(), mtls.clone());
+    let mut enforcer = Enforcer::new(context, routes.clone(), mtls.clone(), run_dir);
     loop {
         let change = tokio::select! {
             change = changes.recv() => match change {
@@ -240,6 +241,7 @@ async fn apply_changes(
         };
         if let Some((change, _)) = &change {
             events.apply(change);
+            health::apply(change, &events);
             gateways.apply(change);
             routes.apply(change);
             mtls.apply(change);

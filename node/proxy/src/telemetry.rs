@@ -38,6 +38,10 @@ pub enum Fault {
     Malformed,
     /// No connection to a backend.
     BackendUnreachable,
+    /// A SYN was accepted before its server had answered, because too many were waiting.
+    HeldSynLimit,
+    /// The node of a backend has died while a request waited.
+    NodeLost,
     /// No response from a backend.
     BackendFailed,
     /// The proxy has sent a request again, or to another backend.
@@ -90,6 +94,8 @@ const REASONS: &[&str] = &[
     "idle",
     "malformed",
     "backend_unreachable",
+    "held_syn_limit",
+    "node_lost",
     "backend_failed",
     "retried",
     "retry_limit",

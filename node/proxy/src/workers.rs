@@ -13,6 +13,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
 use tracing::debug;
 
+use crate::handshake::Handshakes;
 use crate::http::{self, Watched};
 use crate::mtls;
 use crate::telemetry::Fault;
@@ -23,6 +24,7 @@ pub struct Workers {
     runtimes: Arc<[Handle]>,
     turn: Arc<AtomicUsize>,
     permits: Permits,
+    handshakes: Option<Handshakes>,
 }
 
 impl Workers {
@@ -43,6 +45,7 @@ impl Workers {
             runtimes: (0..threads.get()).map(start).collect::<io::Result<_>>()?,
             turn: Arc::default(),
             permits,
+            handshakes: None,
         })
     }
 
@@ -53,7 +56,13 @@ impl Workers {
         self
     }
 
-    fn next(&self) -> &Handle {
+    /// The same threads. Each serves the clients for which it has connected.
+    pub(crate) fn after(mut self, handshakes: Handshakes) -> Self {
+        self.handshakes = Some(handshakes);
+        self
+    }
+
+    pub(crate) fn next(&self) -> &Handle {
         &self.runtimes[self.turn.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]
     }
 
@@ -81,10 +90,15 @@ impl Workers {
         loop {
             let (stream, client, slot) = listener.accept().await;
             let client = SocketAddr::new(client.ip().to_canonical(), client.port());
+            let worker = self
+                .handshakes
+                .as_ref()
+                .and_then(|all| all.worker(&stream, client));
+            let worker = worker.as_ref().unwrap_or_else(|| self.next());
             // The worker must register the socket with its own event loop.
             let stream = stream.set_nodelay(true).and_then(|()| stream.into_std());
             let connection = connection.clone();
-            self.next().spawn(async move {
+            worker.spawn(async move {
                 match stream.and_then(TcpStream::from_std) {
                     Ok(stream) => {
                         let served = connection(Watched::new(stream, slot), client);

@@ -16,11 +16,17 @@ pub const DIRECTORY_NAME: &str = "proxy";
 /// A file in that directory. It is locked while a proxy runs.
 pub const LOCK_NAME: &str = "owner.lock";
 
+/// A socket in that directory, by which the resolver connects for a pod.
+pub const RESOLVER_SOCKET_NAME: &str = "resolver.sock";
+
 /// The host's end of the veth pair into the proxy's network namespace.
 pub const DEVICE: &str = "cm_proxy";
 
 /// The key of [`Item::Telemetry`].
 pub const TELEMETRY_KEY: &str = "telemetry";
+
+/// The key of the entry that has [`Telemetry::health`].
+pub const HEALTH_KEY: &str = "health/paths";
 
 /// One entry of the proxy's configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ pub mod feed;
 pub mod framing;
 pub mod grpc;
 pub mod head;
+pub mod health;
 pub mod kafka;
 pub mod keep_alive;
 pub mod mtls;

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::{CiliumHttpRule, CiliumKafkaRule, CiliumName};
 use clustermesh_api::pattern::Pattern;
-use clustermesh_ebpf_abi::{IDENTITY_ANY, IDENTITY_WORLD, all_of_cluster};
+use clustermesh_ebpf_abi::{
+    IDENTITY_ANY, IDENTITY_WORLD, PROXY_EGRESS_MARK_BIT, all_of_cluster, identity_of_proxy_mark,
+};
 use http::{HeaderName, Method, Request};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -204,6 +206,17 @@ pub fn normal_server_name(name: &str) -> String {
 }
 
 impl Connection {
+    /// By the mark that the eBPF programs have given its SYN.
+    #[must_use]
+    pub const fn marked(source: SocketAddr, destination: SocketAddr, mark: u32) -> Self {
+        Self {
+            source,
+            destination: SocketAddr::new(destination.ip().to_canonical(), destination.port()),
+            is_egress: mark & PROXY_EGRESS_MARK_BIT != 0,
+            identity: identity_of_proxy_mark(mark),
+        }
+    }
+
     /// The address of the pod whose rules have redirected it, and that of the other side.
     #[must_use]
     pub fn pod_and_peer(&self) -> (IpAddr, IpAddr) {

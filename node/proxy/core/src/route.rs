@@ -34,7 +34,7 @@ use crate::head;
 use crate::service_routes::Frontend;
 pub use chosen::Chosen;
 use index::{Index, host_key, host_keys};
-pub use policy::{DeniedBackend, GatewayPolicy, POLICY_PREFIX};
+pub use policy::{DeniedBackend, GatewayPolicy, POLICY_PREFIX, Sender};
 pub use retry::{Ended, Retries};
 pub use rule::{Destination, Plan, Rule};
 pub use services::ServiceCall;

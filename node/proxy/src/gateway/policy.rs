@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 
 use clustermesh_api::manifest::Protocol;
 use clustermesh_proxy_core::feed::{DeniedConnection, Event};
+use clustermesh_proxy_core::route::{GatewayPolicy, Sender};
 use http::{Response, StatusCode};
 
 use crate::http::{Body, answer};
+use crate::namespace::Namespace;
 use crate::telemetry::{Events, Fault};
 
 /// Marks the response to a denied request, for its flow.
@@ -31,4 +33,17 @@ pub(super) fn report(events: &Events, ends: [SocketAddr; 2], transport: Protocol
         destination,
         is_udp: transport == Protocol::Udp,
     }));
+}
+
+/// The namespace of the gateway's identity pod; `None` if it connects from the host.
+pub(super) fn identity_pod(policy: Option<&GatewayPolicy>) -> anyhow::Result<Option<Namespace>> {
+    match policy.map(|_| &Sender::Ingress) {
+        None | Some(Sender::Ingress) => Ok(None),
+        Some(Sender::Pod {
+            ifindex,
+            netns,
+            address,
+        }) => Namespace::of_pod(*ifindex, netns, *address).map(Some),
+        Some(Sender::Missing) => anyhow::bail!("this node has no identity pod of the gateway"),
+    }
 }

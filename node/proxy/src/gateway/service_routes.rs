@@ -4,10 +4,8 @@
 //! identity, and meet its policies. A pod that is its own backend needs no SNAT.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::OwnedFd;
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::net::SocketAddr;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -39,32 +37,7 @@ pub struct ServiceRoutes {
     /// Apart from that of gateways, so that no pod can make them eject a backend.
     state: Shared,
     /// By the mark of their connections.
-    pods: watch::Sender<HashMap<u32, Arc<Pod>>>,
-}
-
-struct Pod {
-    client: Client,
-    /// Only connections hold it, so it does not outlive the pod for long. Equal namespaces share pooled connections.
-    namespace: Mutex<Weak<OwnedFd>>,
-}
-
-impl Pod {
-    fn namespace(&self, address: IpAddr) -> anyhow::Result<Namespace> {
-        let mut held = self
-            .namespace
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(open) = held.upgrade() {
-            return Ok(Namespace(open));
-        }
-        let path = Path::new(&self.client.netns);
-        let namespace = Namespace(Arc::new(clustermesh_netlink::open_namespace(path)?));
-        // A path below /proc may be that of another process by now.
-        let bound = namespace.enter(|| UdpSocket::bind((address, 0)));
-        bound.with_context(|| format!("cannot use {address} in {}", path.display()))?;
-        *held = Arc::downgrade(&namespace.0);
-        Ok(namespace)
-    }
+    pods: watch::Sender<HashMap<u32, Arc<Client>>>,
 }
 
 impl ServiceRoutes {
@@ -86,7 +59,7 @@ impl ServiceRoutes {
         }
         drop(state);
         if are_pods_new {
-            self.pods.send_modify(|pods| update(pods, change));
+            self.pods.send_replace(pods(change));
         }
     }
 
@@ -114,7 +87,7 @@ impl ServiceRoutes {
 
     async fn serve(&self, io: Watched, client: SocketAddr, mark: u32, context: &Context) {
         let pod = self.pod(mark).await;
-        let workload = pod.as_ref().map_or(0, |pod| pod.client.identity);
+        let workload = pod.as_ref().map_or(0, |pod| pod.identity);
         let workload = format!("{SOURCE}/{workload}");
         let admitted = context.limits.connection(io, &workload, &context.ending);
         let Some(io) = admitted.await else { return };
@@ -124,7 +97,7 @@ impl ServiceRoutes {
             Ok((connection, pod)) => {
                 let call = Arc::new(ServiceCall {
                     frontend: frontend_key(connection.local),
-                    namespace: pod.client.namespace.clone(),
+                    namespace: pod.namespace.clone(),
                 });
                 let connection = Arc::new(connection);
                 let handle = move |mut request: Request<Body>| {
@@ -149,7 +122,7 @@ impl ServiceRoutes {
         }
     }
 
-    async fn pod(&self, mark: u32) -> Option<Arc<Pod>> {
+    async fn pod(&self, mark: u32) -> Option<Arc<Client>> {
         let mut pods = self.pods.subscribe();
         let known = timeout(POD_WITHIN, pods.wait_for(|pods| pods.contains_key(&mark)));
         known.await.ok()?.ok()?.get(&mark).cloned()
@@ -159,7 +132,7 @@ impl ServiceRoutes {
         &self,
         io: &Watched,
         client: SocketAddr,
-        pod: &Pod,
+        pod: &Client,
         context: &Context,
     ) -> anyhow::Result<Connection> {
         let local = io.socket().local_addr()?;
@@ -178,27 +151,19 @@ impl ServiceRoutes {
                 limits: context.limits.clone(),
                 source: None,
                 mark: PROXY_ROUTED_MARK_BIT,
-                namespace: Some(pod.namespace(client.ip())?),
+                namespace: Some(Namespace::of_pod(pod.ifindex, &pod.netns, client.ip())?),
             },
         })
     }
 }
 
-/// Pods that stay as they were keep their open namespaces.
-fn update(pods: &mut HashMap<u32, Arc<Pod>>, change: &Change<Item>) {
-    let mut before = std::mem::take(pods);
-    for entry in change.entries.values() {
-        let Item::Client(client) = &entry.value else {
-            continue;
-        };
-        let mark = routed_mark(client.ifindex);
-        let known = before.remove(&mark).filter(|pod| pod.client == *client);
-        let new = || {
-            Arc::new(Pod {
-                client: client.clone(),
-                namespace: Mutex::default(),
-            })
-        };
-        pods.insert(mark, known.unwrap_or_else(new));
-    }
+fn pods(change: &Change<Item>) -> HashMap<u32, Arc<Client>> {
+    let pods = change
+        .entries
+        .values()
+        .filter_map(|entry| match &entry.value {
+            Item::Client(pod) => Some((routed_mark(pod.ifindex), Arc::new(pod.clone()))),
+            _ => None,
+        });
+    pods.collect()
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clustermesh_api::manifest::Protocol;
 use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_proxy_core::balance::token;
-use clustermesh_proxy_core::route::udp_key;
+use clustermesh_proxy_core::route::{GatewayPolicy, Sender, udp_key};
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
@@ -54,6 +54,7 @@ struct Flow {
     backend: SocketAddr,
     socket: Arc<UdpSocket>,
     checked: Instant,
+    sender: Option<Sender>,
     replies: AbortHandle,
     _permit: Permit,
 }
@@ -166,10 +167,15 @@ impl Relay {
         let key = udp_key(&to.backends);
         let balancer = state.router.balancer(&key).cloned().unwrap_or_default();
         drop(state);
+        let sender = rules
+            .as_ref()
+            .map(|_| Sender::Ingress)
+            .filter(|of| *of != Sender::Ingress);
         let stays = |flow: &Flow| {
-            balancer
-                .with(|all| all.of_token(token(&key, flow.backend)))
-                .is_some_and(allows)
+            flow.sender == sender
+                && balancer
+                    .with(|all| all.of_token(token(&key, flow.backend)))
+                    .is_some_and(allows)
         };
         if let Some(mut flow) = known.filter(stays) {
             flow.checked = Instant::now();
@@ -189,7 +195,7 @@ impl Relay {
         let permit =
             permit.map_err(|_| refusal(Fault::FlowLimit, "the node has too many flows"))?;
         let socket = self
-            .connect(backend)
+            .connect(backend, rules.as_deref())
             .inspect_err(|_| Fault::BackendUnreachable.count());
         let socket = Arc::new(socket.map_err(io::Error::other)?);
         let replies = tokio::spawn(pass_replies(socket.clone(), self.listener.clone(), ends));
@@ -197,18 +203,23 @@ impl Relay {
             backend,
             socket,
             checked: Instant::now(),
+            sender,
             replies: replies.abort_handle(),
             _permit: permit,
         })
     }
 
-    fn connect(&self, backend: SocketAddr) -> io::Result<UdpSocket> {
-        let socket = Socket::new(
-            Domain::for_address(backend),
-            Type::DGRAM.nonblocking(),
-            None,
-        )?;
-        if self.mark != 0 {
+    fn connect(&self, backend: SocketAddr, rules: Option<&GatewayPolicy>) -> io::Result<UdpSocket> {
+        let open = || {
+            Socket::new(
+                Domain::for_address(backend),
+                Type::DGRAM.nonblocking(),
+                None,
+            )
+        };
+        let pod = policy::identity_pod(rules).map_err(io::Error::other)?;
+        let socket = pod.as_ref().map_or_else(open, |pod| pod.enter(open))?;
+        if self.mark != 0 && pod.is_none() {
             socket.set_mark(self.mark)?;
         }
         socket.connect(&backend.into())?;

@@ -9,6 +9,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -16,16 +17,23 @@ use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::time::{Instant, sleep};
 
+use super::pool::{Pooled, Unused};
 use super::{Body, ForwardError, HEAD_BYTES_MAX, Replay, Upstream, pool};
+use crate::health;
 use crate::telemetry::Fault;
 
 /// Limit of a connection's concurrent requests, unless the backend has a lower one. Further ones get another connection.
 const STREAMS_MAX: u32 = 100;
 /// Limit of a response's bytes that wait for a slow client. It also limits the response to so much for each round trip.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// Limit of a body that is kept until the response, in case the backend leaves the request unprocessed.
-pub(super) const KEPT_BYTES_MAX: usize = 512 << 10;
+/// Limit of a body that is kept until the response, in case the backend leaves the request unprocessed. A backend takes no more of
+/// such a body than its first window, and than the path holds until its GOAWAY has arrived.
+pub(super) const KEPT_BYTES_MAX: usize = 32 << 20;
+/// A client's concurrent requests wait so long for its new connection and that one's SETTINGS, before they open their own.
+const SHARED_WITHIN: Duration = Duration::from_millis(250);
+const SHARED_POLLED_EVERY: Duration = Duration::from_millis(1);
 /// Limit of the connections to one backend on which such a request is sent.
 const TRIES_MAX: usize = 3;
 
@@ -34,10 +42,23 @@ pub(super) struct Connection {
     sender: http2::SendRequest<Body>,
     /// Reads the backend's limit of streams, which may change at any time. It is 0 once the connection has ended.
     backend_limit: Arc<dyn Fn() -> usize + Send + Sync>,
+    epoch: u64,
+    opened: Instant,
+}
+
+impl Pooled for Connection {
+    fn list(unused: &mut Unused) -> &mut Vec<(Self, Instant)> {
+        &mut unused.http2
+    }
+
+    fn is_usable(&self, upstream: &Upstream) -> bool {
+        self.has_room(0) && !upstream.is_outdated(self.epoch)
+    }
 }
 
 impl Connection {
     async fn open(upstream: &Upstream) -> Result<Self, ForwardError> {
+        let epoch = health::epoch();
         let io = TokioIo::new(pool::connect(upstream).await?);
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
@@ -62,6 +83,8 @@ impl Connection {
         Ok(Self {
             sender,
             backend_limit: Arc::new(limit),
+            epoch,
+            opened: Instant::now(),
         })
     }
 
@@ -85,7 +108,7 @@ struct Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         if !*self.is_retired.get_mut() {
-            pool::put(&pool::HTTP2, &self.upstream, self.connection.clone());
+            pool::put(&self.upstream, self.connection.clone());
         }
     }
 }
@@ -109,25 +132,48 @@ impl Stream {
 
 /// The leases of one client connection, as an extension of its requests. A request without it has a connection to itself.
 #[derive(Clone, Default)]
-pub(super) struct Leases(Arc<Mutex<Vec<Weak<Lease>>>>);
+pub(super) struct Leases(Arc<Mutex<Held>>);
+
+#[derive(Default)]
+struct Held {
+    leases: Vec<Weak<Lease>>,
+    connecting: Vec<Weak<Upstream>>,
+}
 
 impl Leases {
     fn with_room(&self, upstream: &Upstream) -> Option<Arc<Lease>> {
         lock(&self.0)
+            .leases
             .iter()
             .filter_map(Weak::upgrade)
             .find(|lease| {
                 lease.upstream == *upstream
+                    && !upstream.is_outdated(lease.connection.epoch)
                     && !lease.is_retired.load(Ordering::Relaxed)
                     && lease.connection.has_room(Arc::strong_count(lease) - 1)
             })
     }
 
-    fn add(&self, lease: &Arc<Lease>) {
-        let mut leases = lock(&self.0);
-        leases.retain(|of| of.strong_count() > 0);
-        leases.push(Arc::downgrade(lease));
+    /// Whether a connection to the upstream will soon have room.
+    fn is_opening(&self, upstream: &Upstream) -> bool {
+        let held = lock(&self.0);
+        let awaits_settings =
+            |of: &Connection| (of.backend_limit)() == 1 && of.opened.elapsed() < SHARED_WITHIN;
+        held.connecting
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|of| *of == *upstream)
+            || held
+                .leases
+                .iter()
+                .filter_map(Weak::upgrade)
+                .any(|of| of.upstream == *upstream && awaits_settings(&of.connection))
     }
+}
+
+fn add<T>(list: &mut Vec<Weak<T>>, new: &Arc<T>) {
+    list.retain(|of| of.strong_count() > 0);
+    list.push(Arc::downgrade(new));
 }
 
 async fn lease(
@@ -137,15 +183,31 @@ async fn lease(
 ) -> Result<Arc<Lease>, ForwardError> {
     let mut unused = None;
     if may_reuse {
-        if let Some(lease) = own.and_then(|own| own.with_room(upstream)) {
-            return Ok(lease);
+        let began = Instant::now();
+        loop {
+            if let Some(lease) = own.and_then(|own| own.with_room(upstream)) {
+                return Ok(lease);
+            }
+            unused = pool::take(upstream, |_: &Connection| true);
+            if unused.is_some()
+                || began.elapsed() >= SHARED_WITHIN
+                || !own.is_some_and(|own| own.is_opening(upstream))
+            {
+                break;
+            }
+            Box::pin(sleep(SHARED_POLLED_EVERY)).await;
         }
-        unused = pool::take(&pool::HTTP2, upstream, |of| of.has_room(0));
     }
     let connection = match unused {
         Some(connection) => connection,
-        // Boxed, because this rare step would make the future of every request large.
-        None => Box::pin(Connection::open(upstream)).await?,
+        None => {
+            let connecting = Arc::new(upstream.clone());
+            if let Some(own) = own {
+                add(&mut lock(&own.0).connecting, &connecting);
+            }
+            // Boxed, because this rare step would make the future of every request large.
+            Box::pin(Connection::open(&connecting)).await?
+        }
     };
     let lease = Arc::new(Lease {
         connection,
@@ -153,7 +215,7 @@ async fn lease(
         is_retired: AtomicBool::new(false),
     });
     if let Some(own) = own {
-        own.add(&lease);
+        add(&mut lock(&own.0).leases, &lease);
     }
     Ok(lease)
 }
@@ -183,7 +245,8 @@ pub(super) async fn send(
         let is_unsent = failure.take_message().is_some();
         let error = failure.into_error();
         // hyper cancels a request that waits for its stream to open. At most its head has left.
-        let was_waiting = error.is_canceled() && (has_body || head.method.is_idempotent());
+        let was_waiting =
+            error.is_canceled() && (replay.is_unread() || head.method.is_idempotent());
         if !(is_unsent || was_waiting || is_unprocessed(&error)) {
             return Err(error.into());
         }

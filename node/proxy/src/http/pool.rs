@@ -2,9 +2,9 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::io;
-use std::net::SocketAddr;
-use std::thread::LocalKey;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_proxy_core::keep_alive;
@@ -12,32 +12,98 @@ use http::{Request, Response};
 use hyper::body::Body as _;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use nix::sys::socket::{setsockopt, sockopt};
-use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::Instant;
 
 use super::wire::Wire;
-use super::{Body, ForwardError, HEAD_BYTES_MAX, Upstream, lease, streamed};
+use super::{Body, ForwardError, HEAD_BYTES_MAX, HalfOpen, Upstream, dial, lease, streamed};
+use crate::health;
 use crate::telemetry::Fault;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// An unused connection is closed after one to two such periods.
 const UNUSED_PERIOD: Duration = Duration::from_secs(15);
 /// Limit of one thread's unused connections to one upstream.
-const UNUSED_MAX: usize = 128;
+const UNUSED_MAX: usize = 1_024;
+/// The same for one redirected client.
+const DEDICATED_MAX: usize = 2;
+/// Limit of the headers of an HTTP/1 response.
+const HEADERS_MAX: usize = 256;
 /// Limit of the upstreams to which one thread keeps connections. Others get a connection for each request.
 const UPSTREAMS_MAX: usize = 4096;
 
-/// Unused connections, with the time of their last use; the newest is last.
-type Pool<T> = RefCell<HashMap<Upstream, Vec<(T, Instant)>>>;
+/// Connections with the time of their last use; the newest is last.
+type List<T> = Vec<(T, Instant)>;
+
+/// The unused connections to one upstream.
+#[derive(Default)]
+pub(super) struct Unused {
+    prepared: Option<HalfOpen>,
+    http1: List<Http1>,
+    pub http2: List<lease::Connection>,
+}
 
 thread_local! {
-    static HTTP1: Pool<Http1> = RefCell::default();
-    pub(super) static HTTP2: Pool<lease::Connection> = RefCell::default();
+    static POOL: RefCell<HashMap<Upstream, Unused>> = RefCell::default();
+}
+
+/// The connections of one redirected client connection, which end with it. So each new one meets the present policies and egress
+/// gateways. Only clones are equal.
+#[derive(Clone)]
+pub struct Dedicated(Arc<Mutex<Unused>>);
+
+impl Dedicated {
+    pub(crate) fn new(prepared: Option<HalfOpen>) -> Self {
+        Self(Arc::new(Mutex::new(Unused {
+            prepared,
+            ..Unused::default()
+        })))
+    }
+
+    pub(super) fn take_prepared(&self) -> Option<HalfOpen> {
+        self.lock().prepared.take()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Unused> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Dedicated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Dedicated")
+    }
+}
+
+impl PartialEq for Dedicated {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Dedicated {}
+
+impl Hash for Dedicated {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        Arc::as_ptr(&self.0).hash(state);
+    }
+}
+
+pub(super) trait Pooled: Sized {
+    fn list(unused: &mut Unused) -> &mut List<Self>;
+    fn is_usable(&self, upstream: &Upstream) -> bool;
+}
+
+impl Pooled for Http1 {
+    fn list(unused: &mut Unused) -> &mut List<Self> {
+        &mut unused.http1
+    }
+
+    fn is_usable(&self, upstream: &Upstream) -> bool {
+        self.sender.is_ready() && !upstream.is_outdated(self.epoch)
+    }
 }
 
 struct Http1 {
+    epoch: u64,
     sender: http1::SendRequest<Body>,
     /// The time of the last response's head. The backend's timer may start then, however slowly the client reads.
     answered: Instant,
@@ -54,47 +120,55 @@ impl Http1 {
 pub async fn expire_idle() {
     loop {
         tokio::time::sleep(UNUSED_PERIOD).await;
-        HTTP1.with(expire);
-        HTTP2.with(expire);
+        POOL.with_borrow_mut(|pool| {
+            pool.retain(|_, unused| expire(&mut unused.http1) + expire(&mut unused.http2) > 0)
+        });
     }
 }
 
-fn expire<T>(pool: &Pool<T>) {
-    pool.borrow_mut().retain(|_, unused| {
-        unused.retain(|(_, used)| used.elapsed() < UNUSED_PERIOD);
-        !unused.is_empty()
-    });
+/// Returns how many are left.
+fn expire<T>(list: &mut List<T>) -> usize {
+    list.retain(|(_, used)| used.elapsed() < UNUSED_PERIOD);
+    list.len()
 }
 
-/// Takes the newest usable connection, and closes newer ones.
-pub(super) fn take<T: 'static>(
-    pool: &'static LocalKey<Pool<T>>,
-    upstream: &Upstream,
-    is_usable: impl Fn(&T) -> bool,
-) -> Option<T> {
-    pool.with_borrow_mut(|pool| {
-        let unused = pool.get_mut(upstream)?;
-        std::iter::from_fn(|| unused.pop())
-            .map(|of| of.0)
-            .find(is_usable)
-    })
+/// Takes the newest usable connection if it `fits`, and closes newer ones.
+pub(super) fn take<T: Pooled>(upstream: &Upstream, fits: impl Fn(&T) -> bool) -> Option<T> {
+    let newest = |unused: &mut Unused| {
+        let list = T::list(unused);
+        // No timer visits dedicated ones, and a NAT on the path may have forgotten them.
+        while list
+            .pop_if(|of| of.1.elapsed() > 2 * UNUSED_PERIOD || !of.0.is_usable(upstream))
+            .is_some()
+        {}
+        // A server may take one connection at a time, so a client's own one must not stay open beside the next.
+        let newest = list.pop_if(|of| upstream.dedicated.is_some() || fits(&of.0));
+        newest.map(|of| of.0).filter(&fits)
+    };
+    match &upstream.dedicated {
+        Some(own) => newest(&mut own.lock()),
+        None => POOL.with_borrow_mut(|pool| newest(pool.get_mut(upstream)?)),
+    }
 }
 
-pub(super) fn put<T: 'static>(
-    pool: &'static LocalKey<Pool<T>>,
-    upstream: &Upstream,
-    connection: T,
-) {
+pub(super) fn put<T: Pooled>(upstream: &Upstream, connection: T) {
+    let add = |unused: &mut Unused, most: usize| {
+        let list = T::list(unused);
+        if list.len() >= most {
+            list.remove(0);
+        }
+        list.push((connection, Instant::now()));
+    };
+    if let Some(own) = &upstream.dedicated {
+        return add(&mut own.lock(), DEDICATED_MAX);
+    }
     // A lease may be dropped while its thread ends.
-    let _ = pool.try_with(|pool| {
+    let _ = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
-        let entry = (connection, Instant::now());
         if let Some(unused) = pool.get_mut(upstream) {
-            if unused.len() < UNUSED_MAX {
-                unused.push(entry);
-            }
+            add(unused, UNUSED_MAX);
         } else if pool.len() < UPSTREAMS_MAX {
-            pool.insert(upstream.clone(), vec![entry]);
+            add(pool.entry(upstream.clone()).or_default(), UNUSED_MAX);
         }
     });
 }
@@ -106,9 +180,8 @@ pub(super) async fn send_http1(
 ) -> Result<Response<Body>, ForwardError> {
     let mut may_repeat = request.method().is_idempotent() && request.body().is_end_stream();
     loop {
-        let is_usable =
-            move |of: &Http1| of.sender.is_ready() && (may_repeat || !of.may_be_closing());
-        let unused = take(&HTTP1, upstream, is_usable);
+        let epoch = health::epoch();
+        let unused = take(upstream, |of: &Http1| may_repeat || !of.may_be_closing());
         let is_reused = unused.is_some();
         let (head, body) = request.into_parts();
         let is_at_risk = may_repeat && unused.as_ref().is_some_and(Http1::may_be_closing);
@@ -124,6 +197,7 @@ pub(super) async fn send_http1(
         let mut failure = match sent {
             Ok(response) => {
                 let connection = Http1 {
+                    epoch,
                     sender,
                     answered: Instant::now(),
                     safe_for: keep_alive::safe_for(response.headers()),
@@ -137,7 +211,7 @@ pub(super) async fn send_http1(
         request = match (unsent, copy) {
             // The backend had closed a pooled connection before anything was written. Each turn uses one of them up.
             (Some(unsent), _) if is_reused => unsent,
-            (_, Some(head)) if !error.is_parse() => {
+            (_, Some(head)) if is_closed(&error) => {
                 Fault::Retried.count();
                 may_repeat = false;
                 Request::from_parts(head, Body::default())
@@ -147,15 +221,23 @@ pub(super) async fn send_http1(
     }
 }
 
+/// Whether the backend has closed or reset the connection.
+fn is_closed(error: &hyper::Error) -> bool {
+    let cause = std::error::Error::source(error);
+    error.is_incomplete_message()
+        || error.is_canceled()
+        || cause.is_some_and(|of| of.is::<std::io::Error>())
+}
+
 /// An HTTP/1 connection is free when both bodies have ended.
 fn put_when_ready(upstream: &Upstream, mut connection: Http1) {
     if connection.sender.is_ready() {
-        return put(&HTTP1, upstream, connection);
+        return put(upstream, connection);
     }
     let upstream = upstream.clone();
     tokio::spawn(async move {
         if connection.sender.ready().await.is_ok() {
-            put(&HTTP1, &upstream, connection);
+            put(&upstream, connection);
         }
     });
 }
@@ -163,7 +245,9 @@ fn put_when_ready(upstream: &Upstream, mut connection: Http1) {
 async fn open_http1(upstream: &Upstream) -> Result<http1::SendRequest<Body>, ForwardError> {
     let io = TokioIo::new(connect(upstream).await?);
     let mut builder = http1::Builder::new();
-    builder.max_buf_size(HEAD_BYTES_MAX as usize);
+    builder
+        .max_buf_size(HEAD_BYTES_MAX as usize)
+        .max_headers(HEADERS_MAX);
     let (sender, connection) = builder.handshake(io).await?;
     // Its error reaches its request.
     tokio::spawn(connection.with_upgrades());
@@ -171,37 +255,13 @@ async fn open_http1(upstream: &Upstream) -> Result<http1::SendRequest<Body>, For
 }
 
 pub(super) async fn connect(upstream: &Upstream) -> Result<Wire, ForwardError> {
-    let io = dial(upstream).await?;
+    // A client may send its first request after the server has given up waiting.
+    let io = match upstream.take_prepared().filter(HalfOpen::is_quiet) {
+        Some(prepared) => prepared.complete()?,
+        None => dial(upstream).await?,
+    };
     Ok(match &upstream.tls {
         Some(tls) => Wire::new(Box::pin(tls.connect(io, upstream, Some(upstream.protocol))).await?),
         None => Wire::new(io),
     })
-}
-
-/// Opens a connection that is not pooled.
-pub(crate) async fn dial(upstream: &Upstream) -> io::Result<TcpStream> {
-    let open = || {
-        Socket::new(
-            Domain::for_address(upstream.address),
-            Type::STREAM.nonblocking(),
-            None,
-        )
-    };
-    let socket = match &upstream.namespace {
-        Some(namespace) => namespace.enter(open)?,
-        None => open()?,
-    };
-    socket.set_tcp_nodelay(true)?;
-    if upstream.mark != 0 {
-        socket.set_mark(upstream.mark)?;
-    }
-    if let Some(source) = upstream.source {
-        // The kernel has one flag for both families.
-        socket.set_ip_transparent_v4(true)?;
-        // The port is then chosen for the whole 4-tuple, so each backend has the full range.
-        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-        socket.bind(&SocketAddr::new(source, 0).into())?;
-    }
-    let stream = TcpSocket::from_std_stream(socket.into()).connect(upstream.address);
-    tokio::time::timeout(CONNECT_WITHIN, stream).await?
 }

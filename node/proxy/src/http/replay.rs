@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -14,6 +15,37 @@ use tokio::time::{Instant, sleep};
 
 use super::Body;
 
+/// Limit of all copies together. Large ones grow only while half of it is free, so uploads leave room for calls.
+const ALL_KEPT_BYTES_MAX: usize = 128 << 20;
+const LARGE_BYTES: usize = 512 << 10;
+static ALL_KEPT_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// A copy that counts against [`ALL_KEPT_BYTES_MAX`].
+#[derive(Default)]
+struct Kept(Vec<u8>);
+
+impl Kept {
+    /// `None` beyond a limit.
+    fn with(mut self, data: &[u8], bytes_max: usize) -> Option<Self> {
+        let bytes = self.0.len() + data.len();
+        let all_max = ALL_KEPT_BYTES_MAX >> u8::from(bytes > LARGE_BYTES);
+        if bytes > bytes_max || ALL_KEPT_BYTES.load(Ordering::Relaxed) + data.len() > all_max {
+            return None;
+        }
+        ALL_KEPT_BYTES.fetch_add(data.len(), Ordering::Relaxed);
+        self.0.extend_from_slice(data);
+        Some(self)
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        if !self.0.is_empty() {
+            ALL_KEPT_BYTES.fetch_sub(self.0.len(), Ordering::Relaxed);
+        }
+    }
+}
+
 /// `None` for a request without a body.
 pub(crate) struct Replay(Option<Arc<Mutex<Source>>>);
 
@@ -21,13 +53,15 @@ struct Source {
     body: Body,
     length: Option<u64>,
     /// All that was read, or `None` beyond the limit. It is a copy, because a slice would hold a whole read buffer.
-    kept: Option<Vec<u8>>,
+    kept: Option<Kept>,
     kept_bytes_max: usize,
     trailers: Option<HeaderMap>,
     has_ended: bool,
     has_failed: bool,
     /// Only the newest reader may read.
     newest: u32,
+    /// Nobody has polled that one.
+    is_unread: bool,
     /// The newest reader, while it waits for the client.
     waiting: Option<Waker>,
     last_read: Instant,
@@ -44,12 +78,13 @@ impl Replay {
             Arc::new(Mutex::new(Source {
                 length: body.size_hint().exact(),
                 body,
-                kept: Some(Vec::new()),
+                kept: Some(Kept::default()),
                 kept_bytes_max,
                 trailers: None,
                 has_ended: false,
                 has_failed: false,
                 newest: 0,
+                is_unread: true,
                 waiting: None,
                 last_read: Instant::now(),
             }))
@@ -86,6 +121,11 @@ impl Replay {
         }
     }
 
+    /// There is a body, and the last try has read none of it.
+    pub(crate) fn is_unread(&self) -> bool {
+        self.0.as_ref().is_some_and(|source| lock(source).is_unread)
+    }
+
     pub(crate) fn is_whole(&self) -> bool {
         self.0
             .as_ref()
@@ -99,13 +139,18 @@ impl Replay {
         };
         let mut source = lock(shared);
         source.newest += 1;
+        source.is_unread = true;
         if let Some(earlier) = source.waiting.take() {
             earlier.wake();
         }
         let reader = Reader {
             source: shared.clone(),
             number: source.kept.as_ref().map(|_| source.newest),
-            data: Bytes::copy_from_slice(source.kept.as_deref().unwrap_or_default()),
+            data: source
+                .kept
+                .as_ref()
+                .map(|kept| Bytes::copy_from_slice(&kept.0))
+                .unwrap_or_default(),
             trailers: source.trailers.clone(),
             left: source.length,
         };
@@ -135,12 +180,14 @@ impl Source {
             Poll::Pending => self.waiting = Some(context.waker().clone()),
             Poll::Ready(None) => self.has_ended = true,
             Poll::Ready(Some(Err(_))) => (self.has_failed, self.kept) = (true, None),
-            Poll::Ready(Some(Ok(frame))) => match (frame.data_ref(), &mut self.kept) {
-                (None, _) => self.trailers = frame.trailers_ref().cloned(),
-                (Some(data), Some(kept)) if kept.len() + data.len() <= self.kept_bytes_max => {
-                    kept.extend_from_slice(data)
+            Poll::Ready(Some(Ok(frame))) => match frame.data_ref() {
+                None => self.trailers = frame.trailers_ref().cloned(),
+                Some(data) => {
+                    self.kept = self
+                        .kept
+                        .take()
+                        .and_then(|kept| kept.with(data, self.kept_bytes_max))
                 }
-                (Some(_), kept) => *kept = None,
             },
         }
         polled
@@ -166,6 +213,7 @@ impl hyper::body::Body for Reader {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let this = self.get_mut();
         let mut source = lock(&this.source);
+        source.is_unread &= this.number != Some(source.newest);
         let polled = if this.number != Some(source.newest) {
             Poll::Ready(Some(Err(io::Error::other("another try has the body"))))
         } else if !this.data.is_empty() {

@@ -3,7 +3,9 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use clustermesh_ebpf_abi::PROXY_EGRESS_MARK_BIT;
 use clustermesh_proxy_core::head;
+use clustermesh_proxy_core::policy::Connection;
 use http::header::{HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
@@ -12,7 +14,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
-use super::{Body, Replay, Tls, answer, lease, pool};
+use super::{Body, Dedicated, HalfOpen, Replay, Tls, answer, lease, pool};
+use crate::health;
 use crate::namespace::Namespace;
 use crate::telemetry::Fault;
 
@@ -50,6 +53,40 @@ pub struct Upstream {
     pub protocol: Protocol,
     /// `None` is clear text.
     pub tls: Option<Tls>,
+    /// `None` shares the thread's pool.
+    pub dedicated: Option<Dedicated>,
+}
+
+impl Upstream {
+    /// The server of a redirected connection, from its client's address.
+    pub(crate) fn transparent(connection: &Connection, namespace: &Namespace) -> Self {
+        Self {
+            address: connection.destination,
+            source: Some(connection.source.ip()),
+            mark: if connection.is_egress {
+                PROXY_EGRESS_MARK_BIT
+            } else {
+                0
+            },
+            namespace: Some(namespace.clone()),
+            protocol: Protocol::Http1,
+            tls: None,
+            dedicated: None,
+        }
+    }
+
+    pub(super) fn take_prepared(&self) -> Option<HalfOpen> {
+        self.dedicated.as_ref()?.take_prepared()
+    }
+
+    /// Whether a connection of that epoch has lost its backend's node, or may have a former egress gateway.
+    pub(super) fn is_outdated(&self, epoch: u64) -> bool {
+        // A client's own connection keeps its gateway, as it does without the proxy.
+        let follows_egress = self.dedicated.is_none();
+        health::read(|of| {
+            of.is_lost(self.address.ip(), epoch) || (follows_egress && of.is_rerouted(epoch))
+        })
+    }
 }
 
 /// Why a backend has not answered.
@@ -67,6 +104,9 @@ pub enum ForwardError {
     /// The backend may have got it.
     #[error("the backend has not answered: {0}")]
     Exchange(#[from] hyper::Error),
+    /// It may have got it before its node died.
+    #[error("the node of the backend is dead")]
+    NodeLost,
     /// The request cannot be expressed in the backend's protocol, or the backend has switched protocols unasked.
     #[error("client and backend do not agree on a protocol")]
     Protocol,
@@ -86,6 +126,7 @@ impl ForwardError {
             Self::Connect(_) | Self::Refused => {
                 (Fault::BackendUnreachable, StatusCode::SERVICE_UNAVAILABLE)
             }
+            Self::NodeLost => (Fault::NodeLost, StatusCode::BAD_GATEWAY),
             Self::Tls(_) => (Fault::BackendTls, StatusCode::BAD_GATEWAY),
             Self::Exchange(_) | Self::Protocol => (Fault::BackendFailed, StatusCode::BAD_GATEWAY),
         };
@@ -120,15 +161,27 @@ pub(crate) async fn forward_kept(
     let is_connect = request.method() == Method::CONNECT;
     let may_switch = is_connect || request.headers().contains_key(UPGRADE);
     let client = may_switch.then(|| hyper::upgrade::on(&mut request));
-    let mut response = match upstream.protocol {
-        Protocol::Http1 => {
-            as_http1(&mut request);
-            pool::send_http1(request, upstream).await?
+    let exchange = async move {
+        match upstream.protocol {
+            Protocol::Http1 => {
+                as_http1(&mut request);
+                pool::send_http1(request, upstream).await
+            }
+            Protocol::H2c => {
+                as_http2(&mut request, upstream).ok_or(ForwardError::Protocol)?;
+                lease::send(request, replay, upstream).await
+            }
         }
-        Protocol::H2c => {
-            as_http2(&mut request, upstream).ok_or(ForwardError::Protocol)?;
-            lease::send(request, replay, upstream).await?
-        }
+    };
+    let lost = async {
+        health::until_lost(upstream.address.ip()).await;
+        // A connect that is under way ends first, so its request counts as unsent.
+        tokio::task::yield_now().await;
+    };
+    let mut response = tokio::select! {
+        biased;
+        response = exchange => response?,
+        () = lost => return Err(ForwardError::NodeLost),
     };
     let status = response.status();
     let protocol = response.headers().get(UPGRADE).cloned();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_ebpf_abi::{MTLS_PORT, mtls_tunnel_mark};
+use clustermesh_process::permits::Permit;
 use clustermesh_proxy_core::mtls::Refusal;
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
@@ -20,9 +21,10 @@ use tokio_rustls::TlsConnector;
 use super::relay::{CHUNK_BYTES, relay};
 use super::tls::{Credential, Verifier, now_seconds};
 use super::{
-    Call, Ends, HANDSHAKE_WITHIN, Local, STREAM_ERRORS_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX,
-    TUNNEL_WINDOW_BYTES, keep_alive, reset,
+    Call, Ends, HANDSHAKE_WITHIN, Local, PORT_CLOSED, STREAM_ERRORS_MAX, STREAM_WINDOW_BYTES,
+    STREAMS_MAX, TUNNEL_WINDOW_BYTES, keep_alive, reset,
 };
+use crate::health;
 use crate::http::Watched;
 
 /// A tunnel takes new connections for at most so long. The server's end allows more.
@@ -51,6 +53,7 @@ struct Tunnel {
     places: Arc<Semaphore>,
     usable_until: Instant,
     used: Instant,
+    epoch: u64,
 }
 
 /// One connection's place in a tunnel.
@@ -59,6 +62,14 @@ struct Lease {
     ends: Arc<Ends>,
     place: OwnedSemaphorePermit,
     is_reused: bool,
+}
+
+/// A connection that the server has accepted.
+pub struct Opened {
+    lease: Lease,
+    send: SendStream<Bytes>,
+    receive: RecvStream,
+    _permit: Permit<u32>,
 }
 
 impl Tunnel {
@@ -91,27 +102,47 @@ pub async fn expire_idle() {
 
 impl Call<'_> {
     /// Relays a pod's connection through a tunnel, or resets it.
-    pub(super) async fn send(&self, mut io: Watched) {
-        let port = self.connection.destination.port();
-        let refuse = |io: &Watched, refusal| {
-            self.report(port, Err(refusal));
-            reset(&SockRef::from(io.socket()));
+    pub(super) async fn send(&self, mut io: Watched, prepared: Option<Box<Opened>>) {
+        let opened = match prepared {
+            Some(opened) => Ok(*opened),
+            None => self.reach().await,
         };
-        let (local, own) = match self.local().await {
-            Ok(found) => found,
-            Err(refusal) => return refuse(&io, refusal),
+        let Ok(Opened {
+            lease,
+            send,
+            receive,
+            _permit,
+        }) = opened
+        else {
+            return reset(&SockRef::from(io.socket()));
         };
-        let workloads = &self.context.limits.mtls.workloads;
-        let Ok(_permit) = workloads.take(Some(local.workload.identity)) else {
-            return refuse(&io, Refusal::Limit);
+        self.report(self.connection.destination.port(), Ok(&lease.ends));
+        relay(io.unwatched(), send, receive).await;
+    }
+
+    /// Connects to the server through a tunnel, or reports why that has failed.
+    pub(super) async fn reach(&self) -> Result<Opened, Refusal> {
+        let opened = async {
+            let (local, own) = self.local().await?;
+            let workloads = &self.context.limits.mtls.workloads;
+            let _permit = workloads
+                .take(Some(local.workload.identity))
+                .or(Err(Refusal::Limit))?;
+            let (lease, send, receive) = self.open(&local, &own).await?;
+            Ok::<_, Refusal>(Opened {
+                lease,
+                send,
+                receive,
+                _permit,
+            })
         };
-        match self.open(&local, &own).await {
-            Ok((lease, send, receive)) => {
-                self.report(port, Ok(&lease.ends));
-                relay(io.unwatched(), send, receive).await;
-            }
-            Err(refusal) => refuse(&io, refusal),
-        }
+        let server = self.connection.destination;
+        let opened = tokio::select! {
+            biased;
+            opened = opened => opened,
+            () = health::until_lost(server.ip()) => Err(Refusal::Tunnel),
+        };
+        opened.inspect_err(|refusal| self.report(server.port(), Err(*refusal)))
     }
 
     async fn open(
@@ -137,7 +168,16 @@ impl Call<'_> {
                     StatusCode::OK => return Ok((lease, send, response.into_body())),
                     StatusCode::MISDIRECTED_REQUEST => true,
                     StatusCode::TOO_MANY_REQUESTS => return Err(Refusal::Limit),
-                    StatusCode::SERVICE_UNAVAILABLE => return Err(Refusal::Unreachable),
+                    StatusCode::SERVICE_UNAVAILABLE => {
+                        if response
+                            .headers()
+                            .get(PORT_CLOSED.0)
+                            .is_some_and(|of| of == PORT_CLOSED.1)
+                        {
+                            health::report_refusal(self.connection.destination, true);
+                        }
+                        return Err(Refusal::Unreachable);
+                    }
                     _ => return Err(Refusal::BadRequest),
                 },
                 Ok(Err(error)) => {
@@ -167,6 +207,7 @@ impl Call<'_> {
         tunnels.retain(|tunnel| {
             Arc::ptr_eq(&tunnel.ends.local, local)
                 && !tunnel.places.is_closed()
+                && !health::read(|of| of.is_lost(server, tunnel.epoch))
                 && Instant::now() < tunnel.usable_until
                 && self.mtls.0.borrow().still_trusts(&tunnel.ends.peer, key.2)
         });
@@ -222,6 +263,7 @@ impl Call<'_> {
             places: Arc::new(Semaphore::new(STREAMS_MAX as usize)),
             usable_until: Instant::now() + usable.min(USED_FOR_MAX),
             used: Instant::now(),
+            epoch: health::epoch(),
         };
         let (mtls, ends) = (self.mtls.clone(), Arc::clone(&tunnel.ends));
         let places = Arc::clone(&tunnel.places);

@@ -1,5 +1,6 @@
 //! The server's end: accepts a tunnel for a workload, and connects to it from the client's address.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use clustermesh_proxy_core::mtls::{Refusal, inner_port};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use h2::RecvStream;
 use h2::server::{Connection, SendResponse};
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -20,7 +21,7 @@ use super::client::USED_FOR_MAX;
 use super::relay::{CHUNK_BYTES, relay};
 use super::tls::Verifier;
 use super::{
-    Call, Ends, HANDSHAKE_WITHIN, STREAM_ERRORS_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX,
+    Call, Ends, HANDSHAKE_WITHIN, PORT_CLOSED, STREAM_ERRORS_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX,
     TUNNEL_WINDOW_BYTES, keep_alive, reset,
 };
 use crate::http::Watched;
@@ -74,7 +75,7 @@ impl Call<'_> {
                         streams.push(self.stream(&ends, request, respond));
                     } else {
                         // The client tries a new tunnel, whose handshake decides.
-                        refuse(&mut respond, StatusCode::MISDIRECTED_REQUEST);
+                        refuse(&mut respond, StatusCode::MISDIRECTED_REQUEST, false);
                         tunnel.graceful_shutdown();
                     }
                 }
@@ -141,6 +142,7 @@ impl Call<'_> {
         mut respond: SendResponse<Bytes>,
     ) {
         let asked = inner_port(&request);
+        let mut is_closed = false;
         let connected = async {
             let (client, workload) = (self.connection.source.ip(), ends.local.workload.identity);
             let limits = &self.context.limits.mtls;
@@ -148,6 +150,9 @@ impl Call<'_> {
             // By this mark, the workload's policies evaluate the connection under the verified identity.
             let mark = proxy_mark(self.connection.identity) | PROXY_MTLS_MARK_BIT;
             let socket = self.dial(asked?, mark).await;
+            is_closed = socket
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
             let socket = socket.or(Err(Refusal::Unreachable))?;
             // Only now, so that clients which the policies deny take nothing of the workload's share.
             let Ok(of_workload) = limits.workloads.take(Some(workload)) else {
@@ -170,13 +175,18 @@ impl Call<'_> {
             Err(Refusal::Unreachable) => StatusCode::SERVICE_UNAVAILABLE,
             Err(_) => StatusCode::BAD_REQUEST,
         };
-        refuse(&mut respond, status);
+        refuse(&mut respond, status, is_closed);
     }
 }
 
-fn refuse(respond: &mut SendResponse<Bytes>, status: StatusCode) {
+fn refuse(respond: &mut SendResponse<Bytes>, status: StatusCode, is_closed: bool) {
     let mut response = Response::new(());
     *response.status_mut() = status;
+    if is_closed {
+        response
+            .headers_mut()
+            .insert(PORT_CLOSED.0, HeaderValue::from_static(PORT_CLOSED.1));
+    }
     // The client may have reset the stream.
     let _ = respond.send_response(response, true);
 }

@@ -198,7 +198,7 @@ impl Pair {
                         namespace: None,
                     };
                     if own == CLIENT {
-                        call.send(io).await;
+                        call.send(io, None).await;
                     } else {
                         call.receive(io).await;
                     }

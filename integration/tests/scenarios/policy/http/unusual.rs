@@ -115,11 +115,12 @@ async fn a_client_may_reuse_its_port_and_open_an_allowed_tunnel() {
     apply(&lab, &format!("{POLICY}{tunnels}")).await;
 
     for client in [&near, &far] {
-        // The proxy's pooled connections outlive each of these.
         for _ in 0..20 {
             let mut raw = open_from(client, 40_000, &api).await;
             raw.exchange(GET, GOT).await.unwrap();
         }
+        let mut open = open_from(client, 40_000, &api).await;
+        open.exchange(GET, GOT).await.unwrap();
         let ports = client_ports(&api).await;
         assert!(!ports.is_empty() && !ports.contains(&40_000), "{ports:?}");
         // The client's connection then has the same addresses and ports as one of the proxy.

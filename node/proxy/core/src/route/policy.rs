@@ -22,6 +22,25 @@ pub struct GatewayPolicy {
     pub backends: Option<BTreeSet<(SocketAddr, Protocol)>>,
 }
 
+/// The identity under which a gateway reaches its backends.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sender {
+    /// The host's sockets, as the entity `ingress`.
+    #[default]
+    Ingress,
+    /// Sockets in the network namespace of its identity pod. They have that pod's address, policies, SVID and egress gateway.
+    Pod {
+        /// The host end of its veth pair.
+        ifindex: u32,
+        /// The path of its network namespace.
+        netns: String,
+        /// One of its addresses.
+        address: IpAddr,
+    },
+    /// This node lacks the pod. Any other identity could send clear text, so the gateway reaches no backend.
+    Missing,
+}
+
 /// A port that the proxy binds.
 type NodePort = (u16, Protocol);
 

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use clustermesh_api::manifest::{BackendProtocol, Protocol as Transport};
+use clustermesh_ebpf_abi::PROXY_ROUTED_MARK_BIT;
 use clustermesh_proxy_core::balance::{Outcome, SharedBalancer};
 use clustermesh_proxy_core::route::{Destination, Ended, GatewayPolicy, Plan, Rule};
 use http::{Request, Response, StatusCode};
@@ -97,6 +98,7 @@ pub(super) enum Failure {
     TimedOut,
     NoBackend,
     NoCertificate,
+    NoIdentity,
     Denied,
 }
 
@@ -114,6 +116,11 @@ impl Failure {
                 Fault::BackendUnreachable,
                 StatusCode::SERVICE_UNAVAILABLE,
                 "the Service has no backend\n",
+            ),
+            Self::NoIdentity => (
+                Fault::UnknownClient,
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the gateway's identity pod does not run on this node\n",
             ),
             Self::NoCertificate => (
                 Fault::BackendTls,
@@ -291,11 +298,14 @@ impl Forwarder {
             certificate.ok_or(Failure::NoCertificate)
         };
         let client = to.client_certificate.as_ref().map(loaded).transpose()?;
+        let pod =
+            policy::identity_pod(self.state.policy().as_deref()).or(Err(Failure::NoIdentity))?;
         Ok(Upstream {
             address,
             source: self.source,
-            mark: self.mark,
-            namespace: self.namespace.clone(),
+            mark: pod.as_ref().map_or(self.mark, |_| PROXY_ROUTED_MARK_BIT),
+            namespace: pod.or_else(|| self.namespace.clone()),
+            dedicated: None,
             protocol: protocol(to),
             tls: to.tls.clone().map(|settings| Tls { settings, client }),
         })

@@ -1,0 +1,89 @@
+//! Opens every TCP connection of the proxy.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::net::{TcpSocket, TcpStream};
+
+use super::Upstream;
+use crate::health;
+
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+
+/// A connection whose last ACK the kernel delays. Dropping it resets it, and the server's program then has not seen it.
+#[derive(Debug)]
+pub(crate) struct HalfOpen(TcpStream);
+
+impl HalfOpen {
+    pub(crate) async fn dial(upstream: &Upstream) -> io::Result<Self> {
+        let socket = socket(upstream)?;
+        socket.set_tcp_quickack(false)?;
+        socket.set_linger(Some(Duration::ZERO))?;
+        connect(socket, upstream).await.map(Self)
+    }
+
+    /// False if the server has closed it, or has sent something.
+    pub(super) fn is_quiet(&self) -> bool {
+        let peeked = SockRef::from(&self.0).peek(&mut [MaybeUninit::uninit()]);
+        peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    pub(super) fn complete(self) -> io::Result<TcpStream> {
+        SockRef::from(&self.0).set_linger(None)?;
+        SockRef::from(&self.0).set_tcp_quickack(true)?;
+        Ok(self.0)
+    }
+}
+
+/// Returns a connection that is not pooled.
+pub(crate) async fn dial(upstream: &Upstream) -> io::Result<TcpStream> {
+    match upstream.take_prepared() {
+        Some(prepared) => prepared.complete(),
+        None => connect(socket(upstream)?, upstream).await,
+    }
+}
+
+fn socket(upstream: &Upstream) -> io::Result<Socket> {
+    let open = || {
+        Socket::new(
+            Domain::for_address(upstream.address),
+            Type::STREAM.nonblocking(),
+            None,
+        )
+    };
+    let socket = match &upstream.namespace {
+        Some(namespace) => namespace.enter(open)?,
+        None => open()?,
+    };
+    socket.set_tcp_nodelay(true)?;
+    if upstream.mark != 0 {
+        socket.set_mark(upstream.mark)?;
+    }
+    if let Some(source) = upstream.source {
+        // The kernel has one flag for both families.
+        socket.set_ip_transparent_v4(true)?;
+        // The port is then chosen for the whole 4-tuple, so each backend has the full range.
+        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+    }
+    Ok(socket)
+}
+
+async fn connect(socket: Socket, upstream: &Upstream) -> io::Result<TcpStream> {
+    let stream = TcpSocket::from_std_stream(socket.into()).connect(upstream.address);
+    let connected = tokio::select! {
+        biased;
+        connected = tokio::time::timeout(CONNECT_WITHIN, stream) => connected?,
+        () = health::until_lost(upstream.address.ip()) => Err(io::Error::new(io::ErrorKind::TimedOut, "its node is dead")),
+    };
+    connected.inspect_err(|error| {
+        // The eBPF programs see the refusals of transparent connections themselves.
+        if upstream.source.is_none() && error.kind() == io::ErrorKind::ConnectionRefused {
+            health::report_refusal(upstream.address, false);
+        }
+    })
+}
