@@ -1,8 +1,11 @@
-//! The optional labels by which Kubernetes' policies select. Pods get different identities only where a selector can tell them apart.
+//! The optional labels by which network policies select. Pods get different identities only where a selector can tell them apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::manifest::{LabelSelector, Manifest, PolicyType};
+use clustermesh_api::manifest::{
+    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_CLUSTER_NETWORK_POLICY, LabelSelector,
+    Manifest, PolicyType, cilium_label_key, selects_namespaces,
+};
 
 use super::{Labels, is_optional};
 
@@ -28,6 +31,13 @@ fn scope(namespaces: &LabelSelector) -> &str {
 }
 
 impl Selected {
+    /// The stored kinds of such policies, beside `NetworkPolicy`.
+    pub const CUSTOM_KINDS: [&str; 3] = [
+        KIND_CLUSTER_NETWORK_POLICY,
+        KIND_CILIUM_POLICY,
+        KIND_CILIUM_CLUSTERWIDE_POLICY,
+    ];
+
     /// Adds the selectors of a policy. Returns whether they have a new term.
     pub fn add(&mut self, policy: &Manifest) -> bool {
         let mut is_new = false;
@@ -54,13 +64,29 @@ impl Selected {
                         self.add_selector(scope(&pods.namespace_selector), &pods.pod_selector);
                 }
             }
+            Manifest::CiliumPolicy(policy) => {
+                for (_, rule) in policy.rules() {
+                    let sides = rule.sides();
+                    let peers = sides
+                        .iter()
+                        .flat_map(|side| side.endpoints.into_iter().flatten());
+                    for pods in rule.endpoint_selector.iter().chain(peers) {
+                        let namespace = if selects_namespaces(pods) {
+                            EVERYWHERE
+                        } else {
+                            policy.namespace()
+                        };
+                        is_new |= self.add_selector(namespace, pods);
+                    }
+                }
+            }
             _ => {}
         }
         is_new
     }
 
     fn add_selector(&mut self, namespace: &str, selector: &LabelSelector) -> bool {
-        let selector = selector.about(is_optional);
+        let selector = selector.about(|key| is_optional(cilium_label_key(key)));
         let equal = selector
             .match_labels
             .into_iter()
@@ -75,7 +101,7 @@ impl Selected {
                 .0
                 .entry(namespace.to_owned())
                 .or_default()
-                .entry(key)
+                .entry(cilium_label_key(&key).to_owned())
                 .or_default();
             let before = (terms.asks_existence, terms.values.len());
             // Only `Exists` and `DoesNotExist` have no values.

@@ -6,15 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use clustermesh_api::manifest::{
-    KIND_CLUSTER_NETWORK_POLICY, KIND_NETWORK_POLICY, KIND_WORKLOAD, Manifest, WorkloadManifest,
-};
+use clustermesh_api::manifest::{KIND_NETWORK_POLICY, KIND_WORKLOAD, Manifest, WorkloadManifest};
 
 use super::{Key, Name, Objects};
 use crate::labels::Selected;
 
 fn selects(key: &Key) -> bool {
-    [KIND_NETWORK_POLICY, KIND_CLUSTER_NETWORK_POLICY].contains(&key.kind)
+    key.kind == KIND_NETWORK_POLICY || Selected::CUSTOM_KINDS.contains(&key.kind)
 }
 
 impl Objects {
@@ -159,6 +157,23 @@ mod tests {
             objects.set_stored(stored);
             assert_eq!(labelled(&mut objects).len(), expected);
         }
+    }
+
+    #[test]
+    fn ciliums_policies_select_by_it_and_admit_only_this_clusters_pods() {
+        let mut objects = with_replicas();
+        let others = json!({"matchExpressions": [{"key": format!("k8s:{KEY}"), "operator": "NotIn", "values": ["db-1"]}]});
+        let spec = json!({"endpointSelector": {"matchLabels": {KEY: "db-0"}}, "ingress": [{"fromEndpoints": [others]}]});
+        let policy = json!({"metadata": {"name": "db", "namespace": "shop"}, "spec": spec});
+        objects.see_custom(
+            named("CiliumNetworkPolicy"),
+            Seen::Changed(from_value(policy).unwrap()),
+        );
+        let written: Value = from_slice(&objects.take_difference().apply[2].1).unwrap();
+        let from = &written["spec"]["ingress"][0]["fromEndpoints"][0];
+        assert_eq!(from["matchLabels"][CLUSTER_LABEL], "east");
+        assert_eq!(labelled(&mut objects), ["db-0", "db-1"]);
+        assert!(objects.notes().is_empty());
     }
 
     #[test]

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use clustermesh_api::manifest::KIND_CLUSTER_NETWORK_POLICY;
 use clustermesh_api::names::PODS_SOCKET;
 use clustermesh_process::{LastFault, Listener};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -138,7 +137,10 @@ async fn list_policies(client: &Client) -> Result<Selected> {
             selected.add(&policy);
         }
     }
-    let kinds: Vec<_> = custom::sources(KIND_CLUSTER_NETWORK_POLICY).collect();
+    let kinds: Vec<_> = Selected::CUSTOM_KINDS
+        .into_iter()
+        .flat_map(custom::sources)
+        .collect();
     for kind in kinds {
         let policies = Api::<DynamicObject>::all_with(client.clone(), &custom::resource(kind));
         let listed = unless_absent(policies.list(&cached)).await.said()?;

@@ -121,12 +121,18 @@ fn closed_rule(rule: &Value) -> Option<Value> {
 pub(super) fn unknown_label_of_cilium(policy: &CiliumPolicyManifest) -> Option<String> {
     policy.rules().find_map(|(_, rule)| {
         let sides = rule.sides();
-        let peers = sides.iter().flat_map(|side| {
+        let of_peers = sides.iter().find_map(|side| {
             let selectors = side.endpoints.into_iter().flatten();
-            selectors.filter(|selector| side.is_deny || !matches_nobody(selector))
+            let mut selectors = selectors.filter(|pods| side.is_deny || !matches_nobody(pods));
+            // A denial must hold for the pods of other clusters, too.
+            selectors.find_map(|pods| {
+                unknown_to_cilium(pods, !side.is_deny && !pods.has_key(CLUSTER_LABEL))
+            })
         });
-        let mut keys = rule.endpoint_selector.iter().chain(peers).flat_map(keys_of);
-        keys.find(|key| is_unknown_to_cilium(key)).cloned()
+        let own = rule.endpoint_selector.as_ref();
+        own.and_then(|pods| unknown_to_cilium(pods, true))
+            .or(of_peers)
+            .cloned()
     })
 }
 
@@ -138,7 +144,7 @@ pub fn unmatched_peers(policy: &CiliumPolicyManifest) -> Vec<String> {
         for side in rule.sides() {
             let selectors = side.endpoints.into_iter().flatten();
             let mut keys = selectors.filter(|of| matches_nobody(of)).flat_map(keys_of);
-            if let Some(key) = keys.find(|key| is_unknown_to_cilium(key)) {
+            if let Some(key) = keys.find(|key| is_unknown_to_cilium(key, false)) {
                 found.push(format!(
                     "{place}.{} (no identity has the label {key})",
                     side.place
@@ -150,12 +156,22 @@ pub fn unmatched_peers(policy: &CiliumPolicyManifest) -> Vec<String> {
 }
 
 fn matches_nobody(selector: &LabelSelector) -> bool {
-    !selector.about(is_unknown_to_cilium).matches(|_| None)
+    let is_local = !selector.has_key(CLUSTER_LABEL);
+    !selector
+        .about(|key| is_unknown_to_cilium(key, is_local))
+        .matches(|_| None)
 }
 
-fn is_unknown_to_cilium(key: &str) -> bool {
+fn unknown_to_cilium(selector: &LabelSelector, is_local: bool) -> Option<&String> {
+    keys_of(selector).find(|key| is_unknown_to_cilium(key, is_local))
+}
+
+fn is_unknown_to_cilium(key: &str, is_local: bool) -> bool {
     let key = cilium_label_key(key);
-    !key.starts_with(NAMESPACE_LABELS_PREFIX) && !is_of_identity(key)
+    // A frequent mistake: only namespaces have this label.
+    let is_of_pods = key != "kubernetes.io/metadata.name";
+    let is_known = is_of_identity(key) || (is_local && is_of_pods && labels::is_optional(key));
+    !is_known && !key.starts_with(NAMESPACE_LABELS_PREFIX)
 }
 
 /// Whether Workloads have such a label, if their pods have it.
@@ -208,10 +224,20 @@ pub fn keep_local(policy: &mut Manifest, cluster: &str) {
                 .filter_map(|peer| Some(&mut peer.pods.as_mut()?.pod_selector))
                 .collect()
         }
+        Manifest::CiliumPolicy(policy) => {
+            let rules = policy.spec.iter_mut().chain(&mut policy.specs);
+            let lists = rules.flat_map(|rule| {
+                let ingress = rule.ingress.iter_mut().map(|of| &mut of.from_endpoints);
+                ingress.chain(rule.egress.iter_mut().map(|of| &mut of.to_endpoints))
+            });
+            lists.flatten().flatten().collect()
+        }
         _ => return,
     };
     for selector in selectors {
-        if keys_of(selector).any(|key| labels::is_optional(key)) {
+        if !selector.has_key(CLUSTER_LABEL)
+            && keys_of(selector).any(|key| labels::is_optional(cilium_label_key(key)))
+        {
             selector
                 .match_labels
                 .insert(CLUSTER_LABEL.to_owned(), cluster.to_owned());
@@ -313,7 +339,7 @@ mod tests {
             let manifest = translated(kind, dns.clone()).unwrap();
             assert_eq!((manifest.kind(), manifest.namespace()), (kind, namespace));
         }
-        let hash = json!({"endpointSelector": {"matchLabels": {"k8s:pod-template-hash": "1"}}, "ingress": [{}]});
+        let hash = json!({"endpointSelector": {}, "ingressDeny": [{"fromEndpoints": [{"matchLabels": {"k8s:pod-template-hash": "1"}}]}]});
         let key = "k8s:pod-template-hash".to_owned();
         assert_eq!(
             translated("CiliumNetworkPolicy", hash),

@@ -229,6 +229,9 @@ rules:
     resources: [namespaces, pods]
     verbs: [get]
   # Policies decide which of those labels count.
+  - apiGroups: [cilium.io]
+    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
+    verbs: [list]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list]
