@@ -1,6 +1,5 @@
 //! A certificate and its key from PEM texts, as users put them into Secrets.
 
-use rustls::InconsistentKeys;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -9,7 +8,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PairError {
     /// The first text.
-    #[error("the chain must be X.509 version 3 certificates in PEM")]
+    #[error("the chain must be X.509 certificates in PEM")]
     Chain,
     /// The second text.
     #[error(
@@ -31,11 +30,13 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, PairError> 
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| PairError::Key)?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| PairError::Key)?;
     let pair = CertifiedKey::new(chain, key);
-    match pair.keys_match() {
-        Ok(()) => Ok(pair),
-        Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-            Err(PairError::Mismatch)
-        }
-        Err(_) => Err(PairError::Chain),
-    }
+    // rustls' own comparison cannot parse the version 1 certificates that `openssl x509 -req` makes.
+    let leaf = pair.cert.first().ok_or(PairError::Chain)?;
+    let (_, leaf) = x509_parser::parse_x509_certificate(leaf).map_err(|_| PairError::Chain)?;
+    let fits = pair
+        .key
+        .public_key()
+        .is_some_and(|own| own[..] == *leaf.public_key().raw);
+    drop(leaf);
+    fits.then_some(pair).ok_or(PairError::Mismatch)
 }
