@@ -33,6 +33,7 @@ mod proxy_access;
 mod proxy_gateway;
 mod proxy_passwords;
 mod proxy_route;
+mod proxy_settings;
 mod reach;
 mod service;
 mod service_parent;
@@ -117,11 +118,12 @@ pub use proxy_passwords::{
     KIND_PROXY_PASSWORD_FILE, PasswordHash, ProxyPasswordFileManifest, ProxyPasswordFileSpec,
 };
 pub use proxy_route::{
-    BackendProtocol, BackendTls, HeaderChanges, KIND_PROXY_ROUTE, ProxyRouteManifest,
-    ProxyRouteSpec, RouteBackend, RouteCertificate, RouteCors, RouteFilters, RouteMatch,
-    RouteMirror, RouteParent, RoutePath, RouteRedirect, RouteRetry, RouteRewrite, RouteRule,
-    RouteService, RouteSession, SessionKind,
+    BackendProtocol, BackendTls, ClientAuth, HeaderChanges, KIND_PROXY_ROUTE, ProxyFeature,
+    ProxyRouteManifest, ProxyRouteSpec, RouteBackend, RouteCertificate, RouteCors, RouteFilters,
+    RouteHost, RouteMatch, RouteMirror, RouteParent, RoutePath, RouteRedirect, RouteRetry,
+    RouteRewrite, RouteRule, RouteService, RouteSession, SessionKind,
 };
+pub use proxy_settings::{Compression, GatewaySettings, TlsVersion};
 pub use reach::{
     ClientIpConfig, EndpointPort, ServiceEndpoints, SessionAffinity, SessionAffinityConfig,
     TrafficPolicy,

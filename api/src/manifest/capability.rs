@@ -55,6 +55,11 @@ impl Capability {
     /// Other agents cannot read such a Service.
     pub(super) const SAME_NODE: Self = Self::new("service-same-node", "PreferSameNode of Services");
     pub(super) const SERVICE_ROUTES: Self = Self::new("service-routes", "routes between Services");
+    /// Other agents would compare source ranges with a load balancer's address, and accept both versions of TLS.
+    pub(super) const GATEWAY_SETTINGS: Self = Self::new(
+        "gateway-settings",
+        "trusted proxies and TLS versions of gateways",
+    );
     pub(super) const SOURCE_RANGES: Self = Self::new(
         "service-source-ranges",
         "loadBalancerSourceRanges of Services",

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::descriptor::joined;
+use super::proxy_route::is_default;
 use super::{
-    ApiKind, Definition, Descriptor, Fault, InKubernetes, Listing, Object, Protocol, Receivers,
-    check,
+    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, GatewaySettings,
+    InKubernetes, Listing, Object, Protocol, Receivers, check,
 };
 
 /// `kind` of a ProxyGateway.
@@ -37,6 +38,9 @@ pub struct ProxyGatewaySpec {
     pub load_balancer_ips: Vec<IpAddr>,
     /// Listeners may share a port if their hostnames differ.
     pub listeners: Vec<GatewayListener>,
+    /// Settings for all of them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub settings: Box<GatewaySettings>,
 }
 
 /// One port and hostname of a gateway.
@@ -198,7 +202,7 @@ impl Definition for ProxyGatewayManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
+        capabilities: &[Capability::GATEWAY_SETTINGS],
         listing: Some(Listing {
             summary: "Ports on which nodes accept traffic from outside: Gateways and Ingress classes",
             columns: &["NAMESPACE", "NAME", "LISTENERS", "NODES"],
@@ -208,6 +212,12 @@ impl Definition for ProxyGatewayManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check::routing::gateway(&self.spec).err())
+    }
+
+    fn needs(&self) -> Capabilities {
+        let settings = &self.spec.settings;
+        let restricts = !settings.trusted_proxies.is_empty() || settings.tls_version.is_some();
+        Capabilities::from_iter(restricts.then_some(Capability::GATEWAY_SETTINGS))
     }
 
     fn cells(gateway: &Self) -> Vec<String> {

@@ -2,6 +2,7 @@
 
 mod backends;
 mod filters;
+mod hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,7 @@ pub use backends::{
 pub use filters::{
     HeaderChanges, RouteCors, RouteFilters, RouteMirror, RouteRedirect, RouteRewrite,
 };
+pub use hosts::{ClientAuth, ProxyFeature, RouteHost};
 
 /// `kind` of a ProxyRoute.
 pub const KIND_PROXY_ROUTE: &str = "ProxyRoute";
@@ -46,6 +48,9 @@ pub struct ProxyRouteSpec {
     /// Certificates for HTTPS listeners that have none of their own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tls: Vec<RouteCertificate>,
+    /// Client certificates and TLS passthrough for single hostnames.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hosts: Vec<RouteHost>,
     /// Of rules that match equally well, the first one wins.
     pub rules: Vec<RouteRule>,
 }
@@ -94,6 +99,9 @@ pub struct RouteRule {
     /// The proxy itself answers with this error.
     #[serde(skip_serializing_if = "is_default")]
     pub status: Option<u16>,
+    /// `HostTLS`, `HeaderVariables` or `TrustedProxies`. Only proxies that lack one of them answer with `status`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub requires: Vec<ProxyFeature>,
     /// Requests in clear text are redirected to HTTPS.
     #[serde(skip_serializing_if = "is_default")]
     pub https_only: bool,
@@ -112,6 +120,9 @@ pub struct RouteRule {
     /// Changes to the headers that clients get.
     #[serde(skip_serializing_if = "is_default")]
     pub response_headers: HeaderChanges,
+    /// Headers that are added to responses with a status below 400.
+    #[serde(skip_serializing_if = "is_default")]
+    pub success_headers: BTreeMap<String, String>,
     /// Cross-origin resource sharing.
     #[serde(skip_serializing_if = "is_default")]
     pub cors: Option<RouteCors>,
@@ -127,6 +138,15 @@ pub struct RouteRule {
     /// Longest time without progress of the upload, until the response's headers. Left out: five minutes, unless `timeoutMs` is set; 0: no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub idle_timeout_ms: Option<u64>,
+    /// Longest wait for a connection to a backend. Left out or 0: five seconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub connect_timeout_ms: Option<u64>,
+    /// Overrides the gateway's setting.
+    #[serde(skip_serializing_if = "is_default")]
+    pub buffer_requests: Option<bool>,
+    /// Overrides the gateway's setting.
+    #[serde(skip_serializing_if = "is_default")]
+    pub access_log: Option<bool>,
     /// Left out: only requests that are safe to repeat are retried, and never for their status.
     #[serde(skip_serializing_if = "is_default")]
     pub retry: Option<RouteRetry>,

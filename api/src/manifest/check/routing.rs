@@ -1,6 +1,7 @@
 //! The rules of gateways, routes and certificates. The proxy puts their texts into URLs and headers unchanged.
 
 mod access;
+mod edge;
 mod rules;
 mod service_parent;
 
@@ -73,6 +74,7 @@ pub(in crate::manifest) fn gateway(spec: &ProxyGatewaySpec) -> Checked {
         addresses,
         MAX_EXTERNAL_IPS_PER_SERVICE,
     )?;
+    rules::within("spec.settings", Some(&*spec.settings), edge::settings)?;
     let (mut names, mut places, mut ports) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
     each("spec.listeners", &spec.listeners, |listener| {
         check_dns_subdomain(&listener.name).map_err(at("name"))?;
@@ -143,6 +145,7 @@ pub(in crate::manifest) fn route(spec: &ProxyRouteSpec) -> Checked {
         each("hostnames", &tls.hostnames, |name| hostname("", name))?;
         reference("certificate", &tls.certificate)
     })?;
+    edge::hosts(spec)?;
     rules::count_regexes("spec.rules", &spec.rules)?;
     each("spec.rules", &spec.rules, rule)
 }
@@ -154,6 +157,7 @@ pub(in crate::manifest) fn rule(rule: &RouteRule) -> Checked {
     let is_error = rule.status.is_none_or(|code| (400..600).contains(&code));
     ensure(is_error, "status", "must be 400 to 599")?;
     rules::within("access", rule.access.as_deref(), access::access)?;
+    edge::rule(rule)?;
     rules::actions(rule)
 }
 

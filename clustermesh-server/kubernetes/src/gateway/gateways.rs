@@ -354,6 +354,7 @@ impl State {
         self.refuse_guarded(plan, ours);
         let gateway = ProxyGatewaySpec {
             nodes: self.nodes(),
+            settings: Box::default(),
             load_balancer_ips: exposed.load_balancer_ips.clone(),
             listeners: self.serve_listeners(
                 plan,

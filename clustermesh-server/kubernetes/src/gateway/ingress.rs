@@ -199,6 +199,7 @@ impl State {
         };
         let gateway = ProxyGatewaySpec {
             nodes: self.nodes(),
+            settings: Box::default(),
             load_balancer_ips: exposed.load_balancer_ips.clone(),
             listeners: listeners.collect::<Option<_>>().ok_or_else(taken)?,
         };
@@ -270,6 +271,7 @@ impl State {
             order: created(&ingress.metadata),
             single_label_wildcards: true,
             tls: self.ingress_certificates(plan, site, problems),
+            hosts: Vec::new(),
             rules: Vec::new(),
         };
         let refusal = match self.ingress_access(plan, class, site, problems) {
