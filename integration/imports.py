@@ -4,7 +4,7 @@
     integration/imports.py              checks node/src, node/core/src and cli/src
     integration/imports.py --self-test  checks that planted faults are found
 
-node/src/lib.rs describes the agent's layers; node/src/agent/features.rs orders its features.
+node/src/lib.rs describes the agent's layers; node/src/agent/features.rs orders its features. Only the owner of the model names it.
 Test code, comments and strings do not count. Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
 """
 
@@ -20,6 +20,8 @@ ROOTS = ("lib", "main")
 BELOW_FEATURES = ("base", "kernel", "endpoints", "contract")
 ABOVE_FEATURES = ("control", "agent")
 FEATURE_LIST = "agent/features.rs"
+# The main loop creates the model, and hands it to the thread that owns it.
+MODEL_OWNERS = ("agent/main_loop.rs", "contract/reconciler.rs", "contract/reconciler/owner.rs")
 
 # A lifetime has no closing quote, so it is no match.
 NOT_CODE = re.compile(r"""//[^\n]*|/\*.*?\*/|\b[bc]?r(\#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.[^']*|[^'\\])'""", re.S)
@@ -159,6 +161,11 @@ def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
         for step in found:
             if rule := wrong_direction(step, features):
                 yield f"{shown(step)}: {rule}"
+        for _, file, code in modules(files):
+            if file not in MODEL_OWNERS and re.search(r"\bModel\b", code):
+                yield f"{crate}/{file} names Model; read a Snapshot, or send an Observation"
+            elif re.search(r"(?:\b(?:Mutex|RwLock)<|\bFn\w*\(|\bpub (?:async )?fn [^{;]*&(?:'\w+ )?mut )[^{;,]*\bModel\b", code):
+                yield f"{crate}/{file} shares the Model; only its own thread may reach it"
 
 
 def self_test() -> int:
@@ -187,6 +194,9 @@ def self_test() -> int:
         (AGENT, {"contract.rs": "use crate::new;", "lb.rs": "use crate::control;"}, ["point down", "point down"]),
         (AGENT, {"control.rs": "use crate::lb;"}, ["control names no feature"]),
         (AGENT, {"lb.rs": "use crate::{dns, new};"}, ["imports dns: a feature", "imports new: a feature"]),
+        (AGENT, {"lb.rs": "use clustermesh_node_core::Model as M;"}, ["lb.rs names Model"]),
+        (AGENT, {"contract.rs": "mod reconciler;", MODEL_OWNERS[1]: "struct R(Mutex<Option<Model>>);"}, ["shares the Model"]),
+        (AGENT, {"contract.rs": "mod reconciler;", MODEL_OWNERS[1]: "type U = dyn FnOnce(&mut Model);"}, ["shares the Model"]),
         (AGENT, {FEATURE_LIST: ""}, ["lists no feature"]),
     ]
     failed = 0

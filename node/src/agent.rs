@@ -4,9 +4,8 @@
 //! and routes in step with the host's network. Every task has a name and is supervised: if one panics or ends early, the
 //! agent exits with an error.
 //!
-//! A task that changes the model asks the [reconciler](crate::contract::reconciler) for a round. The record stream repeats a
-//! round that could not finish. The model's lock is held during a round's map calls, the endpoints' lock during a whole CNI
-//! call, all others for short computations.
+//! Tasks reach the model only through the [reconciler](crate::contract::reconciler). The endpoints' lock is held during a whole
+//! CNI call.
 //!
 //! In [reduced mode](crate::kernel::reduced) the maps are tables of this process, and routes carry the packets. All tasks stay
 //! the same.
@@ -101,6 +100,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if let Err(error) = handles.workloads.store() {
         warn!(%error, "cannot store the workloads; a start without the server would use an older list");
     }
+    handles.node.files.flush();
     info!("stopped; programs and maps stay, traffic goes on");
     ended
 }

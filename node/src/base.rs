@@ -6,5 +6,6 @@ pub(crate) mod metrics;
 pub mod privileges;
 pub(crate) mod root_socket;
 pub(crate) mod state;
+pub(crate) mod threads;
 pub(crate) mod ticks;
 pub(crate) mod tls_port;

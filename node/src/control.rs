@@ -3,6 +3,7 @@
 pub(crate) mod chaining;
 pub(crate) mod cni;
 pub mod command;
+pub(crate) mod relabel;
 pub mod servers;
 pub(crate) mod session;
 pub(crate) mod stale_addresses;

@@ -253,6 +253,8 @@ impl EgressFeature {
         inner.drains = drains;
         self.store(&mut inner);
         self.publish_report(&inner);
+        drop(inner);
+        self.node.files.flush();
     }
 
     /// Returns whether new connections are to use other gateways.
@@ -287,9 +289,9 @@ impl EgressFeature {
         duty.iter().flat_map(|duty| &duty.shared).copied().collect()
     }
 
-    /// Runs a round after a change that does not come from the records. The reconciler's task retries what fails.
+    /// Runs a round after a change that does not come from the records. The reconciler retries what fails.
     fn run_round(&self) {
-        tokio::task::block_in_place(|| self.node.reconciler.round());
+        self.node.reconciler.round();
     }
 
     /// Reports to all nodes through the session.
@@ -328,12 +330,8 @@ impl EgressFeature {
         if stored == inner.stored {
             return;
         }
-        match self.node.files.write(EGRESS_FILE, &stored) {
-            Ok(()) => inner.stored = stored,
-            Err(error) => {
-                warn!(%error, "cannot store the egress policies; a start without the server would use older ones");
-            }
-        }
+        self.node.files.write_behind(EGRESS_FILE, stored.clone());
+        inner.stored = stored;
     }
 }
 

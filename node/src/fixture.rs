@@ -12,7 +12,7 @@ use clustermesh_node_core::change::Change;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::records::NodeRecord;
-use clustermesh_node_core::{IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath};
+use clustermesh_node_core::{IPCACHE_WANTED_MAX, Model, Observation, Settings, UnderlayPath};
 use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
 use tokio::runtime::Runtime;
@@ -137,7 +137,12 @@ impl Fixture {
         for feature in FEATURES {
             (feature.open)(&mut setup).now_or_never().unwrap().unwrap();
         }
-        *node.reconciler.model() = Some(model(&config, &node.maps));
+        node.reconciler.start(model(&config, &node.maps)).unwrap();
+        node.features
+            .get::<PolicyFeature>()
+            .unwrap()
+            .start_compiler()
+            .unwrap();
         node.config = Arc::new(config);
         drop(entered);
         Self {
@@ -188,7 +193,36 @@ impl Fixture {
             name: format!("n{number}").into(),
             node,
         };
-        self.reconciler.model().as_mut().unwrap().apply(change);
+        self.apply(change);
+    }
+
+    /// Sends a record.
+    pub fn apply(&self, change: Change) {
+        self.reconciler.observe(Observation::Record(change));
+    }
+
+    /// Lists a new, empty store.
+    pub fn lose_store(&self) {
+        self.reconciler.observe_all(vec![
+            Observation::ListingBegins,
+            Observation::NewStore(0),
+            Observation::ListingEnds,
+        ]);
+    }
+
+    /// Waits for a round, for the compiler and for the state files. Returns false if the kernel lacks something.
+    pub fn round(&self) -> bool {
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .build()
+                    .unwrap();
+                runtime.block_on(self.policy.catch_up());
+            });
+        });
+        self.files.flush();
+        !self.reconciler.has_missed()
+            && self.reconciler.read(|now| now.has_policies_in_force()) != Some(false)
     }
 
     /// Marks the own cluster's records as complete.
@@ -202,8 +236,8 @@ impl Fixture {
             store_id: 1,
             revision,
         };
-        let mut model = self.reconciler.model();
-        model.as_mut().unwrap().progress(&"a".into(), position);
+        self.reconciler
+            .observe(Observation::Progress("a".into(), position));
     }
 
     /// Returns the server's facts about this node.

@@ -74,7 +74,7 @@ impl Feature for GatewayFeature {
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
         // The end of the wait for a new store is a change, too.
         let version =
-            round.model.routing_version() * 2 + u64::from(round.model.awaits_own_records());
+            round.snapshot.routing_version() * 2 + u64::from(round.snapshot.awaits_own_records());
         if self.version.swap(version, Ordering::Relaxed) != version {
             round.changed.push(Topic::Routes);
         }

@@ -8,7 +8,7 @@ use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
     CONFIG_IDENTITIES_OWN, CONFIG_IDENTITIES_PEERS, CONFIG_IDENTITIES_STRICT,
 };
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::identities::Update;
 use clustermesh_process::Drain;
 use tokio::time::timeout;
@@ -95,7 +95,7 @@ impl Feature for IdentitiesFeature {
     }
 
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        let Err(cause) = self.write(round.stage, round.model) else {
+        let Err(cause) = self.write(round) else {
             return true;
         };
         error!(error = %cause, "cannot write the nodes' identities to the kernel; policies may drop packets of new pods; retrying");
@@ -103,7 +103,9 @@ impl Feature for IdentitiesFeature {
         failures
             .get_or_create(&label("map", "node_identities"))
             .inc();
-        round.model.node_identities().forget_written();
+        round
+            .observations
+            .push(Observation::NodeIdentitiesWritten(false));
         false
     }
 
@@ -136,18 +138,22 @@ impl Feature for IdentitiesFeature {
 }
 
 impl IdentitiesFeature {
-    fn write(&self, stage: Stage, model: &mut Model) -> Result<(), Error> {
-        if self.node.config.identity_check == IdentityCheck::Cluster {
+    fn write(&self, round: &mut Round<'_>) -> Result<(), Error> {
+        let (stage, model) = (round.stage, round.snapshot);
+        if stage == Stage::Prepare || self.node.config.identity_check == IdentityCheck::Cluster {
             return Ok(());
         }
         let (map, has_peers) = (&self.node.maps.node_identities, !model.lacks_remote_pods());
         if stage == Stage::BeforeAddresses {
             return self.change(|known| known.peers &= has_peers);
         }
-        match model.node_identities().take_update() {
+        match model.node_identities().update() {
             Update::Whole(wanted) => map.replace_all(&wanted)?,
             Update::Changes(steps) => steps.iter().try_for_each(|step| write(map, step))?,
         }
+        round
+            .observations
+            .push(Observation::NodeIdentitiesWritten(true));
         self.change(|known| (known.own, known.peers) = (true, has_peers))
     }
 
@@ -233,11 +239,11 @@ mod tests {
                 owner: is_there.then_some(owner),
                 pod: None,
             };
-            if let Some(model) = fixture.reconciler.model().as_mut() {
-                model.set_lacks_remote_pods(lacks_peers);
-                model.apply(change);
-            }
-            assert!(fixture.reconciler.round());
+            fixture
+                .reconciler
+                .observe(Observation::LacksRemotePods(lacks_peers));
+            fixture.apply(change);
+            assert!(fixture.round());
             let held = fixture.maps.node_identities.entries().unwrap();
             let held: Vec<_> = held.iter().map(|(key, _)| key.identity).collect();
             assert_eq!(held, Vec::from_iter(is_there.then_some(IDENTITY)));

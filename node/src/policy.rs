@@ -13,9 +13,10 @@ mod mtls;
 mod quota;
 mod reconcile;
 mod state;
+mod worker;
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS};
@@ -24,11 +25,13 @@ use clustermesh_node_core::policy::{
     HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room,
     TooLarge,
 };
+use clustermesh_node_core::shared::Shared;
 use clustermesh_proxy_core::feed::DEVICE;
 use clustermesh_proxy_core::policy::Grant;
 use nix::net::if_::if_nametoindex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::base::config::PolicyMode;
 use crate::base::metrics::{Gauges, metrics};
@@ -55,6 +58,8 @@ metrics! {
         fqdn_addresses_left_out: Gauge,
         /// Addresses of DNS names that were evicted from the full cache before their TTL had ended
         fqdn_addresses_evicted: Counter,
+        /// Time of one pass of the policy compiler, with its map calls
+        policy_seconds: Histogram = Histogram::new(exponential_buckets(0.000_05, 4.0, 10)),
     }
 }
 
@@ -62,7 +67,12 @@ metrics! {
 pub struct PolicyFeature {
     node: Node,
     metrics: PolicyMetrics,
+    /// The result of the last pass. The compiler works on a copy, so readers never wait for it.
     inner: Mutex<Inner>,
+    /// Held while the maps and `inner` change.
+    writing: Mutex<()>,
+    local: Mutex<worker::Local>,
+    worker: worker::Worker,
     names: Names,
     dns: dns::Rules,
     /// Rules that would apply if the policies in audit mode were in force, too. Empty if there are none.
@@ -71,34 +81,28 @@ pub struct PolicyFeature {
     addresses: Mutex<HostAddresses>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Inner {
     /// The contents of the maps.
-    tables: PolicyTables,
+    tables: Shared<PolicyTables>,
     /// Identities whose entries in the maps match the records.
     known: BTreeSet<u32>,
     /// Identities of the last compilation.
     own: BTreeSet<u32>,
-    /// Identities of pods that are being added, with the number of these pods.
-    held: HashMap<u32, usize>,
-    /// True while the node has a proxy.
-    has_proxy: bool,
+
     /// Ports that L7 visibility and audit mode need of the proxy.
     wanted_ports: BTreeSet<u16>,
-    /// Those of them on which it listens.
-    observed_ports: BTreeSet<u16>,
+
     /// True if a map call has failed.
     has_missed: bool,
     /// True if policies need pods of other clusters that the records leave out.
     lacks_pods: bool,
-    /// True if the store may have lacked records at the last compilation.
-    is_distrusted: bool,
-    /// Identities that have kept their old entries for that reason.
+
+    /// Identities that have kept their old entries, because the store may lack records.
     kept: BTreeSet<u32>,
     /// Policies that are in force although the store lacks them.
     retained: Vec<String>,
-    /// True once the model has the records of the last run.
-    is_restored: bool,
+
     too_large: Vec<TooLarge>,
     /// Identities whose rules lack some further addresses of hosts.
     lacking_hosts: BTreeSet<u32>,
@@ -120,8 +124,8 @@ struct Held<'a> {
 
 impl Drop for Held<'_> {
     fn drop(&mut self) {
-        let mut inner = self.keeper.lock();
-        if let Entry::Occupied(mut held) = inner.held.entry(self.identity) {
+        let mut local = self.keeper.local();
+        if let Entry::Occupied(mut held) = local.held.entry(self.identity) {
             *held.get_mut() -= 1;
             if *held.get() == 0 {
                 held.remove();
@@ -134,9 +138,7 @@ impl PolicyFeature {
     /// Takes over the kernel's policies. They stay until the records have been read.
     fn take_over(node: Node, metrics: PolicyMetrics) -> anyhow::Result<Self> {
         let inner = Inner {
-            tables: read(&node.maps)?,
-            // The proxy keeps its connections while the agent restarts.
-            has_proxy: if_nametoindex(DEVICE).is_ok(),
+            tables: Shared::new(read(&node.maps)?),
             stored: PolicyRecords {
                 is_enforced_for_node: node.config.policies_for_node,
                 is_enforced_to_node: node.config.egress_policies_for_node,
@@ -153,10 +155,19 @@ impl PolicyFeature {
             node,
             metrics,
             inner: Mutex::new(inner),
+            writing: Mutex::default(),
+            worker: worker::Worker::default(),
+            local: Mutex::new(worker::Local {
+                // The proxy keeps its connections while the agent restarts.
+                has_proxy: if_nametoindex(DEVICE).is_ok(),
+                ..worker::Local::default()
+            }),
             audited: RwLock::default(),
             addresses: Mutex::default(),
         };
         keeper.hold_to_earlier()?;
+        let earlier = keeper.earlier_records();
+        keeper.local().earlier = Some(Box::new(earlier));
         Ok(keeper)
     }
 
@@ -166,7 +177,7 @@ impl PolicyFeature {
 
     /// From the next round on, keeps the policies of this identity in the kernel.
     fn hold(&self, identity: u32) -> Held<'_> {
-        *self.lock().held.entry(identity).or_default() += 1;
+        *self.local().held.entry(identity).or_default() += 1;
         Held {
             keeper: self,
             identity,
@@ -212,11 +223,11 @@ impl PolicyFeature {
         self.lock().grants.clone()
     }
 
-    /// Says whether the node has a proxy, and runs a round if that has changed. This blocks.
-    pub fn set_has_proxy(&self, has_proxy: bool) {
-        let before = std::mem::replace(&mut self.lock().has_proxy, has_proxy);
+    /// Says whether the node has a proxy, and waits until the maps follow.
+    pub async fn set_has_proxy(&self, has_proxy: bool) {
+        let before = std::mem::replace(&mut self.local().has_proxy, has_proxy);
         if before != has_proxy {
-            self.node.reconciler.round();
+            self.catch_up().await;
         }
     }
 
@@ -226,11 +237,11 @@ impl PolicyFeature {
         self.lock().wanted_ports.clone()
     }
 
-    /// Says on which of those it listens, and runs a round if that has changed. This blocks.
-    pub fn set_observed_ports(&self, ports: &BTreeSet<u16>) {
-        let before = std::mem::replace(&mut self.lock().observed_ports, ports.clone());
+    /// Says on which of those it listens, and waits until the maps follow.
+    pub async fn set_observed_ports(&self, ports: &BTreeSet<u16>) {
+        let before = std::mem::replace(&mut self.local().observed_ports, ports.clone());
         if before != *ports {
-            self.node.reconciler.round();
+            self.catch_up().await;
         }
     }
 

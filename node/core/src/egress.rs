@@ -23,6 +23,7 @@ use ipnetwork::IpNetwork;
 
 use crate::kernel::tables;
 use crate::policy::{PolicyName, PolicyNode, Subject};
+use crate::shared::SharedMap;
 
 mod known;
 mod lease;
@@ -120,7 +121,7 @@ pub struct Records<'a> {
     /// Policies of this cluster.
     pub policies: &'a EgressPolicies,
     /// Labels of identities, of all clusters.
-    pub subjects: &'a HashMap<u32, Subject>,
+    pub subjects: &'a SharedMap<u32, Subject>,
     /// This node's labels; `None` = not known yet.
     pub node: Option<&'a PolicyNode>,
     /// Ranges that belong to the mesh, whatever policies say.

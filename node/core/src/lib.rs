@@ -25,11 +25,12 @@ pub mod records;
 pub mod refused;
 pub mod runtime;
 pub mod settings;
+pub mod shared;
 pub mod spiffe;
 pub mod srv6;
 
 pub use model::{
-    ABSENCE_GRACE_MS, EMPTY_NODE, IPCACHE_WANTED_MAX, KeylessNode, Model, PathTarget, PeerState,
-    Protection, ProvableNode, WireguardPeer, WireguardState,
+    ABSENCE_GRACE_MS, EMPTY_NODE, IPCACHE_WANTED_MAX, KeylessNode, Model, Observation, PathTarget,
+    PeerState, Protection, ProvableNode, Snapshot, WireguardPeer, WireguardState,
 };
 pub use settings::{EncryptionMode, EncryptionSettings, Settings, UnderlayPath};

@@ -12,11 +12,13 @@ mod cloud;
 mod egress;
 mod encryption;
 mod ended;
+mod enforcement;
 mod gate;
 mod liveness;
 mod members;
 mod mesh_prefixes;
 mod nodes;
+mod observe;
 mod paths;
 mod places;
 mod pods;
@@ -46,6 +48,7 @@ use crate::records::{
 };
 use crate::refused::{Reason, Refusal, Refused};
 use crate::settings::Settings;
+use crate::shared::{Shared, SharedMap};
 use crate::spiffe::{Bundles, Roots};
 
 use absence::Absence;
@@ -64,34 +67,39 @@ pub use addresses::IPCACHE_WANTED_MAX;
 pub use encryption::{
     KeylessNode, PeerState, Protection, ProvableNode, WireguardPeer, WireguardState,
 };
+pub use enforcement::{PolicyInputs, PolicyJob, PolicyMark};
 pub use nodes::NODE_ADDRESSES_WANTED_MAX;
+pub use observe::{Observation, Snapshot};
 pub use paths::{EMPTY_NODE, PathTarget};
 pub use services::{BACKENDS_WANTED_MAX, FRONTENDS_WANTED_MAX, Resets, SeenBackend};
 use sources::Sources;
 
 /// Wanted and actual state of the record-driven maps.
+///
+/// Every round clones it for a [`Snapshot`], so a field that can be large must be [`Shared`] or a [`SharedMap`].
+#[derive(Clone)]
 pub struct Model {
     settings: Settings,
-    sources: Sources,
-    spiffe_bundles: Bundles,
-    jwt_bundles: Bundles,
+    sources: Shared<Sources>,
+    spiffe_bundles: Shared<Bundles>,
+    jwt_bundles: Shared<Bundles>,
     nodes: Nodes,
     addresses: Addresses,
     pods: Pods,
-    own_pods: OwnPods,
+    own_pods: Shared<OwnPods>,
     remote_pods: RemotePods,
     routing: Routing,
     services: Services,
     /// `None` unless this node translates between the address families.
-    translation: Option<Translation>,
-    workloads: HashMap<WorkloadName, WorkloadDeclaration>,
+    translation: Option<Shared<Translation>>,
+    workloads: SharedMap<WorkloadName, WorkloadDeclaration>,
     wanted: Tables,
     actual: Tables,
     node_identities: NodeIdentities,
     /// Keys that may differ.
     dirty: HashSet<Key>,
     /// Keys whose differences wait until peers are in sync.
-    held: HashSet<Key>,
+    held: Shared<HashSet<Key>>,
     absence: Absence,
     retained: Retained,
     refused: Refused,
@@ -99,27 +107,28 @@ pub struct Model {
     services_changed: bool,
     workloads_changed: bool,
     policies: Policies,
+    enforcement: enforcement::Enforcement,
     tracing: tracing::Tracing,
     egress: Egress,
     announced: announce::Records,
     cloud: cloud::Cloud,
     pod_cidrs_changed: bool,
     /// Largest packets that probes have found for paths, bytes, by cluster and node.
-    measured: HashMap<Box<str>, HashMap<Box<str>, u16>>,
+    measured: Shared<HashMap<Box<str>, HashMap<Box<str>, u16>>>,
     /// Sizes that an earlier run has left in the kernel are taken for true.
     keeps_measured: bool,
     /// Nodes that are dead by probes. [`Nodes`] has the indexes of those that have one.
-    dead_nodes: DeadNodes,
+    dead_nodes: Shared<DeadNodes>,
     drills: Drills,
     /// Clusters by their round trip, the nearest first.
-    nearest: Vec<Box<str>>,
+    nearest: Shared<Vec<Box<str>>>,
     /// TCP backends that refuse connections.
-    refusing: BTreeSet<SocketAddr>,
+    refusing: Shared<BTreeSet<SocketAddr>>,
     /// Backends that outlier detection has ejected.
-    ejected: Ejected,
+    ejected: Shared<Ejected>,
     mesh_changed: bool,
-    configured_peers: Option<BTreeSet<ClusterName>>,
-    wireguard: WireguardState,
+    configured_peers: Option<Shared<BTreeSet<ClusterName>>>,
+    wireguard: Shared<WireguardState>,
     nodes_changed: bool,
     handled: Vector,
     planned: Vector,
@@ -131,23 +140,23 @@ impl Model {
     #[must_use]
     pub fn new(settings: Settings, actual: Tables) -> Self {
         Self {
-            sources: Sources::new(settings.cluster.clone(), settings.cluster_id),
-            spiffe_bundles: Bundles::new(),
-            jwt_bundles: Bundles::new(),
+            sources: Shared::new(Sources::new(settings.cluster.clone(), settings.cluster_id)),
+            spiffe_bundles: Shared::default(),
+            jwt_bundles: Shared::default(),
             nodes: Nodes::default(),
             addresses: Addresses::default(),
             pods: Pods::default(),
-            own_pods: OwnPods::default(),
+            own_pods: Shared::default(),
             remote_pods: RemotePods::default(),
             routing: Routing::default(),
             services: Services::new(&actual),
             translation: None,
-            workloads: HashMap::new(),
+            workloads: SharedMap::new(),
             wanted: Tables::default(),
             node_identities: NodeIdentities::of(&actual.ipcache),
             actual,
             dirty: HashSet::new(),
-            held: HashSet::new(),
+            held: Shared::default(),
             absence: Absence::default(),
             retained: Retained::default(),
             refused: Refused::default(),
@@ -155,21 +164,22 @@ impl Model {
             services_changed: false,
             workloads_changed: false,
             policies: Policies::default(),
+            enforcement: enforcement::Enforcement::default(),
             tracing: tracing::Tracing::default(),
             egress: Egress::default(),
             announced: announce::Records::default(),
             cloud: cloud::Cloud::default(),
             pod_cidrs_changed: false,
-            measured: HashMap::new(),
+            measured: Shared::default(),
             keeps_measured: true,
-            dead_nodes: DeadNodes::default(),
+            dead_nodes: Shared::default(),
             drills: Drills::default(),
-            nearest: Vec::new(),
-            refusing: BTreeSet::new(),
-            ejected: Ejected::new(),
+            nearest: Shared::default(),
+            refusing: Shared::default(),
+            ejected: Shared::default(),
             mesh_changed: false,
             configured_peers: None,
-            wireguard: WireguardState::default(),
+            wireguard: Shared::default(),
             nodes_changed: false,
             handled: Vector::default(),
             planned: Vector::default(),
@@ -180,7 +190,10 @@ impl Model {
 
     /// A full listing begins: what was learnt from records is forgotten, what the kernel holds is not.
     pub fn begin_listing(&mut self) {
-        self.sources = Sources::new(self.settings.cluster.clone(), self.settings.cluster_id);
+        self.sources = Shared::new(Sources::new(
+            self.settings.cluster.clone(),
+            self.settings.cluster_id,
+        ));
         self.spiffe_bundles.clear();
         self.jwt_bundles.clear();
         self.nodes.begin_listing();
@@ -199,6 +212,7 @@ impl Model {
         self.wanted = Tables::default();
         self.handled = Vector::default();
         self.absence.begin_listing();
+        self.enforcement.begin_listing();
         self.listing = true;
     }
 
@@ -207,7 +221,7 @@ impl Model {
         self.settle_services();
         self.refuse_unplaced_node_addresses();
         self.compare_all();
-        self.held = HashSet::new();
+        self.held = Shared::default();
         self.listing = false;
         self.services_changed = true;
         self.workloads_changed = true;
@@ -253,7 +267,7 @@ impl Model {
                 self.mesh_changed = true;
                 if let Some(source) = self.source(&cluster) {
                     self.alias_node(source, node.as_deref());
-                    self.apply_node(source, name, node);
+                    self.apply_node(source, name, node.map(Into::into));
                 }
             }
             Change::Address {
@@ -367,7 +381,7 @@ impl Model {
             self.handled.forget(cluster);
         }
         self.handled.advance(cluster, position);
-        if self.sources.mark_synced(cluster) {
+        if !self.sources.is_synced(cluster) && self.sources.mark_synced(cluster) {
             self.mesh_changed = true;
             if let Some(cluster_id) = self.sources.id_of(cluster) {
                 self.give_up(cluster_id);
@@ -385,13 +399,14 @@ impl Model {
         }
         self.place_waiting_nodes();
         self.settle_services();
-        if self.dirty.is_empty() {
-            return Plan::default();
-        }
+        self.prepare_policies();
         let mut keys = std::mem::take(&mut self.dirty);
-        self.hold_protected(&mut keys);
-        self.keep_absent(&mut keys);
-        plan(keys, &self.wanted, &self.actual)
+        let wanted = self.hold_unenforced(&mut keys);
+        if !keys.is_empty() {
+            self.hold_protected(&mut keys);
+            self.keep_absent(&mut keys);
+        }
+        plan(keys, &wanted, &self.actual)
     }
 
     /// The kernel took this step.
@@ -403,13 +418,16 @@ impl Model {
     }
 
     /// The identities that the kernel's ipcache has for each node.
-    pub const fn node_identities(&mut self) -> &mut NodeIdentities {
-        &mut self.node_identities
+    #[must_use]
+    pub const fn node_identities(&self) -> &NodeIdentities {
+        &self.node_identities
     }
 
-    /// The last plan was carried out in full: its revisions count as applied.
+    /// The last plan was carried out in full: its revisions count as applied, as far as their policies are in force.
     pub fn finish(&mut self) {
-        self.applied.clone_from(&self.planned);
+        if let Some(revisions) = self.enforced_revisions() {
+            self.applied = revisions;
+        }
         self.remote_pods.are_new = false;
     }
 
@@ -417,6 +435,12 @@ impl Model {
     #[must_use]
     pub fn applied(&self) -> &Vector {
         &self.applied
+    }
+
+    /// The revisions of the records.
+    #[must_use]
+    pub fn handled(&self) -> &Vector {
+        &self.handled
     }
 
     /// The actual state of the kernel.
@@ -517,7 +541,10 @@ impl Model {
     }
 
     fn source(&mut self, cluster: &ClusterName) -> Option<sources::SourceId> {
-        let source = self.sources.intern(cluster);
+        let source = self
+            .sources
+            .find(cluster)
+            .or_else(|| self.sources.intern(cluster));
         if source.is_none() {
             self.refuse(
                 Reason::MapFull,

@@ -27,7 +27,7 @@ mod retained;
 mod tables;
 mod verdict;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -47,6 +47,7 @@ use clustermesh_ebpf_abi::{
 use serde::{Deserialize, Serialize};
 
 use crate::records::ServiceName;
+use crate::shared::{Shared, SharedMap};
 use cluster::Asked;
 
 pub use admitting::Admission;
@@ -265,13 +266,13 @@ pub type CidrGroups = BTreeMap<Box<str>, CidrGroupManifest>;
 #[derive(Clone, Debug, Default)]
 pub struct PolicyRecords {
     /// Policies of this cluster.
-    pub policies: BTreeMap<PolicyName, Arc<NetworkPolicySpec>>,
+    pub policies: Shared<BTreeMap<PolicyName, Arc<NetworkPolicySpec>>>,
     /// Those of Cilium's kinds. One for all namespaces has none.
-    pub cilium: BTreeMap<PolicyName, CiliumRules>,
+    pub cilium: Shared<BTreeMap<PolicyName, CiliumRules>>,
     /// Those in tiers, which have no namespace.
-    pub tiers: BTreeMap<PolicyName, TierSpec>,
+    pub tiers: Shared<BTreeMap<PolicyName, TierSpec>>,
     /// Labels of every identity, of all clusters.
-    pub subjects: HashMap<u32, Subject>,
+    pub subjects: SharedMap<u32, Subject>,
     /// Addresses of names that policies allow.
     pub names: Arc<FqdnCache>,
     /// Ports of the API server's service, and of the services whose ClusterIPs rules name.
@@ -315,6 +316,12 @@ impl PolicyRecords {
             Rules::Cilium(_) => drop(self.cilium.remove(name)),
             Rules::InTier(_) => drop(self.tiers.remove(name)),
         }
+    }
+
+    /// Whether both have the same policies.
+    #[must_use]
+    pub fn has_rules_of(&self, other: &Self) -> bool {
+        self.policies == other.policies && self.cilium == other.cilium && self.tiers == other.tiers
     }
 
     /// Whether there are no policies at all.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::records::ClusterName;
+use crate::shared::Shared;
 
 /// A place in the history of one cluster's store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,7 +16,7 @@ pub struct Position {
 
 /// Revisions by source cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Vector(BTreeMap<ClusterName, Position>);
+pub struct Vector(Shared<BTreeMap<ClusterName, Position>>);
 
 impl Vector {
     /// Moves a source; another store replaces the position, the same one only moves it forward.

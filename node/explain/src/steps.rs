@@ -1,7 +1,6 @@
 //! The stages that a packet passes: policies of its sender, the path, policies of its receiver.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use clustermesh_ebpf_abi::{
     IDENTITY_WORLD, NODE_DIRECT, NODE_ENCRYPTED, NODE_INDEX_LOCAL, NODE_SRV6, NODE_WITHHELD,
     RESERVED_IDENTITY_MAX,
 };
+use clustermesh_node_core::shared::SharedMap;
 use ipnetwork::IpNetwork;
 
 use crate::requests::Proxy;
@@ -322,7 +322,7 @@ impl View<'_> {
         let node = self.model.own_node();
         let records = egress::Records {
             policies,
-            subjects: &HashMap::from([(from.identity, subject)]),
+            subjects: &SharedMap::from([(from.identity, subject)]),
             node: node.as_ref(),
             inside: &inside,
             // If this node is a gateway, it is taken to be ready.

@@ -16,7 +16,6 @@ mod sides;
 mod tally;
 mod transport;
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -33,6 +32,7 @@ use clustermesh_ebpf_abi::{
     IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
     TrafficPath, VERDICT_AUDITED, VERDICT_DROPPED,
 };
+use clustermesh_node_core::shared::SharedMap;
 
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{Attempt, Denial, Subject};
@@ -100,7 +100,7 @@ struct Outcome {
 
 /// The flow as a message. `subjects` are the labels of identities; `node_name` is `CLUSTER/NODE`.
 #[must_use]
-pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&HashMap<u32, Subject>>) -> Flow {
+pub fn flow(seen: &Seen, node_name: &str, subjects: Option<&SharedMap<u32, Subject>>) -> Flow {
     let record = &seen.record;
     let (source, destination) = (ip(&record.source), ip(&record.destination));
     let version = match source {
@@ -196,7 +196,7 @@ pub fn explain(flow: &mut Flow, direction: PolicyType, denial: &Denial) {
 fn endpoint(
     identity: u32,
     pod: Option<&PodName>,
-    subjects: Option<&HashMap<u32, Subject>>,
+    subjects: Option<&SharedMap<u32, Subject>>,
 ) -> Endpoint {
     let subject = subjects.and_then(|subjects| subjects.get(&identity));
     let reserved = match identity {

@@ -8,6 +8,7 @@ use clustermesh_ebpf_abi::{
     Address, DropReason, HOOK_FROM_HOST, HOOK_FROM_POD, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, VERDICT_AUDITED, VERDICT_DROPPED,
 };
+use clustermesh_node_core::shared::SharedMap;
 
 use crate::{End, L7, L7Request, Seen, ServicePorts, is_forged};
 use clustermesh_api::names::NAME_LABELS;
@@ -45,7 +46,7 @@ pub struct FlowNames<'a> {
     /// Services by address.
     pub services: &'a ServicePorts,
     /// Labels of identities.
-    pub subjects: Option<&'a HashMap<u32, Subject>>,
+    pub subjects: Option<&'a SharedMap<u32, Subject>>,
 }
 
 impl FlowAggregates {
@@ -321,7 +322,7 @@ mod tests {
 
     fn told(flows: &[Seen]) -> ReportFlows {
         let label = ("app".to_owned(), "web".to_owned());
-        let subjects = HashMap::from([(WEB, Subject::new("shop", [label]))]);
+        let subjects = SharedMap::from([(WEB, Subject::new("shop", [label]))]);
         let services = ServicePorts::default();
         let names = FlowNames {
             services: &services,

@@ -6,6 +6,7 @@ use clustermesh_api::hubble::flow::{FlowFilter, LostEventSource};
 use clustermesh_api::hubble::observer::GetFlowsRequest;
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_ebpf_abi::{HOOK_TO_NETWORK, VERDICT_FORWARDED};
+use clustermesh_node_core::shared::SharedMap;
 
 use crate::*;
 use clustermesh_node_core::kernel::tables::address;
@@ -73,12 +74,12 @@ fn dropped(reason: DropReason) -> Seen {
     seen
 }
 
-fn subjects() -> HashMap<u32, Subject> {
+fn subjects() -> SharedMap<u32, Subject> {
     let subject = |app: &str| {
         let cluster = (CLUSTER_LABEL.to_owned(), "east".to_owned());
         Subject::new("shop", [("app".to_owned(), app.to_owned()), cluster])
     };
-    HashMap::from([(WEB, subject("web")), (DB, subject("db"))])
+    SharedMap::from([(WEB, subject("web")), (DB, subject("db"))])
 }
 
 fn told(seen: &Seen) -> Flow {

@@ -8,7 +8,7 @@ mod repair;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -16,7 +16,7 @@ use clustermesh_api::IdentitySplit as ApiSplit;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Settings};
+use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Observation, Settings};
 use clustermesh_process::{Drain, Heartbeats, ReadyToken, Startup, memory, shutdown_signal};
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
@@ -24,12 +24,14 @@ use tracing::{info, warn};
 
 use super::handles::Handles;
 use super::program_settings::node_config;
+use super::tasks::spawn_until_drain;
 use crate::base::config::Routing;
 use crate::base::state::NodeFacts;
 use crate::base::ticks;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
+use crate::control::relabel;
 use crate::control::stream::Follower;
 use crate::endpoints::{Vanished, work_off_queue};
 use crate::flows::config::Hubble;
@@ -88,6 +90,8 @@ pub(super) struct MainLoop {
     /// Changes of the WireGuard devices, also those before the loop starts.
     wireguard: watch::Receiver<()>,
     routes: Input,
+    /// Pod CIDRs of other nodes. They stay during a listing.
+    remote_cidrs: host::RemoteCidrs,
     /// Routes to pods as they were last written.
     routes_written: BTreeMap<(Table, IpNetwork), Route>,
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
@@ -134,6 +138,7 @@ impl MainLoop {
             repair_token: None,
             startup: startup.clone(),
             routes_written: BTreeMap::new(),
+            remote_cidrs: host::RemoteCidrs::default(),
             tunnel_tables: TunnelTables::default(),
         };
         this.guard_ways_out().await?;
@@ -280,8 +285,10 @@ impl MainLoop {
         self.write_settings(&facts)?;
         self.handles.endpoints.restore(&facts, self.pair).await?;
         let has_kube_proxy = !self.node.config.kube_proxy_replacement;
-        if has_kube_proxy && let Some(model) = self.node.reconciler.model().as_mut() {
-            model.set_service_ranges(&facts.service_cidrs);
+        if has_kube_proxy {
+            self.node
+                .reconciler
+                .observe(Observation::ServiceRanges(facts.service_cidrs.clone()));
         }
         if first {
             // This comes before the plugin gets answers: an ADD must not meet pods that ended while no agent ran.
@@ -297,7 +304,20 @@ impl MainLoop {
             self.reroute_unlisted_nodes()?;
             let model = self.model(&facts, bits)?;
             let over_entries = self.layout_changed || !model.actual().is_empty();
-            *self.node.reconciler.model() = Some(model);
+            self.node.reconciler.start(model)?;
+            let Handles {
+                node,
+                endpoints,
+                workloads,
+                ..
+            } = self.handles.clone();
+            let input = node.inputs.track("identities", &[Topic::Workloads]);
+            spawn_until_drain(
+                drain,
+                "workloads",
+                relabel::store_workloads(&node, workloads),
+            );
+            spawn_until_drain(drain, "relabel", relabel::run(node, endpoints, input));
             if !self.layout_changed {
                 self.activate().await?;
             }
@@ -307,8 +327,6 @@ impl MainLoop {
                 .with_pod_names(self.node.config.section::<Hubble>().enabled);
             let follower = Follower::new(
                 self.node.clone(),
-                Arc::clone(&self.handles.workloads),
-                Arc::clone(&self.handles.endpoints),
                 self.handles.client.clone(),
                 decoder,
                 over_entries,
@@ -355,7 +373,7 @@ impl MainLoop {
         if !self.node.config.kube_proxy_replacement {
             model.set_service_ranges(&facts.service_cidrs);
         }
-        self.handles.encryption.prepare(&mut model);
+        model.set_wireguard(self.handles.encryption.wireguard_state());
         Ok(model)
     }
 
@@ -415,7 +433,15 @@ impl MainLoop {
         let Some(facts) = &self.facts else {
             return Ok(());
         };
-        let mut remote = self.node.reconciler.remote_cidrs.borrow().clone();
+        let remote = self.node.reconciler.read(|now| host::RemoteCidrs {
+            cidrs: now.remote_pod_cidrs(),
+            complete: now.is_settled(),
+            translated: Vec::new(),
+        });
+        if let Some(listed) = remote {
+            self.remote_cidrs = listed;
+        }
+        let mut remote = self.remote_cidrs.clone();
         if !self.is_reduced() {
             let has_v6 = facts.pod_cidr_v6.is_some();
             remote.translated = nat64::routes(&self.node, &self.underlay, has_v6);

@@ -11,6 +11,7 @@ use tonic::service::Routes;
 use super::handles::Handles;
 use super::local_api::AgentService;
 use crate::base::root_socket::serve_grpc;
+use crate::contract::inputs::Topic;
 use crate::control::cni::CniService;
 use crate::control::{chaining, servers, session, stale_addresses};
 use crate::endpoints::readiness;
@@ -25,6 +26,19 @@ pub(super) fn start(
     for feature in node.features.all() {
         feature.start(drain)?;
     }
+    // Rounds and the compiler do not wait for their files, but the reported revision does.
+    let mut stored = node
+        .inputs
+        .track("state-files", &[Topic::Policies, Topic::Egress]);
+    let files = Arc::clone(&node.files);
+    spawn_until_drain(drain, "state-files", async move {
+        loop {
+            stored.changed().await;
+            let pass = stored.begin();
+            files.flush();
+            stored.finish(pass);
+        }
+    });
     let cni = CniService {
         node: node.clone(),
         workloads: Arc::clone(&handles.workloads),
@@ -65,4 +79,19 @@ pub(super) fn start(
     let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client);
     drain.spawn("session", session::run(sessions, drain.clone()));
     Ok(())
+}
+
+/// Starts a task that can be cancelled at any time.
+pub(super) fn spawn_until_drain(
+    drain: &Drain,
+    name: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    let ending = drain.clone();
+    drain.spawn(name, async move {
+        tokio::select! {
+            () = task => {}
+            () = ending.draining() => {}
+        }
+    });
 }

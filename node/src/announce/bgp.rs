@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::bgp::{ESTABLISHED, Neighbor, SOCKET};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::announce::bgp::select;
 use clustermesh_node_core::srv6::Learnt;
 use clustermesh_process::feed::Feed;
@@ -99,7 +99,7 @@ async fn publish(
                 }
             }
         }
-        let read = |model: &Model| {
+        let read = |model: &Snapshot| {
             model.is_listed().then(|| {
                 changes.is_in_use = model.has_bgp_neighbors() || model.is_distrusted();
                 let mut served = if model.has_bgp_neighbors() {

@@ -167,7 +167,7 @@ impl Task {
         let node = &self.feature.node;
         let mut records = Records::default();
         {
-            let model = node.reconciler.model();
+            let model = node.reconciler.snapshot();
             let Some(model) = model.as_ref().filter(|model| model.is_listed()) else {
                 return false;
             };

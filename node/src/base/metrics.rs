@@ -40,6 +40,10 @@ metrics! {
         takeover_pending: Gauge,
         /// Time of one round of map calls
         apply_seconds: Histogram = Histogram::new(exponential_buckets(0.000_05, 2.0, 16)),
+        /// Time for which one round occupies the owner of the model, also without map calls; a failover waits at most for one
+        round_seconds: Histogram = Histogram::new(exponential_buckets(0.000_05, 4.0, 10)),
+        /// Times that a task had to wait because the queue of observations was full
+        observations_delayed: Counter,
         /// Reconnects to the server, by stream
         reconnects: Counters,
         /// CNI calls, by command and error code (0 = success)

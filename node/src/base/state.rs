@@ -1,17 +1,17 @@
 //! Durable files of the agent, and the directory's lock. Each file is written to a temporary name, synced and renamed.
 
+mod writer;
+
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::policy::Subject;
 use clustermesh_node_core::records::WorkloadName;
-use clustermesh_process::files::{sync_directory_of, write_durably};
 use ipnetwork::IpNetwork;
 use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
@@ -155,7 +155,7 @@ pub struct StoredIdentity {
 #[derive(Debug)]
 pub struct StateFiles {
     dir: PathBuf,
-    writes: Mutex<()>,
+    writer: writer::Writer,
     _lock: Flock<File>,
 }
 
@@ -212,7 +212,7 @@ impl StateFiles {
             .map_err(|_| StateError::Locked(dir.to_owned()))?;
         Ok(Self {
             dir: dir.to_owned(),
-            writes: Mutex::default(),
+            writer: writer::Writer::start().map_err(io_error("start the writer of", dir))?,
             _lock: lock,
         })
     }
@@ -287,19 +287,24 @@ impl StateFiles {
 
     /// Replaces a file durably.
     pub(crate) fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StateError> {
-        // Two writers of one file would use the same temporary name.
-        let _writing = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.dir.join(name);
         let bytes = serde_json::to_vec(value)
             .map_err(io::Error::from)
             .map_err(io_error("write", &path))?;
-        // On a full disk, the agent can continue as long as nothing changes.
-        let written = if fs::read(&path).is_ok_and(|held| held == bytes) {
-            sync_directory_of(&path)
-        } else {
-            write_durably(&path, &bytes)
-        };
+        let written = self.writer.write(path.clone(), bytes);
         written.map_err(io_error("write", &path))
+    }
+
+    /// Replaces a file without waiting for the disk. The writer logs a failure and retries.
+    pub(crate) fn write_behind(&self, name: &str, value: impl Serialize + Send + 'static) {
+        let contents = move || serde_json::to_vec(&value).map_err(io::Error::from);
+        self.writer
+            .write_behind(self.dir.join(name), Box::new(contents));
+    }
+
+    /// Waits until each earlier [`Self::write_behind`] is durable or has failed.
+    pub(crate) fn flush(&self) {
+        self.writer.flush();
     }
 }
 

@@ -7,10 +7,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use anyhow::Context as _;
 use clustermesh_api::v1::session_request::Message;
 use clustermesh_api::v1::{AgentStatusResponse, CniDns, Hello, ReportApplied};
-use clustermesh_node_core::Model;
 use clustermesh_node_core::endpoints::cni::CniError;
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::records::WorkloadName;
+use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::Drain;
 
 use super::inputs::Topic;
@@ -36,10 +36,15 @@ pub trait Feature: Any + Send + Sync {
     /// Waits until the maps of a new layout have this feature's entries, so that the new programs may take over.
     async fn wait_filled(&self) {}
 
-    /// Takes part in a round, once for each [`Stage`], under the model's lock. Returns false to ask for a retry.
+    /// Takes part in a round, once for each [`Stage`], on the thread that owns the model. Returns false to ask for a retry.
+    ///
+    /// Every failover waits for it. So it must not wait for the disk, for a round, or for a lock whose holder does.
     fn reconcile(&self, _round: &mut Round<'_>) -> bool {
         true
     }
+
+    /// Notes that tasks can read the result of a round. The same rules apply.
+    fn published(&self, _snapshot: &Snapshot) {}
 
     /// Returns whether the feature needs the address of every pod in other clusters. A large mesh leaves most of them out.
     fn needs_remote_pods(&self) -> bool {
@@ -86,6 +91,8 @@ pub trait Feature: Any + Send + Sync {
 /// The place of a feature's work in a round, relative to the maps of nodes, addresses and services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
+    /// For observations that the plan of this round needs.
+    Prepare,
     /// For entries that must be in force before an address is reachable.
     BeforeAddresses,
     /// For entries that refer to nodes.
@@ -97,7 +104,9 @@ pub struct Round<'a> {
     /// The stage.
     pub stage: Stage,
     /// The records.
-    pub model: &'a mut Model,
+    pub snapshot: &'a Snapshot,
+    /// The model takes these at the end of the stage.
+    pub observations: &'a mut Vec<Observation>,
     /// The topics that this round has changed so far.
     pub changed: &'a mut Vec<Topic>,
 }

@@ -39,6 +39,8 @@ pub enum Topic {
     Tracing,
     /// Gateways, their routes and their certificates.
     Routes,
+    /// Egress policies, or the labels of identities.
+    EgressRecords,
     /// Egress policies, once their entries are in the kernel.
     Egress,
 }
@@ -236,7 +238,7 @@ impl Input {
         self.wake.mark_changed();
     }
 
-    /// Starts a pass. Call it before reading the model.
+    /// Starts a pass. Call it before taking a snapshot.
     pub fn begin(&mut self) -> Pass {
         let state = self.inputs.lock();
         self.wake.mark_unchanged();

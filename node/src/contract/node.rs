@@ -29,7 +29,7 @@ pub struct Node {
     pub settings: SettingsMap,
     /// The newest facts about this node.
     pub signals: Arc<Signals>,
-    /// The model of all records. It makes the kernel follow them.
+    /// Takes observations for the model, and has its snapshots.
     pub reconciler: Arc<Reconciler>,
     /// Subscriptions to the records.
     pub inputs: Inputs,

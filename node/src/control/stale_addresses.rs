@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::endpoints::ipam::REST_MIN_MS;
 use clustermesh_process::Drain;
 use tracing::warn;
@@ -38,9 +39,10 @@ pub async fn run(node: Node, endpoints: Arc<Endpoints>, drain: Drain) {
         let started = Instant::now();
         let remote = node
             .reconciler
-            .model()
-            .as_mut()
-            .map_or_else(HashSet::new, |model| model.take_deleted_pods());
+            .snapshot()
+            .map_or_else(HashSet::new, |now| now.deleted_pods().clone());
+        node.reconciler
+            .observe(Observation::Flushed(remote.clone()));
         match endpoints.clean_stale(unrecorded, &remote).await {
             Ok(left) => {
                 _ = node

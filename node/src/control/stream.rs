@@ -1,7 +1,5 @@
 //! The agents' stream. It brings records and watermarks into the model, and resumes where it broke off.
 
-use std::collections::{BTreeSet, HashSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -12,37 +10,31 @@ use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
 use clustermesh_client::Client;
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_node_core::progress::Position;
-use clustermesh_node_core::records::{ClusterName, WorkloadName};
-use clustermesh_node_core::{ABSENCE_GRACE_MS, Model};
+use clustermesh_node_core::records::ClusterName;
+use clustermesh_node_core::{ABSENCE_GRACE_MS, Observation};
 use clustermesh_process::{Drain, Heartbeat, LastFault, Stopwatch};
 use futures_util::FutureExt as _;
 use tracing::{info, warn};
 
 use super::RECONNECT;
-use super::workloads::Workloads;
 use crate::base::metrics::label;
 use crate::base::ticks;
-use crate::contract::inputs::{Input, Topic};
+use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
-use crate::endpoints::Endpoints;
 
 /// Limit of messages that are handled before the maps are written.
 const MESSAGES_PER_ROUND_MAX: usize = 256;
 /// Time limit for the server's first message.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// Interval at which a quiet stream shows that it is alive. It then also checks for incomplete rounds of other tasks.
+/// Interval at which a quiet stream shows that it is alive.
 const BEAT_EVERY: Duration = Duration::from_secs(5);
-/// Shortest time between two writes of the known workloads to disk.
-const WORKLOADS_STORED_EVERY: Duration = Duration::from_secs(1);
 
 /// Follows the server's records.
 pub struct Follower {
     node: Node,
-    workloads: Arc<Workloads>,
-    endpoints: Arc<Endpoints>,
+
     client: Client,
     decoder: Decoder,
     cluster: ClusterName,
@@ -55,16 +47,11 @@ pub struct Follower {
     held_store: Option<u64>,
     /// True if the kernel has entries, in maps of this layout or another.
     over_entries: bool,
-    /// Clusters whose records the server copies, if it reports them.
-    peers: Option<Vec<ClusterName>>,
+
     /// The server has left out addresses of pods in other clusters.
     lacks_remote_pods: bool,
-    /// Outlives each stream, so that a change in its last moment is not missed.
-    workload_changes: Input,
-    /// True while pods may have identities that their workloads have no more.
-    has_old_identities: bool,
-    /// Time at which changed workloads are stored.
-    store_due: Option<tokio::time::Instant>,
+    /// Observations for the next round.
+    pending: Vec<Observation>,
     heartbeat: Heartbeat,
     clock: Stopwatch,
 }
@@ -73,22 +60,18 @@ impl Follower {
     /// Creates a follower that has read nothing yet. `over_entries`: the kernel has entries of an earlier run.
     pub fn new(
         node: Node,
-        workloads: Arc<Workloads>,
-        endpoints: Arc<Endpoints>,
+
         client: Client,
         decoder: Decoder,
         over_entries: bool,
         heartbeat: Heartbeat,
     ) -> anyhow::Result<Self> {
         Ok(Self {
-            workload_changes: node.inputs.track("identities", &[Topic::Workloads]),
-            has_old_identities: false,
-            store_due: None,
+            pending: Vec::new(),
             cluster: node.config.cluster.as_str().into(),
             held_store: node.files.store_id()?,
             node,
-            workloads,
-            endpoints,
+
             client,
             decoder,
             store_id: 0,
@@ -96,7 +79,7 @@ impl Follower {
             store_heartbeat: None,
             listing: true,
             over_entries,
-            peers: None,
+
             lacks_remote_pods: false,
             heartbeat,
             clock: Stopwatch::start(),
@@ -134,13 +117,9 @@ impl Follower {
             let reconnects = &self.node.metrics.reconnects;
             reconnects.get_or_create(&label("stream", "records")).inc();
             // Applies the last messages now, because the server may stay down for long.
-            if !self.listing || self.node.reconciler.has_missed() {
-                tokio::task::block_in_place(|| self.node.reconciler.round());
+            if !self.pending.is_empty() {
+                self.send();
             }
-            if !self.listing && self.workload_changes.has_changed() {
-                self.follow_workloads().await;
-            }
-            self.store_workloads();
             tokio::select! {
                 () = tokio::time::sleep(backoff.jittered_pause()) => {}
                 () = drain.draining() => return,
@@ -170,6 +149,7 @@ impl Follower {
             .context("the server does not answer the request for records")??;
         let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
+        let mut trusted = self.node.reconciler.trusted.subscribe();
         let mut policies = self.node.inputs.subscribe(&[Topic::Policies]);
         loop {
             if self.has_to_list_again() {
@@ -180,26 +160,15 @@ impl Follower {
                 () = tokio::time::sleep(RETRY_AFTER), if retry => None,
                 () = beats.tick(), if !retry => {
                     self.heartbeat.beat();
-                    if !self.node.reconciler.has_missed() && !self.has_old_identities {
-                        continue;
-                    }
-                    None
-                }
-                () = self.workload_changes.changed(), if !self.listing => {
-                    self.follow_workloads().await;
                     continue;
                 }
+                Ok(()) = trusted.changed() => None,
                 // A new pod may have policies that need more records.
                 Ok(()) = policies.changed() => continue,
-                () = until(self.store_due) => {
-                    self.store_workloads();
-                    continue;
-                }
             };
             self.heartbeat.beat();
-            if first.is_none() && self.has_old_identities {
-                self.workload_changes.retry();
-            }
+
+            let has_message = first.is_some();
             if let Some(first) = first {
                 self.handle(first)?;
                 for _ in 1..MESSAGES_PER_ROUND_MAX {
@@ -210,10 +179,12 @@ impl Follower {
                         None => break,
                     }
                 }
-                self.node.signals.has_records.send_replace(!self.listing);
             }
             if !self.listing {
-                retry = !tokio::task::block_in_place(|| self.round());
+                retry = !self.round();
+            }
+            if has_message {
+                self.node.signals.has_records.send_replace(!self.listing);
             }
         }
     }
@@ -237,22 +208,22 @@ impl Follower {
         is_due
     }
 
-    /// Does one round of map calls. Returns false if another round is needed without a new message.
+    fn send(&mut self) {
+        self.node
+            .reconciler
+            .observe_all(std::mem::take(&mut self.pending));
+    }
+
+    /// Has the pending observations applied. Returns false if another round is needed without a new message.
     fn round(&mut self) -> bool {
-        let now_ms = self.clock.now_ms();
-        if let Some(model) = self.node.reconciler.model().as_mut() {
-            model.pass_time(now_ms);
-            if model.kept_entries() > 0
-                && let Some(peers) = &self.peers
-            {
-                model.peers_configured(peers);
-            }
-        }
-        let complete = self.node.reconciler.round();
-        let (kept, trusted) = match self.node.reconciler.model().as_ref() {
-            Some(model) => (model.kept_entries(), model.is_trusted()),
-            None => (0, false),
-        };
+        self.pending.push(Observation::Time(self.clock.now_ms()));
+        self.send();
+        let kept = self
+            .node
+            .reconciler
+            .read(|now| now.kept_entries())
+            .unwrap_or(0);
+        let trusted = *self.node.reconciler.trusted.borrow();
         let metric = &self.node.metrics.kept_entries;
         let kept_before = metric.set(i64::try_from(kept).unwrap_or(i64::MAX));
         if kept > 0 && kept_before == 0 {
@@ -264,7 +235,7 @@ impl Follower {
                 ABSENCE_GRACE_MS / 1000
             );
         }
-        if complete && trusted && self.held_store != Some(self.store_id) {
+        if trusted && self.held_store != Some(self.store_id) {
             match self.node.files.store_store_id(self.store_id) {
                 Ok(()) => {
                     self.held_store = Some(self.store_id);
@@ -275,7 +246,7 @@ impl Follower {
                 }
             }
         }
-        complete && (trusted || !self.distrusts())
+        trusted || !self.distrusts()
     }
 
     /// Returns whether the kernel's entries are from another store than the server's.
@@ -283,69 +254,9 @@ impl Follower {
         self.over_entries && self.held_store != Some(self.store_id)
     }
 
-    /// Stores the workloads, if they have changed since the last time.
-    fn store_workloads(&mut self) {
-        if self.store_due.take().is_some()
-            && let Err(error) = tokio::task::block_in_place(|| self.workloads.store())
-        {
-            warn!(
-                %error,
-                "cannot store the workloads; a start without the server would use an older list"
-            );
-        }
-    }
-
-    /// Returns the pods without a Workload that have one of these identities. They would pass for other pods.
-    fn orphans(&self, reused: &BTreeSet<u32>) -> HashSet<WorkloadName> {
-        let pods = self.node.pods.borrow().clone();
-        let pods = pods.iter().filter(|pod| reused.contains(&pod.identity));
-        let mut orphans: HashSet<WorkloadName> = pods.map(|pod| pod.workload()).collect();
-        orphans.retain(|name| self.workloads.state_of(name).is_none());
-        for workload in &orphans {
-            warn!(
-                %workload,
-                "the store has lost this pod's Workload and reused its identity; the pod is isolated until the Workload is applied again"
-            );
-        }
-        orphans
-    }
-
-    /// Gives pods the identities that their workloads have now.
-    async fn follow_workloads(&mut self) {
-        let due = tokio::time::Instant::now() + WORKLOADS_STORED_EVERY;
-        self.store_due.get_or_insert(due);
-        let pass = self.workload_changes.begin();
-        let reused = self
-            .node
-            .reconciler
-            .read(|model| model.retained().reused().clone())
-            .unwrap_or_default();
-        let orphans = self.orphans(&reused);
-        let state_of = |name: &WorkloadName| {
-            let closed = orphans.contains(name).then_some((IDENTITY_ORPHAN, false));
-            self.workloads.state_of(name).or(closed)
-        };
-        let refreshed = self.endpoints.refresh(state_of).await;
-        if refreshed.is_ok() {
-            if let Some(model) = self.node.reconciler.model().as_mut() {
-                model.retained_mut().forget_reused(&reused);
-            }
-            self.workload_changes.finish(pass);
-        }
-        let has_failed_before = std::mem::replace(&mut self.has_old_identities, refreshed.is_err());
-        if let Err(error) = refreshed
-            && !has_failed_before
-        {
-            warn!(%error, "cannot update the identities of this node's pods; retrying");
-        }
-    }
-
     fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
         let now_ms = self.clock.now_ms();
-        let mut guard = self.node.reconciler.model();
-        let Some(model) = guard.as_mut() else {
-            bail!("internal error: records arrived before the agent was ready for them");
-        };
+        let pending = &mut self.pending;
         let mut take = |kv: &KeyValue, is_put: bool| {
             if kv.key == HEARTBEAT_KEY.as_bytes() {
                 self.store_heartbeat = is_put.then(|| kv.clone());
@@ -354,8 +265,8 @@ impl Follower {
                 .decoder
                 .decode(&kv.key, is_put.then_some(&kv.value[..]))
             {
-                Ok(change) => model.apply(change),
-                Err(refusal) => model.refused().record(refusal),
+                Ok(change) => pending.push(Observation::Record(change)),
+                Err(refusal) => pending.push(Observation::Refused(refusal)),
             }
         };
         match message.message {
@@ -377,9 +288,9 @@ impl Follower {
                 let relayed = &self.node.signals.relayed_peers;
                 relayed.send_replace(start.relayed_peers.clone());
                 let names = start.peers.iter().map(|peer| peer.as_str().into());
-                self.peers = start.peers_known.then(|| names.collect());
-                let peers = self.peers.as_ref();
-                model.set_configured_peers(peers.map(|peers| peers.iter().cloned().collect()));
+                pending.push(Observation::Peers(
+                    start.peers_known.then(|| names.collect()),
+                ));
                 if start.rolled_back {
                     warn!(
                         "the server's store has lost changes, as after a disk rollback; treating it as a new store"
@@ -392,11 +303,11 @@ impl Follower {
                 }
                 if start.full_listing {
                     self.store_heartbeat = None;
-                    model.begin_listing();
-                    model.set_lacks_remote_pods(start.lacks_remote_pods);
+                    pending.push(Observation::ListingBegins);
+                    pending.push(Observation::LacksRemotePods(start.lacks_remote_pods));
                     self.lacks_remote_pods = start.lacks_remote_pods;
                     if self.over_entries && self.held_store != Some(start.store_id) {
-                        model.distrust_absence(now_ms);
+                        pending.push(Observation::NewStore(now_ms));
                     }
                     self.listing = true;
                     self.revision = 0;
@@ -407,7 +318,7 @@ impl Follower {
                     take(kv, true);
                 }
                 if listing.last {
-                    model.end_listing();
+                    pending.push(Observation::ListingEnds);
                     self.listing = false;
                     self.revision = listing.revision;
                 }
@@ -420,10 +331,10 @@ impl Follower {
                 self.revision = events.revision;
             }
             Some(Message::Progress(progress)) => self.revision = progress.revision,
-            Some(Message::Watermark(watermark)) => take_watermark(model, watermark),
+            Some(Message::Watermark(watermark)) => pending.push(progress(watermark)),
             Some(Message::Watermarks(all)) => {
                 for watermark in all.watermarks {
-                    take_watermark(model, watermark);
+                    pending.push(progress(watermark));
                 }
             }
             None => {}
@@ -433,23 +344,19 @@ impl Follower {
                 store_id: self.store_id,
                 revision: self.revision,
             };
-            model.progress(&self.cluster, position);
+            pending.push(Observation::Progress(self.cluster.clone(), position));
+        } else {
+            // The owner takes a listing in parts, so that it is in memory only once.
+            self.send();
         }
         Ok(())
     }
 }
 
-fn take_watermark(model: &mut Model, watermark: Watermark) {
+fn progress(watermark: Watermark) -> Observation {
     let position = Position {
         store_id: watermark.store_id,
         revision: watermark.revision,
     };
-    model.progress(&watermark.cluster.into(), position);
-}
-
-async fn until(instant: Option<tokio::time::Instant>) {
-    match instant {
-        Some(instant) => tokio::time::sleep_until(instant).await,
-        None => std::future::pending().await,
-    }
+    Observation::Progress(watermark.cluster.into(), position)
 }

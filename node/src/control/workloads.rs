@@ -72,7 +72,7 @@ impl Workloads {
 
     /// Returns the labels of a workload, as far as they are known.
     fn labels_of(&self, workload: &WorkloadName) -> BTreeMap<String, String> {
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let known = model.as_ref().and_then(|model| model.workload(workload));
         let cached = || self.cached.get(workload).map(|known| &known.labels);
         let labels = known.map(|workload| &workload.labels).or_else(cached);
@@ -121,7 +121,7 @@ impl Workloads {
     /// The identity of pods with the same labels, by the records or, until those are listed, by an earlier run's knowledge.
     fn identity_of_labels(&self, manifest: &WorkloadManifest) -> Option<u32> {
         let subject = {
-            let model = self.node.reconciler.model();
+            let model = self.node.reconciler.snapshot();
             let model = model.as_ref()?;
             if model.is_listed() {
                 return model.identity_of(manifest);
@@ -154,7 +154,7 @@ impl Workloads {
     /// Stores the known workloads and identities for the next start.
     pub fn store(&self) -> Result<(), StateError> {
         let (mut workloads, mut identities) = {
-            let model = self.node.reconciler.model();
+            let model = self.node.reconciler.snapshot();
             let Some(model) = model.as_ref().filter(|model| model.is_listed()) else {
                 return Ok(());
             };
@@ -212,13 +212,14 @@ mod tests {
             identity: IDENTITY,
             subject: Some(Box::new(Subject::of_identity(&labels))),
         };
-        fixture.reconciler.model().as_mut().unwrap().apply(change);
+        fixture.apply(change);
         let open = || Workloads::open(&fixture).unwrap();
         open().store().unwrap();
 
         // Another run, to which no server speaks.
-        let model = || fixture.reconciler.model();
-        model().as_mut().unwrap().begin_listing();
+        fixture
+            .reconciler
+            .observe(clustermesh_node_core::Observation::ListingBegins);
         let listener = UnixListener::bind(fixture.files.dir().join(PODS_SOCKET)).unwrap();
         tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();

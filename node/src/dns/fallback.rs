@@ -168,7 +168,7 @@ impl Fallback {
 
 /// Returns the addresses of other nodes' resolvers; `None` until the nodes have been listed.
 fn next_routers(node: &Node) -> Option<Vec<IpAddr>> {
-    let model = node.reconciler.model();
+    let model = node.reconciler.snapshot();
     let model = model.as_ref().filter(|model| model.is_listed())?;
     Some(model.next_routers(OTHERS_MAX))
 }

@@ -266,7 +266,7 @@ impl AgentResolver {
     /// Takes the names from the records; true if they differ from the previous ones, `None` during a listing.
     fn refresh(&self) -> Option<bool> {
         let names = {
-            let model = self.node.reconciler.model();
+            let model = self.node.reconciler.snapshot();
             let model = model.as_ref().filter(|model| model.is_listed())?;
             let backends = |name: &_, declaration: &_| model.named_backends(name, declaration);
             if self.node.signals.reduced.borrow().is_some() {
@@ -476,7 +476,7 @@ impl Resolver for AgentResolver {
                 }
                 if let Some(version) = self.policy.hear(client.asker(), &answer) {
                     let _turn = self.rounds.lock().await;
-                    tokio::task::block_in_place(|| self.policy.put_in_force(version));
+                    self.policy.put_in_force(version).await;
                 }
                 Some(answer)
             }

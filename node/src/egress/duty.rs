@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use clustermesh_api::manifest::{EgressGatewayPolicySpec, PlannedGateway};
 use clustermesh_ebpf::abi::{EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_SERVED};
 use clustermesh_egress_gw::{Duty, Needs};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::egress::Place;
 use ipnetwork::IpNetwork;
 use tracing::warn;
@@ -57,7 +57,7 @@ impl Inner {
 impl EgressFeature {
     /// Publishes the node's tasks as a gateway. With `keeps_all`, old entries stay in force, so the addresses that they
     /// use here stay, too.
-    pub(super) fn assign(&self, inner: &mut Inner, model: &Model, keeps_all: bool) {
+    pub(super) fn assign(&self, inner: &mut Inner, model: &Snapshot, keeps_all: bool) {
         // The programs of an earlier layout still serve, by entries that are not known here. They need table and addresses.
         if keeps_all && *self.node.signals.is_taking_over.borrow() {
             return;

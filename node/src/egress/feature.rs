@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clustermesh_api::v1::{EgressReport, Hello};
 use clustermesh_egress_gw::{Gateway, STANDBY, TABLE};
-use clustermesh_node_core::Model;
 use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
@@ -94,15 +93,15 @@ impl Feature for EgressFeature {
 
     /// The entries refer to nodes.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        round.stage != Stage::AfterAddresses || self.reconcile_map(round.model, round.changed)
+        round.stage != Stage::AfterAddresses || self.reconcile_map(round.snapshot, round.changed)
     }
 
     fn needs_remote_pods(&self) -> bool {
         self.node
             .reconciler
-            .model()
+            .snapshot()
             .as_ref()
-            .is_some_and(Model::is_gateway)
+            .is_some_and(|now| now.is_gateway())
     }
 
     /// While the kernel may lack entries, a new pod could leave under a wrong address.

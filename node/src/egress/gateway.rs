@@ -75,6 +75,9 @@ impl Agent for EgressFeature {
             inner.taken.remove(&ip);
         }
         self.store(&mut inner);
+        // Rounds take this lock.
+        drop(inner);
+        self.node.files.flush();
     }
 
     fn set_devices(&self, found: BTreeMap<String, Vec<IpAddr>>) {
@@ -93,7 +96,7 @@ impl Agent for EgressFeature {
     }
 
     fn owner(&self, identity: u32, from: IpAddr, to: IpAddr) -> Option<Owner> {
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let model = model.as_ref()?;
         let subject = model.policies().subjects.get(&identity)?;
         let node = model.node_of_pod(from);
@@ -118,7 +121,7 @@ impl Agent for EgressFeature {
     }
 
     fn holders(&self) -> BTreeMap<String, Holder> {
-        let (config, model) = (&self.node.config, self.node.reconciler.model());
+        let (config, model) = (&self.node.config, self.node.reconciler.snapshot());
         let Some(model) = model.as_ref() else {
             return BTreeMap::new();
         };
@@ -138,7 +141,7 @@ impl Agent for EgressFeature {
 
     fn addresses_for(&self, node: &str, connection: &TlsConnection) -> BTreeSet<IpAddr> {
         let key = machine_key(connection);
-        let (config, model) = (&self.node.config, self.node.reconciler.model());
+        let (config, model) = (&self.node.config, self.node.reconciler.snapshot());
         let model = model
             .as_ref()
             .filter(|model| model.is_member(node, key.as_deref()));
@@ -148,7 +151,7 @@ impl Agent for EgressFeature {
     }
 
     fn is_node(&self, ip: IpAddr) -> bool {
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         model.as_ref().is_some_and(|model| model.is_underlay(ip))
     }
 }

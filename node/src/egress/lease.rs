@@ -63,7 +63,7 @@ pub async fn run(egress: Arc<EgressFeature>, gateway: Arc<Gateway>, drain: Drain
         let answered = *node.signals.answered.borrow();
         let answered_ms = answered.map_or(0, ms).max(since_ms);
         let is_alone = || {
-            let model = node.reconciler.model();
+            let model = node.reconciler.snapshot();
             let companions = model.as_ref().map(|model| model.companions());
             let names = companions.iter().flatten().map(|(name, _)| *name);
             !notices_silence(interval_ms) || silence.is_alone(answered_ms, names)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::CONFIG_EGRESS;
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::egress::{
     Compiled, EGRESS_ENTRIES_WANTED_MAX, Place, Rank, Records, compile, group,
 };
@@ -20,9 +20,9 @@ use crate::kernel::maps::write;
 
 impl EgressFeature {
     /// Returns false if something must be tried again.
-    pub(super) fn reconcile_map(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
+    pub(super) fn reconcile_map(&self, model: &Snapshot, changed: &mut Vec<Topic>) -> bool {
         let mut inner = self.lock();
-        let has_changed = model.take_egress_changed();
+        let has_changed = changed.contains(&Topic::EgressRecords);
         let mut sights = Vec::new();
         let mut left = BTreeSet::new();
         for (name, policy) in model.egress_policies() {
@@ -100,7 +100,7 @@ impl EgressFeature {
     }
 
     /// Returns the networks that belong to the mesh according to the server, this machine's addresses and the API server's.
-    fn inside(&self, model: &Model) -> Vec<IpNetwork> {
+    fn inside(&self, model: &Snapshot) -> Vec<IpNetwork> {
         let signals = &self.node.signals;
         let mut own = signals.underlay.borrow().addresses.clone();
         own.extend(model.api_servers_beside_kube_proxy());
@@ -128,7 +128,7 @@ impl EgressFeature {
         Ok(())
     }
 
-    fn log_problems(&self, inner: &mut Inner, model: &Model, compiled: &Compiled) {
+    fn log_problems(&self, inner: &mut Inner, model: &Snapshot, compiled: &Compiled) {
         let metrics = &self.metrics;
         if inner.too_large != compiled.too_large {
             inner.too_large.clone_from(&compiled.too_large);

@@ -158,7 +158,7 @@ fn forget_others(paths: &Paths) -> anyhow::Result<()> {
 
 /// Returns the addresses of the other nodes; `None` until they have been listed.
 fn other_nodes(egress: &EgressFeature) -> Option<BTreeSet<IpNetwork>> {
-    let model = egress.node.reconciler.model();
+    let model = egress.node.reconciler.snapshot();
     let all = model
         .as_ref()
         .filter(|model| model.is_listed())?

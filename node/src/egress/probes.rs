@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::egress::Place;
 use clustermesh_node_core::health::reachability::gateways::{AvoidedGateways, TICK_MS};
 use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
@@ -73,7 +74,7 @@ impl Task {
             let endpoints = egress.node.pods.borrow();
             egress.selects(endpoints.iter().map(|endpoint| endpoint.identity))
         };
-        let (targets, gone) = match egress.node.reconciler.model().as_ref() {
+        let (targets, gone) = match egress.node.reconciler.snapshot().as_ref() {
             Some(model) if model.is_listed() => {
                 let targets = if is_needed {
                     model.gateway_targets()
@@ -123,10 +124,10 @@ impl Task {
     /// Makes new connections follow the findings.
     fn publish(&mut self) {
         let doubts = self.core.doubts();
-        let has_changed = match self.egress.node.reconciler.model().as_mut() {
-            Some(model) => model.set_gateway_doubts(doubts.clone()),
-            None => false,
-        };
+        self.egress
+            .node
+            .reconciler
+            .observe(Observation::AvoidedGateways(doubts.clone()));
         if doubts.avoided != self.published.avoided {
             if doubts.avoided.is_empty() {
                 info!("all egress gateways answer");
@@ -138,9 +139,6 @@ impl Task {
             }
         }
         self.published = doubts;
-        if has_changed {
-            self.egress.run_round();
-        }
     }
 }
 
@@ -177,7 +175,7 @@ mod tests {
             fixture.add_node(2);
             fixture.add_node(3);
             apply_all(&fixture, &["n2", "n3"]);
-            assert!(fixture.reconciler.round());
+            assert!(fixture.round());
             let mut task = Task {
                 core: Reachability::of_gateways(INTERVAL_MS_DEFAULT, 7),
                 egress: Arc::clone(&fixture.egress),
@@ -186,7 +184,7 @@ mod tests {
                 published: AvoidedGateways::default(),
             };
             let targets = {
-                let model = fixture.reconciler.model();
+                let model = fixture.reconciler.snapshot();
                 model.as_ref().unwrap().gateway_targets()
             };
             assert_eq!(targets.len(), 2);

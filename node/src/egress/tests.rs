@@ -5,6 +5,7 @@ use clustermesh_api::manifest::{
 use clustermesh_ebpf::abi::{
     EGRESS_GROUP_MASK, EGRESS_OPEN, EGRESS_SERVED, NODE_INDEX_LOCAL, connection_way, v4_mapped,
 };
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName};
 use clustermesh_node_core::policy::{PolicyName, Subject};
@@ -22,7 +23,7 @@ fn again(fixture: &Fixture) -> EgressFeature {
 }
 
 fn apply(fixture: &Fixture, change: Change) {
-    fixture.reconciler.model().as_mut().unwrap().apply(change);
+    fixture.apply(change);
 }
 
 /// A policy for `app=billing` with gateways of cluster `a`.
@@ -121,7 +122,7 @@ async fn a_dead_gateway_is_left_for_the_next_one_and_without_any_nothing_leaves(
     fixture.add_node(2);
     fixture.add_node(3);
     apply_all(&fixture, &["n2", "n3"]);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     let [n2, n3] = [2, 3].map(|number| index_of(&fixture, number));
     for (dead, expected) in [
         (&[][..], Some(n2)),
@@ -134,13 +135,8 @@ async fn a_dead_gateway_is_left_for_the_next_one_and_without_any_nothing_leaves(
             node: (*node).into(),
         });
         let dead: DeadNodes = names.collect();
-        fixture
-            .reconciler
-            .model()
-            .as_mut()
-            .unwrap()
-            .set_dead_nodes(&dead);
-        assert!(fixture.reconciler.round());
+        fixture.reconciler.observe(Observation::DeadNodes(dead));
+        assert!(fixture.round());
         let value = entry(&fixture);
         let open = (value.flags & EGRESS_OPEN != 0).then_some(value.node_index);
         assert_eq!(open, expected);
@@ -161,7 +157,7 @@ async fn this_node_is_a_gateway_once_its_host_translates() {
         },
     );
     apply_all(&fixture, &["n1"]);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(entry(&fixture).flags, 0);
     let egress = &fixture.egress;
     let duty = egress.duty.borrow().clone().unwrap();
@@ -171,12 +167,8 @@ async fn this_node_is_a_gateway_once_its_host_translates() {
     assert_eq!(value.flags, EGRESS_OPEN | EGRESS_SERVED);
     assert_eq!(value.node_index, NODE_INDEX_LOCAL);
     // A new store lacks the policy at first. The entries stay, and the node remains a gateway.
-    if let Some(model) = fixture.reconciler.model().as_mut() {
-        model.begin_listing();
-        model.distrust_absence(0);
-        model.end_listing();
-    }
-    assert!(fixture.reconciler.round());
+    fixture.lose_store();
+    assert!(fixture.round());
     assert_eq!(entry(&fixture), value);
     assert_eq!(egress.duty.borrow().as_ref(), Some(&duty));
 }
@@ -188,7 +180,7 @@ async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
     apply_shared(&fixture, address);
     let egress = &fixture.egress;
     let given = || -> Vec<IpAddr> {
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         let duty = egress.duty.borrow().clone().unwrap();
         assert!(duty.is_gateway);
         duty.addresses.into_keys().flatten().collect()
@@ -210,19 +202,15 @@ async fn a_gateway_that_is_cut_off_gives_up_shared_addresses_of_policies_that_a_
     let address: IpAddr = "198.51.100.7".parse().unwrap();
     apply_all(&fixture, &["n1"]);
     apply_shared(&fixture, address);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     let egress = &fixture.egress;
     let duty = || egress.duty.borrow().clone().unwrap();
     egress.set_ready(&duty().addresses, true);
     assert_ne!(entry(&fixture).flags & EGRESS_SERVED, 0);
-    if let Some(model) = fixture.reconciler.model().as_mut() {
-        model.begin_listing();
-        model.distrust_absence(0);
-        model.end_listing();
-    }
+    fixture.lose_store();
     for is_fenced in [false, true, false] {
         egress.set_fenced(is_fenced);
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         let duty = duty();
         assert!(duty.is_gateway);
         assert_eq!(duty.addresses.is_empty(), is_fenced);
@@ -235,20 +223,14 @@ async fn a_gateway_that_is_cut_off_gives_up_shared_addresses_of_policies_that_a_
 async fn a_new_store_takes_no_duty_from_the_programs_of_an_earlier_layout() {
     let fixture = Fixture::new("");
     fixture.signals.is_taking_over.send_replace(true);
-    if let Some(model) = fixture.reconciler.model().as_mut() {
-        model.begin_listing();
-        model.distrust_absence(0);
-        model.end_listing();
-    }
+    fixture.lose_store();
     let duty = || {
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         fixture.egress.duty.borrow().clone()
     };
     assert!(duty().is_none());
     fixture.know_all();
-    if let Some(model) = fixture.reconciler.model().as_mut() {
-        model.pass_time(u64::MAX);
-    }
+    fixture.reconciler.observe(Observation::Time(u64::MAX));
     assert!(duty().is_some_and(|duty| !duty.is_gateway));
 }
 
@@ -279,7 +261,7 @@ async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
     fixture.add_node(2);
     fixture.add_node(3);
     apply_all(&fixture, &["n2", "n3"]);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     let n2 = index_of(&fixture, 2);
     let entries = fixture.maps.egress.entries().unwrap();
     let group = entries[0].1.flags & EGRESS_GROUP_MASK;
@@ -302,10 +284,10 @@ async fn datagrams_leave_a_dead_gateway_at_once_and_tcp_when_it_is_gone() {
         cluster: "a".into(),
         node: "n2".into(),
     }];
-    if let Some(model) = fixture.reconciler.model().as_mut() {
-        model.set_dead_nodes(&dead.into_iter().collect());
-    }
-    assert!(fixture.reconciler.round());
+    fixture
+        .reconciler
+        .observe(Observation::DeadNodes(dead.into_iter().collect()));
+    assert!(fixture.round());
     egress.sweep(&HashSet::new()).unwrap();
     assert_eq!(have_ways(), [(PROTOCOL_TCP, true), (UDP, false)]);
     egress.sweep(&HashSet::from([n2])).unwrap();
@@ -350,7 +332,7 @@ async fn nodes_spread_over_the_gateways_where_the_policy_wants_it() {
         panic!("no policy");
     };
     let see = |node: &PlannedGateway| {
-        let model = fixture.reconciler.model();
+        let model = fixture.reconciler.snapshot();
         model.as_ref().unwrap().see_gateway(&name, node).order
     };
     assert!(record.status.gateways.iter().all(|of| see(of) == 0));
@@ -382,7 +364,7 @@ async fn after_a_boot_without_records_selected_pods_are_closed() {
     let fixture = Fixture::new("");
     fixture.add_node(2);
     apply_all(&fixture, &["n2"]);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     let held = entry(&fixture);
     assert_eq!(held.flags, EGRESS_OPEN);
     // Only the process ends; the kernel's entries stay.

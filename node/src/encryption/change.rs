@@ -381,10 +381,14 @@ impl KeyChange {
 
     /// Returns whether the kernel may send to this device. While that is unknown, it may.
     fn is_sent_to(&self, ifindex: u32) -> bool {
-        self.node.reconciler.model().as_ref().is_none_or(|model| {
-            let mut nodes = model.actual().nodes.values();
-            nodes.any(|node| node.flags & NODE_ENCRYPTED != 0 && node.egress_ifindex == ifindex)
-        })
+        self.node
+            .reconciler
+            .snapshot()
+            .as_ref()
+            .is_none_or(|model| {
+                let mut nodes = model.actual().nodes.values();
+                nodes.any(|node| node.flags & NODE_ENCRYPTED != 0 && node.egress_ifindex == ifindex)
+            })
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use clustermesh_ebpf::abi::{CONFIG_ENCRYPT_NODES, CONFIG_STRICT, NodeConfig, WIREGUARD_MARK};
 use clustermesh_encryption::link::set_segments_max;
 use clustermesh_encryption::userspace::udp::segments_per_call;
-use clustermesh_node_core::Model;
+use clustermesh_node_core::WireguardState;
 use rtnetlink::Handle;
 use tracing::warn;
 
@@ -48,11 +48,12 @@ impl EncryptionFeature {
         fill(&mut config.control_ports_be, control_ports);
     }
 
-    /// Gives a new model the state of the devices before the first listing, so that encrypted traffic stays encrypted.
-    pub fn prepare(&self, model: &mut Model) {
-        if let Some(devices) = &self.devices {
-            model.set_wireguard(devices.state());
-        }
+    /// Returns the state of the devices. A new model needs it before the first listing, so that encrypted traffic stays encrypted.
+    pub fn wireguard_state(&self) -> WireguardState {
+        self.devices
+            .as_ref()
+            .map(|devices| devices.state())
+            .unwrap_or_default()
     }
 
     /// Writes the prefixes of strict mode, which depend on the server's facts and on the underlay.

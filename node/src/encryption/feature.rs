@@ -195,18 +195,19 @@ mod tests {
         let (node, registry) = (fixture.node.clone(), &mut Registry::default());
         let feature = EncryptionFeature::new(node, Some(Arc::clone(&devices)), registry).unwrap();
         let (trigger, drain) = clustermesh_process::drain();
+        let guard = feature.guard.clone().unwrap();
         let mut applied = fixture.inputs.applied();
         fixture.know_all();
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         {
-            let _keeps_the_tasks_waiting = fixture.reconciler.model();
+            let _keeps_the_tasks_waiting = (devices.lock(), guard.lock());
             Arc::new(feature).start(&drain).unwrap();
             assert_eq!(applied.borrow().lagging, ["wireguard", "strict-mode"]);
         }
         for number in 2..5 {
             fixture.add_node(number);
             fixture.know_up_to(number.into());
-            assert!(fixture.reconciler.round());
+            assert!(fixture.round());
             let reached = applied.wait_for(|applied| {
                 applied.vector.get("a").map(|at| at.revision) == Some(number.into())
             });

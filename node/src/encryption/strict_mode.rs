@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{MeshKey, MeshValue};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::encryption::mesh_prefixes::{
     FixedPrefixes, MESH_PREFIXES_LEARNT_MAX, MeshPrefixes,
 };
@@ -40,7 +40,7 @@ pub struct MeshGuard {
     ready: watch::Sender<bool>,
 }
 
-struct Inner {
+pub(super) struct Inner {
     prefixes: MeshPrefixes,
     /// True if the learnt prefixes are in the state directory.
     is_stored: bool,
@@ -76,7 +76,7 @@ impl MeshGuard {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -126,7 +126,7 @@ impl MeshGuard {
     }
 
     /// Learns the prefixes that the records name now. Returns true if the kernel and the state directory must follow.
-    fn learn(&self, model: &Model, now_ms: u64) -> bool {
+    fn learn(&self, model: &Snapshot, now_ms: u64) -> bool {
         let mut inner = self.lock();
         // An attacker who cuts the node off from the records must not make it forget prefixes.
         if !*self.node.signals.connected.borrow() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::EncryptionReport;
 use clustermesh_encryption::DeviceError;
-use clustermesh_node_core::WireguardPeer;
+use clustermesh_node_core::{Observation, WireguardPeer};
 use clustermesh_process::{Drain, LastFault};
 use nix::net::if_::if_nametoindex;
 use tracing::{error, info, warn};
@@ -170,11 +170,10 @@ impl Task {
         self.encryption
             .report()
             .publish(&self.feature.device_metrics);
-        self.feature.node.reconciler.update(|model| {
-            let is_new = *model.wireguard() != state;
-            model.set_wireguard(state);
-            is_new && model.is_listed()
-        });
+        self.feature
+            .node
+            .reconciler
+            .observe(Observation::Wireguard(state));
         Ok(())
     }
 

@@ -41,7 +41,7 @@ impl FlowsFeature {
                 policy.audit(&mut record, is_reply);
                 let mut flow = flow(&record, std::mem::take(&mut lost));
                 if let Some(attempt) = policy_attempt(&record)
-                    && let Some(model) = reconciler.model().as_mut()
+                    && let Some(model) = reconciler.snapshot()
                 {
                     let denial = model.explain_drop(&attempt, record.verdict == VERDICT_AUDITED);
                     flow.policies = denial.policies.iter().map(ToString::to_string).collect();

@@ -8,7 +8,7 @@ use clustermesh_api::manifest::{
     ListenerProtocol, Metadata, ProxyRouteManifest, Reference, RouteRule, RouteService,
     StoredManifest,
 };
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceName};
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::access::passwords_key;
@@ -169,7 +169,7 @@ impl Served {
         }
     }
 
-    pub(crate) fn backends(&self, model: &Model) -> Backends {
+    pub(crate) fn backends(&self, model: &Snapshot) -> Backends {
         let list = |of: &Source| match of.endpoints.is_empty() {
             true => model.proxy_backends(&of.name, of.port, of.cluster_ip),
             false => vec![of.endpoints.clone()],

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::{Protocol, StoredManifest};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::nat64::Translation;
 use clustermesh_node_core::policy::{GatewayRules, Identities, Owners};
 use clustermesh_proxy_core::route::{GatewayPolicy, POLICY_PREFIX, udp_key};
@@ -39,8 +39,8 @@ impl Policies {
         self.rules.is_empty()
     }
 
-    /// Takes from the model what [`Self::evaluate`] needs outside its lock.
-    pub(super) fn read(&mut self, model: &Model, are_gateways_new: bool) {
+    /// Takes from a snapshot what [`Self::evaluate`] needs.
+    pub(super) fn read(&mut self, model: &Snapshot, are_gateways_new: bool) {
         let is_due = are_gateways_new || self.changes.has_changed().unwrap_or(false);
         self.changes.mark_unchanged();
         if is_due && self.node.config.policy_mode != PolicyMode::Audit {
@@ -55,7 +55,7 @@ impl Policies {
         }
     }
 
-    fn compile(&mut self, model: &Model) {
+    fn compile(&mut self, model: &Snapshot) {
         // A new store that lacks policies was not told to delete them.
         if !model.is_distrusted() && !model.awaits_own_records() {
             self.rules.clear();

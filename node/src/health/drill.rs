@@ -3,6 +3,7 @@
 use clustermesh_api::v1::DrillReport;
 use clustermesh_node_core::health::reachability::drill::Drill;
 use clustermesh_node_core::health::reachability::{DeadNodes, Reachability, Target};
+use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::Stopwatch;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -37,13 +38,15 @@ impl Drills {
 
     /// Follows the records.
     pub(super) fn refresh(&mut self, real: &Reachability, targets: &[Target]) {
-        let (order, new) = {
-            let mut model = self.node.reconciler.model();
-            let Some(model) = model.as_mut().filter(|model| model.is_listed()) else {
-                return;
-            };
-            (model.drill().cloned(), model.take_new_drill())
+        let read = |now: &Snapshot| (now.drill().cloned(), now.new_drill().cloned());
+        let Some((order, new)) = self.node.reconciler.read(read) else {
+            return;
         };
+        if let Some(order) = &new {
+            self.node
+                .reconciler
+                .observe(Observation::DrillStarted(order.clone()));
+        }
         if self.running.as_ref().map(Drill::order) != order.as_ref() {
             self.end("it was deleted");
         }
@@ -93,7 +96,7 @@ impl Drills {
             return;
         };
         let reconciler = &self.node.reconciler;
-        reconciler.update(|model| model.set_drilled_nodes(drill.dead()));
+        reconciler.observe(Observation::DrilledNodes(drill.dead()));
         let now_ms = self.clock.now_ms();
         if let Some(usage) =
             reconciler.read(|model| model.usage_of(&drill.order().cluster, model.actual()))
@@ -111,7 +114,7 @@ impl Drills {
         };
         self.node
             .reconciler
-            .update(|model| model.set_drilled_nodes(DeadNodes::default()));
+            .observe(Observation::DrilledNodes(DeadNodes::default()));
         self.active.clear();
         self.set_report(None);
         let report = drill.report();

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clustermesh_ebpf::abi::PROBE_MARK;
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::health::ended_pods::EndedPodProbes;
 use clustermesh_process::{Drain, Stopwatch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -129,7 +130,7 @@ fn publish(reconciler: &Reconciler, pods: &EndedPodProbes) {
     named.sort_unstable();
     named.truncate(NAMED_MAX);
     let count = absent.len();
-    if reconciler.update(|model| model.set_absent(absent)) {
+    if reconciler.observe(Observation::Absent(absent)) {
         if count > 0 {
             info!(count, absent = ?named, "pods of other nodes have ended while the server is down; they leave the services of this node");
         } else {

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::PathStatus;
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
+use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_process::{Drain, Stopwatch};
 use tracing::{info, warn};
 
@@ -168,6 +170,7 @@ impl PathProber {
             paths.insert(name, path);
         }
         drop(paths);
+        let mut forgotten = Vec::new();
         for ((cluster, node), path) in gone {
             for sequence in &path.sent {
                 self.waiting.remove(sequence);
@@ -175,9 +178,10 @@ impl PathProber {
             let labels = node_labels(&cluster, &node);
             self.metrics.path_mtu_bytes.remove(&labels);
             self.metrics.path_black_hole.remove(&labels);
-            if let Some(model) = self.node.reconciler.model().as_mut() {
-                model.forget_path_mtu(&cluster, &node);
-            }
+            forgotten.push(Observation::PathMtu(NodeName { cluster, node }, None));
+        }
+        if !forgotten.is_empty() {
+            self.node.reconciler.observe_all(forgotten);
         }
     }
 
@@ -250,18 +254,19 @@ impl PathProber {
             self.show(cluster, node, path, was_black_hole);
             if path.written_bytes != now.0 {
                 path.written_bytes = now.0;
-                changes.push((cluster.clone(), node.clone(), now.0));
+                changes.push(Observation::PathMtu(
+                    NodeName {
+                        cluster: cluster.clone(),
+                        node: node.clone(),
+                    },
+                    Some(now.0),
+                ));
             }
         }
         if changes.is_empty() {
             return;
         }
-        self.node.reconciler.update(|model| {
-            for (cluster, node, usable) in changes {
-                model.set_path_mtu(&cluster, &node, usable);
-            }
-            true
-        });
+        self.node.reconciler.observe_all(changes);
     }
 
     fn show(&self, cluster: &str, node: &str, path: &Path, was_black_hole: bool) {
@@ -327,7 +332,7 @@ mod tests {
         for number in numbers {
             fixture.add_node(*number);
         }
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         let mut prober = prober(&fixture);
         prober.refresh();
         (fixture, prober)

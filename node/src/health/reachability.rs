@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, DrillReport, ReachabilityReport};
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_node_core::lb::nearest::Nearest;
@@ -138,7 +139,7 @@ pub fn report(
             ..ReachabilityReport::default()
         });
     }
-    let model = reconciler.model();
+    let model = reconciler.snapshot();
     let mut by_cluster: BTreeMap<&str, v1::DeadNodes> = BTreeMap::new();
     for (place, (cluster, node)) in dead.iter().enumerate() {
         let of = by_cluster.entry(cluster).or_default();
@@ -246,9 +247,7 @@ impl Task {
         }
         self.nearest.update(&measured, now_ms);
         let order = self.nearest.order();
-        self.node
-            .reconciler
-            .update(|model| model.set_nearest(order));
+        self.node.reconciler.observe(Observation::Nearest(order));
     }
 
     /// Sends the due echo requests, and returns the due TCP probes.
@@ -276,7 +275,7 @@ impl Task {
         let dead = self.core.dead();
         self.node
             .reconciler
-            .update(|model| model.set_dead_nodes(&dead));
+            .observe(Observation::DeadNodes(dead.clone()));
         let answering = self.core.answering();
         if self.liveness.answering.send_replace(answering.clone()) != answering {
             self.node.inputs.report_again();
@@ -320,17 +319,10 @@ impl Task {
     }
 
     fn store(&mut self) {
-        if self.unstored.take().is_none() {
-            return;
-        }
-        let known = self.core.known();
-        let stored =
-            tokio::task::block_in_place(|| self.node.files.write(KNOWN_NODES_FILE, &known));
-        if let Err(error) = stored {
-            warn!(
-                %error,
-                "cannot store which nodes are dead; after a restart, their backends get new connections again"
-            );
+        if self.unstored.take().is_some() {
+            self.node
+                .files
+                .write_behind(KNOWN_NODES_FILE, self.core.known());
         }
     }
 }
@@ -382,7 +374,7 @@ mod tests {
         let fixture = Fixture::new("");
         fixture.add_node(2);
         fixture.add_node(3);
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         let mut task = task(&fixture);
         task.refresh();
         // Node 3 answers. Node 2 has answered only once.
@@ -412,6 +404,7 @@ mod tests {
         assert!(metric.get(&node_labels("a", "n2")).is_some());
         task.unstored = Some(Instant::now());
         task.store();
+        fixture.files.flush();
         let mut next = self::task(&fixture);
         next.refresh();
         assert!(next.core.dead().contains("a", "n2"));

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use clustermesh_node_core::Model;
 use clustermesh_node_core::endpoints::readiness::{LocalEndpoint, Wanted, wanted};
 use clustermesh_node_core::records::{WorkloadDeclaration, WorkloadName};
+use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::Drain;
 
 use crate::base::state::StoredEndpoint;
@@ -37,7 +37,7 @@ pub async fn run(mut node: Node, prober: Arc<Prober>, drain: Drain) {
 }
 
 /// Returns the ports to probe, by the present endpoints, workloads and services.
-fn wanted_targets(model: &Model, endpoints: &[StoredEndpoint]) -> Wanted {
+fn wanted_targets(model: &Snapshot, endpoints: &[StoredEndpoint]) -> Wanted {
     let locals: Vec<(WorkloadName, &WorkloadDeclaration, &[IpAddr])> = endpoints
         .iter()
         .filter_map(|endpoint| {
@@ -63,7 +63,7 @@ fn wanted_targets(model: &Model, endpoints: &[StoredEndpoint]) -> Wanted {
 fn drop_ended(reconciler: &Reconciler, present: &[StoredEndpoint]) {
     let addresses = present.iter().flat_map(|endpoint| &endpoint.addresses);
     let attached: HashSet<IpAddr> = addresses.copied().collect();
-    reconciler.update(|model| model.set_attached(attached));
+    reconciler.observe(Observation::Attached(attached));
 }
 
 #[cfg(test)]
@@ -95,8 +95,8 @@ mod tests {
     }
 
     fn apply(fixture: &Fixture, change: Change) {
-        fixture.reconciler.model().as_mut().unwrap().apply(change);
-        fixture.reconciler.round();
+        fixture.apply(change);
+        fixture.round();
     }
 
     fn workload() -> Change {

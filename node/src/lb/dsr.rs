@@ -58,7 +58,7 @@ impl LbFeature {
         if forwarding.allows_dsr() && !config.kube_proxy_replacement {
             warnings.push("direct server return is off: set kube_proxy_replacement".to_owned());
         }
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let services = model.iter().flat_map(|model| model.declared_services());
         let ignored = services.filter_map(|(name, service)| {
             let remedy = forwarding.mode_of(service).err()?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{CONFIG_HANDSHAKES, FrontendKey, HANDSHAKES_MAX, HandshakeCounts};
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::{frontend_key, ip};
 use clustermesh_node_core::lb::ejection::{Cause, Ejections, INTERVAL_MS};
 use clustermesh_node_core::records::PROTOCOL_TCP;
@@ -93,9 +94,7 @@ impl Detector {
         lb.metrics
             .ejected_backends
             .set(i64::try_from(count).unwrap_or(i64::MAX));
-        lb.node
-            .reconciler
-            .update(|model| model.set_ejected(ejected));
+        lb.node.reconciler.observe(Observation::Ejected(ejected));
         Ok(!watched.is_empty())
     }
 

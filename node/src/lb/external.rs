@@ -159,7 +159,7 @@ fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
         pod_cidrs,
         forwarding: node.config.section::<LoadBalancer>().forwarding(),
     };
-    let model = node.reconciler.model();
+    let model = node.reconciler.snapshot();
     let mut wanted = match model.as_ref().filter(|model| model.is_listed()) {
         Some(model) => Wanted {
             outside: outside(model.declared_services(), model.actual(), &entrance),
@@ -354,9 +354,9 @@ mod tests {
         fixture.signals.facts.send_replace(Some(Fixture::facts()));
         fixture.know_all();
         for change in changes() {
-            fixture.reconciler.model().as_mut().unwrap().apply(change);
+            fixture.apply(change);
         }
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         // An earlier run has had lists with the same numbers.
         let slots = [7; MAGLEV_ROOM];
         let left: Vec<_> = (1..9).map(|id| (id, MaglevValue { slots })).collect();

@@ -96,7 +96,7 @@ impl Feature for LbFeature {
             .warnings
             .extend(sidecar_faults(&self.node.pods.borrow()));
         self.warn_of_dsr(&mut status.warnings);
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         if self.node.config.node_probe_interval_ms == 0 {
             let mut services = model.iter().flat_map(|model| model.declared_services());
             let unserved =

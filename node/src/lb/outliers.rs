@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::lb::outliers::Refusals;
 use clustermesh_process::{Drain, LastFault, Stopwatch};
@@ -126,7 +127,7 @@ impl Detector {
         if suspects.is_empty() {
             return;
         }
-        let serving = match self.lb.node.reconciler.model().as_ref() {
+        let serving = match self.lb.node.reconciler.snapshot().as_ref() {
             Some(model) if model.is_listed() => model.serving_among(&suspects),
             _ => return,
         };
@@ -144,14 +145,10 @@ impl Detector {
         let refusing: BTreeSet<SocketAddr> = self.core.refusing();
         let count = i64::try_from(refusing.len()).unwrap_or(i64::MAX);
         self.lb.metrics.refusing_backends.set(count);
-        let is_news = match self.lb.node.reconciler.model().as_mut() {
-            Some(model) => model.set_refusing(&refusing),
-            None => false,
-        };
-        if is_news {
-            // The task that watches the records retries what fails.
-            tokio::task::block_in_place(|| self.lb.node.reconciler.round());
-        }
+        self.lb
+            .node
+            .reconciler
+            .observe(Observation::Refusing(refusing));
     }
 }
 

@@ -140,7 +140,7 @@ impl LbFeature {
 
     fn lost(&self, sockets: Vec<ConnectedSocket>) -> Vec<ConnectedSocket> {
         let gone = self.liveness.gone_nodes.borrow().clone();
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let Some(model) = model.as_ref().filter(|model| model.is_settled()) else {
             return Vec::new();
         };

@@ -175,7 +175,7 @@ impl MasqueradeFeature {
 
     /// Returns the addresses of other nodes and their pods; `None` until they have been listed.
     fn other_nodes(&self) -> Option<Vec<IpNetwork>> {
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let model = model.as_ref().filter(|model| model.is_listed())?;
         Some(model.mesh_prefixes().iter().map(|of| of.prefix).collect())
     }
@@ -183,7 +183,7 @@ impl MasqueradeFeature {
     /// Returns ports of this node that no service has; `None` until services have been listed.
     fn free_ports(&self, least: u16) -> Option<RangeInclusive<u16>> {
         let addresses = self.node.signals.underlay.borrow().addresses.clone();
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let model = model.as_ref().filter(|model| model.is_listed())?;
         let services = model.declared_services().map(|(_, service)| service);
         Some(source_ports(services, &addresses, least))
@@ -222,7 +222,7 @@ mod tests {
             let add_node = async |number: u8| {
                 fixture.add_node(number);
                 fixture.know_up_to(number.into());
-                assert!(fixture.reconciler.round());
+                assert!(fixture.round());
                 let mut applied = fixture.inputs.applied();
                 let applied = applied.wait_for(|applied| {
                     applied

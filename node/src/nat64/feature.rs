@@ -8,7 +8,7 @@ use clustermesh_api::manifest::NAT46X64_ANNOTATION;
 use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_ebpf::abi::{AliasValue, Nat64Config};
 use clustermesh_ebpf::{Datapath, Error};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::nat64::{Prefix, idle_aliases};
 use clustermesh_process::Drain;
 use nix::time::{ClockId, clock_gettime};
@@ -46,6 +46,8 @@ pub struct Nat64Feature {
     /// `None` while the feature is off.
     prefix: Option<Prefix>,
     metrics: Nat64Metrics,
+    /// Aliases that the next round deletes, unless the model uses them.
+    idle: Mutex<Option<Vec<u32>>>,
 }
 
 #[tonic::async_trait(?Send)]
@@ -67,6 +69,7 @@ impl Lifecycle for Nat64Feature {
         Ok(Self {
             node,
             prefix,
+            idle: Mutex::default(),
             metrics: Nat64Metrics::register(setup.registry),
         })
     }
@@ -86,7 +89,10 @@ impl Feature for Nat64Feature {
 
     /// A full map must not hold the node's revision back, so the next sweep repeats a write that has failed.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        if round.stage == Stage::BeforeAddresses && self.write_aliases(round.model).is_err() {
+        if round.stage == Stage::BeforeAddresses
+            && let Err(error) = self.write_aliases(round)
+        {
+            warn!(%error, "cannot update the NAT64 aliases; new IPv6 backends may be unreachable over IPv4; retrying");
             let failures = &self.node.metrics.map_failures;
             failures.get_or_create(&label("map", "aliases")).inc();
         }
@@ -107,7 +113,7 @@ impl Feature for Nat64Feature {
             return;
         }
         let remedy = self.prefix.is_none().then_some("set nat64.enabled");
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let services = model.iter().flat_map(|model| model.declared_services());
         let unserved = services
             .filter(|(_, of)| of.translates)
@@ -175,7 +181,7 @@ impl Nat64Feature {
                 () = drain.draining() => return,
             }
             if let Err(error) = tokio::task::block_in_place(|| self.sweep()) {
-                warn!(%error, "cannot update the NAT64 aliases; new IPv6 backends may be unreachable over IPv4; retrying");
+                warn!(%error, "cannot list the NAT64 aliases; idle ones stay; retrying");
             }
         }
     }
@@ -185,21 +191,33 @@ impl Nat64Feature {
         let entries = map.entries()?;
         let count = i64::try_from(entries.len()).unwrap_or(i64::MAX);
         self.metrics.nat64_aliases.set(count);
-        // The lock keeps a round from using an alias that is being deleted.
-        let mut model = self.node.reconciler.model();
-        let Some(model) = model.as_mut().filter(|model| model.is_listed()) else {
-            return Ok(());
-        };
-        let used = model.aliases_in_use();
-        let idle = idle_aliases(&entries, seconds());
-        map.delete(&Vec::from_iter(
-            idle.filter(|alias| !used.contains(&(*alias).into())),
-        ))?;
-        self.write_aliases(model)
+        let idle = self
+            .node
+            .reconciler
+            .read(|_| idle_aliases(&entries, seconds()).collect());
+        // Only a round knows that no list is about to use an alias.
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle;
+        self.node.reconciler.round();
+        Ok(())
     }
 
-    fn write_aliases(&self, model: &mut Model) -> Result<(), Error> {
-        let Some(translation) = model.translation() else {
+    fn write_aliases(&self, round: &mut Round<'_>) -> Result<(), Error> {
+        let idle = self
+            .idle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        if let Some(mut idle) = idle {
+            let used = round.snapshot.aliases_in_use();
+            idle.retain(|alias| !used.contains(&(*alias).into()));
+            round.observations.push(Observation::AliasesSwept);
+            self.node.maps.aliases.delete(&idle)?;
+        }
+        let Some(translation) = round
+            .snapshot
+            .translated()
+            .filter(|of| !of.unwritten.is_empty())
+        else {
             return Ok(());
         };
         let entries = translation.unwritten.iter().map(|(alias, address)| {
@@ -210,7 +228,7 @@ impl Nat64Feature {
             (alias.to_bits(), value)
         });
         self.node.maps.aliases.upsert(&Vec::from_iter(entries))?;
-        translation.unwritten.clear();
+        round.observations.push(Observation::AliasesWritten);
         Ok(())
     }
 }

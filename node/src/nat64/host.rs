@@ -52,8 +52,9 @@ pub(super) async fn ensure_device(handle: &Handle) -> anyhow::Result<u32> {
 /// Returns the largest translated packet. It fits the paths to all nodes, because IPv4 senders without DF rely on this node to
 /// fragment. Translated packets use the tunnel also with native routing.
 fn v6_mtu_bytes(node: &Node, underlay: &Underlay) -> u32 {
-    let remote = node.reconciler.remote_cidrs.borrow();
-    let paths = remote.cidrs.iter().map(|(_, bytes)| u32::from(*bytes));
+    let snapshot = node.reconciler.snapshot();
+    let nodes = snapshot.iter().flat_map(|now| now.actual().nodes.values());
+    let paths = nodes.map(|of| u32::from(of.path_mtu_bytes));
     let narrowest = paths
         .filter(|bytes| *bytes != 0)
         .fold(underlay.pod_mtu, u32::min);

@@ -141,7 +141,7 @@ impl PolicyFeature {
     /// Returns `None` until the policies of the identity are known. The present rules then stay.
     #[expect(clippy::option_option, reason = "unknown, or no table, or a table")]
     fn machine_table(&self, identity: u32, ports: &Ports) -> Option<Option<Table>> {
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let model = model.as_ref().filter(|model| model.is_listed())?;
         let inner = self.lock();
         if !inner.known.contains(&identity) || inner.kept.contains(&identity) {

@@ -62,16 +62,13 @@ impl Rules {
         state.rules = Arc::new(rules);
     }
 
-    /// Writes the rules if they have changed. No query waits for the disk.
-    pub(super) fn store(&self, files: &StateFiles) -> Result<(), StateError> {
-        let state = self.lock();
-        let (rules, stored) = (Arc::clone(&state.rules), Arc::clone(&state.stored));
-        drop(state);
-        if rules != stored {
-            files.write(DNS_RULES_FILE, &*rules)?;
-            self.lock().stored = rules;
+    /// Has the rules stored if they have changed.
+    pub(super) fn store(&self, files: &StateFiles) {
+        let mut state = self.lock();
+        if state.rules != state.stored {
+            files.write_behind(DNS_RULES_FILE, BTreeMap::clone(&state.rules));
+            state.stored = Arc::clone(&state.rules);
         }
-        Ok(())
     }
 }
 

@@ -5,13 +5,26 @@ use std::collections::{BTreeMap, HashMap};
 use clustermesh_ebpf::abi::PolicedValue;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{PolicyRecords, PolicyStep, Subject};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::PolicyFeature;
 use crate::contract::node::Node;
 use crate::kernel::host::HOST_DEVICE;
 
 impl PolicyFeature {
+    /// Returns the policies and labels of the last run, which a new store may lack.
+    pub(super) fn earlier_records(&self) -> PolicyRecords {
+        let identities = self.node.files.identities().unwrap_or_else(|error| {
+            warn!(%error, "cannot read the identities of the last run; using only those of the server");
+            Vec::new()
+        });
+        let mut earlier = self.lock().stored.clone();
+        earlier
+            .subjects
+            .extend(identities.into_iter().map(|of| (of.identity, of.subject)));
+        earlier
+    }
+
     /// Lets pods of an earlier run ask for the same names as before. The kernel's maps still have their other rules.
     /// After a removal, these maps are new: then the pods that policies select get and send nothing yet.
     pub(super) fn hold_to_earlier(&self) -> anyhow::Result<()> {
@@ -137,15 +150,15 @@ mod tests {
             identity: DB,
             subject: Some(Box::new(Subject::new("shop", labels))),
         };
-        let mut guard = fixture.reconciler.model();
-        let model = guard.as_mut().unwrap();
-        for change in [policy, identity] {
-            model.apply(change);
-        }
+        fixture.apply(policy);
+        fixture.apply(identity);
+        let _held = fixture.policy.hold(DB);
+        assert!(fixture.round());
+        let snapshot = fixture.reconciler.snapshot().unwrap();
         let ip = IpAddr::from([10, 1, 1, 4]);
         for (mode, expected) in [(PolicyMode::Audit, true), (PolicyMode::Enforce, false)] {
             let keeper = start(&fixture, mode, ip);
-            assert!(keeper.enforce(model, &mut Vec::new()));
+            assert!(keeper.enforce(&snapshot));
             assert_eq!(keeper.may_ask(ip, &query("www.example.org")), expected);
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::{AgentStatusResponse, Hello, PolicyReport, ReportApplied};
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
@@ -46,6 +47,7 @@ impl Lifecycle for PolicyFeature {
 #[tonic::async_trait]
 impl Feature for PolicyFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        self.start_compiler()?;
         let node = self.node.clone();
         let mut ports = Ports {
             udp: vec![node.config.tunnel_port],
@@ -78,9 +80,17 @@ impl Feature for PolicyFeature {
         Ok(())
     }
 
-    /// An address may reach other nodes only after its policies are in force.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        round.stage != Stage::BeforeAddresses || self.enforce(round.model, round.changed)
+        if round.stage == Stage::Prepare {
+            self.observe_inputs(round);
+        }
+        true
+    }
+
+    fn published(&self, snapshot: &Snapshot) {
+        if super::worker::lags(snapshot) {
+            self.worker.wake();
+        }
     }
 
     /// Egress rules need them: those in the kernel, those in audit mode, and new ones that wait for the pods.

@@ -153,10 +153,8 @@ impl Names {
         has_changed
     }
 
-    /// Returns whether the kernel's addresses are out of date.
-    pub(super) fn are_due(&self) -> bool {
-        let state = self.lock();
-        state.version != state.in_force
+    pub(super) fn version(&self) -> u64 {
+        self.lock().version
     }
 
     /// Returns the names with which policies must be compiled, and their version.
@@ -266,19 +264,20 @@ impl PolicyFeature {
         }
     }
 
-    /// Runs a round, unless the kernel has that version of the addresses by now. This blocks.
-    pub fn put_in_force(&self, version: u64) {
-        let state = self.names.lock();
-        let (is_due, is_unreviewed) = (
-            state.in_force < version,
-            state.unreviewed >= REVIEW_FIRST_AFTER,
-        );
-        drop(state);
+    /// Waits until the kernel has that version of the addresses.
+    pub async fn put_in_force(&self, version: u64) {
+        let (is_due, is_unreviewed) = {
+            let state = self.names.lock();
+            (
+                state.in_force < version,
+                state.unreviewed >= REVIEW_FIRST_AFTER,
+            )
+        };
         if is_due {
             if is_unreviewed {
-                self.review_names();
+                tokio::task::block_in_place(|| self.review_names());
             }
-            self.node.reconciler.round();
+            self.catch_up().await;
         }
     }
 
@@ -364,15 +363,7 @@ impl PolicyFeature {
             state.has_new_times = false;
             state.known.addresses().collect()
         };
-        if let Err(error) = self.node.files.write(POLICY_NAMES_FILE, &known) {
-            warn!(
-                %error,
-                "cannot store the addresses of DNS names in policies; after a restart, new ones are blocked until \
-                 pods look the names up again; retrying"
-            );
-            // It is tried again when it is due.
-            self.names.lock().has_new_times = true;
-        }
+        self.node.files.write_behind(POLICY_NAMES_FILE, known);
     }
 
     /// Stores the addresses of names that no policy allows, for the next run.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clustermesh_nftables::{Table, TableId};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::policy::{Host, PolicyRef};
 use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
@@ -122,14 +122,14 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
 }
 
 /// False while the records are not listed, or lack policies or nodes. Rules without those nodes would cut them off.
-fn is_complete(model: &&Model) -> bool {
+fn is_complete(model: &&Snapshot) -> bool {
     model.is_listed() && (!model.is_distrusted() || model.has_known_policies_and_nodes())
 }
 
 /// True if a store that may lack policies has none for this node. Keeping the present rules is then all that there is to do.
 fn has_nothing_new(node: &Node) -> bool {
     let (cluster, name) = (&node.config.cluster, &node.config.node);
-    let has_none = |model: &Model| model.policies().for_node(cluster, name).is_empty();
+    let has_none = |model: &Snapshot| model.policies().for_node(cluster, name).is_empty();
     node.reconciler.read(has_none) == Some(true)
 }
 
@@ -141,7 +141,7 @@ fn compile(node: &Node, scope: Scope, ports: &Ports) -> Option<Compiled> {
         return Some(Compiled::default());
     }
     let facts = node.signals.facts.borrow().clone()?;
-    let model = node.reconciler.model();
+    let model = node.reconciler.snapshot();
     let model = model.as_ref().filter(is_complete)?;
     let policies = model.policies();
     let identities = if is_own && !policies.for_node(&config.cluster, &config.node).is_empty() {
@@ -207,7 +207,7 @@ fn port_of(url: &str) -> Option<u16> {
 
 /// Logs the policies for this node that it does not enforce, whenever they are others. `None`: not known yet.
 fn log_ignored(node: &Node, ignored: &mut Option<Vec<PolicyRef>>) {
-    let (config, model) = (&node.config, node.reconciler.model());
+    let (config, model) = (&node.config, node.reconciler.snapshot());
     let Some(model) = model.as_ref().filter(is_complete) else {
         return;
     };

@@ -4,23 +4,25 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
     CONFIG_MTLS, CONFIG_POLICY, IDENTITY_ANY, POLICED_EGRESS, POLICED_INGRESS, POLICED_MTLS,
     POLICED_PROXIED, PolicedValue,
 };
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
     Compiled, Grant, IDENTITY_ORPHAN, PolicyRecords, PolicyStep, PolicyTables, Room, Subject,
 };
-use clustermesh_node_core::records::WorkloadName;
+use clustermesh_node_core::shared::Shared;
 use tracing::{error, info, warn};
 
 use super::{
     Inner, PolicyFeature, enforce_egress, lack_in_store, lack_of_hosts, mtls, read, state, text,
 };
 use crate::base::metrics::label;
+use crate::base::threads;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::kernel::maps::write;
@@ -29,19 +31,33 @@ use crate::kernel::maps::write;
 /// identity. These are from an earlier run. If there are none, no packet goes in or out yet.
 const RECORDS_WAIT: Duration = Duration::from_secs(5);
 
+/// Time that ADD waits for the compiler. The runtime then tries again.
+const COMPILER_WAIT: Duration = Duration::from_secs(30);
+
 impl PolicyFeature {
     /// Waits until a pod of a held identity may start.
     pub(super) async fn wait_enforced(
         &self,
         identity: u32,
         subject: &Subject,
-    ) -> Result<(), Error> {
+    ) -> anyhow::Result<()> {
         let is_known = || self.lock().known.contains(&identity);
-        if is_known() {
+
+        let is_running = self
+            .node
+            .pods
+            .borrow()
+            .iter()
+            .any(|pod| pod.identity == identity);
+        if is_running && is_known() && self.node.reconciler.read(super::worker::lags) != Some(true)
+        {
             return Ok(());
         }
         let mut compiled = self.node.inputs.subscribe(&[Topic::Policies]);
-        tokio::task::block_in_place(|| self.node.reconciler.round());
+        // Also for a known identity, because a pass from before the hold may be removing it.
+        tokio::time::timeout(COMPILER_WAIT, self.catch_up())
+            .await
+            .context("the policy compiler is still busy")?;
         let flags = |inner: &Inner| inner.stored.policed(subject) | subject.mtls_flags();
         if is_known() || self.is_audit() || flags(&self.lock()) == 0 {
             return Ok(());
@@ -55,6 +71,7 @@ impl PolicyFeature {
             "network policies have not arrived from the server; the new pod starts with the kernel's present rules \
              for its identity"
         );
+        let _writing = threads::blocking(|| self.writing.lock());
         let mut inner = self.lock();
         let value = PolicedValue {
             flags: flags(&inner),
@@ -70,41 +87,18 @@ impl PolicyFeature {
         Ok(())
     }
 
-    /// Reconciles the maps with the records; false if something must be tried again.
-    pub(super) fn enforce(&self, model: &mut Model, changed: &mut Vec<Topic>) -> bool {
-        let mut inner = self.lock();
-        let mut own = self.own_identities(model, &inner);
-        self.retain(&mut inner, model, &own);
-        // The identity is closed before any pod gets it.
-        if !model.retained().reused().is_empty() {
-            own.insert(IDENTITY_ORPHAN);
-        }
-        model.set_has_proxy(inner.has_proxy);
-        model.note_issuers();
-        model.set_observed_ports(&inner.observed_ports);
-        let has_changed = model.take_policies_changed();
-        let is_distrusted = model.is_distrusted();
-        let is_due = has_changed
-            || inner.has_missed
-            || inner.lacks_pods
-            || inner.is_distrusted != is_distrusted
-            || self.names.are_due();
-        if !is_due && own == inner.own && inner.grants.is_some() {
-            return true;
-        }
-        self.report_retained(&mut inner, model);
+    /// Reconciles the maps with a snapshot; false if they lack some of its policies.
+    pub(super) fn enforce(&self, model: &Snapshot) -> bool {
+        let _writing = self.writing.lock();
+        let mut inner = self.lock().clone();
+        let (job, policies) = (model.policy_job(), model.policies());
+        let own = job.own.clone();
+        let has_new_report = note_retained(&mut inner, model);
         inner.kept = if self.is_audit() {
             BTreeSet::new()
         } else {
-            model.kept_identities(&own)
+            job.kept.clone()
         };
-        self.note_dns_rules(model.policies());
-        self.allow_names(model.policies(), model.audited_policies());
-        let (names, version) = self.names.known();
-        model.set_known_names(&names);
-        let config = &self.node.config;
-        model.set_enforced_for_node(config.policies_for_node, config.egress_policies_for_node);
-        let policies = model.policies();
         // The identities of receivers decide about what a pod sends. Such pods stay as they are until the records have
         // all of these identities.
         let may_wait = model.lacks_remote_pods() && !self.is_audit();
@@ -138,10 +132,10 @@ impl PolicyFeature {
             |identity: &u32| inner.kept.contains(identity) || compiled.unknown.contains(identity);
         self.dns.update(std::mem::take(&mut compiled.dns), stays);
         inner.audited_grants = self.compile_audited(model, &own);
-        if inner.has_proxy {
+        if policies.has_proxy {
             compiled.observe(
                 &inner.audited_grants,
-                &inner.observed_ports,
+                &policies.observed_ports,
                 Room::OF_KERNEL,
             );
         }
@@ -151,7 +145,7 @@ impl PolicyFeature {
         self.report(&mut inner, &compiled);
         inner.known = own.difference(&compiled.unknown).copied().collect();
         inner.own = own;
-        inner.is_distrusted = is_distrusted;
+
         keep_grants(&mut inner, &mut compiled);
         self.keep_members(&mut inner, &mut compiled, model.policies());
         inner.wanted_ports = std::mem::take(&mut compiled.observed_ports);
@@ -166,46 +160,23 @@ impl PolicyFeature {
             failures.get_or_create(&label("map", "policies")).inc();
             inner.known.clear();
             self.read_back(&mut inner);
-            return false;
+        } else {
+            self.names
+                .are_in_force(model.policy_inputs().map_or(0, |of| of.names_version));
+            state::store(&self.node.files, &mut inner.stored, policies);
+            self.dns.store(&self.node.files);
         }
-        self.names.are_in_force(version);
-        self.store(&mut inner, model);
-        changed.push(Topic::Policies);
-        !lacks_pods
-    }
-
-    /// Gives the model the policies and labels that a new store lacks. After a start they come from the state directory.
-    fn retain(&self, inner: &mut Inner, model: &mut Model, own: &BTreeSet<u32>) {
-        if !std::mem::replace(&mut inner.is_restored, true) {
-            let identities = self.node.files.identities().unwrap_or_else(|error| {
-                warn!(%error, "cannot read the identities of the last run; using only those of the server");
-                Vec::new()
-            });
-            let mut earlier = inner.stored.clone();
-            earlier
-                .subjects
-                .extend(identities.into_iter().map(|of| (of.identity, of.subject)));
-            model.retained_mut().restore(earlier, own);
-        }
-        model.retain_policies(own);
-    }
-
-    fn report_retained(&self, inner: &mut Inner, model: &Model) {
-        let retained = Vec::from_iter(model.retained().policies().iter().map(ToString::to_string));
-        if inner.retained.is_empty()
-            && let Some(fault) = lack_in_store(&retained)
-        {
-            warn!(fault, "the server's store has lost network policies");
-        }
-        if inner.retained != retained {
-            inner.retained = retained;
+        let is_complete = !inner.has_missed && !lacks_pods;
+        *self.lock() = inner;
+        if has_new_report {
             self.node.inputs.report_again();
         }
+        is_complete
     }
 
     /// Compiles the policies in audit mode, with which flows are compared. They do not affect pods that they do not select.
     /// Returns their rules for HTTP and TLS, with which the proxy compares requests.
-    fn compile_audited(&self, model: &mut Model, own: &BTreeSet<u32>) -> BTreeMap<u32, Vec<Grant>> {
+    fn compile_audited(&self, model: &Snapshot, own: &BTreeSet<u32>) -> BTreeMap<u32, Vec<Grant>> {
         let (policies, audited) = (model.policies(), model.audited_policies());
         let is_selected = |identity: &&u32| {
             let subject = policies.subjects.get(*identity);
@@ -233,23 +204,8 @@ impl PolicyFeature {
         grants
     }
 
-    /// Returns the identities of the node's pods, also those that pods are about to get, and those of pods that are
-    /// being added.
-    fn own_identities(&self, model: &Model, inner: &Inner) -> BTreeSet<u32> {
-        let mut own: BTreeSet<u32> = inner.held.keys().copied().collect();
-        for endpoint in self.node.pods.borrow().iter() {
-            let name = WorkloadName {
-                namespace: endpoint.namespace.as_str().into(),
-                name: endpoint.name.as_str().into(),
-            };
-            own.insert(endpoint.identity);
-            own.extend(model.workload(&name).and_then(|workload| workload.identity));
-        }
-        own
-    }
-
     /// Changes the maps to the wanted contents, in steps that are safe while packets are being checked.
-    fn write(&self, inner: &mut Inner, compiled: Compiled, model: &Model) -> Result<(), Error> {
+    fn write(&self, inner: &mut Inner, compiled: Compiled, model: &Snapshot) -> Result<(), Error> {
         let Compiled {
             tables: mut wanted,
             unknown,
@@ -312,7 +268,7 @@ impl PolicyFeature {
     /// Reads the maps again. After a failed call it is unknown which entries the kernel accepted.
     fn read_back(&self, inner: &mut Inner) {
         match read(&self.node.maps) {
-            Ok(tables) => inner.tables = tables,
+            Ok(tables) => inner.tables = Shared::new(tables),
             Err(cause) => {
                 error!(error = %cause, "cannot read the policy maps after a failed write; retrying")
             }
@@ -342,14 +298,6 @@ impl PolicyFeature {
             error!(fault, "network policies are too large");
         }
     }
-
-    fn store(&self, inner: &mut Inner, model: &Model) {
-        let files = &self.node.files;
-        let stored = state::store(files, &mut inner.stored, model.policies());
-        if let Err(error) = stored.and(self.dns.store(files)) {
-            warn!(%error, "cannot store the network policies; a start without the server would use older ones");
-        }
-    }
 }
 
 /// Takes the HTTP rules of a compilation. Identities that keep their entries in the maps keep their rules, too.
@@ -364,4 +312,15 @@ fn keep_grants(inner: &mut Inner, compiled: &mut Compiled) {
         }
     }
     inner.grants = Some(grants);
+}
+
+/// Notes the policies that the store has lost. Returns whether they are others than before.
+fn note_retained(inner: &mut Inner, model: &Snapshot) -> bool {
+    let retained = Vec::from_iter(model.retained().policies().iter().map(ToString::to_string));
+    if inner.retained.is_empty()
+        && let Some(fault) = lack_in_store(&retained)
+    {
+        warn!(fault, "the server's store has lost network policies");
+    }
+    std::mem::replace(&mut inner.retained, retained) != inner.retained
 }

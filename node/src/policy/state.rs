@@ -84,18 +84,14 @@ pub(super) fn load(files: &StateFiles) -> Result<PolicyRecords, StateError> {
 }
 
 /// Writes the kinds of policies that have changed since they were `stored`.
-pub(super) fn store(
-    files: &StateFiles,
-    stored: &mut PolicyRecords,
-    records: &PolicyRecords,
-) -> Result<(), StateError> {
+pub(super) fn store(files: &StateFiles, stored: &mut PolicyRecords, records: &PolicyRecords) {
     if stored.policies != records.policies {
         let list = records.policies.iter().map(|(name, spec)| StoredPolicy {
             namespace: name.namespace.to_string(),
             name: name.name.to_string(),
             spec: NetworkPolicySpec::clone(spec),
         });
-        files.write(POLICIES_FILE, &list.collect::<Vec<_>>())?;
+        files.write_behind(POLICIES_FILE, list.collect::<Vec<_>>());
         stored.policies.clone_from(&records.policies);
     }
     if stored.cilium != records.cilium {
@@ -105,7 +101,7 @@ pub(super) fn store(
             name: name.name.to_string(),
             rules: rules.to_vec(),
         });
-        files.write(CILIUM_POLICIES_FILE, &list.collect::<Vec<_>>())?;
+        files.write_behind(CILIUM_POLICIES_FILE, list.collect::<Vec<_>>());
         stored.cilium.clone_from(&records.cilium);
     }
     if stored.tiers != records.tiers {
@@ -113,8 +109,7 @@ pub(super) fn store(
             name: name.name.to_string(),
             spec: ClusterNetworkPolicySpec::clone(spec),
         });
-        files.write(TIER_POLICIES_FILE, &list.collect::<Vec<_>>())?;
+        files.write_behind(TIER_POLICIES_FILE, list.collect::<Vec<_>>());
         stored.tiers.clone_from(&records.tiers);
     }
-    Ok(())
 }

@@ -1,4 +1,5 @@
 use clustermesh_ebpf::abi::POLICED_INGRESS;
+use clustermesh_node_core::Observation;
 use std::sync::Arc;
 
 use clustermesh_node_core::change::Change;
@@ -24,7 +25,7 @@ fn subject(app: &str) -> Subject {
 }
 
 fn tell(fixture: &Fixture, change: Change) {
-    fixture.reconciler.model().as_mut().unwrap().apply(change);
+    fixture.apply(change);
 }
 
 fn tell_all(fixture: &Fixture) {
@@ -54,14 +55,14 @@ fn held(fixture: &Fixture) -> (usize, usize) {
 async fn a_pod_begins_when_the_kernel_has_its_policies_and_they_go_with_it() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (0, 0), "no pod of this node is selected");
     let keeper = &fixture.policy;
     let hold = keeper.hold(DB);
     keeper.wait_enforced(DB, &subject("db")).await.unwrap();
     assert_eq!(held(&fixture), (1, 1));
     drop(hold);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (0, 0));
 }
 
@@ -70,13 +71,13 @@ async fn it_is_known_whether_policies_select_a_pod_of_this_node() {
     let fixture = Fixture::new("");
     let keeper = &fixture.policy;
     let _held = keeper.hold(DB);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(keeper.selects_any(), None, "nobody knows the pod's labels");
     tell_all(&fixture);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(keeper.selects_any(), Some(true));
     tell(&fixture, policy(None));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(keeper.selects_any(), Some(false));
 }
 
@@ -89,7 +90,7 @@ async fn ranges_of_addresses_are_in_the_kernel_as_long_as_a_policy_names_them() 
         {"cidr":"10.0.0.0/8","except":["10.1.0.0/16"]}}]}]}"#;
     for (json, blocks, entries) in [(outside, 2, 1), (POLICY, 0, 1), (outside, 2, 1)] {
         tell(&fixture, policy(Some(json)));
-        assert!(fixture.reconciler.round());
+        assert!(fixture.round());
         assert_eq!(fixture.maps.blocks.len().unwrap(), blocks);
         assert_eq!(held(&fixture), (1, entries));
     }
@@ -129,7 +130,7 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
     let many = r#"{"podSelector":{"matchLabels":{"app":"many"}}}"#;
     tell(&fixture, rule("db", many, &ports.join(",")));
     tell(&fixture, rule("web", "", r#"{"port":80}"#));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (2, 1), "the database's pods are closed");
     let faults = keeper.faults();
     assert!(
@@ -139,7 +140,7 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
     assert_eq!(fixture.policy.metrics.policies_too_large.get(), 1);
     // With fewer ports there is room.
     tell(&fixture, rule("db", many, &ports[0]));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (2, 2_001));
     assert_eq!(keeper.faults(), Vec::<String>::new());
 }
@@ -149,22 +150,23 @@ async fn a_policy_for_outgoing_packets_waits_until_the_records_have_all_pods() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
     let set_lacking = |lacks| {
-        let mut model = fixture.reconciler.model();
-        model.as_mut().unwrap().set_lacks_remote_pods(lacks);
+        fixture
+            .reconciler
+            .observe(Observation::LacksRemotePods(lacks));
     };
     set_lacking(true);
     let keeper = &fixture.policy;
     let _held = (keeper.hold(DB), keeper.hold(WEB));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (1, 1), "others do not wait");
     assert!(!keeper.needs_remote_pods());
     let outgoing = r#"{"podSelector":{"matchLabels":{"app":"web"}},"egress":[{}]}"#;
     tell(&fixture, policy(Some(outgoing)));
-    assert!(!fixture.reconciler.round());
+    assert!(!fixture.round());
     assert_eq!(held(&fixture), (0, 0));
     assert!(keeper.needs_remote_pods());
     set_lacking(false);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     let policed = fixture.maps.policed.get(&WEB).unwrap().unwrap();
     assert_eq!(policed.flags & POLICED_EGRESS, POLICED_EGRESS);
     assert!(keeper.needs_remote_pods());
@@ -176,7 +178,7 @@ async fn policies_on_trial_are_not_in_the_kernel() {
     tell_all(&fixture);
     let keeper = &fixture.policy;
     let _held = keeper.hold(DB);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (1, 1));
     let Change::Policy { policy: name, spec } = policy(Some(POLICY)) else {
         panic!("another change");
@@ -189,11 +191,11 @@ async fn policies_on_trial_are_not_in_the_kernel() {
             rules,
         },
     );
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (0, 0));
     assert_eq!(keeper.audited.read().unwrap().policed.len(), 1);
     tell(&fixture, policy(None));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert!(keeper.audited.read().unwrap().policed.is_empty());
 }
 
@@ -201,10 +203,11 @@ async fn policies_on_trial_are_not_in_the_kernel() {
 async fn without_records_a_pod_that_policies_select_begins_closed() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     // This is another run, without a server.
-    *fixture.reconciler.model() = None;
-    let again = again(&fixture);
+    fixture.reconciler.observe(Observation::ListingBegins);
+    let again = Arc::new(again(&fixture));
+    again.start_compiler().unwrap();
     let _held = (again.hold(DB), again.hold(WEB));
     again.wait_enforced(WEB, &subject("web")).await.unwrap();
     assert_eq!(held(&fixture), (0, 0));
@@ -220,24 +223,18 @@ async fn a_store_that_lacks_a_policy_does_not_open_its_pods() {
     tell_all(&fixture);
     let keeper = &fixture.policy;
     let _held = keeper.hold(DB);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (1, 1));
-    {
-        let mut guard = fixture.reconciler.model();
-        let model = guard.as_mut().unwrap();
-        model.begin_listing();
-        model.distrust_absence(0);
-        model.end_listing();
-    }
-    fixture.reconciler.round();
+    fixture.lose_store();
+    fixture.round();
     assert_eq!(held(&fixture), (1, 1));
     // If its owner deletes a policy, its entries do go away.
     let fixture = Fixture::new("");
     tell_all(&fixture);
     let _held = fixture.policy.hold(DB);
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     tell(&fixture, policy(None));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (0, 0));
 }
 
@@ -246,18 +243,12 @@ async fn a_number_that_a_new_store_gives_to_other_labels_inherits_no_access() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
     let _held = (fixture.policy.hold(DB), fixture.policy.hold(WEB));
-    assert!(fixture.reconciler.round());
+    assert!(fixture.round());
     assert_eq!(held(&fixture), (1, 1));
-    {
-        let mut guard = fixture.reconciler.model();
-        let model = guard.as_mut().unwrap();
-        model.begin_listing();
-        model.distrust_absence(0);
-        model.end_listing();
-    }
+    fixture.lose_store();
     let (identity, subject) = (WEB, Some(Box::new(subject("guest"))));
     tell(&fixture, Change::Identity { identity, subject });
-    fixture.reconciler.round();
+    fixture.round();
     assert_eq!(
         held(&fixture),
         (2, 0),

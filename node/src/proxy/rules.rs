@@ -76,8 +76,7 @@ pub(super) async fn run(
         let device = if_nametoindex(DEVICE).ok().filter(|_| can_redirect);
         let has_proxy = device.is_some() || (can_redirect && *serving.borrow());
         if had_proxy.replace(has_proxy) != Some(has_proxy) {
-            let policy = Arc::clone(&policy);
-            tokio::task::spawn_blocking(move || policy.set_has_proxy(has_proxy)).await?;
+            policy.set_has_proxy(has_proxy).await;
         }
         if attached != Some(device) {
             let outcome = proxy.endpoints.attach_proxy(device);
@@ -101,8 +100,7 @@ pub(super) async fn run(
         } else {
             listening.clone()
         };
-        let observer = Arc::clone(&policy);
-        tokio::task::spawn_blocking(move || observer.set_observed_ports(&observed)).await?;
+        policy.set_observed_ports(&observed).await;
         if let Some((pass, is_confirmed)) = published {
             // A proxy that has not connected again yet still enforces older rules.
             is_behind = attached.is_none() || (device.is_some() && !is_confirmed);

@@ -161,15 +161,15 @@ impl Feature for RuntimeFeature {
     }
 
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        let distrusts = round.model.is_distrusted();
+        let distrusts = round.snapshot.is_distrusted();
         let trust_changed = self.was_distrusted.swap(distrusts, Ordering::Relaxed) != distrusts;
-        if !round.model.take_tracing_changed() && !trust_changed {
+        if !round.changed.contains(&Topic::Tracing) && !trust_changed {
             return true;
         }
         round.changed.push(Topic::Tracing);
         // Each VM opts in by itself, so a policy for all pods is no fault of a VM.
         if !self.is_enabled && self.node.config.machine.is_none() {
-            self.set_fault(match round.model.tracing_policies().next() {
+            self.set_fault(match round.snapshot.tracing_policies().next() {
                 Some(_) => "runtime.enabled is off, so no TracingPolicy is enforced",
                 None => "",
             });
@@ -309,8 +309,8 @@ impl RuntimeFeature {
             is_machine: is_machine(endpoint),
         });
         let before = lock(&self.items).clone();
-        let model = self.node.reconciler.model();
-        let model = model.as_ref().filter(|model| model.is_listed());
+        let model = self.node.reconciler.snapshot();
+        let model = model.as_deref().filter(|model| model.is_listed());
         before.next(model, attached, admitted)
     }
 

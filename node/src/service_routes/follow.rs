@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clustermesh_api::manifest::{ProxyRouteManifest, StoredManifest};
 use clustermesh_ebpf::abi::CONFIG_ROUTES;
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::lb::routed::{Attachment, Consumer, Routed, in_use};
 use clustermesh_node_core::records::ServiceName;
 use clustermesh_process::LastFault;
@@ -167,7 +167,7 @@ impl Follower {
     }
 
     /// Returns whether the routes have changed.
-    fn read(&mut self, model: &Model) -> bool {
+    fn read(&mut self, model: &Snapshot) -> bool {
         // Routes stay in force while a new store is being filled.
         if model.awaits_own_records() && self.version.is_some() {
             return false;

@@ -4,6 +4,7 @@ use clustermesh_api::manifest::{
 
 use super::*;
 use crate::records::NodeRecord;
+use crate::shared::SharedMap;
 
 const BILLING: u32 = 65_537;
 const OTHER: u32 = 65_538;
@@ -88,7 +89,7 @@ impl World {
 
     fn compile(&self, entries_max: usize) -> Compiled {
         let subject = |app: &str| Subject::new("shop", [("app".to_owned(), app.to_owned())]);
-        let subjects = HashMap::from([(BILLING, subject("billing")), (OTHER, subject("other"))]);
+        let subjects = SharedMap::from([(BILLING, subject("billing")), (OTHER, subject("other"))]);
         let records = Records {
             policies: &self.policies,
             subjects: &subjects,

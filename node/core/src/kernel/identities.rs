@@ -1,21 +1,21 @@
 //! The identities that each node runs. They follow from the kernel's ipcache, so they stay and go with its entries.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_ebpf_abi::{
     IpcacheKey, IpcacheValue, NODE_IDENTITY_BITS, NodeIdentityKey, RESERVED_IDENTITY_MAX,
 };
 
 use super::plan::Entries;
+use crate::shared::SharedMap;
 
-type Ipcache = HashMap<IpcacheKey, IpcacheValue>;
+type Ipcache = SharedMap<IpcacheKey, IpcacheValue>;
 
 /// Pairs of a node and a workload's identity.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct NodeIdentities {
     /// The number of addresses of each pair.
-    counts: HashMap<IpcacheValue, u32>,
+    counts: SharedMap<IpcacheValue, u32>,
     /// Pairs that have come or gone; `None` while the contents of their map are not known.
     changed: Option<BTreeSet<IpcacheValue>>,
 }
@@ -69,7 +69,7 @@ impl NodeIdentities {
         if pair.identity <= RESERVED_IDENTITY_MAX {
             return;
         }
-        let count = self.counts.entry(pair).or_default();
+        let count = self.counts.get_or_insert_with(pair, || 0);
         *count += 1;
         if let (1, Some(changed)) = (*count, &mut self.changed) {
             changed.insert(pair);
@@ -77,21 +77,23 @@ impl NodeIdentities {
     }
 
     fn remove(&mut self, pair: Option<&IpcacheValue>) {
-        let Some(Entry::Occupied(mut count)) = pair.map(|pair| self.counts.entry(*pair)) else {
+        let Some((pair, count)) = pair.and_then(|pair| Some((*pair, self.counts.get_mut(pair)?)))
+        else {
             return;
         };
-        *count.get_mut() -= 1;
-        if *count.get() == 0 {
-            let (pair, _) = count.remove_entry();
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&pair);
             if let Some(changed) = &mut self.changed {
                 changed.insert(pair);
             }
         }
     }
 
-    /// Returns what has changed since the last call. It counts as written, until [`Self::forget_written`].
-    pub fn take_update(&mut self) -> Update {
-        let Some(changed) = self.changed.replace(BTreeSet::new()) else {
+    /// Returns what has changed since the last write.
+    #[must_use]
+    pub fn update(&self) -> Update {
+        let Some(changed) = &self.changed else {
             return Update::Whole(self.counts.keys().map(|pair| (key(pair), 1)).collect());
         };
         let is_there = |pair: &&IpcacheValue| self.counts.contains_key(*pair);
@@ -102,14 +104,16 @@ impl NodeIdentities {
         ])
     }
 
-    /// A call has failed, so the next update is the whole map.
-    pub fn forget_written(&mut self) {
-        self.changed = None;
+    /// Notes the outcome of a write. After a failure, the next update is the whole map.
+    pub fn set_written(&mut self, is_written: bool) {
+        self.changed = is_written.then(BTreeSet::new);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -132,19 +136,17 @@ mod tests {
                     None => Entries::Delete(vec![address]),
                 };
                 all.commit(&step, &ipcache);
-                step.commit(&mut ipcache);
+                step.commit_shared(&mut ipcache);
                 match then {
                     0 => all = NodeIdentities::of(&ipcache),
-                    1 => {
-                        all.take_update();
-                        all.forget_written();
-                    }
+                    1 => all.set_written(false),
                     2..=4 => {}
                     _ => {
-                        match all.take_update() {
+                        match all.update() {
                             Update::Whole(whole) => kernel = whole.into_iter().collect(),
                             Update::Changes(steps) => steps.iter().for_each(|step| step.commit(&mut kernel)),
                         }
+                        all.set_written(true);
                         let workloads = ipcache.values().filter(|pair| pair.identity != 6);
                         let wanted: HashMap<_, _> = workloads.map(|pair| (key(pair), 1)).collect();
                         prop_assert_eq!(&kernel, &wanted);

@@ -13,6 +13,7 @@ use clustermesh_ebpf_abi::{
 
 use self::Entries::{Delete, Upsert};
 use crate::kernel::tables::{Key, Tables};
+use crate::shared::SharedMap;
 
 /// Entries that a step writes to its map or removes from it, sorted by key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +40,18 @@ impl<K: Copy + Eq + Hash, V: Copy> Entries<K, V> {
         self.len() == 0
     }
 
+    /// As [`Self::commit`], for one of the [`Tables`].
+    pub(crate) fn commit_shared(&self, map: &mut SharedMap<K, V>) {
+        match self {
+            Upsert(entries) => map.extend(entries.iter().copied()),
+            Delete(keys) => {
+                for key in keys {
+                    map.remove(key);
+                }
+            }
+        }
+    }
+
     /// Records in `map` that the kernel took them.
     pub fn commit(&self, map: &mut HashMap<K, V>) {
         match self {
@@ -54,14 +67,14 @@ impl<K: Copy + Eq + Hash, V: Copy> Entries<K, V> {
 
 /// Both sides of a map, and the differences that were found between them.
 struct Sides<'a, K, V> {
-    wanted: &'a HashMap<K, V>,
-    actual: &'a HashMap<K, V>,
+    wanted: &'a SharedMap<K, V>,
+    actual: &'a SharedMap<K, V>,
     upserts: Vec<(K, V)>,
     deletes: Vec<K>,
 }
 
 impl<'a, K: Copy + Ord + Hash, V: Copy + PartialEq> Sides<'a, K, V> {
-    fn new(wanted: &'a HashMap<K, V>, actual: &'a HashMap<K, V>) -> Self {
+    fn new(wanted: &'a SharedMap<K, V>, actual: &'a SharedMap<K, V>) -> Self {
         Self {
             wanted,
             actual,
@@ -78,11 +91,15 @@ impl<'a, K: Copy + Ord + Hash, V: Copy + PartialEq> Sides<'a, K, V> {
         }
     }
 
-    fn changes(mut self) -> [Entries<K, V>; 2] {
-        self.upserts.sort_unstable_by_key(|(key, _)| *key);
-        self.deletes.sort_unstable();
-        [Upsert(self.upserts), Delete(self.deletes)]
+    fn changes(self) -> [Entries<K, V>; 2] {
+        sorted(self.upserts, self.deletes)
     }
+}
+
+fn sorted<K: Copy + Ord, V>(mut upserts: Vec<(K, V)>, mut deletes: Vec<K>) -> [Entries<K, V>; 2] {
+    upserts.sort_unstable_by_key(|(key, _)| *key);
+    deletes.sort_unstable();
+    [Upsert(upserts), Delete(deletes)]
 }
 
 /// Returns what makes a map equal to `wanted`: the entries to write, and those to remove.
@@ -91,12 +108,14 @@ pub fn changes<K: Copy + Ord + Hash, V: Copy + PartialEq>(
     wanted: &HashMap<K, V>,
     actual: &HashMap<K, V>,
 ) -> [Entries<K, V>; 2] {
-    let mut sides = Sides::new(wanted, actual);
+    let new = wanted
+        .iter()
+        .filter(|(key, value)| actual.get(*key) != Some(*value));
     let unwanted = actual.keys().filter(|key| !wanted.contains_key(*key));
-    for key in wanted.keys().chain(unwanted) {
-        sides.compare(*key);
-    }
-    sides.changes()
+    sorted(
+        new.map(|(key, value)| (*key, *value)).collect(),
+        unwanted.copied().collect(),
+    )
 }
 
 /// One call on one of the maps that follow records.
@@ -224,12 +243,12 @@ impl Tables {
     /// Records that the kernel took a step.
     pub fn commit(&mut self, step: &Step) {
         match step {
-            Step::Nodes(entries) => entries.commit(&mut self.nodes),
-            Step::NodeAddresses(entries) => entries.commit(&mut self.node_addresses),
-            Step::Ipcache(entries) => entries.commit(&mut self.ipcache),
+            Step::Nodes(entries) => entries.commit_shared(&mut self.nodes),
+            Step::NodeAddresses(entries) => entries.commit_shared(&mut self.node_addresses),
+            Step::Ipcache(entries) => entries.commit_shared(&mut self.ipcache),
             Step::Backends(Upsert(entries)) => self.commit_backends(entries),
             Step::Backends(Delete(keys)) => self.uncommit_backends(keys),
-            Step::Frontends(entries) => entries.commit(&mut self.frontends),
+            Step::Frontends(entries) => entries.commit_shared(&mut self.frontends),
         }
     }
 
@@ -238,7 +257,11 @@ impl Tables {
             let Some((first, _)) = run.first() else {
                 continue;
             };
-            let mut list = Vec::from(self.lists.remove(&first.list_id).unwrap_or_default());
+            let mut list = self
+                .lists
+                .remove(&first.list_id)
+                .unwrap_or_default()
+                .to_vec();
             for (key, value) in run {
                 self.loose_backends.remove(key);
                 let slot = key.slot as usize;
@@ -248,7 +271,7 @@ impl Tables {
                     list.push(*value);
                 }
             }
-            self.lists.insert(first.list_id, list.into_boxed_slice());
+            self.lists.insert(first.list_id, list.into());
         }
     }
 
@@ -258,10 +281,14 @@ impl Tables {
             for key in run {
                 self.loose_backends.remove(key);
             }
-            let mut list = Vec::from(self.lists.remove(&first.list_id).unwrap_or_default());
+            let mut list = self
+                .lists
+                .remove(&first.list_id)
+                .unwrap_or_default()
+                .to_vec();
             list.truncate(first.slot as usize);
             if !list.is_empty() {
-                self.lists.insert(first.list_id, list.into_boxed_slice());
+                self.lists.insert(first.list_id, list.into());
             }
         }
     }

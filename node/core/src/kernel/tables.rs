@@ -1,7 +1,8 @@
 //! The contents of the eBPF maps as plain values: what is wanted and what is there have the same type.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{
     Address, BackendKey, BackendValue, FrontendKey, FrontendValue, IPCACHE_PREFIX_BASE_BITS,
@@ -10,6 +11,8 @@ use clustermesh_ebpf_abi::{
 };
 use ipnetwork::IpNetwork;
 
+use crate::shared::SharedMap;
+
 /// The number that stands for "no list": a frontend with it refuses connections.
 pub const LIST_ID_NONE: u32 = 0;
 
@@ -17,15 +20,15 @@ pub const LIST_ID_NONE: u32 = 0;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
     /// Node map; only slots in use.
-    pub nodes: HashMap<u32, NodeValue>,
+    pub nodes: SharedMap<u32, NodeValue>,
     /// Underlay address → node.
-    pub node_addresses: HashMap<Address, NodeAddressValue>,
+    pub node_addresses: SharedMap<Address, NodeAddressValue>,
     /// Address prefix → identity and node.
-    pub ipcache: HashMap<IpcacheKey, IpcacheValue>,
+    pub ipcache: SharedMap<IpcacheKey, IpcacheValue>,
     /// VIP and port → list.
-    pub frontends: HashMap<FrontendKey, FrontendValue>,
+    pub frontends: SharedMap<FrontendKey, FrontendValue>,
     /// Complete backend lists by number.
-    pub lists: HashMap<u32, Box<[BackendValue]>>,
+    pub lists: SharedMap<u32, Arc<[BackendValue]>>,
     /// Backend entries that belong to no complete list (left by a crash between writes).
     pub loose_backends: BTreeSet<BackendKey>,
 }

@@ -381,7 +381,7 @@ mod tests {
                 flags: 0,
             };
             tables.frontends.insert(key, value);
-            tables.lists.insert(list_id, Box::new([backend]));
+            tables.lists.insert(list_id, [backend].into());
         }
         tables
     }
@@ -440,7 +440,8 @@ mod tests {
         let none = health_ports([(&name, &service)].into_iter(), &Tables::default());
         assert_eq!(none.get(&32_000).map(|backends| backends.count), Some(0));
         let mut draining = tables();
-        for value in draining.frontends.values_mut() {
+        for key in Vec::from_iter(draining.frontends.keys().copied()) {
+            let value = draining.frontends.get_mut(&key).unwrap();
             value.flags = FRONTEND_DRAINING;
         }
         assert_eq!(

@@ -18,17 +18,18 @@ use crate::change::Change;
 use crate::kernel::tables::Key;
 use crate::policy::{PolicyRef, Retained, Rules};
 use crate::records::ClusterName;
+use crate::shared::Shared;
 
 /// Own entries that a new store lacks stay so long, milliseconds.
 pub const ABSENCE_GRACE_MS: u64 = 600_000;
 
 /// Entries of the kernel that the store has never named.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Absence {
     /// Nodes, their addresses and ipcache entries.
-    keys: HashSet<Key>,
+    keys: Shared<HashSet<Key>>,
     /// Frontends, each with the backends that the store has not named for it.
-    frontends: HashMap<FrontendKey, HashSet<BackendValue>>,
+    frontends: Shared<HashMap<FrontendKey, HashSet<BackendValue>>>,
     own_until_ms: Option<u64>,
     /// The kernel's entries are from another store, and this one may not have everything yet.
     distrusted: bool,
@@ -37,7 +38,7 @@ pub(super) struct Absence {
 impl Absence {
     /// Another listing decides anew; a grace that runs goes on.
     pub(super) fn begin_listing(&mut self) {
-        self.keys = HashSet::new();
+        self.keys = Shared::default();
         self.frontends.clear();
     }
 
@@ -71,6 +72,8 @@ impl Model {
             .own_until_ms
             .get_or_insert(now_ms.saturating_add(ABSENCE_GRACE_MS));
         self.absence.distrusted = true;
+        // After a rollback, the store gives these revisions to other changes.
+        self.applied = Default::default();
     }
 
     /// Completes the listed policies by the [`Retained`] ones. `own` are the identities of this node's pods.
@@ -81,7 +84,7 @@ impl Model {
             .retained
             .update(&mut of.records, &of.audited, own, is_distrusted)
         {
-            of.together = None;
+            of.together = Default::default();
             of.has_changed = true;
             self.egress.has_changed = true;
         }
@@ -125,11 +128,6 @@ impl Model {
     #[must_use]
     pub const fn retained(&self) -> &Retained {
         &self.retained
-    }
-
-    /// See [`Self::retained`].
-    pub const fn retained_mut(&mut self) -> &mut Retained {
-        &mut self.retained
     }
 
     /// True while a new store may still lack records of this cluster.
@@ -197,7 +195,7 @@ impl Model {
         };
         let given_up = self.absence.keys.extract_if(is_given_up);
         self.dirty.extend(given_up);
-        for (key, missing) in &mut self.absence.frontends {
+        for (key, missing) in self.absence.frontends.iter_mut() {
             let before = missing.len();
             missing.retain(|backend| backend.cluster_id != cluster_id);
             if missing.len() != before {

@@ -1,6 +1,6 @@
 //! The ipcache: claims of addresses, checked against the claiming cluster's range.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
@@ -16,16 +16,17 @@ use super::sources::{OWN, SourceId};
 use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
 use crate::records::AddressOwner;
 use crate::refused::Reason;
+use crate::shared::{Shared, SharedMap};
 
 /// Entries that are wanted at most: the rest of the map is room for entries that are not removed yet.
 pub const IPCACHE_WANTED_MAX: usize = IPCACHE_ENTRIES_MAX as usize / 8 * 7;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Addresses {
     claims: Claims<IpcacheKey, AddressClaim>,
     /// Keys for which there is no room. Earlier ones keep their place, so that no newcomer takes it from them.
-    waiting: BTreeSet<IpcacheKey>,
-    by_host: HashMap<(SourceId, IpAddr), Vec<IpcacheKey>>,
+    waiting: Shared<BTreeSet<IpcacheKey>>,
+    by_host: SharedMap<(SourceId, IpAddr), Vec<IpcacheKey>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,8 +114,11 @@ impl Model {
             self.addresses.unlink(source, host, &key);
         }
         if let Some(host) = owner.host {
-            let keys = self.addresses.by_host.entry((source, host));
-            keys.or_default().push(key);
+            let keys = self
+                .addresses
+                .by_host
+                .get_or_insert_with((source, host), Vec::new);
+            keys.push(key);
         }
         if let [first, .., _] = self.addresses.claims.of(&key)
             && first.source != source

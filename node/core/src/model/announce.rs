@@ -14,16 +14,17 @@ use super::Model;
 use super::sources::OWN;
 use crate::announce::Announced;
 use crate::records::{NodeRecord, ServiceName};
+use crate::shared::Shared;
 
 /// Selectors often name a node by this label, which its record does not have.
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Records {
-    pools: BTreeMap<String, Box<LoadBalancerPoolSpec>>,
-    claims: BTreeMap<ServiceName, Box<StoredLoadBalancerIp>>,
-    neighbors: BTreeMap<String, Box<BgpNeighborSpec>>,
-    passwords: BTreeMap<String, Password>,
+    pools: Shared<BTreeMap<String, Box<LoadBalancerPoolSpec>>>,
+    claims: Shared<BTreeMap<ServiceName, Box<StoredLoadBalancerIp>>>,
+    neighbors: Shared<BTreeMap<String, Box<BgpNeighborSpec>>>,
+    passwords: Shared<BTreeMap<String, Password>>,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
 }

@@ -1,11 +1,11 @@
 //! Claims of a key: the own cluster's go first, then the earliest.
 
-use std::collections::HashMap;
 use std::hash::Hash;
 
 use smallvec::SmallVec;
 
 use super::sources::{OWN, SourceId};
+use crate::shared::SharedMap;
 
 /// One claim of a key.
 pub(super) trait Claim: Copy + PartialEq {
@@ -19,18 +19,19 @@ pub(super) trait Claim: Copy + PartialEq {
     }
 }
 
-pub(super) struct Claims<K, C>(HashMap<K, SmallVec<[C; 1]>>);
+#[derive(Clone)]
+pub(super) struct Claims<K, C>(SharedMap<K, SmallVec<[C; 1]>>);
 
 impl<K, C> Default for Claims<K, C> {
     fn default() -> Self {
-        Self(HashMap::new())
+        Self(SharedMap::new())
     }
 }
 
 impl<K: Copy + Eq + Hash, C: Claim> Claims<K, C> {
     /// Adds a claim or renews the claimant's; gives the claim that was replaced.
     pub(super) fn insert(&mut self, key: K, claim: C) -> Option<C> {
-        let claims = self.0.entry(key).or_default();
+        let claims = self.0.get_or_insert_with(key, SmallVec::new);
         if let Some(held) = claims.iter_mut().find(|held| held.same_claimant(&claim)) {
             return Some(std::mem::replace(held, claim));
         }

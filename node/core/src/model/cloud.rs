@@ -3,10 +3,11 @@
 use clustermesh_api::manifest::StoredCloudNode;
 
 use super::Model;
+use crate::shared::Shared;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Cloud {
-    record: Option<Box<StoredCloudNode>>,
+    record: Shared<Option<Box<StoredCloudNode>>>,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
 }
@@ -14,7 +15,7 @@ pub(super) struct Cloud {
 impl Model {
     pub(super) fn apply_cloud_node(&mut self, name: &str, record: Option<Box<StoredCloudNode>>) {
         if *name == *self.settings.node {
-            (self.cloud.record, self.cloud.has_changed) = (record, true);
+            (self.cloud.record, self.cloud.has_changed) = (Shared::new(record), true);
         }
     }
 

@@ -14,16 +14,17 @@ use crate::health::reachability::Target;
 use crate::health::reachability::gateways::AvoidedGateways;
 use crate::kernel::tables;
 use crate::policy::{PolicyName, PolicyNode};
+use crate::shared::Shared;
 
 /// Limit of companions. They are asked as often as nodes with backends.
 const COMPANIONS_MAX: usize = 50;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Egress {
-    policies: EgressPolicies,
+    policies: Shared<EgressPolicies>,
     /// How many policies name a node, by cluster and node.
-    named: HashMap<Box<str>, BTreeMap<Box<str>, usize>>,
-    doubts: AvoidedGateways,
+    named: Shared<HashMap<Box<str>, BTreeMap<Box<str>, usize>>>,
+    pub(super) doubts: AvoidedGateways,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
 }

@@ -1,7 +1,7 @@
 //! Decides to which nodes packets are encrypted: by settings, by the keys in the records, and by the peers that this
 //! node's WireGuard devices know.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::NODE_ENCRYPTED;
@@ -13,6 +13,7 @@ use super::sources::{OWN, SourceId};
 use crate::kernel::tables;
 use crate::records::{NodeKey, NodeRecord, WireguardKey};
 use crate::refused::Reason;
+use crate::shared::{Shared, SharedMap};
 
 /// A peer's state in a WireGuard device of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,8 +107,8 @@ pub struct ProvableNode {
 }
 
 /// The nodes that name each key, in the order of their claims.
-#[derive(Debug, Default)]
-pub(super) struct KeyHolders(HashMap<WireguardKey, Vec<(SourceId, Box<str>)>>);
+#[derive(Clone, Debug, Default)]
+pub(super) struct KeyHolders(SharedMap<WireguardKey, Vec<(SourceId, Box<str>)>>);
 
 impl KeyHolders {
     fn of(&self, key: &WireguardKey) -> impl Iterator<Item = &(SourceId, Box<str>)> {
@@ -118,10 +119,10 @@ impl KeyHolders {
 impl Model {
     /// Takes what the node's WireGuard devices know now; nodes that this concerns are written anew.
     pub fn set_wireguard(&mut self, state: WireguardState) {
-        if self.wireguard == state {
+        if *self.wireguard == state {
             return;
         }
-        let before = std::mem::replace(&mut self.wireguard, state);
+        let before = std::mem::replace(&mut self.wireguard, Shared::new(state));
         let after = &self.wireguard;
         if before.epoch != after.epoch {
             self.renew_nodes(|_| true);
@@ -374,7 +375,7 @@ impl Model {
             }
         }
         for key in after.iter().filter(|key| !before.contains(key)) {
-            let holders = self.nodes.keys.0.entry(*key).or_default();
+            let holders = self.nodes.keys.0.get_or_insert_with(*key, Vec::new);
             holders.push(node.clone());
             if holders.len() > 1 {
                 disputed.extend(holders.iter().cloned());

@@ -6,21 +6,21 @@ use std::net::IpAddr;
 use super::{Model, addresses::IPCACHE_WANTED_MAX};
 
 /// Addresses that endpoints of this node have, or had. The allocator bounds how many there are.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct OwnPods {
-    attached: HashSet<IpAddr>,
+    pub(super) attached: HashSet<IpAddr>,
     ended: HashSet<IpAddr>,
     /// Backends on other nodes that have no pod, as these nodes say.
-    absent: HashSet<IpAddr>,
+    pub(super) absent: HashSet<IpAddr>,
     /// Addresses of pods on other nodes whose records were deleted.
-    deleted: HashSet<IpAddr>,
+    pub(super) deleted: HashSet<IpAddr>,
 }
 
 impl Model {
     /// Sets the addresses of all endpoints of this node. One that is missing now has ended: it backs no service here
     /// until an endpoint has the address again, or another node. True if services may change.
     pub fn set_attached(&mut self, attached: HashSet<IpAddr>) -> bool {
-        let own = &mut self.own_pods;
+        let own = &mut *self.own_pods;
         let before = std::mem::replace(&mut own.attached, attached);
         let attached = &own.attached;
         let mut changed: HashSet<IpAddr> = before.difference(attached).copied().collect();
@@ -60,15 +60,16 @@ impl Model {
     }
 
     pub(super) fn note_deleted(&mut self, address: IpAddr) {
-        // Only a model whose caller never takes them gets that far.
+        // Only a model whose caller never flushes them gets that far.
         if self.own_pods.deleted.len() < IPCACHE_WANTED_MAX {
             self.own_pods.deleted.insert(address);
         }
     }
 
-    /// Returns the addresses of other nodes' pods whose records were deleted since the last call.
-    pub fn take_deleted_pods(&mut self) -> HashSet<IpAddr> {
-        std::mem::take(&mut self.own_pods.deleted)
+    /// The addresses of other nodes' pods whose records were deleted, until they are flushed.
+    #[must_use]
+    pub fn deleted_pods(&self) -> &HashSet<IpAddr> {
+        &self.own_pods.deleted
     }
 
     /// True if a pod had the address, and nobody has it now.

@@ -45,6 +45,6 @@ impl Model {
     /// A peer became complete: what was held back is looked at again.
     pub(super) fn release_protected(&mut self) {
         let held = std::mem::take(&mut self.held);
-        self.dirty.extend(held);
+        self.dirty.extend(held.iter());
     }
 }

@@ -10,6 +10,7 @@ use super::sources::SourceId;
 use crate::health::reachability::{DeadNodes, NodeName, Target};
 use crate::kernel::tables::host_key;
 use crate::records::ServiceName;
+use crate::shared::Shared;
 
 impl Model {
     /// All other nodes, to be asked whether they live. Nodes that host backends of services are needed.
@@ -53,16 +54,16 @@ impl Model {
 
     /// Sets the nodes that do not answer any more. True if services may change.
     pub fn set_dead_nodes(&mut self, dead: &DeadNodes) -> bool {
-        if self.dead_nodes == *dead {
+        if *self.dead_nodes == *dead {
             return false;
         }
-        self.dead_nodes = dead.clone();
+        self.dead_nodes = Shared::new(dead.clone());
         let indexes = dead
             .iter()
             .filter_map(|(cluster, node)| self.node_named(cluster, node)?.index);
         let indexes: HashSet<u32> = indexes.collect();
-        let changed = &indexes ^ &self.nodes.dead;
-        self.nodes.dead = indexes;
+        let changed = &indexes ^ &*self.nodes.dead;
+        self.nodes.dead = Shared::new(indexes);
         if changed.is_empty() {
             return false;
         }

@@ -10,11 +10,12 @@ use super::nodes::routable;
 use super::sources::OWN;
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 use crate::records::ClusterName;
+use crate::shared::Shared;
 
 impl Model {
     /// The clusters that the store's server is configured to copy; `None` if it does not say.
     pub fn set_configured_peers(&mut self, peers: Option<BTreeSet<ClusterName>>) {
-        self.configured_peers = peers;
+        self.configured_peers = peers.map(Shared::new);
         self.mesh_changed = true;
     }
 

@@ -2,8 +2,9 @@
 
 mod underlay;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{
     Address, IDENTITY_HEALTH, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
@@ -20,6 +21,7 @@ use super::sources::{OWN, SourceId};
 use crate::kernel::tables;
 use crate::records::{ClusterConfig, ClusterName, NodeRecord, Zone};
 use crate::refused::Reason;
+use crate::shared::{Shared, SharedMap};
 pub use underlay::NODE_ADDRESSES_WANTED_MAX;
 use underlay::{AddressClaim, AddressRank};
 
@@ -28,24 +30,24 @@ const POD_CIDR_V4_BITS_MIN: u8 = 8;
 /// Shortest prefix of an IPv6 pod CIDR that is taken.
 const POD_CIDR_V6_BITS_MIN: u8 = 16;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Nodes {
-    pub(super) by_name: HashMap<(SourceId, Box<str>), Node>,
+    pub(super) by_name: SharedMap<(SourceId, Box<str>), Node>,
     /// Names of the nodes that have an index of their own.
-    pub(super) names: HashMap<u32, Box<str>>,
+    pub(super) names: SharedMap<u32, Box<str>>,
     /// The nodes that have each WireGuard key. Nodes with the same key cannot be told apart.
     pub(super) keys: KeyHolders,
     /// Underlay address, as the cluster's address records name it, to index.
-    hosts: HashMap<(SourceId, IpAddr), u32>,
+    hosts: SharedMap<(SourceId, IpAddr), u32>,
     address_claims: Claims<Address, AddressClaim>,
     /// Addresses that are in the map if it cannot take all: the same ones on every machine, whatever came first.
-    address_places: Places<(AddressRank, Address)>,
+    address_places: Shared<Places<(AddressRank, Address)>>,
     /// Nodes for which no index was free.
-    waiting: BTreeSet<(SourceId, Box<str>)>,
+    waiting: Shared<BTreeSet<(SourceId, Box<str>)>>,
     /// Indexes of the nodes whose pods each need a route of the host.
-    pub(super) routed_by_pod: HashSet<u32>,
+    pub(super) routed_by_pod: Shared<HashSet<u32>>,
     /// Indexes of dead nodes.
-    pub(super) dead: HashSet<u32>,
+    pub(super) dead: Shared<HashSet<u32>>,
     /// This node itself is behind a NAT, by its own record.
     pub(super) is_behind_nat: bool,
     /// Address from which its connections come then.
@@ -61,8 +63,9 @@ pub(super) struct Nodes {
     next_index: u32,
 }
 
+#[derive(Clone, PartialEq)]
 pub(super) struct Node {
-    pub(super) record: Box<NodeRecord>,
+    pub(super) record: Arc<NodeRecord>,
     /// `None` while the node cannot be used.
     pub(super) index: Option<u32>,
 }
@@ -91,7 +94,7 @@ impl Nodes {
         self.by_name.get(&(source, name.into()))
     }
 
-    fn insert(&mut self, name: (SourceId, Box<str>), record: Box<NodeRecord>, index: Option<u32>) {
+    fn insert(&mut self, name: (SourceId, Box<str>), record: Arc<NodeRecord>, index: Option<u32>) {
         self.by_name.insert(name, Node { record, index });
     }
 
@@ -243,7 +246,7 @@ impl Model {
         &mut self,
         source: SourceId,
         name: Box<str>,
-        node: Option<Box<NodeRecord>>,
+        node: Option<Arc<NodeRecord>>,
     ) {
         if source == OWN && name == self.settings.node {
             let own = node.as_deref();
@@ -282,7 +285,7 @@ impl Model {
         &mut self,
         source: SourceId,
         name: Box<str>,
-        record: Box<NodeRecord>,
+        record: Arc<NodeRecord>,
         index: u32,
     ) {
         let old = self.nodes.by_name.remove(&(source, name.clone()));
@@ -299,7 +302,7 @@ impl Model {
         }
     }
 
-    pub(super) fn place_node(&mut self, source: SourceId, name: Box<str>, record: Box<NodeRecord>) {
+    pub(super) fn place_node(&mut self, source: SourceId, name: Box<str>, record: Arc<NodeRecord>) {
         self.policies.have_nodes_changed = true;
         if source == OWN && name == self.settings.node {
             let own = self.settings.underlay.clone();
@@ -345,7 +348,7 @@ impl Model {
         &mut self,
         source: SourceId,
         name: Box<str>,
-        record: Box<NodeRecord>,
+        record: Arc<NodeRecord>,
         index: u32,
     ) {
         let Some(value) = self.node_value(source, &name, &record) else {
@@ -391,7 +394,7 @@ impl Model {
         &mut self,
         source: SourceId,
         name: &str,
-    ) -> Option<Box<NodeRecord>> {
+    ) -> Option<Arc<NodeRecord>> {
         let named = (source, name.into());
         let node = self.nodes.by_name.remove(&named)?;
         self.policies.have_nodes_changed = true;

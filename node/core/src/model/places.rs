@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 /// Keys with a place, and those that wait for one: every key that waits is greater than all that have a place.
+#[derive(Clone)]
 pub(super) struct Places<K> {
     places_max: usize,
     placed: BTreeSet<K>,

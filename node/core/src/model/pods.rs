@@ -1,6 +1,6 @@
 //! Names of the pods behind addresses, where the decoder keeps them.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use super::sources::SourceId;
 use crate::kernel::tables::{host_key, ip};
 use crate::policy::Owners;
 use crate::records::PodName;
+use crate::shared::SharedMap;
 
 /// By the cluster that says so.
-#[derive(Default)]
-pub(super) struct Pods(HashMap<(SourceId, IpAddr), Arc<PodName>>);
+#[derive(Clone, Default)]
+pub(super) struct Pods(SharedMap<(SourceId, IpAddr), Arc<PodName>>);
 
 impl Pods {
     pub(super) fn set(&mut self, source: SourceId, address: IpAddr, pod: Option<Arc<PodName>>) {

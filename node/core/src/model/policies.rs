@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
@@ -15,6 +15,7 @@ use crate::policy::{
     Subject, names_service,
 };
 use crate::records::{NodeRecord, ServiceDeclaration, ServiceName};
+use crate::shared::Shared;
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
 const API_SERVER: (&str, &str) = ("default", "kubernetes");
@@ -29,19 +30,19 @@ pub(super) fn is_cluster_dns(name: &ServiceName, service: &ServiceDeclaration) -
     &*name.namespace == "kube-system" && service.ports.iter().any(|of| of.port == DNS_PORT)
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Policies {
     pub(super) records: PolicyRecords,
     /// Policies that are only on trial, without labels of identities.
     pub(super) audited: PolicyRecords,
     /// Both together, likewise, once somebody has asked. No policy has changed since.
-    pub(super) together: Option<PolicyRecords>,
+    pub(super) together: Arc<OnceLock<PolicyRecords>>,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
     /// Services that rules name, since names were last set.
-    services: Vec<CiliumService>,
+    services: Shared<Vec<CiliumService>>,
     /// Ranges by which egress rules may name a ClusterIP, likewise.
-    ranges: Vec<IpNetwork>,
+    ranges: Shared<Vec<IpNetwork>>,
     /// Nodes have changed since the records got them.
     pub(super) have_nodes_changed: bool,
 }
@@ -60,13 +61,13 @@ impl Policies {
     }
 
     /// Puts a policy in force, or removes it. `kind` chooses the policies of its kind.
-    pub(super) fn set<R>(
+    pub(super) fn set<R: Clone>(
         &mut self,
-        kind: fn(&mut PolicyRecords) -> &mut BTreeMap<PolicyName, R>,
+        kind: fn(&mut PolicyRecords) -> &mut Shared<BTreeMap<PolicyName, R>>,
         name: PolicyName,
         rules: Option<R>,
     ) {
-        self.together = None;
+        self.together = Arc::default();
         kind(&mut self.audited).remove(&name);
         match rules {
             Some(rules) => kind(&mut self.records).insert(name, rules),
@@ -136,7 +137,7 @@ impl Policies {
     }
 
     pub(super) fn set_audited(&mut self, name: PolicyName, rules: Rules) {
-        self.together = None;
+        self.together = Arc::default();
         self.records.remove(&name, &rules);
         self.audited.insert(name, rules);
         self.has_changed = true;
@@ -157,16 +158,17 @@ impl Model {
     }
 
     /// Asks as if policies on trial were in force, too.
-    pub fn with_audited<T>(&mut self, ask: impl FnOnce(&PolicyRecords) -> T) -> T {
-        let (records, audited) = (&mut self.policies.records, &self.policies.audited);
-        let all = self.policies.together.get_or_insert_with(|| {
+    pub fn with_audited<T>(&self, ask: impl FnOnce(&PolicyRecords) -> T) -> T {
+        let (records, audited) = (&self.policies.records, &self.policies.audited);
+        let all = self.policies.together.get_or_init(|| {
             // No policy is in both.
             let mut all = audited.clone();
-            all.policies.extend(records.policies.clone());
-            all.cilium.extend(records.cilium.clone());
-            all.tiers.extend(records.tiers.clone());
+            all.policies.extend(BTreeMap::clone(&records.policies));
+            all.cilium.extend(BTreeMap::clone(&records.cilium));
+            all.tiers.extend(BTreeMap::clone(&records.tiers));
             all
         });
+        let mut all = all.clone();
         all.names = Arc::clone(&records.names);
         all.ports = Arc::clone(&records.ports);
         all.groups = Arc::clone(&records.groups);
@@ -176,16 +178,14 @@ impl Model {
         all.is_enforced_to_node = records.is_enforced_to_node;
         all.has_strict_peers = records.has_strict_peers;
         all.local_cluster.clone_from(&records.local_cluster);
-        // There may be many, and nobody else looks meanwhile.
-        std::mem::swap(&mut all.subjects, &mut records.subjects);
-        let answer = ask(all);
-        std::mem::swap(&mut all.subjects, &mut records.subjects);
-        answer
+        all.subjects = records.subjects.clone();
+        ask(&all)
     }
 
     /// Says which policies drop a connection and what is missing in them. `is_audited`: as if policies on trial were in
     /// force.
-    pub fn explain_drop(&mut self, attempt: &Attempt, is_audited: bool) -> Denial {
+    #[must_use]
+    pub fn explain_drop(&self, attempt: &Attempt, is_audited: bool) -> Denial {
         if is_audited {
             self.with_audited(|policies| policies.explain(attempt))
         } else {
@@ -236,20 +236,8 @@ impl Model {
         }
     }
 
-    /// See [`PolicyRecords::is_enforced_for_node`] and [`PolicyRecords::is_enforced_to_node`].
-    pub fn set_enforced_for_node(&mut self, is_enforced_for_node: bool, is_enforced_to_node: bool) {
-        self.policies.records.is_enforced_for_node = is_enforced_for_node;
-        self.policies.records.is_enforced_to_node = is_enforced_to_node;
-    }
-
-    /// See [`PolicyRecords::has_proxy`].
-    pub fn set_has_proxy(&mut self, has_proxy: bool) {
-        self.policies.has_changed |= self.policies.records.has_proxy != has_proxy;
-        self.policies.records.has_proxy = has_proxy;
-    }
-
     /// Updates [`PolicyRecords::issuers`].
-    pub fn note_issuers(&mut self) {
+    pub(super) fn note_issuers(&mut self) {
         let (now, known) = (
             self.spiffe_bundles.keys(),
             &mut self.policies.records.issuers,
@@ -258,12 +246,6 @@ impl Model {
             *known = Some(now.cloned().collect());
             self.policies.has_changed = true;
         }
-    }
-
-    /// See [`PolicyRecords::observed_ports`].
-    pub fn set_observed_ports(&mut self, ports: &std::collections::BTreeSet<u16>) {
-        self.policies.has_changed |= self.policies.records.observed_ports != *ports;
-        self.policies.records.observed_ports.clone_from(ports);
     }
 
     /// The labels that a workload's identity has.

@@ -5,19 +5,20 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::Model;
 use crate::records::PROTOCOL_TCP;
+use crate::shared::Shared;
 
 impl Model {
     /// Sets the TCP backends that refuse connections. True if services may change.
     pub fn set_refusing(&mut self, refusing: &BTreeSet<SocketAddr>) -> bool {
         let changed = self.refusing.symmetric_difference(refusing);
         let changed: HashSet<IpAddr> = changed.map(SocketAddr::ip).collect();
-        self.refusing.clone_from(refusing);
+        self.refusing = Shared::new(refusing.clone());
         self.services.mark_changed_backends(&changed)
     }
 
     /// TCP backends that refuse connections.
     #[must_use]
-    pub const fn refusing(&self) -> &BTreeSet<SocketAddr> {
+    pub fn refusing(&self) -> &BTreeSet<SocketAddr> {
         &self.refusing
     }
 

@@ -1,6 +1,6 @@
 //! Pods of other clusters whose addresses the records leave out. The pod CIDRs of their nodes stand for them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{IPCACHE_PREFIX_BASE_BITS, IpcacheKey, IpcacheValue};
@@ -8,12 +8,13 @@ use clustermesh_ebpf_abi::{IPCACHE_PREFIX_BASE_BITS, IpcacheKey, IpcacheValue};
 use super::Model;
 use super::sources::OWN;
 use crate::kernel::tables::{enclosing_key, host_key};
+use crate::shared::SharedMap;
 
 /// Length of the key of a single address.
 const HOST_BITS: u32 = IPCACHE_PREFIX_BASE_BITS + u128::BITS;
 
 /// The knowledge of other clusters' pods.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct RemotePods {
     /// Addresses are left out.
     are_lacking: bool,
@@ -34,7 +35,7 @@ impl RemotePods {
     /// Returns the entry of an address. If addresses are left out, it may be that of the smallest pod CIDR around it.
     pub(super) fn entry_of<'a>(
         &self,
-        ipcache: &'a HashMap<IpcacheKey, IpcacheValue>,
+        ipcache: &'a SharedMap<IpcacheKey, IpcacheValue>,
         address: IpAddr,
     ) -> Option<(IpcacheKey, &'a IpcacheValue)> {
         let host = host_key(address);
@@ -58,6 +59,7 @@ impl Model {
         let pods = &mut self.remote_pods;
         let before = std::mem::replace(&mut pods.are_lacking, are_lacking);
         pods.are_new |= before && !are_lacking;
+        self.policies.has_changed |= before != are_lacking;
     }
 
     /// Whether the records leave out addresses of other clusters' pods.

@@ -11,10 +11,11 @@ use super::Model;
 use crate::kernel::tables::{frontend_key, ip};
 use crate::policy::PolicyGateway;
 use crate::records::ServiceName;
+use crate::shared::Shared;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Routing {
-    records: BTreeMap<(ManifestKind, ServiceName), Arc<StoredManifest>>,
+    records: Shared<BTreeMap<(ManifestKind, ServiceName), Arc<StoredManifest>>>,
     version: u64,
 }
 

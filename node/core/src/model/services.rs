@@ -31,6 +31,7 @@ use crate::policy::KnownService;
 use crate::records::{
     Condition, EndpointGroup, ServiceDeclaration, ServiceName, SliceRecord, Zone,
 };
+use crate::shared::{Shared, SharedMap};
 
 pub(super) use drill::Drills;
 use frontends::usable;
@@ -51,12 +52,14 @@ enum Part {
     Legacy,
 }
 
+#[derive(Clone)]
 struct Origin {
     source: SourceId,
     part: Part,
-    groups: Vec<EndpointGroup>,
+    groups: Shared<Vec<EndpointGroup>>,
 }
 
+#[derive(Clone)]
 struct Service {
     name: ServiceName,
     declaration: Option<Box<ServiceDeclaration>>,
@@ -73,28 +76,28 @@ impl Service {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Services {
-    by_name: HashMap<ServiceName, ServiceId>,
-    list: HashMap<ServiceId, Service>,
+    by_name: SharedMap<ServiceName, ServiceId>,
+    list: SharedMap<ServiceId, Shared<Service>>,
     next_service: ServiceId,
     /// The service of each slice, which the slice's key does not say.
-    slices: HashMap<(SourceId, Box<str>), ServiceId>,
+    slices: SharedMap<(SourceId, Box<str>), ServiceId>,
     /// Services that take the backends of another name, by that name.
-    importers: HashMap<ServiceName, ServiceId>,
+    importers: Shared<HashMap<ServiceName, ServiceId>>,
     /// Services with a remote backend at this address.
-    by_address: HashMap<IpAddr, SmallVec<[ServiceId; 2]>>,
+    by_address: SharedMap<IpAddr, SmallVec<[ServiceId; 2]>>,
     dirty: Vec<ServiceId>,
-    owners: HashMap<FrontendKey, ServiceId>,
-    contested: HashMap<FrontendKey, BTreeSet<ServiceId>>,
+    owners: SharedMap<FrontendKey, ServiceId>,
+    contested: Shared<HashMap<FrontendKey, BTreeSet<ServiceId>>>,
     next_list: u32,
     backends_wanted: usize,
     /// Services that found no room; looked at again when another gives some up.
-    unplaced: BTreeSet<ServiceId>,
+    unplaced: Shared<BTreeSet<ServiceId>>,
     /// Ranges whose addresses nobody but the mesh serves; `None`: all are such.
     own_ranges: Option<Vec<IpNetwork>>,
     /// Frontends with outlier detection.
-    watched: BTreeMap<FrontendKey, Watched>,
+    watched: Shared<BTreeMap<FrontendKey, Watched>>,
     /// Backends of a UDP port have changed.
     has_new_udp_lists: bool,
     /// Changes with every service.
@@ -174,7 +177,7 @@ impl Services {
     /// The services that this cluster declares, with their records.
     fn declarations(&self) -> impl Iterator<Item = (&Service, &ServiceDeclaration)> {
         let services = self.list.values();
-        services.filter_map(|service| Some((service, service.declaration.as_deref()?)))
+        services.filter_map(|service| Some((&**service, service.declaration.as_deref()?)))
     }
 
     pub(super) fn declared(&self) -> impl Iterator<Item = (&ServiceName, &ServiceDeclaration)> {
@@ -187,7 +190,9 @@ impl Services {
     }
 
     fn named(&self, name: &ServiceName) -> Option<&Service> {
-        self.list.get(self.by_name.get(name)?)
+        self.list
+            .get(self.by_name.get(name)?)
+            .map(|service| &**service)
     }
 
     fn id(&mut self, name: ServiceName) -> ServiceId {
@@ -208,7 +213,7 @@ impl Services {
             dirty: false,
             on_dead_nodes: OnDeadNodes::None,
         };
-        self.list.insert(id, service);
+        self.list.insert(id, Shared::new(service));
         id
     }
 
@@ -233,7 +238,7 @@ impl Services {
     }
 
     fn offer_room(&mut self) {
-        for id in std::mem::take(&mut self.unplaced) {
+        for id in std::mem::take(&mut *self.unplaced) {
             self.mark(id);
         }
     }
@@ -332,7 +337,7 @@ impl Services {
         let mut origins = service.origins.iter();
         let place = origins.position(|o| o.source == source && o.part == part);
         let held = place.and_then(|place| service.origins.get(place));
-        if held.is_some_and(|held| Some(&held.groups) == groups.as_ref()) {
+        if held.is_some_and(|held| Some(&*held.groups) == groups.as_ref()) {
             return;
         }
         let added: Vec<IpAddr> = addresses(groups.as_deref().unwrap_or_default()).collect();
@@ -341,12 +346,12 @@ impl Services {
             service.origins.push(Origin {
                 source,
                 part,
-                groups,
+                groups: Shared::new(groups),
             });
         }
         if source != OWN {
             for ip in &added {
-                let ids = self.by_address.entry(*ip).or_default();
+                let ids = self.by_address.get_or_insert_with(*ip, SmallVec::new);
                 if !ids.contains(&id) {
                     ids.push(id);
                 }

@@ -13,7 +13,7 @@ pub(super) const OWN: SourceId = 0;
 /// Source clusters, own one included: the largest mesh has 511.
 pub(super) const SOURCES_MAX: usize = 512;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Source {
     name: ClusterName,
     config: Option<ClusterConfig>,
@@ -25,6 +25,7 @@ struct Source {
     evacuates: Box<[ClusterName]>,
 }
 
+#[derive(Clone)]
 pub(super) struct Sources {
     by_name: HashMap<ClusterName, SourceId>,
     list: Vec<Source>,

@@ -18,6 +18,7 @@ mod api_server;
 mod choice;
 mod encryption;
 mod ended;
+mod enforcement;
 mod frontends;
 mod imports;
 mod labels;

@@ -6,10 +6,11 @@ use clustermesh_api::manifest::TracingPolicyManifest;
 
 use super::Model;
 use crate::policy::PolicyName;
+use crate::shared::Shared;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Tracing {
-    policies: BTreeMap<PolicyName, TracingPolicyManifest>,
+    policies: Shared<BTreeMap<PolicyName, TracingPolicyManifest>>,
     pub(super) has_changed: bool,
 }
 

@@ -89,7 +89,7 @@ impl PolicyRecords {
             records: self,
         };
         let mut found = BTreeMap::new();
-        for (name, spec) in &self.policies {
+        for (name, spec) in self.policies.iter() {
             let rules = spec.rules(PolicyType::Ingress);
             let rules = rules.filter(|_| spec.is_for(PolicyType::Ingress));
             let why = rules.filter_map(|(_, peers)| match peers {
@@ -98,13 +98,13 @@ impl PolicyRecords {
             });
             found.extend(why.min().map(|why| (PolicyRef::of_kubernetes(name), why)));
         }
-        for (name, rules) in &self.cilium {
+        for (name, rules) in self.cilium.iter() {
             let sides = rules.iter().flat_map(|rule| rule.sides());
             let sides = sides.filter(|side| side.direction == PolicyType::Ingress && !side.is_deny);
             let why = sides.filter_map(|side| peer.by_side(&side)).min();
             found.extend(why.map(|why| (PolicyRef::of_cilium(name), why)));
         }
-        for (name, spec) in &self.tiers {
+        for (name, spec) in self.tiers.iter() {
             let rules = spec.rules(PolicyType::Ingress);
             let rules = rules.filter(|rule| rule.action == ClusterPolicyAction::Accept);
             let pods = rules.flat_map(|rule| rule.peers);

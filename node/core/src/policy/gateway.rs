@@ -21,6 +21,7 @@ use super::{Attempt, PolicyRecords, PolicyTables, Room, Subject, policed_bit};
 use crate::kernel::tables::address;
 use crate::nat64::{ALIAS_NETWORK, Translation};
 use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::shared::SharedMap;
 
 /// A range of addresses in the form of the maps: the length of its prefix, and its first address.
 type Prefix = (u32, Address);
@@ -76,7 +77,7 @@ impl PolicyRecords {
     /// The input of [`Identities::new`]. The ipcache lacks this node and its `pods`.
     pub(crate) fn owners(
         &self,
-        ipcache: &HashMap<IpcacheKey, IpcacheValue>,
+        ipcache: &SharedMap<IpcacheKey, IpcacheValue>,
         pods: impl Iterator<Item = (IpAddr, u32)>,
     ) -> Owners {
         let remote = ipcache.iter().map(|(key, value)| {
@@ -111,7 +112,7 @@ impl PolicyRecords {
         labels.insert(GATEWAY_LABEL.to_owned(), String::new());
         let subject = Subject::new(&metadata.namespace, labels);
 
-        let mut own = self.without_policies(HashMap::new());
+        let mut own = self.without_policies(SharedMap::new());
         for (name, spec) in self.selecting(&subject) {
             if !unmarked.is_selected(&spec.pod_selector) {
                 own.policies.insert(name.clone(), Arc::new(spec.clone()));

@@ -22,6 +22,7 @@ use super::{
     PolicyTables, Room, Subject, direction_number, policed_bit,
 };
 use crate::kernel::tables;
+use crate::shared::SharedMap;
 
 /// First and last port of a range.
 pub type Ports = (u16, u16);
@@ -219,7 +220,7 @@ impl PolicyRecords {
     }
 
     /// The records to which policies refer, with other identities.
-    pub(super) fn without_policies(&self, subjects: HashMap<u32, Subject>) -> Self {
+    pub(super) fn without_policies(&self, subjects: SharedMap<u32, Subject>) -> Self {
         Self {
             subjects,
             names: Arc::clone(&self.names),

@@ -10,25 +10,26 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use super::{PolicyName, PolicyRecords, PolicyRef, PolicyTables, Subject};
+use crate::shared::Shared;
 
 /// Identity of a pod without a Workload whose number now means other labels. It gets and sends nothing. Cilium calls this
 /// number `unmanaged`.
 pub const IDENTITY_ORPHAN: u32 = 3;
 
 /// The records that a node has from before the last listing.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Retained {
     /// Empty once the store is trusted.
     earlier: PolicyRecords,
     /// The last listing has been completed from `earlier`.
     is_merged: bool,
-    policies: BTreeSet<PolicyRef>,
-    subjects: HashSet<u32>,
+    policies: Shared<BTreeSet<PolicyRef>>,
+    subjects: Shared<HashSet<u32>>,
     groups: BTreeSet<Box<str>>,
     /// Own identities whose old entries are void.
     revised: BTreeSet<u32>,
     /// Labels of the identities of this node's pods. These stay as long as the pods do.
-    own: BTreeMap<u32, Subject>,
+    own: Shared<BTreeMap<u32, Subject>>,
     /// Those of them that the store has given to other labels.
     reused: BTreeSet<u32>,
 }
@@ -76,13 +77,14 @@ impl Retained {
         }
         let mut has_changed = !is_distrusted && self.release(now, own);
         for (identity, labels) in self.own.iter().filter(|(id, _)| own.contains(*id)) {
-            let known = now.subjects.entry(*identity).or_insert_with(|| {
-                has_changed = true;
-                self.subjects.insert(*identity);
-                labels.clone()
-            });
-            if *known != *labels {
-                self.reused.insert(*identity);
+            match now.subjects.get(identity) {
+                Some(known) if known == labels => {}
+                Some(_) => _ = self.reused.insert(*identity),
+                None => {
+                    has_changed = true;
+                    self.subjects.insert(*identity);
+                    now.subjects.insert(*identity, labels.clone());
+                }
             }
         }
         if own.len() != self.own.len()
@@ -109,7 +111,7 @@ impl Retained {
             }
         }
         for (identity, labels) in &old.subjects {
-            now.subjects.entry(*identity).or_insert_with(|| {
+            now.subjects.get_or_insert_with(*identity, || {
                 self.subjects.insert(*identity);
                 labels.clone()
             });
@@ -184,7 +186,7 @@ impl Retained {
 
     /// The policies that are in force although the store lacks them.
     #[must_use]
-    pub const fn policies(&self) -> &BTreeSet<PolicyRef> {
+    pub fn policies(&self) -> &BTreeSet<PolicyRef> {
         &self.policies
     }
 
@@ -200,7 +202,7 @@ impl Retained {
     }
 }
 
-fn labels_of(own: &BTreeSet<u32>, records: &PolicyRecords) -> BTreeMap<u32, Subject> {
+fn labels_of(own: &BTreeSet<u32>, records: &PolicyRecords) -> Shared<BTreeMap<u32, Subject>> {
     let labels = |id: &u32| Some((*id, records.subjects.get(id)?.clone()));
     own.iter().filter_map(labels).collect()
 }

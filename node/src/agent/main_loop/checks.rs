@@ -109,7 +109,7 @@ impl MainLoop {
         let wanted = is_wanted.then_some(port);
         let offload = host::keep_receive_offload(&self.handles.netlink, wanted).await;
         let offload = offload.map_err(|error| format!("{error:#}"));
-        let (silent, over_ipv6) = match self.node.reconciler.model().as_ref() {
+        let (silent, over_ipv6) = match self.node.reconciler.snapshot().as_ref() {
             Some(model) if port != TUNNEL_PORT => (
                 model.nodes_without_tunnel_port(),
                 model.silent_nodes_over_ipv6(),

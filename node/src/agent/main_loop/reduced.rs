@@ -25,7 +25,7 @@ impl MainLoop {
     /// Lets packets of other nodes in, unless network policies select this machine.
     pub(super) async fn guard_tunnel(&mut self) -> anyhow::Result<()> {
         let port = self.node.config.tunnel_port;
-        let is_complete = self.node.reconciler.remote_cidrs.borrow().complete;
+        let is_complete = self.remote_cidrs.complete;
         let selects = self.handles.policy.selects_any();
         let wanted = match selects.filter(|_| is_complete) {
             Some(is_closed) => {
@@ -68,7 +68,7 @@ impl MainLoop {
         let identity = endpoints
             .first()
             .map_or(IDENTITY_REMOTE_NODE, |own| own.identity);
-        let nodes = match self.node.reconciler.model().as_ref() {
+        let nodes = match self.node.reconciler.snapshot().as_ref() {
             Some(model) => model.nodes_of_pod_cidrs(),
             None => Vec::new(),
         };

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{NODE_ENCRYPTED, NODE_PRESENT, is_v4_mapped};
+use clustermesh_node_core::Observation;
 use tracing::{error, info};
 
 use super::MainLoop;
 use crate::kernel::host::Topic;
-use crate::kernel::maps::read_tables;
 
 /// The agent follows a change of addresses once it has lasted this long, because all other nodes must learn of it.
 /// It follows other changes at once.
@@ -107,15 +107,15 @@ impl MainLoop {
     /// Writes the present devices into the node map, which names one for each node.
     fn reroute_nodes(&self) -> anyhow::Result<()> {
         let (underlay, reconciler) = (&self.underlay, &self.node.reconciler);
-        if let Some(model) = reconciler.model().as_mut() {
-            let addresses = underlay.addresses.clone();
-            model.change_underlay(addresses, underlay.path_v4, underlay.path_v6);
-            if !model.is_listed() && self.reroute_unlisted_nodes()? {
-                model.replace_actual(read_tables(&self.node.maps)?);
-            }
+        reconciler.observe(Observation::Underlay(
+            underlay.addresses.clone(),
+            [underlay.path_v4, underlay.path_v6],
+        ));
+        if reconciler.snapshot().is_some_and(|of| !of.is_listed())
+            && self.reroute_unlisted_nodes()?
+        {
+            reconciler.reread_maps();
         }
-        // The task that follows the records retries what fails.
-        reconciler.round();
         Ok(())
     }
 

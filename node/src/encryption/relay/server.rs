@@ -137,7 +137,7 @@ fn node_of(subject: CertificateSubject, cluster: &str) -> Result<String, String>
 /// Returns whether the records have the node. A machine that was revoked has a valid certificate, but no record with its key. Until all
 /// records are known, the certificate is enough for a name that has none: a relay works on while its server is down, or has lost its store.
 fn is_member(own: &Node, node: &str, machine_key: Option<&str>) -> bool {
-    let model = own.reconciler.model();
+    let model = own.reconciler.snapshot();
     let listed = model
         .as_ref()
         .filter(|model| model.has_node(node) || (model.is_listed() && !model.is_distrusted()));
@@ -312,11 +312,7 @@ mod tests {
         assert!(!is_member(&fixture, "n2", None));
         fixture.add_node(2);
         assert!(is_member(&fixture, "n2", None));
-        if let Some(model) = fixture.reconciler.model().as_mut() {
-            model.begin_listing();
-            model.distrust_absence(0);
-            model.end_listing();
-        }
+        fixture.lose_store();
         assert!(is_member(&fixture, "n2", None));
         fixture.add_node(2);
         assert!(!is_member(&fixture, "n2", Some("key of a revoked machine")));

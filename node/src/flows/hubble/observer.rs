@@ -23,7 +23,7 @@ use crate::contract::node::Node;
 use crate::flows::config::Hubble;
 use crate::runtime::RuntimeClient;
 
-/// Limit of flows that are named or filtered before other tasks get the model's lock.
+/// Limit of flows that are named or filtered before other tasks get a turn.
 pub(super) const FLOWS_AT_ONCE_MAX: usize = 256;
 /// Interval at which the list of nodes is checked, even without a notice of changes.
 const MEMBERS_POLLED_EVERY: Duration = Duration::from_secs(10);
@@ -168,7 +168,7 @@ impl Observer {
     fn look_back(&self, back: &mut LookBack<'_>, part: &Part) {
         let mut number = part.first + part.flows.len() as u64;
         for flows in part.flows.rchunks(FLOWS_AT_ONCE_MAX) {
-            let model = self.node.reconciler.model();
+            let model = self.node.reconciler.snapshot();
             let subjects = model.as_ref().map(|model| &model.policies().subjects);
             for seen in flows.iter().rev() {
                 number -= 1;
@@ -178,7 +178,7 @@ impl Observer {
     }
 
     fn select(&self, selection: &mut Selection, flows: &[Seen]) -> Vec<Answer> {
-        let model = self.node.reconciler.model();
+        let model = self.node.reconciler.snapshot();
         let subjects = model.as_ref().map(|model| &model.policies().subjects);
         let mut answers = Vec::new();
         for seen in flows {
@@ -218,8 +218,9 @@ impl Observer {
         if answers.iter().all(|answer| answer.denied.is_none()) {
             return;
         }
-        let mut model = self.node.reconciler.model();
-        let Some(model) = model.as_mut() else { return };
+        let Some(model) = self.node.reconciler.snapshot() else {
+            return;
+        };
         let mut last = None;
         for answer in answers {
             let (Some(flow), Some(attempt)) = (&mut answer.flow, answer.denied) else {

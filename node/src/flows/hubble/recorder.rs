@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{Address, FlowRecord};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
 use clustermesh_observer::{Connections, End, FlowNames, Seen, ServicePorts};
@@ -176,7 +176,7 @@ impl Recorder {
 
     /// Returns the addresses for which the server has to be asked.
     fn unknown(&self, kept: &[Seen]) -> Vec<(String, IpAddr)> {
-        let model = self.observer.node.reconciler.model();
+        let model = self.observer.node.reconciler.snapshot();
         let remote_pods = &self.remote_pods;
         let unknown = model.as_ref().map(|model| remote_pods.unknown(model, kept));
         unknown.unwrap_or_default()
@@ -188,7 +188,7 @@ impl Recorder {
             self.pods = names(&self.observer.node.config.cluster, &endpoints);
         }
         {
-            let model = self.observer.node.reconciler.model();
+            let model = self.observer.node.reconciler.snapshot();
             let model = model.as_ref();
             self.services.refresh(model);
             let remote_pods = &self.remote_pods;
@@ -217,7 +217,7 @@ impl Recorder {
         }
         self.outside.name(&mut kept);
         {
-            let model = self.observer.node.reconciler.model();
+            let model = self.observer.node.reconciler.snapshot();
             let names = FlowNames {
                 services: &self.services.ports,
                 subjects: model.as_ref().map(|model| &model.policies().subjects),
@@ -265,7 +265,7 @@ struct Services {
 }
 
 impl Services {
-    fn refresh(&mut self, model: Option<&Model>) {
+    fn refresh(&mut self, model: Option<&Snapshot>) {
         let Some(model) = model.filter(|model| model.is_listed()) else {
             return;
         };

@@ -14,7 +14,7 @@ use clustermesh_api::limits::MAX_TXN_OPS;
 use clustermesh_api::records::IpIdentityPair;
 use clustermesh_client::Client;
 use clustermesh_ebpf::abi::{FlowRecord, IDENTITY_WORLD};
-use clustermesh_node_core::Model;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
 use clustermesh_observer::Seen;
@@ -59,7 +59,7 @@ impl RemotePods {
     }
 
     /// Returns addresses of these flows that the records leave out, as many as fit into one question.
-    pub(super) fn unknown(&self, model: &Model, flows: &[Seen]) -> Vec<Unknown> {
+    pub(super) fn unknown(&self, model: &Snapshot, flows: &[Seen]) -> Vec<Unknown> {
         let now = Instant::now();
         if !model.lacks_remote_pods() || self.paused_until.is_some_and(|until| now < until) {
             return Vec::new();

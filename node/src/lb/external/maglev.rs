@@ -48,12 +48,11 @@ impl Keys {
             if !rewrites_all && !lacks_pages && self.lists.contains(&list_id) {
                 continue;
             }
-            let model = node.reconciler.model();
+            let model = node.reconciler.snapshot();
             let list = model
                 .as_ref()
                 .and_then(|model| model.actual().lists.get(&list_id).cloned());
-            // Other tasks wait for the lock.
-            drop(model);
+
             let Some(list) = list else { continue };
             node.maps
                 .maglev

@@ -26,7 +26,7 @@ impl Services {
             let backends = |port: &ServicePort| {
                 let mut backends = BTreeSet::new();
                 let own = service.origins.iter().filter(|of| of.source == OWN);
-                for group in own.flat_map(|origin| &origin.groups) {
+                for group in own.flat_map(|origin| origin.groups.iter()) {
                     let mut targets = group.ports.iter();
                     if let Some(target) = targets.find(|of| of.name == port.name) {
                         let addresses = group.endpoints.iter().map(|of| of.address);

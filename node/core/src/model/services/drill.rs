@@ -12,15 +12,16 @@ use crate::health::reachability::DeadNodes;
 use crate::health::reachability::drill::{Order, Usage};
 use crate::kernel::tables::{Tables, ip};
 use crate::records::{ClusterName, Condition};
+use crate::shared::Shared;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(in crate::model) struct Drills {
     /// The drill on record, if it names this node.
     pub(in crate::model) order: Option<Order>,
     /// It has arrived outside a listing, and has not started yet.
-    is_new: bool,
+    pub(in crate::model) is_new: bool,
     /// The nodes that it has found dead.
-    dead: DeadNodes,
+    pub(in crate::model) dead: Shared<DeadNodes>,
 }
 
 impl Model {
@@ -54,18 +55,18 @@ impl Model {
         self.drills.order.as_ref()
     }
 
-    /// Returns a drill once, when it is to start. A listed one never starts, because its age is unknown. So neither a restart of
+    /// Returns a drill that is to start. A listed one never starts, because its age is unknown. So neither a restart of
     /// the agent nor a restored store repeats a drill.
-    pub fn take_new_drill(&mut self) -> Option<Order> {
-        let is_new = std::mem::take(&mut self.drills.is_new);
-        self.drill().filter(|_| is_new).cloned()
+    #[must_use]
+    pub fn new_drill(&self) -> Option<&Order> {
+        self.drill().filter(|_| self.drills.is_new)
     }
 
     /// Sets the nodes that a drill has found dead. True if services may change.
     pub fn set_drilled_nodes(&mut self, dead: DeadNodes) -> bool {
-        let has_changed = self.drills.dead != dead;
+        let has_changed = *self.drills.dead != dead;
         if has_changed {
-            self.drills.dead = dead;
+            self.drills.dead = Shared::new(dead);
             self.services.mark_declared(|of| of.global);
         }
         has_changed

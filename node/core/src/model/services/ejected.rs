@@ -9,17 +9,18 @@ use clustermesh_ebpf_abi::{BackendValue, FrontendKey};
 use super::Model;
 use crate::kernel::tables::ip;
 use crate::lb::ejection::{Ejected, Watched};
+use crate::shared::Shared;
 
 impl Model {
     /// The TCP frontends whose service has outlier detection.
     #[must_use]
-    pub const fn watched_frontends(&self) -> &BTreeMap<FrontendKey, Watched> {
+    pub fn watched_frontends(&self) -> &BTreeMap<FrontendKey, Watched> {
         &self.services.watched
     }
 
     /// Sets the backends that outlier detection has ejected. True if services may change.
     pub fn set_ejected(&mut self, ejected: Ejected) -> bool {
-        let before = std::mem::replace(&mut self.ejected, ejected);
+        let before = std::mem::replace(&mut self.ejected, Shared::new(ejected));
         for key in before.keys().chain(self.ejected.keys()) {
             if before.get(key) != self.ejected.get(key) {
                 self.services.mark_frontend(key);
@@ -30,7 +31,7 @@ impl Model {
 
     /// The backends that outlier detection has ejected.
     #[must_use]
-    pub const fn ejected(&self) -> &Ejected {
+    pub fn ejected(&self) -> &Ejected {
         &self.ejected
     }
 

@@ -44,7 +44,7 @@ impl Model {
         let mut kept = Vec::new();
         let mut on_dead_nodes = OnDeadNodes::None;
         for (declaration, key, port) in declaration.as_deref().into_iter().flat_map(frontends) {
-            if *self.services.owners.entry(key).or_insert(id) != id {
+            if *self.services.owners.get_or_insert_with(key, || id) != id {
                 self.services.contested.entry(key).or_default().insert(id);
                 self.refuse_frontend(id, key);
                 continue;
@@ -81,6 +81,7 @@ impl Model {
             if is_for_pods || !are_all_dead {
                 list.retain(|backend| !is_dead(backend));
             }
+            self.leave_out_unenforced(&key, &mut list);
             list.sort_unstable();
             list.dedup();
             let detection = declaration.failover.outlier_detection;
@@ -165,7 +166,7 @@ impl Model {
             let Some(choice_of) = self.choices_from(origin, declaration) else {
                 continue;
             };
-            for group in &origin.groups {
+            for group in origin.groups.iter() {
                 let target = declaration.target(port, self.sources.name(origin.source), group);
                 let number = target.map_or(port.target_port, |target| target.port);
                 for endpoint in &group.endpoints {
@@ -292,7 +293,7 @@ impl Model {
             flags,
         };
         if !list.is_empty() {
-            self.wanted.lists.insert(list_id, list.into_boxed_slice());
+            self.wanted.lists.insert(list_id, list.into());
             self.dirty.insert(Key::List(list_id));
         }
         self.wanted.frontends.insert(key, value);

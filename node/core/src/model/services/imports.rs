@@ -44,7 +44,7 @@ impl Services {
         });
         let gone = gone.map(|old| (old.source, old.part.clone(), None));
         let copies = wanted.iter();
-        let copies = copies.map(|new| (new.source, new.part.clone(), Some(new.groups.clone())));
+        let copies = copies.map(|new| (new.source, new.part.clone(), Some(new.groups.to_vec())));
         for (source, part, groups) in gone.chain(copies).collect::<Vec<_>>() {
             self.set_origin(to, source, part, groups);
         }

@@ -11,6 +11,7 @@ use crate::model::sources::{OWN, SourceId};
 use crate::nat64::{BACKEND_ALIASES_MAX, Prefix, Translation};
 use crate::records::{NodeRecord, ServiceDeclaration};
 use crate::refused::Reason;
+use crate::shared::Shared;
 
 /// Whether a backend needs translation behind that frontend.
 pub(super) fn is_foreign(frontend: &FrontendKey, backend: &BackendValue) -> bool {
@@ -35,18 +36,13 @@ pub(super) fn keep_one_family(frontend: &FrontendKey, choices: &mut Vec<Choice>)
 impl Model {
     /// This node translates between the families, with that prefix. To be called before the first record.
     pub fn set_nat64(&mut self, prefix: Prefix) {
-        self.translation = Some(Translation::new(prefix));
+        self.translation = Some(Shared::new(Translation::new(prefix)));
     }
 
     /// The aliases of backends, if this node translates.
-    pub const fn translation(&mut self) -> Option<&mut Translation> {
-        self.translation.as_mut()
-    }
-
-    /// As [`Self::translation`], for reading.
     #[must_use]
-    pub const fn translated(&self) -> Option<&Translation> {
-        self.translation.as_ref()
+    pub fn translated(&self) -> Option<&Translation> {
+        self.translation.as_deref()
     }
 
     /// The backend for which an address in a list stands.
@@ -75,21 +71,21 @@ impl Model {
         translation.find(*only).filter(|_| !is_native)
     }
 
-    /// Forgets the aliases that no backend list names and no node has, and returns the others.
-    pub fn aliases_in_use(&mut self) -> HashSet<Ipv4Addr> {
+    /// The aliases that a backend list names or a node has.
+    #[must_use]
+    pub fn aliases_in_use(&self) -> HashSet<Ipv4Addr> {
         let lists = self.wanted.lists.values().chain(self.actual.lists.values());
         let nodes = self.remote_nodes().flat_map(|node| &node.record.health);
         let nodes = nodes.filter_map(|health| self.translation.as_ref()?.find(*health));
-        let used = lists.flatten().map(|of| ip(&of.address)).chain(nodes);
+        let used = lists
+            .flat_map(|list| list.iter())
+            .map(|of| ip(&of.address))
+            .chain(nodes);
         let used = used.filter_map(|address| match address {
             IpAddr::V4(v4) => is_alias(v4.to_bits()).then_some(v4),
             IpAddr::V6(_) => None,
         });
-        let used = used.collect();
-        if let Some(translation) = &mut self.translation {
-            translation.keep(&used);
-        }
-        used
+        used.collect()
     }
 
     /// Whether a frontend may have backends of the other family. With `externalTrafficPolicy: Local` it may not, because the

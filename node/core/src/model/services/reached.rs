@@ -17,7 +17,10 @@ impl Model {
                 let ports = declaration.ports.iter();
                 ports.map(move |port| (&service.name, *address, port.port, port.protocol))
             });
-            let groups = service.origins.iter().flat_map(|origin| &origin.groups);
+            let groups = service
+                .origins
+                .iter()
+                .flat_map(|origin| origin.groups.iter());
             let backends = groups.flat_map(move |group| {
                 group.endpoints.iter().flat_map(move |endpoint| {
                     let ports = group.ports.iter();

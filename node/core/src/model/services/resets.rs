@@ -53,7 +53,7 @@ impl Model {
             });
         Resets {
             frontends: frontends.copied().collect(),
-            nodes: self.nodes.dead.clone(),
+            nodes: HashSet::clone(&self.nodes.dead),
         }
     }
 }

@@ -11,7 +11,9 @@ impl Model {
     #[must_use]
     pub fn serving_among(&self, suspects: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
         let origins = self.services.declarations().flat_map(|(of, _)| &of.origins);
-        let backends = origins.flat_map(|origin| &origin.groups).flat_map(serving);
+        let backends = origins
+            .flat_map(|origin| origin.groups.iter())
+            .flat_map(serving);
         backends.filter(|of| suspects.contains(of)).collect()
     }
 
@@ -34,7 +36,7 @@ impl Model {
             let Some(choice_of) = self.choices_from(origin, declaration) else {
                 continue;
             };
-            for group in &origin.groups {
+            for group in origin.groups.iter() {
                 let endpoints = group.endpoints.iter().filter(|of| {
                     of.condition == Condition::Ready
                         && (of.address.is_ipv4() == is_ipv4
@@ -62,7 +64,7 @@ impl Model {
             .flat_map(|of| &of.origins);
         let groups = origins
             .filter(|origin| origin.source == OWN)
-            .flat_map(|origin| &origin.groups);
+            .flat_map(|origin| origin.groups.iter());
         let all = groups.flat_map(|group| &group.endpoints);
         let best = all
             .clone()

@@ -18,9 +18,9 @@ const WEIGHT_SCALE: u64 = 1_000;
 impl Model {
     /// Sets the order of clusters by their round trip. True if services may change.
     pub fn set_nearest(&mut self, order: Vec<Box<str>>) -> bool {
-        let is_new = self.nearest != order;
+        let is_new = *self.nearest != order;
         if is_new {
-            self.nearest = order;
+            *self.nearest = order;
             self.services.mark_declared(|of| of.clusters.nearest);
         }
         is_new && !self.services.dirty.is_empty()

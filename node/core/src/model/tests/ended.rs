@@ -85,6 +85,7 @@ fn an_address_is_recorded_until_its_pod_and_its_backends_are_gone() {
     assert_eq!(model.unrecorded(both.clone()), addresses(&["10.1.1.9"]));
     model.apply(slice("east", "web-e", &[]));
     assert_eq!(model.unrecorded(both.clone()), both);
-    assert_eq!(model.take_deleted_pods(), both);
-    assert_eq!(model.take_deleted_pods(), addresses(&[]));
+    assert_eq!(*model.deleted_pods(), both);
+    model.observe(Observation::Flushed(both));
+    assert_eq!(*model.deleted_pods(), addresses(&[]));
 }

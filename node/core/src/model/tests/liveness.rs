@@ -248,11 +248,14 @@ fn a_drill_starts_once_on_its_nodes_and_never_from_a_listing() {
         }
     };
     let mut model = listed(vec![drill("e1")], Tables::default());
-    assert!(model.drill().is_some() && model.take_new_drill().is_none());
+    assert!(model.drill().is_some() && model.new_drill().is_none());
     model.apply(drill("e2"));
-    assert!(model.drill().is_none() && model.take_new_drill().is_none());
+    assert!(model.drill().is_none() && model.new_drill().is_none());
     model.apply(drill("e1"));
-    assert!(model.take_new_drill().is_some() && model.take_new_drill().is_none());
+    model.observe(Observation::DrillStarted(
+        model.new_drill().unwrap().clone(),
+    ));
+    assert!(model.new_drill().is_none());
     model.begin_listing();
     model.end_listing();
     assert!(model.drill().is_none());

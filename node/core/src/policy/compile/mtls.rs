@@ -85,7 +85,7 @@ impl PolicyRecords {
             has_svids: self.issues_svids(cluster),
             ..Mtls::default()
         };
-        for (name, rules) in &self.cilium {
+        for (name, rules) in self.cilium.iter() {
             for whole in rules.iter() {
                 let (Some(required), Some(pods)) =
                     (whole.authenticated(), &whole.endpoint_selector)

@@ -11,6 +11,7 @@ use super::Rule;
 use super::prefixes::{names_of, port_prefixes};
 use crate::policy::Subject;
 use crate::policy::meant::Meant;
+use crate::shared::SharedMap;
 
 /// Identities with their labels.
 type Listed<'a> = Vec<(u32, &'a Subject)>;
@@ -24,7 +25,7 @@ pub(in crate::policy) struct Subjects<'a> {
 }
 
 impl<'a> Subjects<'a> {
-    pub(super) fn new(subjects: &'a HashMap<u32, Subject>) -> Self {
+    pub(super) fn new(subjects: &'a SharedMap<u32, Subject>) -> Self {
         let all: Listed<'_> = subjects.iter().map(|(id, of)| (*id, of)).collect();
         let mut by_namespace: HashMap<&str, Listed<'_>> = HashMap::new();
         for &(identity, subject) in &all {

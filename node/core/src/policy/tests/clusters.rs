@@ -3,6 +3,7 @@
 use clustermesh_api::manifest::CiliumRule;
 
 use super::*;
+use crate::shared::SharedMap;
 
 /// Label sets of two clusters, half of them each.
 const IDENTITIES: u32 = 10_000;
@@ -14,7 +15,7 @@ fn number(place: u32) -> u32 {
     ((1 + place % 2) << 16) | (256 + place / 2)
 }
 
-fn subjects() -> HashMap<u32, Subject> {
+fn subjects() -> SharedMap<u32, Subject> {
     let subject = |place: u32| {
         let namespace = format!("n{}", place as usize % OWN_EVERY);
         let cluster = if place.is_multiple_of(2) {

@@ -42,7 +42,7 @@ fn evaluated(records: &PolicyRecords, namespace: &str) -> Option<GatewayPolicy> 
     let (metadata, spec) = (from_value(metadata).unwrap(), from_value(spec).unwrap());
     let rules = records.for_gateway("east", &metadata, &spec)?;
     let pods = [(ip("10.1.0.1"), WEB), (ip("10.1.0.2"), OP)];
-    let identities = Identities::new(records.owners(&HashMap::new(), pods.into_iter()));
+    let identities = Identities::new(records.owners(&SharedMap::new(), pods.into_iter()));
     let backends = backends().into_iter().chain(translated());
     let translation = Translation::new(Prefix::default());
     Some(rules.evaluate(

@@ -1,0 +1,110 @@
+//! Gives running pods the identities that their workloads have now, and stores the workloads for the next start.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_node_core::policy::IDENTITY_ORPHAN;
+use clustermesh_node_core::{Observation, Snapshot};
+use clustermesh_process::LastFault;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::workloads::Workloads;
+use crate::base::state::StoredEndpoint;
+use crate::contract::inputs::{Input, Topic};
+use crate::contract::node::Node;
+use crate::contract::reconciler::RETRY_AFTER;
+use crate::endpoints::Endpoints;
+
+/// Shortest time between two writes of the known workloads to disk.
+const STORED_EVERY: Duration = Duration::from_secs(1);
+
+/// Stores the workloads after each change.
+pub fn store_workloads(node: &Node, workloads: Arc<Workloads>) -> impl Future<Output = ()> + use<> {
+    let mut changes = node.inputs.subscribe(&[Topic::Workloads]);
+    let mut has_records = node.signals.has_records.subscribe();
+    async move {
+        while changes.changed().await.is_ok() {
+            // The next stream may begin a listing, during which nothing can be stored.
+            let _ = tokio::time::timeout(STORED_EVERY, has_records.wait_for(|has| !has)).await;
+            changes.mark_unchanged();
+            if let Err(error) = tokio::task::block_in_place(|| workloads.store()) {
+                warn!(%error, "cannot store the workloads; a start without the server would use an older list");
+            }
+        }
+    }
+}
+
+/// Follows the workloads.
+pub async fn run(node: Node, endpoints: Arc<Endpoints>, mut input: Input) {
+    let mut fault = LastFault::default();
+    loop {
+        input.changed().await;
+        let pass = input.begin();
+        // The end of a listing counts as another change.
+        let Some(snapshot) = node.reconciler.read(Snapshot::clone) else {
+            continue;
+        };
+        let pods = node.pods.borrow().clone();
+        let states = pods
+            .iter()
+            .filter_map(|pod| Some((pod.workload(), state_of(&snapshot, pod)?)));
+        let states: HashMap<_, _> = states.collect();
+        let reused = snapshot.retained().reused().clone();
+        drop(snapshot);
+        // The workloads may change again meanwhile, and these identities must keep their policies all the same.
+        let next = states.values().map(|(identity, _)| *identity).collect();
+        node.reconciler.observe(Observation::NextIdentities(next));
+        let is_relabelled = |pod: &StoredEndpoint| {
+            states
+                .get(&pod.workload())
+                .is_some_and(|of| of.0 != pod.identity)
+        };
+        if pods.iter().any(is_relabelled) && !wait_for_policies(&node).await {
+            continue;
+        }
+        match endpoints.refresh(|name| states.get(name).copied()).await {
+            Ok(()) => {
+                node.reconciler.observe_all(vec![
+                    Observation::NextIdentities(BTreeSet::new()),
+                    Observation::Relabelled(reused),
+                ]);
+                input.finish(pass);
+                fault.clear();
+            }
+            Err(error) => {
+                if fault.raise(&error) {
+                    warn!(%error, "cannot update the identities of this node's pods; retrying");
+                }
+                sleep(RETRY_AFTER).await;
+                input.retry();
+            }
+        }
+    }
+}
+
+/// Returns the identity that a pod should have, and whether it has a sidecar.
+fn state_of(snapshot: &Snapshot, pod: &StoredEndpoint) -> Option<(u32, bool)> {
+    let workload = pod.workload();
+    let known = snapshot
+        .workload(&workload)
+        .and_then(|of| Some((of.identity?, of.has_sidecar)));
+    if known.is_some() || !snapshot.retained().reused().contains(&pod.identity) {
+        return known;
+    }
+    warn!(
+        %workload,
+        "the store has lost this pod's Workload and reused its identity; the pod is isolated until the Workload is applied again"
+    );
+    Some((IDENTITY_ORPHAN, false))
+}
+
+/// Waits until the kernel has all policies of the present snapshot. Returns false if a listing runs.
+async fn wait_for_policies(node: &Node) -> bool {
+    let mut compiled = node.inputs.subscribe(&[Topic::Policies]);
+    let version = node.reconciler.read(|now| now.policy_job().version);
+    let written = |now: &Snapshot| now.has_policies_in_force().then(|| now.policies_written());
+    while node.reconciler.read(written).flatten() < version && compiled.changed().await.is_ok() {}
+    version.is_some()
+}
