@@ -10,6 +10,7 @@
 //! * [`record`]: any value of these two as one typed [`Record`], by its key.
 //! * [`identity_split`], [`validate`]: numbering and what a cluster may claim.
 //! * [`stand_in`]: addresses for pods of clusters with the same pod range.
+//! * [`ledger`]: the allocations that nodes remember for a store that loses them.
 //! * [`limits`]: every limit of the project, with its unit.
 //!
 //! Build scripts can compile protobuf that imports ours. They add `../../api/proto` (relative to their crate) to the
@@ -24,6 +25,7 @@ pub mod defaults;
 pub mod hubble_json;
 pub mod identity_split;
 pub mod keys;
+pub mod ledger;
 pub mod limits;
 pub mod manifest;
 pub mod names;

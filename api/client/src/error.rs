@@ -117,6 +117,12 @@ impl ClientError {
         self.code() == Some(Code::Unimplemented)
     }
 
+    /// The server's store has lost changes, and asks for the allocations of the node's ledger.
+    #[must_use]
+    pub fn wants_ledger(&self) -> bool {
+        self.code() == Some(Code::DataLoss)
+    }
+
     /// The server's history does not reach back to the wanted revision.
     #[must_use]
     pub fn is_compacted(&self) -> bool {

@@ -143,6 +143,7 @@ impl Follower {
             lacks_remote_pods: self.lacks_remote_pods,
             takes_watermarks: true,
             heartbeat: self.store_heartbeat.clone(),
+            ledger: None,
         });
         let mut stream = tokio::time::timeout(ANSWER_WAIT, watch)
             .await
