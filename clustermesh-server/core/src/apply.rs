@@ -443,11 +443,7 @@ impl State {
     /// stops the store. The rule is fixed, so that all replicas count the same bytes.
     fn drop_compacted(&mut self) {
         let compact_revision = self.compact_revision;
-        if self
-            .history
-            .front()
-            .is_none_or(|group| group.revision >= compact_revision)
-        {
+        if !self.is_compacting() {
             return;
         }
         let pins = self.pins.live();

@@ -17,6 +17,8 @@ use crate::{
 pub(crate) struct Keyspace {
     index: Index,
     bytes: u64,
+    /// The part of `bytes` that no compaction frees.
+    live_bytes: u64,
     /// Live records below `cilium/cache/`, by peer.
     copies: BTreeMap<Bytes, PeerUsage>,
 }
@@ -34,7 +36,7 @@ impl Keyspace {
     /// Adds a key that is greater than all existing ones, with its versions.
     pub(crate) fn push_last(&mut self, versions: Versions) {
         self.bytes += versions.iter().map(Version::approximate_bytes).sum::<u64>();
-        self.count_copy(None, versions.last().and_then(live));
+        self.count_change(None, versions.last().and_then(live));
         self.index.push_last(versions);
     }
 
@@ -49,7 +51,9 @@ impl Keyspace {
     }
 
     /// Counts a change of one key's newest live version.
-    fn count_copy(&mut self, before: Option<&Version>, after: Option<&Version>) {
+    fn count_change(&mut self, before: Option<&Version>, after: Option<&Version>) {
+        self.live_bytes += after.map_or(0, Version::approximate_bytes);
+        self.live_bytes -= before.map_or(0, Version::approximate_bytes);
         let Some(cluster) = before
             .or(after)
             .and_then(|version| cached_cluster(version.key()))
@@ -80,6 +84,10 @@ impl Keyspace {
 
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(crate) const fn live_bytes(&self) -> u64 {
+        self.live_bytes
     }
 
     /// Newest live version of a key.
@@ -136,7 +144,7 @@ impl Keyspace {
         });
         if let Some(added) = known {
             self.bytes += added.version.approximate_bytes();
-            self.count_copy(added.replaced.as_ref(), Some(&added.version));
+            self.count_change(added.replaced.as_ref(), Some(&added.version));
             return added;
         }
         let numbers = VersionNumbers {
@@ -148,7 +156,7 @@ impl Keyspace {
         let added = Version::put(key, value, numbers);
         self.bytes += added.approximate_bytes();
         self.index.insert(SmallVec::from_iter([added.clone()]));
-        self.count_copy(None, Some(&added));
+        self.count_change(None, Some(&added));
         Added {
             version: added,
             before_revision: None,
@@ -170,7 +178,7 @@ impl Keyspace {
             })
         })??;
         self.bytes += added.version.approximate_bytes();
-        self.count_copy(added.replaced.as_ref(), None);
+        self.count_change(added.replaced.as_ref(), None);
         Some(added)
     }
 
@@ -182,7 +190,7 @@ impl Keyspace {
         });
         if let Some((Some(version), now)) = taken {
             self.bytes -= version.approximate_bytes();
-            self.count_copy(live(&version), now.as_ref());
+            self.count_change(live(&version), now.as_ref());
         }
     }
 

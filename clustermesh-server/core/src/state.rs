@@ -115,6 +115,20 @@ impl State {
         self.keyspace.bytes() + self.leases.len() as u64 * LEASE_OVERHEAD_BYTES
     }
 
+    /// [`State::approximate_bytes`] without history.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        self.keyspace.live_bytes() + self.leases.len() as u64 * LEASE_OVERHEAD_BYTES
+    }
+
+    /// Whether compacted history still takes space. Each further entry frees a part of it.
+    #[must_use]
+    pub fn is_compacting(&self) -> bool {
+        self.history
+            .front()
+            .is_some_and(|group| group.revision < self.compact_revision)
+    }
+
     /// Users, roles and tokens.
     #[must_use]
     pub const fn auth(&self) -> &Auth {

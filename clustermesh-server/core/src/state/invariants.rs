@@ -59,6 +59,11 @@ impl State {
     pub fn check(&self) -> Result<(), String> {
         self.check_index()?;
         self.check_history()?;
+        let newest = self.keyspace.index().iter().filter_map(|all| all.last());
+        let live = newest.filter(|version| !version.is_tombstone());
+        if live.map(Version::approximate_bytes).sum::<u64>() != self.keyspace.live_bytes() {
+            return Err("the live bytes are miscounted".to_owned());
+        }
         for group in &self.history {
             for event in &group.events {
                 let stored = self.keyspace.index().get(event.key());
