@@ -226,6 +226,7 @@ impl Datapath {
                 | Hook::HostIn
                 | Hook::Driver
                 | Hook::Nat64
+                | Hook::Vpn
                 | Hook::World => true,
             };
             if !wanted {
@@ -269,6 +270,15 @@ impl Datapath {
     /// [`Error::Program`], [`Error::Pin`].
     pub fn set_xdp(&mut self, ifindexes: &[u32]) -> Result<Vec<Error>, Error> {
         self.attach_only_to(Hook::Driver, ifindexes)
+    }
+
+    /// Accepts tunnel packets at exactly these devices, which have no link header. Returns why some take no program.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Program`], [`Error::Pin`].
+    pub fn set_vpn_devices(&mut self, ifindexes: &[u32]) -> Result<Vec<Error>, Error> {
+        self.attach_only_to(Hook::Vpn, ifindexes)
     }
 
     /// Attaches the translator between IPv4 and IPv6 to this device, or detaches it.

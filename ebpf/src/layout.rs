@@ -255,6 +255,8 @@ const AFFINITIES: Spec = Spec::of::<AffinityKey, AffinityValue>(
 );
 pub(crate) const MOVED_PORTS: Spec =
     Spec::of::<u32, u32>("moved_ports", "MOVED_PORTS", Kind::Array, MOVED_SLOTS);
+pub(crate) const TUNNEL_ADDRESS: Spec =
+    Spec::of::<u32, u32>("tunnel_address", "TUNNEL_ADDRESS", Kind::Array, 1);
 pub(crate) const NAT64: Spec = Spec::of::<u32, Nat64Config>("nat64", "NAT64", Kind::Array, 1);
 pub(crate) const ALIASES: Spec =
     Spec::of::<u32, AliasValue>("aliases", "ALIASES", Kind::Hash, ALIASES_MAX);
@@ -264,7 +266,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 44] = [
+pub(crate) const SPECS: [Spec; 45] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -306,6 +308,7 @@ pub(crate) const SPECS: [Spec; 44] = [
     AFFINITIES,
     MOVED_PORTS,
     NAT64,
+    TUNNEL_ADDRESS,
     ALIASES,
     SOCKET_CHOICES,
     UDP_CHOICES,

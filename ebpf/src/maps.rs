@@ -17,7 +17,7 @@ use clustermesh_ebpf_abi::{
 };
 use clustermesh_ebpf_abi::{AliasValue, Nat64Config};
 
-use crate::layout::{ALIASES, NAT64};
+use crate::layout::{ALIASES, NAT64, TUNNEL_ADDRESS};
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
     INTERFACES, IPCACHE, KEPT, MAGLEV, MAGLEV_PAGES, MESH, MOVED_PORTS, NODE_ADDRESSES,
@@ -104,6 +104,8 @@ pub struct Maps {
     pub nat64: ArrayTable<Nat64Config>,
     /// The IPv6 address behind each of its aliases.
     pub aliases: Table<u32, AliasValue>,
+    /// The address by which peers in other networks know this node, in network order.
+    pub tunnel_address: ArrayTable<u32>,
     config: ArrayTable<NodeConfig>,
     /// Counters and flow records are missing where there are no programs to write them.
     drops: Option<Arc<OwnedFd>>,
@@ -168,6 +170,7 @@ impl Maps {
             moved_ports: array(pins, &MOVED_PORTS)?,
             nat64: array(pins, &NAT64)?,
             aliases: table(pins, &ALIASES)?,
+            tunnel_address: array(pins, &TUNNEL_ADDRESS)?,
             config: array(pins, &CONFIG)?,
             drops: Some(Arc::new(open_checked(&pins.map(&DROPS), &DROPS)?)),
             traffic: Some(Arc::new(open_checked(&pins.map(&TRAFFIC), &TRAFFIC)?)),
@@ -218,6 +221,7 @@ impl Maps {
             moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),
             nat64: ArrayTable::in_process(NAT64.name, NAT64.entries_max),
             aliases: table(&ALIASES),
+            tunnel_address: ArrayTable::in_process(TUNNEL_ADDRESS.name, TUNNEL_ADDRESS.entries_max),
             config: ArrayTable::in_process(CONFIG.name, CONFIG.entries_max),
             drops: None,
             traffic: None,

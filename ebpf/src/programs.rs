@@ -48,10 +48,12 @@ pub(crate) enum Hook {
     Driver,
     /// The translator's device, where packets leave.
     Nat64,
+    /// A VPN device of another program that leads to other nodes.
+    Vpn,
 }
 
 impl Hook {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::Pod,
         Self::Host,
         Self::Network,
@@ -64,6 +66,7 @@ impl Hook {
         Self::ChainedOut,
         Self::Driver,
         Self::Nat64,
+        Self::Vpn,
     ];
 
     /// Name of the program, and in pins.
@@ -81,12 +84,16 @@ impl Hook {
             Self::ChainedOut => "to_chained",
             Self::Driver => "from_driver",
             Self::Nat64 => "to_nat64",
+            Self::Vpn => "from_vpn",
         }
     }
 
     /// True at devices of others, which may go at any time or take no program. The node works without these.
     pub(crate) const fn may_be_refused(self) -> bool {
-        matches!(self, Self::NetworkOut | Self::World | Self::Driver)
+        matches!(
+            self,
+            Self::NetworkOut | Self::World | Self::Driver | Self::Vpn
+        )
     }
 
     /// True where packets leave the interface.
@@ -154,7 +161,7 @@ impl Programs {
             // Few nodes need these, so they are loaded when they are first attached.
             if !matches!(
                 hook,
-                Hook::Chained | Hook::ChainedOut | Hook::Driver | Hook::Nat64
+                Hook::Chained | Hook::ChainedOut | Hook::Driver | Hook::Nat64 | Hook::Vpn
             ) {
                 programs.load_hook(hook)?;
             }

@@ -28,11 +28,14 @@ pub const NODE_WITHHELD: u16 = 1 << 4;
 pub const NODE_NARROW: u16 = 1 << 5;
 /// [`NodeValue::flags`]: the node is an egress gateway of pods: answers from outside networks may come from it.
 pub const NODE_GATEWAY: u16 = 1 << 6;
-/// [`NodeValue::flags`]: the node's cluster has the same pod range. Pods of both have [stand-ins](crate::stand_in_half)
-/// on the way.
+/// [`NodeValue::flags`]: the node knows this node's pods by mapped addresses, see [`NodeValue::srv6_node`].
 pub const NODE_STAND_IN: u16 = 1 << 7;
 /// [`NodeValue::flags`]: the node is a VM that has joined by itself. It takes no part in direct server return.
 pub const NODE_MACHINE: u16 = 1 << 8;
+/// [`NodeValue::flags`]: the node knows this one by its tunnel address, in place of [`crate::NodeConfig::underlay_v4`].
+pub const NODE_TUNNEL_ADDRESS: u16 = 1 << 9;
+/// [`NodeValue::flags`]: the node's cluster has another id for itself. Its identities get [`NodeValue::cluster_id`] on arrival.
+pub const NODE_RENUMBERED: u16 = 1 << 10;
 /// [`NodeValue::flags`], with [`crate::CONFIG_CHAINED`]: the first plugin's network carries packets between the node's pods and ours.
 pub const NODE_NATIVE: u16 = 1 << 12;
 /// [`NodeValue::flags`]: SRv6 packets may come from the locator that [`NodeValue::srv6_node`] names.
@@ -56,7 +59,8 @@ pub struct NodeValue {
     pub tunnel_port_be: [u8; 2],
     /// Device towards the node: of the underlay, or of WireGuard with [`NODE_ENCRYPTED`].
     pub egress_ifindex: u32,
-    /// With [`NODE_LOCATOR`], the node's part of its SRv6 locator; else zero.
+    /// With [`NODE_LOCATOR`], the node's part of its SRv6 locator. With [`NODE_STAND_IN`], the first mapped address of this node's
+    /// pod CIDR; zero stands for the [fixed range](crate::stand_in_half). The two flags exclude each other.
     pub srv6_node: u32,
     /// Present only in the layout that upgrade tests use.
     #[cfg(feature = "layout-next")]

@@ -6,6 +6,7 @@ mod from_host;
 mod from_network;
 mod from_pod;
 mod from_pods;
+mod from_vpn;
 mod from_wireguard;
 mod from_world;
 mod socket_connect;

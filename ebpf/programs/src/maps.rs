@@ -47,6 +47,10 @@ pub struct IpcacheData {
 #[map]
 pub static CONFIG: Array<NodeConfig> = Array::with_max_entries(1, 0);
 
+/// This node's tunnel address, in network order; 0 = none. See `NODE_TUNNEL_ADDRESS`.
+#[map]
+pub static TUNNEL_ADDRESS: Array<u32> = Array::with_max_entries(1, 0);
+
 /// Local endpoints by address.
 #[map]
 pub static ENDPOINTS: HashMap<Address, EndpointValue> =

@@ -64,6 +64,8 @@ pub struct Seen {
     pub is_audited: u32,
     /// Not 0: one address of this IPv6 packet is an IPv4 address in `packet`. See [`crate::nat64`].
     pub translated: u32,
+    /// The bits in which the mapped destination on the wire differs from the real one in `packet`.
+    pub mapped_bits: u32,
     /// Identity of the destination, once [`crate::forward::route::forward`] has found it on another node.
     pub receiver: u32,
     /// Of a packet that is addressed to the host.
@@ -90,6 +92,7 @@ impl Seen {
         seen.proxy_ifindex = 0;
         seen.is_audited = 0;
         seen.translated = 0;
+        seen.mapped_bits = 0;
         Ok(seen)
     }
 

@@ -51,6 +51,7 @@ fn verify(nat64: bool, srv6: bool) {
         // Its driver has no XDP, but the program is loaded.
         assert_eq!(datapath.set_xdp(&[1]).unwrap().len(), 1);
         datapath.set_translator(nat64.then_some(1)).unwrap();
+        assert!(datapath.set_vpn_devices(&[1]).unwrap().is_empty());
         let walked: BTreeMap<String, u32> = loaded_programs()
             .flatten()
             .filter(|program| program.id() > last)
@@ -70,7 +71,7 @@ fn verify(nat64: bool, srv6: bool) {
             return;
         }
         // Of all programs, both getpeername programs have the same 15 letters.
-        assert_eq!(walked.len(), 19 + usize::from(nat64), "{walked:?}");
+        assert_eq!(walked.len(), 20 + usize::from(nat64), "{walked:?}");
         println!("{walked:?}");
         for (name, count) in &walked {
             assert!(*count <= WALKED_MAX, "{name}: {count}");

@@ -251,7 +251,7 @@ fn check_and_send(
     if node.flags & NODE_NARROW != 0 || tunnelled {
         mss::clamp_inside(frame, packet, mtu_bytes);
     }
-    mapped::leave(frame, config, node)?;
+    mapped::leave(frame, config, node, packet)?;
     let sent = send(frame, config, packet, node, seen.identity, tunnelled)?;
     if is_guarded(config) {
         count_sent(
@@ -316,6 +316,7 @@ pub fn send(
         return Err(DropReason::NoUnderlayFamily);
     }
     encapsulate(frame, config, packet, node, &endpoint, identity)?;
+    mapped::hide_node(frame, config, node)?;
     route_outer(node);
     count_outgoing(node, packet.length_bytes);
     Ok(Action::forward(TrafficPath::TunnelOut))

@@ -313,7 +313,7 @@ fn tunnel(
     if parse::is_link_scoped(&seen.packet) {
         return Ok(Action::IGNORE);
     }
-    mapped::find_real(config, node, &mut seen.packet.destination);
+    mapped::find_real(node, node_index)?;
     if nat64::enter(frame, Origin::Tunnel) != Action::PASS {
         return Err(DropReason::Nat64Refused);
     }
@@ -453,7 +453,7 @@ fn deliver(
     if is_for_host {
         may_enter_machine(frame, config, seen)?;
         decapsulate(frame, outer.family, family, outer.congested)?;
-        mapped::arrive(frame, config, node)?;
+        mapped::arrive(frame, seen)?;
         return to_machine(frame, config, seen);
     }
     match found {
@@ -461,10 +461,10 @@ fn deliver(
             // Before the headers change places.
             let admitted = may_enter(frame, config, endpoint, seen, false)?;
             decapsulate(frame, outer.family, family, outer.congested)?;
-            mapped::arrive(frame, config, node)?;
+            mapped::arrive(frame, seen)?;
             to_endpoint(frame, endpoint, seen, TrafficPath::TunnelIn, admitted)
         }
-        None if has_pod_address => answer_through_tunnel(frame, config, seen, node, node_index),
+        None if has_pod_address => answer_through_tunnel(frame, seen, node, node_index),
         None => Err(DropReason::TunnelNotHere),
     }
 }
@@ -586,7 +586,6 @@ extern "C" fn send_answer(skb: *mut __sk_buff, node_index: u32) -> u32 {
 #[inline(always)]
 fn answer_through_tunnel(
     frame: Frame,
-    config: &NodeConfig,
     seen: &mut Seen,
     node: &NodeValue,
     node_index: u32,
@@ -602,7 +601,7 @@ fn answer_through_tunnel(
     let port = source_port(frame);
     // The answer comes from the mapped address, and the flow record names the real one.
     let real = seen.packet.destination.0[3];
-    mapped::forget_real(config, node, &mut seen.packet.destination);
+    seen.packet.destination.0[3] ^= seen.mapped_bits;
     let made = answer::make(
         frame,
         ETHERNET_BYTES + outer_bytes + TUNNEL_BYTES,
@@ -630,6 +629,7 @@ extern "C" fn tunnel_answer(skb: *mut __sk_buff, node_index: u32, source_port: u
             IDENTITY_REMOTE_NODE,
             source_port,
         )?;
+        mapped::hide_node(Frame { skb }, config, node)?;
         route_outer(node);
         Ok(Action::answer(DropReason::UnknownPod))
     })

@@ -13,6 +13,7 @@ use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_WIREGUARD};
 
 use crate::forward::classify::{Kind, class, kind};
 use crate::forward::ingress::{self, Wire};
+use crate::nat::mapped;
 use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
 use crate::scratch::Seen;
 use crate::verdict::{conclude, config};
@@ -44,9 +45,9 @@ fn classify(frame: Frame) -> Result<Kind, DropReason> {
     }
     // With it a packet looks like one of the underlay: what follows is the same. The kernel takes it off again where
     // the packet goes up its stack.
-    frame.add_ethernet()?;
-    let field = frame.at::<u16>(12).ok_or(DropReason::Malformed)?;
-    // SAFETY: `at` has checked the bounds.
-    unsafe { *field = ethertype };
+    frame.add_ethernet(ethertype)?;
+    if ethertype == ETHERTYPE_IPV4 {
+        mapped::reveal_node(frame, config)?;
+    }
     kind(frame, config, seen)
 }

@@ -2,114 +2,242 @@
 //!
 //! Between such clusters a packet carries the mapped addresses of both pods. The sending node puts in that of its own pod, and the
 //! receiving node turns that of its own pod back. So both pods see their own address, and the mapped address of the other one.
-//! Only the first half of an address differs: nothing is remembered.
+//! Only the prefix of an address differs: nothing is remembered.
+//!
+//! A node's tunnel address replaces its underlay address in the same way, in the inner and in the outer header.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
 use aya_ebpf::helpers::generated::{bpf_l3_csum_replace, bpf_l4_csum_replace};
-use clustermesh_ebpf_abi::{DropReason, NODE_STAND_IN, NodeConfig, NodeValue, stand_in_half};
+use clustermesh_ebpf_abi::{
+    DropReason, IdentitySplit, NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NodeConfig,
+    NodeValue, RESERVED_IDENTITY_MAX, stand_in_half,
+};
 
-use crate::maps::CONFIG;
+use crate::maps::{CONFIG, NODES, TUNNEL_ADDRESS};
 use crate::packet::frame::Frame;
 use crate::packet::ip::{IP_OFFSET, V4_CHECKSUM, V4_DESTINATION, V4_SOURCE};
-use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, Words};
+use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words};
 use crate::packet::transport::{
     ICMP_BYTES, TCP_CHECKSUM_OFFSET, UDP_CHECKSUM_OFFSET, is_icmp_error,
 };
+use crate::scratch::{Scratch, Seen};
 
 /// Both checksum helpers take the size of what changes in their flags.
 const ADDRESS_BYTES: u64 = 4;
 
-/// Results of [`replace_half`].
+/// Results of [`replace_prefix`].
 const DONE: u32 = 0;
 const FAILED: u32 = 1;
 
-/// First halves of the real addresses of this node's pods, and of their mapped addresses.
-#[inline(always)]
-fn halves(config: &NodeConfig) -> (u32, u32) {
-    let real = Words::from_value(&config.pod_cidr_v4).0[3].swap_bytes() >> 16;
-    (real, stand_in_half(config.cluster_id))
+/// The prefix `from` becomes `to`. In network order, as all addresses here.
+#[derive(Clone, Copy)]
+struct Rule {
+    from: u32,
+    to: u32,
+    mask: u32,
 }
 
-/// The address with the first half `to` if it has `from`. In network order, as all addresses here.
+impl Rule {
+    #[inline(always)]
+    const fn exact(from: u32, to: u32) -> Self {
+        Self {
+            from,
+            to,
+            mask: u32::MAX,
+        }
+    }
+
+    /// From the real addresses of this node's pods to those that `node` knows.
+    #[inline(always)]
+    fn of_pods(config: &NodeConfig, node: &NodeValue) -> Self {
+        let (to, host_bits) = match node.srv6_node {
+            0 => (stand_in_half(config.cluster_id) << 16, 16),
+            first => (first, 128_u32.wrapping_sub(config.pod_cidr_v4_bits.into())),
+        };
+        let mask = u32::MAX.wrapping_shl(host_bits).to_be();
+        Self {
+            from: Words::from_value(&config.pod_cidr_v4).0[3] & mask,
+            to: to.to_be() & mask,
+            mask,
+        }
+    }
+
+    #[inline(always)]
+    const fn reversed(self) -> Self {
+        Self {
+            from: self.to,
+            to: self.from,
+            mask: self.mask,
+        }
+    }
+
+    #[inline(always)]
+    const fn apply(self, address: u32) -> u32 {
+        if address & self.mask == self.from {
+            address ^ self.from ^ self.to
+        } else {
+            address
+        }
+    }
+}
+
 #[inline(always)]
-const fn turned(address: u32, from: u32, to: u32) -> u32 {
-    let number = address.swap_bytes();
-    if number >> 16 == from {
-        ((to << 16) | (number & 0xffff)).swap_bytes()
+fn underlay(config: &NodeConfig) -> u32 {
+    Words::from_value(&config.underlay_v4).0[3]
+}
+
+/// Returns `underlay` if this node has none. A global function keeps the lookup's key off the callers' stacks.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn own_tunnel_address(underlay: u32) -> u32 {
+    match TUNNEL_ADDRESS.get(0) {
+        Some(0) | None => underlay,
+        Some(address) => *address,
+    }
+}
+
+/// Gives the packet the source by which `node` knows its sender.
+///
+/// # Errors
+/// `Malformed`.
+#[inline(always)]
+pub fn leave(
+    frame: Frame,
+    config: &NodeConfig,
+    node: &NodeValue,
+    packet: &Packet,
+) -> Result<(), DropReason> {
+    if packet.source.0[3] == underlay(config) {
+        hide_node(frame, config, node)
+    } else if node.flags & NODE_STAND_IN != 0 {
+        change(frame, V4_SOURCE, Rule::of_pods(config, node))
     } else {
-        address
+        Ok(())
     }
 }
 
-/// Puts the mapped address of the packet's sender into it, if it is for a node whose cluster knows our pods by mapped addresses.
+/// Replaces this node's underlay address as the source in the first IP header, if `node` knows its tunnel address.
 ///
 /// # Errors
 /// `Malformed`.
 #[inline(always)]
-pub fn leave(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(), DropReason> {
-    if node.flags & NODE_STAND_IN == 0 {
+pub fn hide_node(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(), DropReason> {
+    if node.flags & NODE_TUNNEL_ADDRESS == 0 {
         return Ok(());
     }
-    let (real, mapped) = halves(config);
-    change(frame, V4_SOURCE, real, mapped)
+    let address = own_tunnel_address(underlay(config));
+    change(frame, V4_SOURCE, Rule::exact(underlay(config), address))
 }
 
-/// Puts the real address of the receiver into an unpacked packet from such a node.
+/// The reverse of [`hide_node`], for an IPv4 packet out of WireGuard.
 ///
 /// # Errors
 /// `Malformed`.
 #[inline(always)]
-pub fn arrive(frame: Frame, config: &NodeConfig, node: &NodeValue) -> Result<(), DropReason> {
-    if node.flags & NODE_STAND_IN == 0 {
+pub fn reveal_node(frame: Frame, config: &NodeConfig) -> Result<(), DropReason> {
+    let mut destination = 0_u32;
+    frame.load(IP_OFFSET + V4_DESTINATION, &mut destination)?;
+    if destination == underlay(config) || destination != own_tunnel_address(0) {
         return Ok(());
     }
-    let (real, mapped) = halves(config);
-    change(frame, V4_DESTINATION, mapped, real)
+    change(
+        frame,
+        V4_DESTINATION,
+        Rule::exact(destination, underlay(config)),
+    )
 }
 
-/// The real address of the pod that such a node means by `destination`. The packet itself is changed by [`arrive`].
+/// Gives [`Seen`] the destination and the identity that a tunnel packet has here. The packet itself is changed by [`arrive`].
+///
+/// # Errors
+/// `NotConfigured`.
 #[inline(always)]
-pub fn find_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words) {
-    if node.flags & NODE_STAND_IN != 0 && destination.is_mapped() {
-        let (real, mapped) = halves(config);
-        destination.0[3] = turned(destination.0[3], mapped, real);
+pub fn find_real(node: &NodeValue, node_index: u32) -> Result<(), DropReason> {
+    if node.flags & (NODE_STAND_IN | NODE_TUNNEL_ADDRESS | NODE_RENUMBERED) != 0
+        && mapped_find_real(node_index) != DONE
+    {
+        return Err(DropReason::NotConfigured);
     }
+    Ok(())
 }
 
-/// Whether `address` is the mapped address of this cluster's pod `pod`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn mapped_find_real(node_index: u32) -> u32 {
+    let (Some(Scratch { seen, .. }), Some(config), Some(node)) =
+        (Scratch::here(), CONFIG.get(0), NODES.get(node_index))
+    else {
+        return FAILED;
+    };
+    if node.flags & NODE_RENUMBERED != 0
+        && seen.identity > RESERVED_IDENTITY_MAX
+        && let Some(split) = IdentitySplit::from_local_bits(config.identity_local_bits)
+    {
+        seen.identity ^=
+            (split.cluster_of(seen.identity) ^ u32::from(node.cluster_id)) << split.local_bits();
+    }
+    if seen.packet.destination.is_mapped() {
+        let mapped = seen.packet.destination.0[3];
+        let real = if node.flags & NODE_TUNNEL_ADDRESS != 0
+            && mapped == own_tunnel_address(underlay(config))
+        {
+            underlay(config)
+        } else if node.flags & NODE_STAND_IN != 0 {
+            Rule::of_pods(config, node).reversed().apply(mapped)
+        } else {
+            mapped
+        };
+        (seen.packet.destination.0[3], seen.mapped_bits) = (real, real ^ mapped);
+    }
+    DONE
+}
+
+/// Puts the real address of the receiver into an unpacked packet.
+///
+/// # Errors
+/// `Malformed`.
+#[inline(always)]
+pub fn arrive(frame: Frame, seen: &Seen) -> Result<(), DropReason> {
+    if seen.mapped_bits == 0 {
+        return Ok(());
+    }
+    let real = seen.packet.destination.0[3];
+    change(
+        frame,
+        V4_DESTINATION,
+        Rule::exact(real ^ seen.mapped_bits, real),
+    )
+}
+
+/// Whether the sender of the present packet knows its receiver `pod` as `address`.
 #[inline(always)]
 pub fn is_of(address: u32, pod: u32) -> bool {
-    CONFIG.get(0).is_some_and(|config| {
-        let (real, mapped) = halves(config);
-        turned(pod, real, mapped) == address
-    })
-}
-
-/// Undoes [`find_real`], for a packet that is answered without being unpacked.
-#[inline(always)]
-pub fn forget_real(config: &NodeConfig, node: &NodeValue, destination: &mut Words) {
-    if node.flags & NODE_STAND_IN != 0 && destination.is_mapped() {
-        let (real, mapped) = halves(config);
-        destination.0[3] = turned(destination.0[3], real, mapped);
-    }
+    Scratch::here().is_some_and(|all| address ^ pod == all.seen.mapped_bits)
 }
 
 #[inline(always)]
-fn change(frame: Frame, offset: u32, from: u32, to: u32) -> Result<(), DropReason> {
-    if replace_half(frame.skb, offset, from, to) == DONE {
+fn change(frame: Frame, offset: u32, rule: Rule) -> Result<(), DropReason> {
+    if replace_prefix(frame.skb, offset, rule.from, rule.to, rule.mask) == DONE {
         Ok(())
     } else {
         Err(DropReason::Malformed)
     }
 }
 
-/// Changes the first half of the address at `offset` in the IP header, if that is `from`, and makes the checksums fit. A packet that
+/// Changes the prefix of the address at `offset` in the IP header, if that is `from`, and makes the checksums fit. A packet that
 /// an ICMP error quotes went the other way: there the other end changes. IPv6 packets stay as they are.
 ///
 /// It is a global function, so that the verifier walks it once, and not for every state in which programs call it.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn replace_half(skb: *mut __sk_buff, offset: u32, from: u32, to: u32) -> u32 {
+extern "C" fn replace_prefix(
+    skb: *mut __sk_buff,
+    offset: u32,
+    from: u32,
+    to: u32,
+    mask: u32,
+) -> u32 {
+    let rule = Rule { from, to, mask };
     let frame = Frame { skb };
     let mut start = [0_u32; 3];
     if frame.load(IP_OFFSET, &mut start).is_err() {
@@ -137,13 +265,13 @@ extern "C" fn replace_half(skb: *mut __sk_buff, offset: u32, from: u32, to: u32)
             let mut icmp_type = 0_u8;
             if frame.load(transport, &mut icmp_type).is_ok() && is_icmp_error(false, icmp_type) {
                 // Nothing can be done for one that is cut off. Its receiver ignores it.
-                let _ = replace(frame, quoted, other, from, to);
+                let _ = replace(frame, quoted, other, rule);
             }
             (0, 0)
         }
         _ => (0, 0),
     };
-    match replace(frame, IP_OFFSET, offset, from, to) {
+    match replace(frame, IP_OFFSET, offset, rule) {
         Ok((before, after)) if before != after && checksum != 0 => {
             let flags = u64::from(kind | BPF_F_PSEUDO_HDR) | ADDRESS_BYTES;
             let (before, after) = (u64::from(before), u64::from(after));
@@ -156,19 +284,13 @@ extern "C" fn replace_half(skb: *mut __sk_buff, offset: u32, from: u32, to: u32)
     }
 }
 
-/// Changes the first half of the address at `offset` in the IPv4 header at `header`, and the header's checksum. Their sum
+/// Changes the prefix of the address at `offset` in the IPv4 header at `header`, and the header's checksum. Their sum
 /// stays the same, so a checksum that covers the whole header need not change. Returns the address before and after.
 #[inline(always)]
-fn replace(
-    frame: Frame,
-    header: u32,
-    offset: u32,
-    from: u32,
-    to: u32,
-) -> Result<(u32, u32), DropReason> {
+fn replace(frame: Frame, header: u32, offset: u32, rule: Rule) -> Result<(u32, u32), DropReason> {
     let mut before = 0;
     frame.load(header + offset, &mut before)?;
-    let after = turned(before, from, to);
+    let after = rule.apply(before);
     if after != before {
         let (old, new) = (u64::from(before), u64::from(after));
         let checksum = header + V4_CHECKSUM;

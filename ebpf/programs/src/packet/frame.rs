@@ -104,14 +104,16 @@ impl Frame {
     /// # Errors
     /// `EncapsulationFailed`.
     #[inline(always)]
-    pub fn add_ethernet(self) -> Result<(), DropReason> {
+    pub fn add_ethernet(self, ethertype: u16) -> Result<(), DropReason> {
         // SAFETY: as above.
         let status = unsafe { bpf_skb_change_head(self.skb, ETHERNET_BYTES as u32, 0) };
-        if status == 0 {
-            Ok(())
-        } else {
-            Err(DropReason::EncapsulationFailed)
+        if status != 0 {
+            return Err(DropReason::EncapsulationFailed);
         }
+        let field = self.at::<u16>(12).ok_or(DropReason::EncapsulationFailed)?;
+        // SAFETY: `at` has checked the bounds.
+        unsafe { *field = ethertype };
+        Ok(())
     }
 
     /// Payload bytes of one segment of an offloaded packet, else 0.

@@ -335,7 +335,8 @@ extern "C" fn extensions(skb: *mut __sk_buff, offset: u32, protocol: u32) -> u64
 #[inline(always)]
 pub const fn is_link_scoped(packet: &Packet) -> bool {
     match packet.family {
-        Family::V4 => byte(packet.destination.0[3], 0) >= 224,
+        // Mapped and tunnel addresses lie between the two.
+        Family::V4 => matches!(byte(packet.destination.0[3], 0), 224..240 | 255),
         Family::V6 => {
             byte(packet.destination.0[0], 0) == 0xff
                 || (packet.source.0[0] & 0xffc0_0000_u32.to_be()) == 0xfe80_0000_u32.to_be()

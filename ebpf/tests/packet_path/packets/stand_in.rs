@@ -1,7 +1,8 @@
 //! Pods of a cluster that has the same pod range: packets on the way have stand-ins for both pods.
 
 use clustermesh_ebpf_abi::{
-    DropReason, IDENTITY_REMOTE_NODE, NODE_PRESENT, NODE_STAND_IN, TrafficPath,
+    DropReason, IDENTITY_REMOTE_NODE, NODE_PRESENT, NODE_RENUMBERED, NODE_STAND_IN,
+    NODE_TUNNEL_ADDRESS, TrafficPath,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -97,4 +98,50 @@ fn a_connection_to_a_pod_that_is_gone_is_refused_under_its_stand_in() {
     assert_eq!((from, to, protocol), (ip(GONE), ip(OTHER), TCP));
     assert_eq!(segment[13], RST | ACK);
     assert_tunnelled(&out.packet, NODE, OTHER_NODE, IDENTITY_REMOTE_NODE, inner);
+}
+
+#[test]
+fn a_twin_sees_mapped_pods_and_the_tunnel_address_and_gets_another_id() {
+    let (own_end, its_end, own, other) = ("248.0.0.1", "249.0.0.1", "244.7.9.4", "245.0.0.9");
+    let datapath = datapath();
+    datapath.set_tunnel_address([248, 0, 0, 1]);
+    let mut twin = node(
+        its_end,
+        2,
+        NODE_PRESENT | NODE_STAND_IN | NODE_TUNNEL_ADDRESS | NODE_RENUMBERED,
+    );
+    twin.srv6_node = u32::from_be_bytes([244, 7, 9, 0]);
+    datapath.set_node(7, &twin);
+    datapath.set_ipcache(addr("245.0.0.0"), 112, REMOTE, 7);
+    let out = forwarded(
+        &datapath,
+        "from_pod",
+        &ethernet(&segment(V4, other)),
+        TrafficPath::TunnelOut,
+    );
+    assert_tunnelled(&out.packet, own_end, its_end, POD, &segment(own, other));
+    let out = forwarded(
+        &datapath,
+        "from_host",
+        &ethernet(&segment(NODE, other)),
+        TrafficPath::TunnelOut,
+    );
+    assert_eq!(out.packet[64..], segment(own_end, other));
+
+    // It has our id, so it sends under the number of our own pod.
+    let to = |address| tunnelled(its_end, NODE, POD, &segment(other, address));
+    for (mapped, real, path) in [
+        (own, V4, TrafficPath::TunnelIn),
+        (own_end, NODE, TrafficPath::ToHost),
+    ] {
+        let out = forwarded(&datapath, "from_network", &to(mapped), path);
+        assert_eq!(out.packet[14..], segment(other, real));
+    }
+    let reset = datapath.run("from_network", &to("244.7.9.77")).packet;
+    assert_tunnelled(&reset, own_end, its_end, IDENTITY_REMOTE_NODE, &reset[64..]);
+    assert_eq!(verified(&reset[64..]).0, ip("244.7.9.77"));
+    twin.flags &= !NODE_RENUMBERED;
+    datapath.set_node(7, &twin);
+    assert_eq!(datapath.run("from_network", &to(own)).verdict, DROP);
+    assert_eq!(datapath.drops(DropReason::TunnelForgedIdentity), 1);
 }

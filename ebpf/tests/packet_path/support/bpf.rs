@@ -182,6 +182,11 @@ impl Datapath {
         self.update("CONFIG", &0_u32, config);
     }
 
+    /// The node's address towards peers in other networks.
+    pub fn set_tunnel_address(&self, octets: [u8; 4]) {
+        self.update("TUNNEL_ADDRESS", &0_u32, &u32::from_ne_bytes(octets));
+    }
+
     /// The device behind which the proxy runs.
     pub fn set_proxy(&self, ifindex: u32) {
         self.update("PROXY", &0_u32, &ifindex);
