@@ -12,11 +12,17 @@ pub enum ChangedDefault {
     StrictPolicyPeers,
     /// `status --wait` fails while anything is not in force.
     StrictWait,
+    /// The chart's agents encrypt to other clusters unless a value says otherwise.
+    InterClusterEncryption,
 }
 
 impl ChangedDefault {
     /// All that this release knows.
-    pub const ALL: &[Self] = &[Self::StrictPolicyPeers, Self::StrictWait];
+    pub const ALL: &[Self] = &[
+        Self::StrictPolicyPeers,
+        Self::StrictWait,
+        Self::InterClusterEncryption,
+    ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
     #[must_use]
@@ -24,6 +30,7 @@ impl ChangedDefault {
         match self {
             Self::StrictPolicyPeers => "strict_policy_peers",
             Self::StrictWait => "strict_wait",
+            Self::InterClusterEncryption => "inter_cluster_encryption",
         }
     }
 
@@ -35,6 +42,7 @@ impl ChangedDefault {
                 "policy rules for external addresses can also open the API server, nodes and pods"
             }
             Self::StrictWait => "`status --wait` only warns of what nodes refuse or do not enforce",
+            Self::InterClusterEncryption => "traffic to other clusters is not encrypted",
         }
     }
 }

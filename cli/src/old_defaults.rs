@@ -7,6 +7,7 @@ use anyhow::Result;
 use clustermesh_api::RecordKey;
 use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::records::ClusterConfig;
+use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -23,8 +24,10 @@ const READ_WITHIN: Duration = Duration::from_secs(3);
 pub struct OldDefault {
     name: &'static str,
     behaviour: &'static str,
-    /// The key in the server's configuration.
+    /// The key that ends it, and where that is set.
     setting: String,
+    #[serde(skip)]
+    place: &'static str,
     /// `None` if they cannot be read.
     dependents: Option<Vec<String>>,
 }
@@ -43,17 +46,31 @@ pub async fn keeps(client: &Client, own: &str, default: ChangedDefault) -> bool 
     config.is_some_and(|config| !config.has_default(default))
 }
 
-/// Reads those of the cluster `own`; `None` if the store does not answer.
-pub async fn ask(client: &Client, own: &str) -> Option<Vec<OldDefault>> {
+/// Reads those of the cluster; `None` if the store does not answer.
+pub async fn ask(client: &Client, status: &MeshStatusResponse) -> Option<Vec<OldDefault>> {
+    let own = &status.cluster;
+    let mut senders = status.nodes.iter().filter_map(|node| node.sending.as_ref());
+    let has_plaintext = senders.any(|of| of.encryption == "off");
     let config = config(client, own).await?;
     let mut found = Vec::new();
     for &default in ChangedDefault::ALL {
-        if !config.has_default(default) {
-            let read = timeout(READ_WITHIN, dependents(client, own, default)).await;
+        // The settings of agents end this one.
+        let is_encryption = default == ChangedDefault::InterClusterEncryption;
+        if !config.has_default(default) && (has_plaintext || !is_encryption) {
+            let read = timeout(READ_WITHIN, dependents(client, status, default)).await;
             found.push(OldDefault {
                 name: default.name(),
                 behaviour: default.old_behaviour(),
-                setting: format!("cluster.defaults.{}", default.name()),
+                setting: if is_encryption {
+                    "encryption.interCluster".to_owned()
+                } else {
+                    format!("cluster.defaults.{}", default.name())
+                },
+                place: if is_encryption {
+                    "the Helm values (without Kubernetes: encryption.mode on all nodes)"
+                } else {
+                    "the server's configuration (Helm value server.config)"
+                },
                 dependents: read.ok().and_then(Result::ok),
             });
         }
@@ -62,8 +79,18 @@ pub async fn ask(client: &Client, own: &str) -> Option<Vec<OldDefault>> {
 }
 
 /// The objects whose effect may change with the new default.
-async fn dependents(client: &Client, own: &str, default: ChangedDefault) -> Result<Vec<String>> {
+async fn dependents(
+    client: &Client,
+    status: &MeshStatusResponse,
+    default: ChangedDefault,
+) -> Result<Vec<String>> {
+    let own = status.cluster.as_str();
     match default {
+        ChangedDefault::InterClusterEncryption => Ok(status
+            .peers
+            .iter()
+            .map(|peer| format!("peer {}", peer.cluster))
+            .collect()),
         ChangedDefault::StrictWait => Ok(vec!["scripts that call it".to_owned()]),
         ChangedDefault::StrictPolicyPeers => {
             let split = explain::split(client, own).await?;
@@ -93,8 +120,8 @@ pub fn to_text(defaults: &[OldDefault]) -> String {
         text += &format!("  {} is off: {}\n", default.name, default.behaviour);
         text += &format!("    may depend on it: {}\n", output::printable(&dependents));
         text += &format!(
-            "    to end it: set {} = true in the server's configuration (Helm value server.config)\n",
-            default.setting
+            "    to end it: set {} = true in {}\n",
+            default.setting, default.place
         );
     }
     text

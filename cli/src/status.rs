@@ -67,7 +67,7 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         _ => None,
     };
     let old_defaults = match &seen.status {
-        Some(status) if seen.quorum => old_defaults::ask(&client, &status.cluster).await,
+        Some(status) if seen.quorum => old_defaults::ask(&client, status).await,
         _ => None,
     };
     match global.output {

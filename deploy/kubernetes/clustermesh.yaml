@@ -732,6 +732,7 @@ spec:
         kubectl.kubernetes.io/default-container: agent
         # Changed settings need new pods.
         clustermesh.io/settings: ""
+        clustermesh.io/encryption: ""
     spec:
       serviceAccountName: clustermesh-node
       hostNetwork: true

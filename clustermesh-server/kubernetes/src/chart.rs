@@ -144,6 +144,16 @@ fn merge(into: &mut Value, new: Value, schema: &Value, path: &str) -> Result<()>
         (into @ Value::Number(_), Value::String(text)) => {
             *into = text.parse::<u64>().map_or(Value::String(text), Value::from);
         }
+        // `--set` takes a switch whose default is empty for a text.
+        (into, Value::String(text))
+            if schema["enum"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(Value::is_boolean)) =>
+        {
+            *into = text
+                .parse::<bool>()
+                .map_or(Value::String(text), Value::from);
+        }
         (into, new) => *into = new,
     }
     Ok(())
@@ -194,9 +204,11 @@ fn fill(template: &str, values: &Value, namespace: &str) -> Result<String> {
 fn holds(condition: &str, values: &Value, namespace: &str) -> Result<bool> {
     let text = |word: &str| match word.strip_prefix('"') {
         Some(literal) => Ok(literal.trim_end_matches('"').to_owned()),
-        None => value(word, values, namespace),
+        None => value(word.trim_end_matches(')'), values, namespace),
     };
     let (function, words) = condition.split_once(' ').unwrap_or(("or", condition));
+    // All values are compared as text here.
+    let words = words.replace("(toString ", "");
     let texts = words.split(' ').map(text).collect::<Result<Vec<_>>>()?;
     let is_set = |text: &String| !["", "0", "false", "[]", "{}"].contains(&text.as_str());
     match (function, &texts[..]) {

@@ -3,6 +3,7 @@
 
 mod chaining;
 mod check;
+pub(crate) mod defaults;
 mod enrolment;
 mod former_cni;
 mod handover;

@@ -96,9 +96,9 @@ cloud:
   credentialsSecret: ""
 
 encryption:
-  # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. `clustermesh install` turns it on.
+  # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. Empty: `true` in a new cluster, `false` in an upgraded one.
   # An `encryption.mode` in `node.config` takes precedence.
-  interCluster: false
+  interCluster: ""
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.
 entryPoint:

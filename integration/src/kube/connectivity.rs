@@ -241,6 +241,11 @@ async fn settings(cluster: &KubeCluster) -> Result<String> {
 
 /// Replaces all agents at once by ones with further settings, and with a pull secret. Helm has installed only one of the clusters.
 async fn configure(cluster: &KubeCluster, further: &str, settings: &str) -> Result<()> {
+    let settings = settings.replacen(
+        "encryption.mode = \"off\"",
+        "",
+        further.matches("encryption.mode").count(),
+    );
     let template = json!({"metadata": {"annotations": {"clustermesh.io/settings": further}}, "spec": {"imagePullSecrets": [{"name": "pull"}]}});
     let agents = json!({"spec": {"template": template, "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}}}});
     let config = json!({"data": {"node.toml": format!("{further}{settings}")}});

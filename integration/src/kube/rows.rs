@@ -93,6 +93,8 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             format!("cluster.id={id}"),
             format!("cluster.podCIDR={}", family::pods(id)),
             "machines.enabled=true".to_owned(),
+            // The rows `nat` and `connectivity-faults` encrypt.
+            "encryption.interCluster=false".to_owned(),
             "spiffe.enabled=true".to_owned(),
             "gateway.enabled=true".to_owned(),
             format!("runtime.enabled={}", place == 0),

@@ -58,6 +58,7 @@ fn each_value_in_the_agents_settings_replaces_their_pods() {
         "nat46x64Gateway.dns64=true",
         "node.routing=direct",
         "node.egressPoliciesForNode=true",
+        "encryption.interCluster=false",
         "encryption.interCluster=true",
         "node.config=mtu=1400",
         "runtime.enabled=true",
@@ -86,7 +87,7 @@ fn each_value_in_the_agents_settings_replaces_their_pods() {
         .iter()
         .filter_map(|of| of.split_once("node.toml: |"));
     for rest in settings.next().unwrap().1.split(".Values.").skip(1) {
-        let key = rest.split(' ').next().unwrap();
+        let key = rest.split([' ', ')']).next().unwrap();
         assert!(pairs.contains(&format!("{key}=")), "add {key} to this test");
     }
 }

@@ -146,8 +146,6 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     plan.choose("clustermesh.policyDefaultLocalCluster", true, reason);
     let reason = "a default deny of egress includes the pod's own node";
     plan.choose("node.egressPoliciesForNode", true, reason);
-    let reason = "WireGuard encrypts the traffic to other clusters, on UDP ports 51871 and 51872";
-    plan.choose("encryption.interCluster", true, reason);
     if plan.given("image").is_none() {
         plan.notes
             .push("without --image, every node must have the image clustermesh:latest".to_owned());

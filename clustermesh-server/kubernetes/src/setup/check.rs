@@ -10,6 +10,7 @@ use clap::{Args, Parser};
 use serde_json::{Value, json};
 use toml::Table;
 
+use super::defaults;
 use super::machines::AGENT_SETTINGS;
 use super::record::{KEYS, Record};
 use super::replicas::{Start, Urls};
@@ -47,7 +48,11 @@ struct Flags<T: Args> {
 pub fn check(args: &CheckArgs) -> Result<()> {
     let text = std::fs::read_to_string(&args.manifest);
     let text = text.with_context(|| args.manifest.display().to_string())?;
-    let server = check_settings(&text)?;
+    let mut noted = args
+        .running
+        .iter()
+        .filter_map(|of| std::fs::read(of.join(defaults::KEY)).ok());
+    let server = check_settings(&text, noted.any(|text| text == b"true"))?;
     let Some(folder) = args.running.iter().find(|of| of.join("name").exists()) else {
         return Ok(());
     };
@@ -68,7 +73,7 @@ pub fn check(args: &CheckArgs) -> Result<()> {
 /// Names the value that is wrong.
 pub fn check_manifest(text: &str) -> Result<()> {
     if program(SERVER)?.exists() && program(NODE)?.exists() && tempfile::tempdir().is_ok() {
-        return check_settings(text).map(drop);
+        return check_settings(text, false).map(drop);
     }
     eprintln!(
         "note: server.config and node.config are not checked; that needs the image's programs and a writable /tmp"
@@ -80,7 +85,7 @@ fn program(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(name))
 }
 
-fn check_settings(manifest: &str) -> Result<ServerArgs> {
+fn check_settings(manifest: &str, encrypts: bool) -> Result<ServerArgs> {
     let mut objects: Vec<Value> = Vec::new();
     for document in manifest.split("\n---\n") {
         objects.push(serde_saphyr::from_str(document)?);
@@ -102,7 +107,7 @@ fn check_settings(manifest: &str) -> Result<ServerArgs> {
     server.settings = folder.path().join("server.toml");
     server.out = folder.path().join("out");
     server.giving.api_host = Some(ADDRESS.to_string());
-    check_agent(&flags(find("DaemonSet", NODE)?)?, &server)
+    check_agent(&flags(find("DaemonSet", NODE)?)?, &server, encrypts)
         .context("the agents would not start; check node.config")?;
     check_server(&server)
         .context("the server would not start; check server.config and the values below cluster")?;
@@ -117,10 +122,11 @@ fn flags<T: Args>(workload: &Value) -> Result<T> {
     Ok(Flags::<T>::try_parse_from(words)?.args)
 }
 
-fn check_agent(args: &NodeArgs, server: &ServerArgs) -> Result<()> {
+fn check_agent(args: &NodeArgs, server: &ServerArgs, encrypts: bool) -> Result<()> {
     let addresses = json!([{"type": "InternalIP", "address": ADDRESS}]);
     let node = json!({"spec": {"podCIDRs": server.pod_cidr}, "status": {"addresses": addresses}});
     let mut given = settings(&server.settings.with_file_name(AGENT_SETTINGS))?;
+    defaults::apply(&mut given, encrypts)?;
     // This machine's hierarchy says nothing about the nodes'.
     given
         .entry("cgroup")
@@ -138,6 +144,7 @@ fn check_server(args: &ServerArgs) -> Result<()> {
         address: ADDRESS,
         pod_cidrs: args.pod_cidr.clone(),
         is_new: false,
+        encrypts: false,
         start: Start::First(first),
     };
     let ca = Pair {

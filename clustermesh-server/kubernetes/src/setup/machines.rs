@@ -33,13 +33,19 @@ pub struct MachineArgs {
 }
 
 /// Completes the server's configuration so that machines can join, if the chart says so. `address` is the node's.
-pub(super) fn admit(args: &ServerArgs, address: IpAddr, table: &mut Table) -> Result<()> {
+pub(super) fn admit(
+    args: &ServerArgs,
+    address: IpAddr,
+    encrypts: bool,
+    table: &mut Table,
+) -> Result<()> {
     let enrolment = section(table, "enrolment")?;
     enrolment.insert("machines".to_owned(), args.machines.machines.into());
     if !args.machines.machines {
         return Ok(());
     }
-    let agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
+    let mut agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
+    super::defaults::apply(&mut agents, encrypts)?;
     let path = args.out.join(MACHINE_SETTINGS);
     replace(
         &path,
@@ -126,7 +132,7 @@ mod tests {
         let mut table = Table::new();
         let address = "192.0.2.1".parse().unwrap();
         serve(args, &ca, "0.0.0.0", &mut table).unwrap();
-        admit(args, address, &mut table).unwrap();
+        admit(args, address, false, &mut table).unwrap();
         table
     }
 

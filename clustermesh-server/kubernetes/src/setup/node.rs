@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use super::enrolment::{AskingArgs, Pod};
 use super::settings::{overridden, settings};
-use super::{chaining, former_cni, path_value, replace, section, wait};
+use super::{chaining, defaults, former_cni, path_value, replace, section, wait};
 use crate::cluster::{self, Said as _};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
@@ -200,7 +200,11 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool
     } else {
         pod.wait_for_certificate().await?;
     }
-    let table = configuration(args, settings(&args.settings)?, endpoints, &node)?;
+    let mut table = configuration(args, settings(&args.settings)?, endpoints, &node)?;
+    defaults::apply(
+        &mut table,
+        defaults::encrypts(client, &args.namespace).await?,
+    )?;
     // Not before the server is there: until the agent has spoken to it, pods have no network.
     if was_renamed(args, &settings(path)?) {
         forget(args, path).await?;

@@ -14,7 +14,7 @@ use tracing::info;
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::spiffe::SpiffeArgs;
-use super::{handover, path_value, peers, record, replace, replicas, section, settings};
+use super::{defaults, handover, path_value, peers, record, replace, replicas, section, settings};
 use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
 use crate::peers::{Peer, server_name};
@@ -105,6 +105,7 @@ pub struct ServerArgs {
 /// The API server does not answer, another node has the data, or a file cannot be written.
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     record::check_name(client, args).await?;
+    let encrypts = defaults::decide(client, args).await?;
     handover::take(client, args).await?;
     let node = replicas::take_node(client, args).await?;
     let create = || create_ca(&args.cluster);
@@ -125,6 +126,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         address: *address,
         pod_cidrs: cluster::pod_cidrs(&node),
         is_new,
+        encrypts,
         start,
     };
     let table = complete(args, &pair, place)?;
@@ -140,6 +142,8 @@ pub(super) struct Place {
     pub address: IpAddr,
     pub pod_cidrs: Vec<String>,
     pub is_new: bool,
+    /// See [`defaults`].
+    pub encrypts: bool,
     pub start: replicas::Start,
 }
 
@@ -150,10 +154,14 @@ pub(super) fn complete(args: &ServerArgs, ca: &Pair, place: Place) -> Result<Tab
         address,
         pod_cidrs,
         is_new,
+        encrypts,
         start,
     } = place;
     let mut table = configuration(args, settings(&args.settings)?, listen, is_new)?;
     let cluster = section(&mut table, "cluster")?;
+    section(cluster, "defaults")?
+        .entry(defaults::KEY)
+        .or_insert(encrypts.into());
     if args.policy_default_local_cluster {
         cluster.insert("policy_default_local_cluster".to_owned(), true.into());
     }
@@ -180,7 +188,7 @@ pub(super) fn complete(args: &ServerArgs, ca: &Pair, place: Place) -> Result<Tab
     }
     section(&mut table, "replica")?.extend(replicas::section(args, listen, address, start));
     enrolment::serve(args, ca, listen, &mut table)?;
-    machines::admit(args, address, &mut table)?;
+    machines::admit(args, address, encrypts, &mut table)?;
     super::spiffe::enable(args, &mut table)?;
     Ok(table)
 }

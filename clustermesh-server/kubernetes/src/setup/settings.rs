@@ -36,7 +36,7 @@ pub(crate) fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
     let mut table: Table = config
         .parse()
         .context("the chart's value node.config is not TOML")?;
-    // `install` chooses the chart's mode, which must not weaken one that the operator sets later.
+    // The chart's value must not weaken the operator's mode.
     if table
         .get("encryption")
         .is_some_and(|of| of.get("mode").is_some())

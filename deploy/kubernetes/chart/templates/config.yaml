@@ -45,6 +45,9 @@ data:
     {{- if .Values.nat46x64Gateway.dns64 }}
     nat64.dns64 = true
     {{- end }}
+    {{- if eq (toString .Values.encryption.interCluster) "false" }}
+    encryption.mode = "off"
+    {{- end }}
     {{- if .Values.encryption.interCluster }}
     encryption.mode = "inter-cluster"
     {{- end }}

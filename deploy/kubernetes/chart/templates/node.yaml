@@ -20,9 +20,7 @@ spec:
         kubectl.kubernetes.io/default-container: agent
         # Changed settings need new pods.
         clustermesh.io/settings: {{ .Values.node.config | quote }}
-        {{- if .Values.encryption.interCluster }}
-        clustermesh.io/encryption: inter-cluster
-        {{- end }}
+        clustermesh.io/encryption: {{ .Values.encryption.interCluster | quote }}
         {{- if .Values.node.routing }}
         clustermesh.io/routing: {{ .Values.node.routing | quote }}
         {{- end }}

@@ -27,9 +27,7 @@ spec:
         {{- if .Values.machines.enabled }}
         # The server hands them to machines that join.
         clustermesh.io/machine-settings: {{ .Values.node.config | quote }}
-        {{- if .Values.encryption.interCluster }}
-        clustermesh.io/machine-encryption: inter-cluster
-        {{- end }}
+        clustermesh.io/machine-encryption: {{ .Values.encryption.interCluster | quote }}
         clustermesh.io/machine-routing: {{ .Values.node.routing | quote }}
         {{- end }}
     spec:

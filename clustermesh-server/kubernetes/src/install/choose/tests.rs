@@ -25,14 +25,6 @@ fn refusal(survey: &Survey, given: &Value) -> String {
 }
 
 #[test]
-fn a_new_installation_encrypts_between_clusters_unless_the_user_declines() {
-    let found = survey(&[with_cidrs(&["10.1.0.0/24"])]);
-    assert_eq!(values(&found)["encryption"]["interCluster"], true);
-    let declined = choose(&found, &json!({"encryption": {"interCluster": false}}));
-    assert!(declined.unwrap().values()["encryption"].is_null());
-}
-
-#[test]
 fn the_pod_cidr_comes_from_the_clusters_settings_or_else_its_nodes() {
     let mut found = survey(&[with_cidrs(&["10.8.3.0/24", "fd00:0:0:1::/64"])]);
     let cidr = |found: &Survey| values(found)["cluster"]["podCIDR"].clone();

@@ -1,0 +1,79 @@
+//! [`ChangedDefault::InterClusterEncryption`], which agents and VMs need before they can ask the store.
+//!
+//! The server's first pod therefore notes it in the CA's ConfigMap, which outlives chart and store. Each start passes it on to the store.
+
+use anyhow::Result;
+use clustermesh_api::defaults::ChangedDefault;
+use kube::Client;
+use toml::Table;
+
+use super::record::Record;
+use super::{ServerArgs, section, settings};
+use crate::cluster;
+
+pub(super) const KEY: &str = ChangedDefault::InterClusterEncryption.name();
+
+/// Decides whether the cluster has the default. Call it before anything else is published.
+pub(super) async fn decide(client: &Client, args: &ServerArgs) -> Result<bool> {
+    let record = Record::read(client, &args.namespace).await?;
+    let is_on = resolve(&record, &settings(&args.settings)?);
+    cluster::publish(
+        client,
+        &args.namespace,
+        "clustermesh-defaults",
+        &[(KEY, is_on.to_string())],
+    )
+    .await?;
+    Ok(is_on)
+}
+
+fn resolve(record: &Record, server: &Table) -> bool {
+    let chosen = server
+        .get("cluster")
+        .and_then(|of| of.get("defaults")?.get(KEY)?.as_bool());
+    chosen.unwrap_or(record.0.is_empty() || is_noted(record))
+}
+
+fn is_noted(record: &Record) -> bool {
+    record.0.get(KEY).is_some_and(|text| text == "true")
+}
+
+/// The server's decision. It is there once the CA is published.
+pub(crate) async fn encrypts(client: &Client, namespace: &str) -> Result<bool> {
+    Ok(is_noted(&Record::read(client, namespace).await?))
+}
+
+/// Completes the settings of an agent.
+pub(crate) fn apply(agent: &mut Table, encrypts: bool) -> Result<()> {
+    if encrypts {
+        section(agent, "encryption")?
+            .entry("mode")
+            .or_insert("inter-cluster".into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_cluster_encrypts_without_a_setting() {
+        for (noted, expected) in [
+            (None, true),
+            (Some(("ca.crt", "of an earlier release")), false),
+            (Some((KEY, "true")), true),
+            (Some((KEY, "false")), false),
+        ] {
+            let record = Record(
+                noted
+                    .into_iter()
+                    .map(|(key, text)| (key.to_owned(), text.to_owned()))
+                    .collect(),
+            );
+            assert_eq!(resolve(&record, &Table::new()), expected, "{noted:?}");
+            let contrary = format!("cluster.defaults.{KEY} = {}", !expected);
+            assert_ne!(resolve(&record, &contrary.parse().unwrap()), expected);
+        }
+    }
+}
