@@ -15,7 +15,8 @@ mod spiffe;
 mod timestamp;
 
 pub use cluster_config::{
-    ClusterConfig, ClusterConfigCapabilities, ClusterConfigExtension, EndpointSlicesExportMode,
+    Addressing, ClusterConfig, ClusterConfigCapabilities, ClusterConfigExtension,
+    EndpointSlicesExportMode, Rewriting,
 };
 pub use endpoint_slice::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForZone,

@@ -1,170 +1,221 @@
-//! Stand-in addresses: a cluster knows the pods of a peer that has the same pod range by addresses that nobody else has.
+//! The addresses and the id under which a cluster knows a peer whose own ones are taken.
 //!
-//! Cluster N has the stand-ins 100.(64 + N).0.0/16. Only the first half of an address differs, so nothing has to be
-//! remembered. Each node changes the addresses of its own pods, in packets that leave and in those that arrive.
+//! The reader chooses them, because only it knows its network and its other peers. It publishes its choice as [`Aliases`], and rewrites
+//! its copy of the peer's records. Each node translates only its own addresses, and only their prefix, so it keeps no state.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::Range;
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use serde::{Deserialize, Serialize};
 
-/// Largest cluster id that has stand-ins.
-pub const STAND_IN_CLUSTER_ID_MAX: u32 = 63;
+/// First octets of the default pool of mapped ranges. No network routes 240.0.0.0/4, so they take no address away.
+pub const POOL_OCTETS: Range<u8> = 244..248;
+/// That pool.
+pub const POOL_DEFAULT: Ipv4Network =
+    Ipv4Network::new_checked(Ipv4Addr::new(POOL_OCTETS.start, 0, 0, 0), 6).unwrap();
+/// The number of tunnel addresses, which follow the pool and end before 255.0.0.0. It is odd, so that aligned subnets do not coincide.
+const TUNNEL_ADDRESSES: u32 = 117_000_001;
 
-/// Bits of an address that are the same for all pods of a cluster with stand-ins.
-const SHARED_BITS: u8 = 16;
-/// The first half of 100.64.0.0/10. The cluster's id is added.
-const POOL: u32 = (100 << 8) | 64;
+/// Largest cluster id that has a [fixed range](StandIns::fixed).
+const FIXED_ID_MAX: u8 = 63;
+const FIXED_BITS: u8 = 16;
 
-/// Why a cluster cannot have stand-ins.
+/// Why a cluster has no [fixed range](StandIns::fixed).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StandInError {
-    /// There is no range for this id.
-    #[error(
-        "cluster id {0} has no mapped addresses: clusters whose pod ranges overlap need ids up to {STAND_IN_CLUSTER_ID_MAX}"
-    )]
-    ClusterId(u32),
-    /// Two pods could have one stand-in.
-    #[error(
-        "the IPv4 pod range is not within one /{SHARED_BITS}: the mapped addresses of a cluster are a range of that size"
-    )]
-    PodRange,
-    /// The cluster's own pods have such addresses.
-    #[error("pod range {0} is within 100.64.0.0/10, from which pods get mapped addresses")]
-    InPool(Ipv4Network),
+#[error(
+    "earlier releases map only ids up to {FIXED_ID_MAX}, and one IPv4 pod range within a /{FIXED_BITS} outside 100.64.0.0/10: upgrade both clusters"
+)]
+pub struct StandInError;
+
+/// A cluster's pod ranges, each with the range of the same size under which another cluster knows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct StandIns(pub BTreeMap<Ipv4Network, Ipv4Network>);
+
+/// A cluster's choice for one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Aliases {
+    /// The id that the peer has for itself.
+    pub real_id: u32,
+    /// Its id here, and in its identities.
+    pub id: u32,
+    /// Its IPv4 pod ranges. One that was free maps to itself.
+    pub ranges: StandIns,
 }
 
-/// The stand-ins of one peer's pods, as this cluster uses them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StandIns {
-    /// First half of the addresses that pods of both clusters have.
-    shared: u32,
-    /// First half of the peer's stand-ins.
-    instead: u32,
+/// In the copy of a node's record: how the reader's nodes translate packets to and from it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeMapping {
+    /// The reader's pod ranges as that node knows them.
+    pub reader: StandIns,
+    /// Both ends know each other by their [`tunnel_address`].
+    pub tunnel_addresses: bool,
+    /// Its packets carry identities of another cluster id than the copy's.
+    pub renumbered: bool,
 }
 
 impl StandIns {
-    /// The stand-ins of the peer `peer_id` in the cluster `own_id`, whose pods have `pod_cidrs`.
+    /// Maps the /16 around `pod_cidrs` to 100.(64 + `peer_id`).0.0/16. Earlier releases know no other mapping.
     ///
     /// # Errors
-    /// One of the two clusters cannot have stand-ins.
-    pub fn new(
+    /// An id or the ranges do not fit that scheme.
+    pub fn fixed(
         pod_cidrs: impl IntoIterator<Item = IpNetwork>,
         own_id: u32,
         peer_id: u32,
     ) -> Result<Self, StandInError> {
-        first_half_of(own_id)?;
-        let instead = first_half_of(peer_id)?;
-        let mut shared = None;
+        let octet = |id| u8::try_from(id).ok().filter(|id| *id <= FIXED_ID_MAX);
+        let id = octet(own_id).and(octet(peer_id)).ok_or(StandInError)?;
+        let range = |first, second| {
+            Ipv4Network::new_checked(Ipv4Addr::new(first, second, 0, 0), FIXED_BITS)
+                .ok_or(StandInError)
+        };
+        let mut ranges = BTreeMap::new();
         for cidr in pod_cidrs {
             let IpNetwork::V4(cidr) = cidr else { continue };
-            let half = first_half(cidr.network());
-            if cidr.prefix() < SHARED_BITS || shared.is_some_and(|known| known != half) {
-                return Err(StandInError::PodRange);
+            let [first, second, ..] = cidr.network().octets();
+            if cidr.prefix() < FIXED_BITS || matches!((first, second), (100, 64..128)) {
+                return Err(StandInError);
             }
-            if (POOL..=POOL + STAND_IN_CLUSTER_ID_MAX).contains(&half) {
-                return Err(StandInError::InPool(cidr));
-            }
-            shared = Some(half);
+            ranges.insert(range(first, second)?, range(100, 64 + id)?);
         }
-        let shared = shared.ok_or(StandInError::PodRange)?;
-        Ok(Self { shared, instead })
+        (ranges.len() == 1)
+            .then_some(Self(ranges))
+            .ok_or(StandInError)
     }
 
-    /// The stand-in of a peer's address. Addresses that no pod of this cluster could have stay as they are.
+    /// Only the ranges that have other addresses.
     #[must_use]
-    pub fn address(self, address: IpAddr) -> IpAddr {
-        match address {
-            IpAddr::V4(v4) if first_half(v4) == self.shared => IpAddr::V4(Ipv4Addr::from_bits(
-                (self.instead << 16) | (v4.to_bits() & 0xffff),
-            )),
-            _ => address,
-        }
+    pub fn changed(&self) -> Self {
+        let mut ranges = self.0.clone();
+        ranges.retain(|real, mapped| real != mapped);
+        Self(ranges)
     }
 
-    /// As [`Self::address`], for all addresses of a range.
+    /// The mapped address. One outside the ranges stays as it is.
     #[must_use]
-    pub fn network(self, cidr: IpNetwork) -> IpNetwork {
-        if cidr.prefix() < SHARED_BITS {
-            return cidr;
-        }
-        IpNetwork::new(self.address(cidr.ip()), cidr.prefix()).unwrap_or(cidr)
+    pub fn address(&self, address: IpAddr) -> IpAddr {
+        self.network(address.into()).ip()
+    }
+
+    /// As [`Self::address`], for a part of a range.
+    #[must_use]
+    pub fn network(&self, cidr: IpNetwork) -> IpNetwork {
+        let found = self
+            .0
+            .iter()
+            .find_map(|(real, mapped)| moved(cidr, *real, *mapped));
+        found.unwrap_or(cidr)
     }
 
     /// The reverse of [`Self::network`].
     #[must_use]
-    pub fn real(self, cidr: IpNetwork) -> IpNetwork {
-        let reversed = Self {
-            shared: self.instead,
-            instead: self.shared,
-        };
-        reversed.network(cidr)
+    pub fn real(&self, cidr: IpNetwork) -> IpNetwork {
+        let found = self
+            .0
+            .iter()
+            .find_map(|(real, mapped)| moved(cidr, *mapped, *real));
+        found.unwrap_or(cidr)
     }
 }
 
-fn first_half(address: Ipv4Addr) -> u32 {
-    address.to_bits() >> 16
+fn moved(cidr: IpNetwork, from: Ipv4Network, to: Ipv4Network) -> Option<IpNetwork> {
+    let IpNetwork::V4(cidr) = cidr else {
+        return None;
+    };
+    if from.prefix() != to.prefix() || cidr.prefix() < from.prefix() || !from.contains(cidr.ip()) {
+        return None;
+    }
+    IpNetwork::new(
+        (to.network() | (cidr.ip() & !to.mask())).into(),
+        cidr.prefix(),
+    )
+    .ok()
 }
 
-fn first_half_of(cluster_id: u32) -> Result<u32, StandInError> {
-    if cluster_id > STAND_IN_CLUSTER_ID_MAX {
-        return Err(StandInError::ClusterId(cluster_id));
+/// The address of a node inside WireGuard, towards peers in other networks. Both clusters compute it, so it must never change.
+///
+/// It shifts all nodes of a cluster by one offset, so those of one private network never collide. Two clusters collide only if their
+/// shifted subnets meet, which two /16 do once in 900 pairs of names. The tunnel address of a VM stays as it is.
+#[must_use]
+pub fn tunnel_address(cluster: &str, address: Ipv4Addr) -> Ipv4Addr {
+    if address.octets()[0] >= 240 {
+        return address;
     }
-    Ok(POOL + cluster_id)
+    // FNV-1a
+    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+    let hash = cluster.bytes().fold(0x811c_9dc5, step);
+    // Names that differ only in their last letter need this further mixing.
+    let offset = (hash ^ (hash >> 15)).wrapping_mul(0x85eb_ca6b) % TUNNEL_ADDRESSES;
+    let place = (address.to_bits() % TUNNEL_ADDRESSES + offset) % TUNNEL_ADDRESSES;
+    Ipv4Addr::from_bits((u32::from(POOL_OCTETS.end) << 24) + place)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(cidrs: &[&str], own_id: u32, peer_id: u32) -> Result<StandIns, StandInError> {
-        let cidrs: Vec<IpNetwork> = cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect();
-        StandIns::new(cidrs, own_id, peer_id)
+    fn fixed(cidrs: &[&str], own_id: u32, peer_id: u32) -> Result<StandIns, StandInError> {
+        StandIns::fixed(
+            cidrs.iter().map(|cidr| cidr.parse().unwrap()),
+            own_id,
+            peer_id,
+        )
     }
 
     #[test]
-    fn only_addresses_that_own_pods_could_have_get_stand_ins() {
-        let all = of(&["10.1.0.0/16", "fd01::/48"], 1, 2).unwrap();
+    fn only_the_prefix_of_a_mapped_range_changes() {
+        let json = r#"{"10.16.0.0/12":"244.32.0.0/12","10.1.4.0/22":"244.0.8.0/22","10.9.0.0/16":"244.9.0.0/24"}"#;
+        let all: StandIns = serde_json::from_str(json).unwrap();
         for (real, expected) in [
-            ("10.1.5.7", "100.66.5.7"),
-            ("10.2.5.7", "10.2.5.7"),
-            ("100.66.5.7", "100.66.5.7"),
-            ("fd01::7", "fd01::7"),
-        ] {
-            let found = all.address(real.parse().unwrap());
-            assert_eq!(found.to_string(), expected, "{real}");
-        }
-        for (real, expected) in [
-            ("10.1.5.0/24", "100.66.5.0/24"),
+            ("10.31.5.7/32", "244.47.5.7/32"),
+            ("10.1.5.0/24", "244.0.9.0/24"),
+            ("10.1.8.0/24", "10.1.8.0/24"),
             ("10.0.0.0/8", "10.0.0.0/8"),
+            ("10.9.0.1/32", "10.9.0.1/32"),
             ("fd01::/64", "fd01::/64"),
         ] {
             let found = all.network(real.parse().unwrap());
-            assert_eq!(found.to_string(), expected, "{real}");
+            assert_eq!(found.to_string(), expected);
+            assert_eq!(all.real(found).to_string(), real);
         }
     }
 
     #[test]
-    fn clusters_that_cannot_have_stand_ins_are_refused() {
-        for (cidrs, own_id, peer_id, expected) in [
-            (&["10.1.0.0/16"][..], 64, 2, StandInError::ClusterId(64)),
-            (&["10.1.0.0/16"], 1, 200, StandInError::ClusterId(200)),
-            (&["10.0.0.0/8"], 1, 2, StandInError::PodRange),
-            (
-                &["10.1.0.0/17", "10.2.0.0/17"],
-                1,
-                2,
-                StandInError::PodRange,
-            ),
-            (&["fd01::/48"], 1, 2, StandInError::PodRange),
-            (
-                &["100.66.0.0/16"],
-                1,
-                2,
-                StandInError::InPool("100.66.0.0/16".parse().unwrap()),
-            ),
+    fn fixed_ranges_are_those_of_earlier_releases() {
+        for (cidrs, own_id, peer_id) in [
+            (&["10.1.0.0/16"][..], 64, 2),
+            (&["10.1.0.0/16"], 1, 200),
+            (&["10.0.0.0/8"], 1, 2),
+            (&["10.1.0.0/17", "10.2.0.0/17"], 1, 2),
+            (&["fd01::/48"], 1, 2),
+            (&["100.66.0.0/16"], 1, 2),
         ] {
-            assert_eq!(of(cidrs, own_id, peer_id), Err(expected), "{cidrs:?}");
+            assert_eq!(
+                fixed(cidrs, own_id, peer_id),
+                Err(StandInError),
+                "{cidrs:?}"
+            );
         }
-        assert!(of(&["10.1.0.0/17", "10.1.128.0/17"], 63, 1).is_ok());
+        let all = fixed(&["10.1.0.0/17", "10.1.128.0/17", "fd01::/48"], 63, 2).unwrap();
+        assert_eq!(all.address([10, 1, 5, 7].into()).to_string(), "100.66.5.7");
+    }
+
+    #[test]
+    fn tunnel_addresses_are_stable_and_differ_between_clusters_of_one_template() {
+        let address = tunnel_address("east", Ipv4Addr::new(10, 0, 0, 1));
+        assert_eq!(address.to_string(), "250.226.48.87");
+        assert_eq!(tunnel_address("east", address), address);
+        let mut seen = std::collections::BTreeSet::new();
+        for cluster in 0..50 {
+            for host in 0..=255 {
+                let address = tunnel_address(&format!("c{cluster}"), Ipv4Addr::new(10, 0, 0, host));
+                assert!(seen.insert(address) && (248..255).contains(&address.octets()[0]));
+            }
+        }
     }
 }

@@ -46,7 +46,7 @@ pub struct ConnectArgs {
     /// Do not wait until the clusters have synced and packets pass
     #[arg(long)]
     pub no_wait: bool,
-    /// Connect them also if their pods have the same IPv4 range. They then reach each other's global services
+    /// Map IPv4 pod CIDRs with earlier releases too, and always through an entry point. Other overlaps need no flag
     #[arg(long)]
     pub allow_overlap: bool,
     /// Use no entry point: the servers and nodes of both clusters reach each other
@@ -262,6 +262,11 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     if connected.relay && connected.is_changed {
         output::note(
             "the clusters meet at an entry point, in place of any direct connection; --direct uses none",
+        );
+    }
+    if connected.allow_overlap && connected.is_changed {
+        output::note(
+            "each cluster maps the other's id and pod CIDRs where they are taken: docs/guides/cluster-mesh.md",
         );
     }
     if let Some(folder) = &args.declare {

@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
-use clustermesh_api::stand_in::StandIns;
 use clustermesh_mesh::{AgreedRanges, ClusterSettings};
 use clustermesh_process::TlsPaths;
 use ipnetwork::IpNetwork;
@@ -161,8 +160,8 @@ pub struct PeerConfig {
     /// itself always counts.
     #[serde(default)]
     pub follow_evacuations: bool,
-    /// The peer's pods may have the same IPv4 range as ours. Then both clusters know each other's pods by stand-in
-    /// addresses. The peer must say the same of this cluster.
+    /// The peer may have the id or the IPv4 pod range of this cluster or of another peer. It then gets others
+    /// here. The peer must say the same of this cluster.
     #[serde(default)]
     pub allow_overlap: bool,
     /// The servers relay WireGuard between nodes of the two clusters that have no direct path. The peer must say the same.
@@ -321,9 +320,11 @@ impl Config {
     #[must_use]
     pub fn with_peers(&self, settings: ClusterSettings) -> ClusterSettings {
         let overlapping = self.peers.iter().filter(|peer| peer.allow_overlap);
+        let relayed = self.peers.iter().filter(|peer| peer.relay);
         let ranges = |peer: &PeerConfig| (peer.name.clone(), peer.agreed_ranges());
         ClusterSettings {
             overlapping_peers: overlapping.map(|peer| peer.name.clone()).collect(),
+            relayed_peers: relayed.map(|peer| peer.name.clone()).collect(),
             peer_ranges: self.peers.iter().map(ranges).collect(),
             ..settings
         }
@@ -550,19 +551,6 @@ impl Config {
             }
             if peer.cert.is_some() != peer.key.is_some() {
                 return Err((key("cert"), "cert and key come together".to_owned()));
-            }
-            if peer.allow_overlap
-                && let Some(cluster) = &self.cluster
-            {
-                if !cluster.pod_networks.is_empty() {
-                    return Err((
-                        key("allow_overlap"),
-                        "addresses of cluster.pod_networks cannot be mapped".to_owned(),
-                    ));
-                }
-                // The peer's own id is not known yet.
-                StandIns::new(cluster.pod_cidrs(), cluster.id, cluster.id)
-                    .map_err(|error| (key("allow_overlap"), error.to_string()))?;
             }
         }
         Ok(())

@@ -25,8 +25,10 @@ pub(crate) fn settings() -> ClusterSettings {
         node_mask_v4: 24,
         node_mask_v6: 64,
         service_cidrs: vec![cidr("10.96.1.0/24"), cidr("fd00:96:1::/112")],
+        mapped_pool: None,
         machine_networks: Vec::new(),
         overlapping_peers: BTreeSet::new(),
+        relayed_peers: BTreeSet::new(),
         policy_default_local_cluster: false,
         peer_ranges: Default::default(),
     };
@@ -46,6 +48,7 @@ fn peer() -> Peer {
         services: true,
         endpoint_slices: true,
         overlap: Overlap::Refused,
+        rewriting: None,
         refused_bundle: None,
         ranges: Default::default(),
     }

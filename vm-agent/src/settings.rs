@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use clustermesh_api::stand_in::POOL_OCTETS;
 use clustermesh_api::v1::EnrolResponse;
 use clustermesh_client::TlsPaths;
 use clustermesh_client::enrolment::WayBack;
@@ -76,13 +77,15 @@ pub fn way_back(node: &str) -> WayBack {
 }
 
 /// An address that is valid in the tunnel only, from a range that no network uses (240.0.0.0/4). The server refuses one
-/// that another machine has. Among 1,000 machines, the chance that this happens at all is 1 in 500.
+/// that another machine has. Among 1,000 machines, the chance that this happens at all is 1 in 370.
 pub fn tunnel_address(member: &EnrolResponse) -> Ipv4Addr {
     let mut hasher = DefaultHasher::new();
     member.certificate.hash(&mut hasher);
     let [first, rest @ ..] = hasher.finish().to_be_bytes();
     // 255 begins the broadcast address.
-    Ipv4Addr::new(240 + first % 15, rest[0], rest[1], rest[2])
+    let free = (240..255).filter(|octet| !POOL_OCTETS.contains(octet));
+    let first = free.cycle().nth(first.into()).unwrap_or(240);
+    Ipv4Addr::new(first, rest[0], rest[1], rest[2])
 }
 
 /// Makes the configuration from the server's answer. The cluster's settings for all machines cannot change this

@@ -72,6 +72,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         nat_address: Some([203, 0, 113, 7].into()),
         device_address: None,
         stand_in: true,
+        mapping: Some(Box::default()),
     }));
     let unknown = btree_map("x[a-z]{1,5}", any::<i64>(), 0..3);
     (

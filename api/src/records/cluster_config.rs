@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -12,6 +13,7 @@ use super::{
     spiffe::SpiffeTrust,
 };
 use crate::defaults::{ChangedDefault, NewDefaults};
+use crate::stand_in::{Aliases, NodeMapping, StandIns};
 
 /// A cluster's id and what its store can do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,12 @@ pub struct ClusterConfigExtension {
     /// Other clusters whose pods may have the addresses of this cluster's.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub overlaps: BTreeSet<String>,
+    /// Present if the cluster has peers with `allow_overlap` or `relay`. Earlier releases publish none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addressing: Option<Box<Addressing>>,
+    /// In a copy: how its records were rewritten.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rewritten: Option<Box<Rewriting>>,
     /// Selectors in the rules of the cluster's policies mean its own pods and nodes, unless they name a cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub policy_default_local_cluster: bool,
@@ -57,6 +65,32 @@ pub struct ClusterConfigExtension {
     /// Fields of newer writers, passed through.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
+}
+
+/// The facts by which two clusters agree on mapped addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Addressing {
+    /// Ranges of its nodes' pod CIDRs.
+    pub pod_cidrs: Vec<IpNetwork>,
+    /// Networks in which its pods have single addresses.
+    pub pod_networks: Vec<IpNetwork>,
+    /// Its choices for its peers with `allow_overlap`.
+    pub aliases: BTreeMap<String, Aliases>,
+}
+
+/// The differences between a peer's records and their copies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Rewriting {
+    /// The id in the peer's own records.
+    pub real_id: u32,
+    /// Its mapped pod ranges.
+    pub pods: StandIns,
+    /// With tunnel addresses: all ranges of its pods. A backend outside them is a node.
+    pub pod_ranges: Vec<IpNetwork>,
+    /// For its node records.
+    pub nodes: Option<NodeMapping>,
 }
 
 /// Capabilities of a store.
@@ -153,6 +187,28 @@ impl ClusterConfig {
     /// Sets the clusters for which [`Self::allows_overlap`] is true.
     pub fn set_overlaps(&mut self, clusters: BTreeSet<String>) {
         self.extend(|extension| extension.overlaps = clusters);
+    }
+
+    /// See [`ClusterConfigExtension::addressing`].
+    #[must_use]
+    pub fn addressing(&self) -> Option<&Addressing> {
+        self.extension.as_ref()?.addressing.as_deref()
+    }
+
+    /// Sets [`Self::addressing`].
+    pub fn set_addressing(&mut self, addressing: Option<Addressing>) {
+        self.extend(|extension| extension.addressing = addressing.map(Box::new));
+    }
+
+    /// See [`ClusterConfigExtension::rewritten`].
+    #[must_use]
+    pub fn rewritten(&self) -> Option<&Rewriting> {
+        self.extension.as_ref()?.rewritten.as_deref()
+    }
+
+    /// Sets [`Self::rewritten`].
+    pub fn set_rewritten(&mut self, rewriting: Option<Rewriting>) {
+        self.extend(|extension| extension.rewritten = rewriting.map(Box::new));
     }
 
     /// See [`ClusterConfigExtension::policy_default_local_cluster`].

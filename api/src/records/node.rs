@@ -172,9 +172,12 @@ pub struct NodeExtension {
     /// Set by the server for a machine that has joined by itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Box<NodeMachine>>,
-    /// In a copy: its pods have stand-in addresses, because their range is also the reader's own.
+    /// In a copy: packets to and from it are translated, so they need the tunnel.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_in: bool,
+    /// In a copy, beside `stand_in`. Without it, both clusters have their [fixed ranges](crate::stand_in::StandIns::fixed).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mapping: Option<Box<crate::stand_in::NodeMapping>>,
     /// Fields of newer writers, passed through.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,

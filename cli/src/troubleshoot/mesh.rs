@@ -182,12 +182,19 @@ pub fn features(place: &str, config: &ClusterConfig, own: Option<(u32, u32)>) ->
     };
     let text = format!("cluster id {}, max_connected_clusters {theirs}", config.id);
     match own {
-        Some((id, _)) if id == config.id => Check::wrong(
-            place,
-            "features",
-            format!("{text}: the id is that of this cluster"),
-            "give every cluster its own `cluster.id`",
-        ),
+        Some((id, _))
+            if id == config.id
+                && config
+                    .addressing()
+                    .is_none_or(|of| of.aliases.values().all(|peer| peer.real_id != id)) =>
+        {
+            Check::wrong(
+                place,
+                "features",
+                format!("{text}: the id is that of this cluster"),
+                "give every cluster its own `cluster.id`, or set `allow_overlap` in both",
+            )
+        }
         Some((_, ours)) if ours != theirs => Check::wrong(
             place,
             "features",

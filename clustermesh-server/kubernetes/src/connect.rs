@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail};
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::stand_in::StandIns;
+use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, Patch, PatchParams};
@@ -18,12 +19,12 @@ use crate::access::Installation;
 use crate::certificates::{Pair, connection_key, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
 use crate::connections::{ClusterConnection, declaration};
-use crate::peers::{Clash, Facts, Peer, clashes, clashes_of_peers, earlier_names};
+use crate::peers::{Clash, Facts, Peer, clashes, earlier_names};
 
 /// How two clusters are connected.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Their pods may have the same IPv4 range.
+    /// Their pod CIDRs are mapped if need be. Only earlier releases need to be told so.
     pub allow_overlap: bool,
     /// Their entry points are not used.
     pub is_direct: bool,
@@ -40,6 +41,8 @@ pub struct Connected {
     pub endpoints: [Vec<String>; 2],
     /// Those are entry points.
     pub relay: bool,
+    /// Their servers map the ids and pod CIDRs that are taken.
+    pub allow_overlap: bool,
 }
 
 /// A cluster that can be reached.
@@ -49,6 +52,10 @@ struct Side {
     facts: Facts,
     ca: Pair,
     peers: BTreeMap<String, Peer>,
+    /// Its release can map any id and range.
+    has_aliases: bool,
+    /// The part of `facts.pod_cidrs` that cannot be mapped.
+    pod_networks: Vec<IpNetwork>,
     /// The clusters meet at an entry point, and `facts.endpoints` has only that.
     relay: bool,
 }
@@ -64,17 +71,14 @@ pub async fn connect(
     is_dry_run: bool,
 ) -> Result<Connected> {
     let (a, b) = Side::open_both(a, b, options).await?;
-    let allow_overlap = options.allow_overlap;
-    let mut found = clashes(&a.facts, &b.facts);
-    if allow_overlap {
-        found.retain(|clash| !clash.is_solved_by_stand_ins());
-        for (one, other) in [(&a.facts, &b.facts), (&b.facts, &a.facts)] {
-            StandIns::new(one.pod_cidrs.iter().copied(), one.id, other.id)
-                .with_context(|| format!("--allow-overlap is not possible for {}", one.name))?;
-        }
+    let allow_overlap = options.allow_overlap || a.needs_aliases(&b) || b.needs_aliases(&a);
+    if allow_overlap && !(a.has_aliases && b.has_aliases) {
+        a.check_fixed(&b)?;
     }
-    found.extend(a.clashes_of_peers(&b, allow_overlap));
-    found.extend(b.clashes_of_peers(&a, allow_overlap));
+    let mut found = a.clashes(&b, allow_overlap);
+    if found.is_empty() {
+        found = b.clashes(&a, allow_overlap);
+    }
     if !found.is_empty() {
         let lines: Vec<_> = found.iter().map(|clash| format!("\n  {clash}")).collect();
         bail!(
@@ -93,6 +97,7 @@ pub async fn connect(
         is_changed,
         endpoints: [a.facts.endpoints, b.facts.endpoints],
         relay: a.relay,
+        allow_overlap,
     })
 }
 
@@ -116,12 +121,12 @@ pub async fn declare(
     b: &Installation,
     options: Options,
 ) -> Result<[Declaration; 2]> {
-    connect(a, b, options, true).await?;
+    let allow_overlap = connect(a, b, options, true).await?.allow_overlap;
     let (a, b) = Side::open_both(a, b, options).await?;
     let declare = |side: &Side, other: &Side| {
         let name = &other.facts.name;
         let key = connection_key(&side.ca)?;
-        let peer = side.view_of(other, options.allow_overlap, Some(&key))?;
+        let peer = side.view_of(other, allow_overlap, Some(&key))?;
         anyhow::Ok(Declaration {
             cluster: side.facts.name.clone(),
             other: name.clone(),
@@ -164,8 +169,8 @@ impl Side {
             entry_point::endpoints(b).await?,
         ];
         if !found.iter().all(Vec::is_empty) {
-            entry_point::check_usable(a, &other.facts.name)?;
-            entry_point::check_usable(b, &one.facts.name)?;
+            entry_point::check_usable(a, &other.facts.name).await?;
+            entry_point::check_usable(b, &one.facts.name).await?;
             [one.facts.endpoints, other.facts.endpoints] = found;
             (one.relay, other.relay) = (true, true);
         }
@@ -187,22 +192,59 @@ impl Side {
             return Err(target.not_started().await.into());
         };
         let peers = cluster::peers(&client, &namespace).await?;
+        let networks = target.setting("podNetworks").unwrap_or_default().split(',');
         Ok(Self {
             client,
             namespace,
             facts,
             ca,
             peers,
+            has_aliases: entry_point::is_known_to(target),
+            pod_networks: networks
+                .filter_map(|cidr| cidr.trim().parse().ok())
+                .collect(),
             relay: false,
         })
     }
 
     /// Clusters that this one knows already must not clash with the new one either.
-    fn clashes_of_peers(&self, new: &Self, allow_overlap: bool) -> Vec<Clash> {
+    fn clashes(&self, new: &Self, allow_overlap: bool) -> Vec<Clash> {
         let earlier = earlier_names(&self.peers, &new.facts, &new.ca.certificate);
         let mut others = self.peers.clone();
-        others.retain(|name, _| *name != new.facts.name && !earlier.contains(&name));
-        clashes_of_peers(&self.facts, &others, &new.facts, allow_overlap)
+        others.retain(|name, _| !earlier.contains(&name));
+        let mut found = clashes(&self.facts, &others, &new.facts, allow_overlap, self.relay);
+        if allow_overlap {
+            let unmapped = clashes(&self.facts, &others, &new.facts, false, self.relay);
+            found.extend(unmapped.into_iter().filter(|clash| {
+                match clash {
+                    Clash::Id { .. } => !(self.has_aliases && new.has_aliases),
+                    Clash::PodCidrs { a_cidr, b_cidr, .. } => new
+                        .pod_networks
+                        .iter()
+                        .any(|of| of == a_cidr || of == b_cidr),
+                    Clash::Name(_) | Clash::Node { .. } => false,
+                }
+            }));
+        }
+        found
+    }
+
+    fn needs_aliases(&self, new: &Self) -> bool {
+        let is_mapped = match self.peers.get(&new.facts.name) {
+            Some(known) => known.allow_overlap,
+            // Only the server knows the aliases of other peers, and the new one may have such an id.
+            None => self.peers.values().any(|peer| peer.allow_overlap),
+        };
+        self.has_aliases && new.has_aliases && (is_mapped || !self.clashes(new, false).is_empty())
+    }
+
+    /// Checks the conditions under which earlier releases map.
+    fn check_fixed(&self, other: &Self) -> Result<()> {
+        for (one, other) in [(&self.facts, &other.facts), (&other.facts, &self.facts)] {
+            StandIns::fixed(one.pod_cidrs.iter().copied(), one.id, other.id)
+                .with_context(|| format!("--allow-overlap is not possible for {}", one.name))?;
+        }
+        Ok(())
     }
 
     fn knows(&self, other: &Self, allow_overlap: bool) -> bool {

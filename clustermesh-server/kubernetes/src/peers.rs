@@ -64,7 +64,7 @@ pub enum Clash {
     Name(String),
     /// One number.
     #[error(
-        "{a} and {b} both have the id {id}; give one of them another (docs/install/kubernetes.md, \"Rename a cluster\")"
+        "{a} and {b} both have the id {id}; allow overlap with this release in both, or give one of them another (docs/install/kubernetes.md, \"Rename a cluster\")"
     )]
     Id {
         /// One cluster.
@@ -77,7 +77,7 @@ pub enum Clash {
     /// Pods could have one address.
     #[error(
         "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses; one of them needs another range, or use \
-         --allow-overlap (docs/guides/cluster-mesh.md)"
+         --allow-overlap, which maps IPv4 ranges other than podNetworks (docs/guides/cluster-mesh.md)"
     )]
     PodCidrs {
         /// One cluster.
@@ -91,7 +91,7 @@ pub enum Clash {
     },
     /// A node of one cluster has the address of a node or pod of the other.
     #[error(
-        "node address {address} of {a} is also one of {b}; every node needs an address that the other cluster can reach"
+        "node address {address} of {a} is also one of {b}; connect such clusters through an entry point (docs/guides/entry-point.md)"
     )]
     Node {
         /// One cluster.
@@ -104,34 +104,59 @@ pub enum Clash {
 }
 
 impl Clash {
-    /// Whether stand-in addresses for pods solve it.
+    /// Whether a mapped range or another id solves it.
     #[must_use]
     pub fn is_solved_by_stand_ins(&self) -> bool {
-        matches!(self, Self::PodCidrs { a_cidr, .. } if a_cidr.is_ipv4())
+        match self {
+            Self::Id { .. } => true,
+            Self::PodCidrs { a_cidr, .. } => a_cidr.is_ipv4(),
+            Self::Name(_) | Self::Node { .. } => false,
+        }
     }
 }
 
-/// Everything that keeps two clusters from being connected.
+/// Everything that keeps `own`, which has `others` as peers, from connecting to `new` with these two settings.
 #[must_use]
-pub fn clashes(a: &Facts, b: &Facts) -> Vec<Clash> {
-    if a.name == b.name {
-        return vec![Clash::Name(a.name.clone())];
+pub fn clashes(
+    own: &Facts,
+    others: &BTreeMap<String, Peer>,
+    new: &Facts,
+    allow_overlap: bool,
+    relay: bool,
+) -> Vec<Clash> {
+    if own.name == new.name {
+        return vec![Clash::Name(own.name.clone())];
     }
-    let mut clashes = clashes_with(a, &b.name, b.id, &b.pod_cidrs);
-    for (one, other) in [(a, b), (b, a)] {
-        let shared = one.nodes.iter().find(|address| {
-            other.pod_cidrs.iter().any(|cidr| cidr.contains(**address))
-                || other.nodes.contains(address)
-        });
-        if let Some(address) = shared {
-            clashes.push(Clash::Node {
-                a: one.name.clone(),
-                address: *address,
-                b: other.name.clone(),
-            });
+    let mut found = clashes_with(own, &new.name, new.id, &new.pod_cidrs);
+    // A peer with `allow_overlap` has made way for a connection that existed before it.
+    let is_known = others
+        .get(&new.name)
+        .is_some_and(|known| known.id == new.id && known.pod_cidrs == new.pod_cidrs);
+    for (name, peer) in others {
+        if *name == new.name || (is_known && peer.allow_overlap) {
+            continue;
         }
+        found.extend(clashes_with(new, name, peer.id, &peer.pod_cidrs));
     }
-    clashes
+    found.retain(|clash| !(allow_overlap && clash.is_solved_by_stand_ins()));
+    let has_pod = |of: &Facts, ip: IpAddr| of.pod_cidrs.iter().any(|cidr| cidr.contains(ip));
+    let has_tunnel_addresses = relay && new.nodes.iter().any(IpAddr::is_ipv4);
+    let ours = own
+        .nodes
+        .iter()
+        .find(|ip| has_pod(new, **ip) && !(allow_overlap && ip.is_ipv4()));
+    let theirs = new
+        .nodes
+        .iter()
+        .find(|ip| !has_tunnel_addresses && (has_pod(own, **ip) || own.nodes.contains(ip)));
+    for (address, one, other) in [(ours, own, new), (theirs, new, own)] {
+        found.extend(address.map(|address| Clash::Node {
+            a: one.name.clone(),
+            address: *address,
+            b: other.name.clone(),
+        }));
+    }
+    found
 }
 
 /// The same for a cluster of which only name, number and ranges are known.
@@ -160,29 +185,6 @@ pub fn clashes_with(a: &Facts, name: &str, id: u32, pod_cidrs: &[IpNetwork]) -> 
     clashes
 }
 
-/// Compares a new cluster with those that `own` knows already.
-pub(crate) fn clashes_of_peers(
-    own: &Facts,
-    peers: &BTreeMap<String, Peer>,
-    new: &Facts,
-    allow_overlap: bool,
-) -> Vec<Clash> {
-    // Pods in this cluster's own range have stand-ins here, if that is allowed.
-    let has_stand_ins = |name: &str, id, pod_cidrs: &[IpNetwork]| {
-        let found = clashes_with(own, name, id, pod_cidrs);
-        found.iter().any(Clash::is_solved_by_stand_ins)
-    };
-    let new_has = allow_overlap && has_stand_ins(&new.name, new.id, &new.pod_cidrs);
-    let clashes = |(name, peer): (&String, &Peer)| {
-        let is_solved =
-            new_has || (peer.allow_overlap && has_stand_ins(name, peer.id, &peer.pod_cidrs));
-        let mut clashes = clashes_with(new, name, peer.id, &peer.pod_cidrs);
-        clashes.retain(|clash| !(is_solved && clash.is_solved_by_stand_ins()));
-        clashes
-    };
-    peers.iter().flat_map(clashes).collect()
-}
-
 /// Other names under which a cluster is known: one that was renamed keeps its CA, and its number or the range of its pods.
 /// Somebody may have given one CA to several clusters, which differ in both.
 pub(crate) fn earlier_names<'a>(
@@ -192,7 +194,10 @@ pub(crate) fn earlier_names<'a>(
 ) -> Vec<&'a String> {
     let earlier = peers.iter().filter(|(known, peer)| {
         // One range is no sign of one cluster where ranges may overlap.
-        let is_sign = |clash: &Clash| !(peer.allow_overlap && clash.is_solved_by_stand_ins());
+        let is_sign = |clash: &Clash| {
+            !(peer.allow_overlap
+                && matches!(clash, Clash::PodCidrs { a_cidr, .. } if a_cidr.is_ipv4()))
+        };
         **known != cluster.name
             && peer.ca == ca
             && clashes_with(cluster, known, peer.id, &peer.pod_cidrs)
@@ -220,7 +225,13 @@ mod tests {
     fn clusters_must_differ_in_name_id_ranges_and_nodes() {
         let east = facts("east", 1, "10.1.0.0/16", "192.0.2.1");
         assert_eq!(
-            clashes(&east, &facts("west", 2, "10.2.0.0/16", "192.0.2.2")),
+            clashes(
+                &east,
+                &BTreeMap::new(),
+                &facts("west", 2, "10.2.0.0/16", "192.0.2.2"),
+                false,
+                false
+            ),
             []
         );
         for (other, expected) in [
@@ -249,23 +260,34 @@ mod tests {
                 "node address 10.1.0.9",
             ),
         ] {
-            let found = clashes(&east, &other);
+            let found = clashes(&east, &BTreeMap::new(), &other, false, false);
             assert!(found[0].to_string().contains(expected), "{found:?}");
         }
     }
+
     #[test]
-    fn stand_ins_solve_only_equal_ranges_of_ipv4() {
-        let solved = |cidr: &str, other: Facts| -> Vec<bool> {
-            let found = clashes(&facts("east", 1, cidr, "192.0.2.1"), &other);
-            found.iter().map(Clash::is_solved_by_stand_ins).collect()
+    fn overlap_solves_ids_and_ipv4_ranges_and_the_relay_solves_nodes() {
+        let left = |range: &str, allow_overlap, relay| {
+            let [east, west] = ["east", "west"].map(|name| facts(name, 1, range, "192.0.2.1"));
+            let third = Peer {
+                id: 1,
+                pod_cidrs: east.pod_cidrs.clone(),
+                ..Peer::default()
+            };
+            clashes(
+                &east,
+                &[("north".to_owned(), third)].into(),
+                &west,
+                allow_overlap,
+                relay,
+            )
+            .len()
         };
-        let west = |id, cidr: &str, node: &str| facts("west", id, cidr, node);
-        let (range, own) = ("10.1.0.0/16", "192.0.2.2");
-        assert_eq!(solved(range, west(2, range, own)), [true]);
-        assert_eq!(solved(range, west(1, range, own)), [false, true]);
-        assert_eq!(solved("fd01::/48", west(2, "fd01::/48", own)), [false]);
-        let inside = solved(range, west(2, range, "10.1.0.9"));
-        assert_eq!(inside, [true, false]);
+        assert_eq!(left("10.0.0.0/8", false, false), 5);
+        assert_eq!(left("10.0.0.0/8", false, true), 4);
+        assert_eq!(left("10.0.0.0/8", true, false), 1);
+        assert_eq!(left("10.0.0.0/8", true, true), 0);
+        assert_eq!(left("fd01::/48", true, true), 2);
     }
 
     #[test]

@@ -39,6 +39,10 @@ pub struct ClusterSettings {
     pub machine_networks: Vec<IpNetwork>,
     /// Peers whose pods may have the addresses of ours, as the operator says.
     pub overlapping_peers: BTreeSet<String>,
+    /// Peers with `relay`. Their nodes are in another network.
+    pub relayed_peers: BTreeSet<String>,
+    /// The operator's pool for the mapped pod ranges of peers.
+    pub mapped_pool: Option<ipnetwork::Ipv4Network>,
     /// Selectors in the rules of policies mean only this cluster, unless they name one.
     pub policy_default_local_cluster: bool,
     /// The ranges to which the operator confines a peer, by the peer's name.
@@ -199,7 +203,9 @@ pub(crate) fn example() -> ClusterSettings {
             "fd00:96:1::/112".parse().unwrap(),
         ],
         machine_networks: Vec::new(),
+        mapped_pool: None,
         overlapping_peers: BTreeSet::new(),
+        relayed_peers: BTreeSet::new(),
         policy_default_local_cluster: false,
         peer_ranges: Default::default(),
     }

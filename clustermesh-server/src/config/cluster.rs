@@ -48,6 +48,8 @@ pub struct ClusterConfig {
     /// Selectors in the rules of policies mean only this cluster, unless they name one.
     #[serde(default)]
     pub policy_default_local_cluster: bool,
+    /// Range from which the overlapping pod CIDRs of peers get their mapped addresses.
+    pub mapped_pool: Option<Ipv4Network>,
     /// Changed defaults to adopt or to decline. The others stay as the store has them.
     #[serde(default)]
     pub defaults: DefaultOverrides,
@@ -99,9 +101,11 @@ impl ClusterConfig {
             node_mask_v6: self.node_mask_size_v6,
             service_cidrs: self.service_cidrs().collect(),
             policy_default_local_cluster: self.policy_default_local_cluster,
+            mapped_pool: self.mapped_pool,
             // These stand in other sections.
             machine_networks: Vec::new(),
             overlapping_peers: BTreeSet::new(),
+            relayed_peers: BTreeSet::new(),
             peer_ranges: Default::default(),
         }
         .checked()

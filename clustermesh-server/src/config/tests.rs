@@ -144,7 +144,7 @@ fn impossible_values_are_refused_with_their_key() {
 }
 
 #[test]
-fn pod_ranges_may_overlap_only_where_pods_can_have_stand_ins() {
+fn pod_ranges_may_overlap_with_any_id_and_size() {
     let allowed = GOOD.replace("[[peers]]\n", "[[peers]]\nallow_overlap = true\n");
     assert!(load(&allowed).unwrap().peers[0].allow_overlap);
     for (from, to) in [
@@ -154,8 +154,7 @@ fn pod_ranges_may_overlap_only_where_pods_can_have_stand_ins() {
             "pod_cidr_v4 = \"10.16.0.0/12\"",
         ),
     ] {
-        let reason = load(&allowed.replace(from, to)).unwrap_err().to_string();
-        assert!(reason.contains("peers[0].allow_overlap: "), "{reason}");
+        load(&allowed.replace(from, to)).unwrap();
     }
 }
 

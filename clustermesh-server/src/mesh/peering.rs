@@ -1,5 +1,6 @@
 //! Copies of peers: one task per configured peer, and the end of those that are not configured any more.
 
+mod accept;
 mod batch;
 mod error;
 mod history;
@@ -23,7 +24,9 @@ use std::time::Duration;
 
 use clustermesh_api::keys::RecordKey;
 use clustermesh_client::{ClientConfig, ClientError};
-use clustermesh_mesh::peering::{CidrOwners, CopyQuota, PeerCopyState, accept_config, forget};
+use clustermesh_mesh::peering::{
+    CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget,
+};
 use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::{Drain, TaskGroup};
 use parking_lot::Mutex;
@@ -32,6 +35,7 @@ use tracing::{info, warn};
 
 use crate::config::{Config, PeerConfig};
 use crate::mesh::peering::writer::Writer;
+use crate::mesh::planner::Planner;
 use crate::mesh::reader::StateReader;
 use crate::metrics::{ClusterLabels, PeeringMetrics};
 use crate::store::Store;
@@ -53,6 +57,7 @@ pub struct Peering {
 #[derive(Debug)]
 struct Shared {
     store: Store,
+    planner: Planner,
     settings: Arc<ClusterSettings>,
     /// Owners of the pod CIDRs. When one peer releases a range, another's claim may become acceptable.
     owners: Mutex<CidrOwners>,
@@ -125,11 +130,13 @@ impl Peering {
         config: &Config,
         settings: &Arc<ClusterSettings>,
         store: &Store,
+        planner: &Planner,
         statuses: &PeerStatuses,
         metrics: &PeeringMetrics,
     ) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared {
             store: store.clone(),
+            planner: planner.clone(),
             settings: Arc::clone(settings),
             owners: Mutex::new(CidrOwners::new(settings)),
             ids: Mutex::new(BTreeMap::new()),
@@ -243,7 +250,9 @@ impl Peering {
                 let Some(stored) = reader.get(&key) else {
                     return;
                 };
-                match accept_config(&terms.settings, name, Some(&stored.value), &ids) {
+                let chosen = aliases::stored(&reader, &terms.settings, name);
+                let value = Some(&stored.value[..]);
+                match accept_config(&terms.settings, name, value, &ids, chosen.as_ref()) {
                     Ok(peer) => {
                         ids.insert(peer.cluster_id, name.clone());
                         // Only its claims matter here; what has to change is found again when the peer is connected.

@@ -142,6 +142,7 @@ pub(super) async fn start(
         config,
         &parts.settings,
         store,
+        &parts.planner,
         &parts.gossip.peers,
         &metrics.peering,
     )?;

@@ -9,6 +9,7 @@ use kube::api::ListParams;
 
 use crate::access::Installation;
 use crate::cluster::Said as _;
+use crate::setup::defaults;
 use crate::setup::settings::parse;
 
 const SERVICE: &str = "clustermesh-entry-point";
@@ -93,15 +94,25 @@ fn url(host: &str, port: i32) -> String {
     }
 }
 
+/// False for the releases that have neither entry points nor aliases.
+pub(super) fn is_known_to(cluster: &Installation) -> bool {
+    cluster.setting(TYPE).is_some()
+}
+
 /// Checks that `cluster` can meet `peer` at an entry point.
-pub(super) fn check_usable(cluster: &Installation, peer: &str) -> Result<()> {
+pub(super) async fn check_usable(cluster: &Installation, peer: &str) -> Result<()> {
     const OR: &str = "If the nodes of both clusters reach each other, use --direct";
     ensure!(
-        cluster.setting(TYPE).is_some(),
+        is_known_to(cluster),
         "{cluster} has an earlier release, which cannot use an entry point: upgrade it. {OR}"
     );
+    let by_default = defaults::encrypts(cluster.client(), cluster.namespace()).await?;
     ensure!(
-        encrypts(cluster.setting("node.toml").unwrap_or_default(), peer)?,
+        encrypts(
+            cluster.setting("node.toml").unwrap_or_default(),
+            peer,
+            by_default
+        )?,
         "an entry point carries only encrypted traffic, and {cluster} does not encrypt to {peer}. Run `clustermesh upgrade {} --set \
          encryption.interCluster=true`, and remove any \"off\" from its node.config. {OR}",
         cluster.flags()
@@ -109,8 +120,9 @@ pub(super) fn check_usable(cluster: &Installation, peer: &str) -> Result<()> {
     Ok(())
 }
 
-fn encrypts(settings: &str, peer: &str) -> Result<bool> {
-    let (table, _) = parse(settings, Path::new("node.toml"))?;
+fn encrypts(settings: &str, peer: &str, by_default: bool) -> Result<bool> {
+    let (mut table, _) = parse(settings, Path::new("node.toml"))?;
+    defaults::apply(&mut table, by_default)?;
     let section = table.get("encryption");
     let exception = section.and_then(|of| of.get("clusters")?.get(peer));
     let mode = exception.or_else(|| section?.get("mode"));
@@ -194,7 +206,18 @@ mod tests {
             let values = json!({"encryption": {"interCluster": is_on}, "node": {"config": config}});
             let map = rendered(crate::cluster::CONFIG, &values.to_string()).unwrap();
             let settings = map["data"]["node.toml"].as_str().unwrap();
-            assert_eq!(encrypts(settings, "west").unwrap(), expected, "{values}");
+            for by_default in [false, true] {
+                assert_eq!(
+                    encrypts(settings, "west", by_default).unwrap(),
+                    expected,
+                    "{values}"
+                );
+            }
+        }
+        let map = rendered(crate::cluster::CONFIG, "").unwrap();
+        let settings = map["data"]["node.toml"].as_str().unwrap();
+        for by_default in [false, true] {
+            assert_eq!(encrypts(settings, "west", by_default).unwrap(), by_default);
         }
     }
 }

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_api::names::check_cluster_name;
-use clustermesh_api::stand_in::StandIns;
 use clustermesh_process::{CertificateSubject, Organisation};
 use ipnetwork::IpNetwork;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::ConnectionSpec;
-use crate::peers::{Clash, Facts, Peer, clashes, clashes_of_peers, earlier_names};
+use crate::peers::{Clash, Facts, Peer, clashes, earlier_names};
 
 /// The server's limit of addresses per cluster.
 const ENDPOINTS_MAX: usize = 16;
@@ -113,23 +112,14 @@ fn accept(
         nodes: peer.endpoints.iter().filter_map(|url| host(url)).collect(),
         endpoints: peer.endpoints.clone(),
     };
-    let mut found = clashes(own, &facts);
-    if peer.allow_overlap {
-        found.retain(|clash| !clash.is_solved_by_stand_ins());
-        for (one, other) in [(own, &facts), (&facts, own)] {
-            StandIns::new(one.pod_cidrs.iter().copied(), one.id, other.id).map_err(|error| {
-                Fault::Invalid(format!("allowOverlap is not possible: {error}"))
-            })?;
-        }
-    }
     let mut others = known.clone();
     let earlier: Vec<String> = earlier_names(known, &facts, &peer.ca)
         .into_iter()
         .filter(|earlier| !declared.contains(earlier.as_str()))
         .cloned()
         .collect();
-    others.retain(|other, _| other != name && !earlier.contains(other));
-    found.extend(clashes_of_peers(own, &others, &facts, peer.allow_overlap));
+    others.retain(|other, _| !earlier.contains(other));
+    let found = clashes(own, &others, &facts, peer.allow_overlap, peer.relay);
     if found.is_empty() {
         Ok(earlier)
     } else {

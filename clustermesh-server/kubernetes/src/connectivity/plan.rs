@@ -330,7 +330,7 @@ impl Sender<'_> {
         };
         let server = |port: u16| {
             let real = pick(&other.server.addresses, "pod", other)?;
-            let stand_ins = own.stand_ins.filter(|_| !is_local);
+            let stand_ins = own.stand_ins.as_ref().filter(|_| !is_local);
             Ok::<_, String>(SocketAddr::new(
                 stand_ins.map_or(real, |all| all.address(real)),
                 port,

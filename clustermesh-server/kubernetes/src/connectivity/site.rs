@@ -1,19 +1,22 @@
 //! The test's calls to the API server of one cluster. Objects are plain JSON, because each typed kind adds code to the image.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_api::RecordKey;
+use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::stand_in::StandIns;
 use kube::api::{DeleteParams, ListParams, PostParams, Preconditions};
 use kube::core::Request;
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::manifests::{self, PROBE, PROGRAM, PodState, RUN_LABEL, items, name_of, text};
 use super::plan::{Cluster, GLOBAL_SERVICE, Pod, Probe, Role, SERVICE};
 use super::probe::Outcome;
 use super::{Run, encryption};
-use crate::access::{AGENT_CONTAINER, Installation, NotReady, wait_until_ready};
+use crate::access::{AGENT_CONTAINER, Access, Installation, NotReady, wait_until_ready};
 use crate::cluster::{self, NODE};
 
 /// Most objects of one list, and so the most nodes to choose from.
@@ -137,13 +140,21 @@ impl<'a> Site<'a> {
     async fn stand_ins(&self, peer: &str) -> Result<Option<StandIns>> {
         let peers = cluster::peers(self.chart.client(), self.chart.namespace()).await;
         match peers.with_context(|| self.chart.to_string())?.get(peer) {
-            Some(peer) if peer.allow_overlap => {
+            Some(known) if known.allow_overlap => {
+                let error = match self.mapped_ranges(peer).await {
+                    Ok(found) => return Ok(Some(found)),
+                    Err(error) => {
+                        error.context("cannot ask the server for the peer's mapped addresses")
+                    }
+                };
                 let setting = |key| self.chart.setting(key).unwrap_or_default();
                 let cidrs = setting("podCIDRs")
                     .split(',')
                     .filter_map(|cidr| cidr.trim().parse().ok());
                 let id = setting("id").parse().context("the chart's cluster.id")?;
-                return Ok(Some(StandIns::new(cidrs, id, peer.id)?));
+                return StandIns::fixed(cidrs, id, known.id)
+                    .map(Some)
+                    .or(Err(error));
             }
             Some(_) => {}
             // The chart's server.config may name it, so the checks decide.
@@ -152,6 +163,18 @@ impl<'a> Site<'a> {
             )),
         }
         Ok(None)
+    }
+
+    async fn mapped_ranges(&self, peer: &str) -> Result<StandIns> {
+        let access = Arc::new(Access::open(self.chart.clone()).await?);
+        let client = clustermesh_client::Client::new_through(&access.config(), Some(access))?;
+        let key = RecordKey::ClusterConfig {
+            cluster: self.name().to_owned(),
+        };
+        let stored = timeout(EXEC_TIMEOUT, client.get(key.to_bytes())).await??;
+        let config = ClusterConfig::decode(&stored.context("it has not started")?.value)?;
+        let chosen = config.addressing().and_then(|own| own.aliases.get(peer));
+        Ok(chosen.context("it has chosen none")?.ranges.clone())
     }
 
     /// The agents' pods on the two nodes to test. With only one usable node, its pod comes twice.

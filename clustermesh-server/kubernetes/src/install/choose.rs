@@ -204,7 +204,7 @@ fn identity(survey: &Survey, plan: &mut Plan) -> u64 {
             plan.choose(
                 "cluster.id",
                 id,
-                "from the name; it must differ between connected clusters",
+                "from the name; it should differ between connected clusters",
             )
         }
     };

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::IdentitySplit;
 use clustermesh_api::keys::{Kind, Origin, RecordKey, Tree};
-use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode, SpiffeTrust};
-use clustermesh_api::stand_in::{StandInError, StandIns};
+use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode, Rewriting, SpiffeTrust};
+use clustermesh_api::stand_in::{Aliases, NodeMapping, StandInError, StandIns};
 use clustermesh_api::validate::{ClusterError, check_cluster};
 
-use super::stand_in;
-use crate::settings::{AgreedRanges, ClusterSettings};
+use super::stand_in::Rewriter;
+use crate::settings::{AgreedRanges, ClusterSettings, MAX_CIDRS_PER_CLUSTER};
 use crate::spiffe::{BundleError, check_bundle};
 
 /// A peer whose configuration was accepted.
@@ -18,7 +18,7 @@ use crate::spiffe::{BundleError, check_bundle};
 pub struct Peer {
     /// Its name, in our configuration and in all its records.
     pub cluster: String,
-    /// Its cluster id.
+    /// Its cluster id here.
     pub cluster_id: u32,
     /// How identities are divided, the same as ours.
     pub split: IdentitySplit,
@@ -32,6 +32,8 @@ pub struct Peer {
     pub endpoint_slices: bool,
     /// Whether its pod range may be this cluster's, too.
     pub overlap: Overlap,
+    /// `None` if its records are copied as they are.
+    pub rewriting: Option<Rewriting>,
     /// Why its SPIFFE bundle is not copied.
     pub refused_bundle: Option<BundleError>,
     /// The addresses that our operator lets it announce.
@@ -47,8 +49,8 @@ pub enum Overlap {
     OnlyHere,
     /// Only the peer has set it. They are refused all the same.
     OnlyThere,
-    /// Both have set it: such pods have these addresses here.
-    StandIns(StandIns),
+    /// Both have set it: such pods have mapped addresses here.
+    Allowed,
 }
 
 /// Why nothing is copied from a peer.
@@ -87,7 +89,7 @@ pub enum ConfigRefused {
     },
     /// The peer has our id.
     #[error(
-        "peer {peer} has cluster id {id}, which is this cluster's: give every cluster its own id"
+        "peer {peer} has cluster id {id}, which is this cluster's: give every cluster its own id, or set `allow_overlap` in both"
     )]
     OwnId {
         /// The peer.
@@ -97,7 +99,7 @@ pub enum ConfigRefused {
     },
     /// Another peer has the id.
     #[error(
-        "peer {peer} has cluster id {id}, which peer {holder} has already: give every cluster its own id"
+        "peer {peer} has cluster id {id}, which peer {holder} has already: give every cluster its own id, or set `allow_overlap` here and in {peer}"
     )]
     IdTaken {
         /// The peer.
@@ -129,6 +131,17 @@ pub enum ConfigRefused {
         /// The mode.
         mode: String,
     },
+    /// No mapped range is left.
+    #[error(
+        "peer {peer}: its pod range {range} is in use here, and cannot be mapped. Set a larger cluster.mapped_pool, or name less in the peer's \
+         `pod_cidrs`: one peer gets at most a /8"
+    )]
+    PoolFull {
+        /// The peer.
+        peer: String,
+        /// Its range.
+        range: ipnetwork::Ipv4Network,
+    },
     /// Its pods cannot have stand-in addresses.
     #[error("peer {peer}: `allow_overlap` is set, but {reason}")]
     StandIn {
@@ -141,7 +154,7 @@ pub enum ConfigRefused {
 
 /// Judges the value of `cilium/cluster-config/<name>` of a peer.
 ///
-/// `taken` maps the ids of all other peers to their names.
+/// `taken` maps the ids of all other peers to their names. `aliases` is [our choice](super::aliases::choose) for this one.
 ///
 /// # Errors
 /// Nothing may be copied from the peer. The text says why and what to do.
@@ -150,6 +163,7 @@ pub fn accept_config(
     name: &str,
     value: Option<&[u8]>,
     taken: &BTreeMap<u32, String>,
+    aliases: Option<&Aliases>,
 ) -> Result<Peer, ConfigRefused> {
     let peer = || name.to_owned();
     if name == settings.name {
@@ -177,13 +191,14 @@ pub fn accept_config(
         peer: peer(),
         reason,
     })?;
-    if config.id == settings.id {
+    let id = aliases.map_or(config.id, |chosen| chosen.id);
+    if id == settings.id {
         return Err(ConfigRefused::OwnId {
             peer: peer(),
             id: config.id,
         });
     }
-    if let Some(holder) = taken.get(&config.id).filter(|holder| *holder != name) {
+    if let Some(holder) = taken.get(&id).filter(|holder| *holder != name) {
         return Err(ConfigRefused::IdTaken {
             peer: peer(),
             id: config.id,
@@ -206,18 +221,16 @@ pub fn accept_config(
         (false, false) => Overlap::Refused,
         (true, false) => Overlap::OnlyHere,
         (false, true) => Overlap::OnlyThere,
-        (true, true) => {
-            let pod_cidrs = settings.pod_cidrs.iter().copied();
-            let all = StandIns::new(pod_cidrs, settings.id, config.id);
-            Overlap::StandIns(all.map_err(|reason| ConfigRefused::StandIn {
-                peer: peer(),
-                reason,
-            })?)
-        }
+        (true, true) => Overlap::Allowed,
     };
+    let rewriting = rewriting(settings, name, &config, overlap, aliases);
     Ok(Peer {
+        rewriting: rewriting.map_err(|reason| ConfigRefused::StandIn {
+            peer: peer(),
+            reason,
+        })?,
         cluster: peer(),
-        cluster_id: config.id,
+        cluster_id: id,
         split: settings.split,
         cached: config.capabilities.cached,
         synced_canaries: config.capabilities.synced_canaries,
@@ -229,6 +242,50 @@ pub fn accept_config(
     })
 }
 
+/// Both clusters come to the same result on whether packets are translated, because only translated ones leave native routing.
+fn rewriting(
+    settings: &ClusterSettings,
+    name: &str,
+    config: &ClusterConfig,
+    overlap: Overlap,
+    ours: Option<&Aliases>,
+) -> Result<Option<Rewriting>, StandInError> {
+    let fixed = |reader, owner| StandIns::fixed(settings.pod_cidrs.iter().copied(), reader, owner);
+    let is_allowed = overlap == Overlap::Allowed;
+    let mut how = Rewriting {
+        real_id: config.id,
+        ..Rewriting::default()
+    };
+    let tunnel_addresses = settings.relayed_peers.contains(name);
+    if is_allowed && !tunnel_addresses && config.addressing().is_none() {
+        how.pods = fixed(settings.id, config.id)?;
+        return Ok(Some(how));
+    }
+    let facts = config.addressing().cloned().unwrap_or_default();
+    let theirs = facts.aliases.get(&settings.name).filter(|_| is_allowed);
+    how.pods = ours.map(|of| of.ranges.changed()).unwrap_or_default();
+    let reader = match theirs {
+        Some(chosen) => chosen.ranges.changed(),
+        // A peer that has just been upgraded uses the fixed range until it has chosen.
+        None if !how.pods.0.is_empty() => fixed(config.id, settings.id).unwrap_or_default(),
+        None => StandIns::default(),
+    };
+    let nodes = NodeMapping {
+        reader: StandIns(reader.0.into_iter().take(MAX_CIDRS_PER_CLUSTER).collect()),
+        tunnel_addresses,
+        renumbered: ours.is_some_and(|of| of.id != of.real_id),
+    };
+    if nodes.tunnel_addresses {
+        let ranges = facts.pod_cidrs.iter().chain(&facts.pod_networks);
+        how.pod_ranges = ranges.take(MAX_CIDRS_PER_CLUSTER).copied().collect();
+    }
+    let is_plain = how.pods.0.is_empty()
+        && nodes == NodeMapping::default()
+        && theirs.is_none_or(|of| of.id == of.real_id);
+    how.nodes = Some(nodes);
+    Ok((!is_plain).then_some(how))
+}
+
 fn refused_bundle(peer: &str, config: &ClusterConfig) -> Option<BundleError> {
     let trust = &config.extension.as_ref()?.spiffe;
     let roots = trust.roots.iter().map(|root| &root.key);
@@ -236,23 +293,21 @@ fn refused_bundle(peer: &str, config: &ClusterConfig) -> Option<BundleError> {
 }
 
 /// The peer's configuration as our agents read it: the data is in the cache, with canaries. Evacuation orders of the
-/// peer's operator about other clusters are left out unless `follows`. `has_stand_ins` says what addresses the copy has.
+/// peer's operator about other clusters are left out unless `follows`.
 ///
 /// # Errors
 /// The record cannot be read.
-pub fn copied_config(
-    peer: &str,
-    value: &[u8],
-    follows: bool,
-    has_stand_ins: bool,
-) -> Result<Bytes, ConfigRefused> {
+pub fn copied_config(accepted: &Peer, value: &[u8], follows: bool) -> Result<Bytes, ConfigRefused> {
+    let peer = accepted.cluster.as_str();
     let mut config = ClusterConfig::decode(value).map_err(|error| ConfigRefused::Malformed {
         peer: peer.to_owned(),
         reason: error.to_string(),
     })?;
     config.capabilities.synced_canaries = true;
     config.capabilities.cached = true;
-    config.set_stand_ins(has_stand_ins);
+    config.id = accepted.cluster_id;
+    config.set_stand_ins(accepted.overlap == Overlap::Allowed);
+    config.set_rewritten(accepted.rewriting.clone());
     if refused_bundle(peer, &config).is_some() {
         config.set_spiffe(SpiffeTrust::default());
     }
@@ -263,13 +318,10 @@ pub fn copied_config(
 }
 
 impl Peer {
-    /// The addresses that its pods have here where ours could have the same.
-    #[must_use]
-    pub fn stand_ins(&self) -> Option<StandIns> {
-        match self.overlap {
-            Overlap::StandIns(all) => Some(all),
-            Overlap::Refused | Overlap::OnlyHere | Overlap::OnlyThere => None,
-        }
+    /// Whether its nodes have tunnel addresses here.
+    pub(super) fn has_tunnel_addresses(&self) -> bool {
+        let nodes = self.rewriting.as_ref().and_then(|how| how.nodes.as_ref());
+        nodes.is_some_and(|nodes| nodes.tunnel_addresses)
     }
 
     /// Mistakes of the operators that keep a part of the peer's records from being known here.
@@ -286,7 +338,7 @@ impl Peer {
     fn overlap_warning(&self) -> Option<String> {
         let peer = &self.cluster;
         let said = match self.overlap {
-            Overlap::Refused | Overlap::StandIns(_) => return None,
+            Overlap::Refused | Overlap::Allowed => return None,
             Overlap::OnlyHere => {
                 format!(
                     "`allow_overlap` is set here for {peer}, but not in {peer} for this cluster"
@@ -306,10 +358,7 @@ impl Peer {
     /// The key of a record with the address by which this cluster knows the pod. The record's copy has that one.
     #[must_use]
     pub fn known_key(&self, key: &RecordKey) -> RecordKey {
-        match self.stand_ins() {
-            Some(all) => stand_in::key_of(all, key),
-            None => key.clone(),
-        }
+        Rewriter::of(self).map_or_else(|| key.clone(), |all| all.key(key))
     }
 
     /// The tree of the peer's store that we read.
@@ -394,7 +443,7 @@ mod tests {
 
     fn judge(name: &str, json: &str) -> Result<Peer, ConfigRefused> {
         let taken = BTreeMap::from([(7, "c7".to_owned()), (2, "c2".to_owned())]);
-        accept_config(&example(), name, Some(json.as_bytes()), &taken)
+        accept_config(&example(), name, Some(json.as_bytes()), &taken, None)
     }
 
     #[test]
@@ -444,7 +493,7 @@ mod tests {
                 "{json}: {text}"
             );
         }
-        let missing = accept_config(&example(), "c2", None, &BTreeMap::new())
+        let missing = accept_config(&example(), "c2", None, &BTreeMap::new(), None)
             .unwrap_err()
             .to_string();
         assert!(missing.contains("cilium/cluster-config/c2"), "{missing}");
@@ -487,15 +536,22 @@ mod tests {
             // One that allows it for another cluster only does not count.
             let named = if there { "c1" } else { "c3" };
             config.set_overlaps([named.to_owned()].into());
-            let found = accept_config(&settings, "c2", Some(&config.encode()), &BTreeMap::new());
+            let found = accept_config(
+                &settings,
+                "c2",
+                Some(&config.encode()),
+                &BTreeMap::new(),
+                None,
+            );
             let peer = found.unwrap();
-            assert_eq!(peer.stand_ins().is_some(), here && there);
+            assert_eq!(peer.rewriting.is_some(), here && there);
             let warning = peer.warning().unwrap_or_default();
             assert_eq!(warning.is_empty(), expected.is_empty(), "{warning}");
             assert!(warning.contains(expected), "{warning}");
         }
         let far = br#"{"id":64,"capabilities":{},"clustermesh.io":{"overlaps":["c1"]}}"#;
-        let refused = accept_config(&settings, "c2", Some(far), &BTreeMap::new()).unwrap_err();
+        let refused =
+            accept_config(&settings, "c2", Some(far), &BTreeMap::new(), None).unwrap_err();
         assert!(refused.to_string().contains("ids up to 63"), "{refused}");
     }
 
@@ -504,7 +560,11 @@ mod tests {
         let value = br#"{"id":2,"capabilities":{"maxConnectedClusters":255},
             "clustermesh.io":{"evacuatedSinceUnixMs":5,"evacuates":{"c3":7}}}"#;
         let [config, unheeded] = [true, false].map(|follows| {
-            let copy = copied_config("c2", value, follows, !follows).unwrap();
+            let mut peer = judge("c2", r#"{"id":2}"#).unwrap();
+            if !follows {
+                peer.overlap = Overlap::Allowed;
+            }
+            let copy = copied_config(&peer, value, follows).unwrap();
             ClusterConfig::decode(&copy).unwrap()
         });
         assert_eq!(config.evacuates().collect::<Vec<_>>(), [("c3", 7)]);

@@ -12,7 +12,7 @@ use clustermesh_api::records::Timestamp;
 use super::config::Peer;
 use super::owners::CidrOwners;
 use super::rules::{Refusal, Rules, Taken};
-use super::stand_in;
+use super::stand_in::Rewriter;
 use super::usage::{CopyQuota, Usage};
 use crate::keys;
 use crate::reader::Reader;
@@ -189,11 +189,9 @@ impl PeerCopyState {
         events: &[(Bytes, Option<Bytes>)],
     ) -> Ingested {
         let with_stand_ins: Vec<(Bytes, Option<Bytes>)>;
-        let events = match self.peer().stand_ins() {
+        let events = match Rewriter::of(self.peer()) {
             Some(all) => {
-                let known = |(key, value): &(Bytes, Option<Bytes>)| {
-                    stand_in::event(all, key, value.as_ref())
-                };
+                let known = |(key, value): &(Bytes, Option<Bytes>)| all.event(key, value.as_ref());
                 with_stand_ins = events.iter().map(known).collect();
                 &with_stand_ins[..]
             }
@@ -265,10 +263,10 @@ impl PeerCopyState {
         now_unix_ms: i64,
     ) -> Ingested {
         let with_stand_ins: Vec<(Bytes, Bytes)>;
-        let listing = match self.peer().stand_ins() {
+        let listing = match Rewriter::of(self.peer()) {
             Some(all) => {
                 let known = |(key, value): &(Bytes, Bytes)| {
-                    let (key, known) = stand_in::event(all, key, Some(value));
+                    let (key, known) = all.event(key, Some(value));
                     (key, known.unwrap_or_else(|| value.clone()))
                 };
                 with_stand_ins = listing.iter().map(known).collect();

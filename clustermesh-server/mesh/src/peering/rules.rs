@@ -11,6 +11,7 @@ use clustermesh_api::identity_split::{
 use clustermesh_api::keys::RecordKey;
 use clustermesh_api::record::Record;
 use clustermesh_api::records::{AddressType, ClusterService, EndpointSlice, IpIdentityPair, Node};
+use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_api::validate::{Claimant, ValidationError};
 use ipnetwork::IpNetwork;
 
@@ -297,6 +298,17 @@ impl Rules {
         node.ip_addresses.retain(|address| {
             address.address_type != AddressType::CiliumInternalIP || !is_link_local(address.ip)
         });
+        if self.peer.has_tunnel_addresses()
+            && let Some(end) = node.tunnel_endpoint(true)
+        {
+            // Networks from one template also have the same IPv6 addresses. The node is reached without them.
+            node.ip_addresses.retain(|address| {
+                address.ip == end
+                    || owners
+                        .conflict(&self.peer.cluster, address.ip.into())
+                        .is_none()
+            });
+        }
         let is_shortened = node.ip_addresses.len() != count;
         let role = |addresses: [Option<IpAddr>; 2], role| {
             addresses.into_iter().flatten().map(move |ip| (ip, role))
@@ -326,10 +338,14 @@ impl Rules {
             .chain(underlay)
             .collect();
         let single = addresses.iter().map(|(ip, _)| IpNetwork::from(*ip));
+        // Our nodes send handshakes there.
+        let device = node.extension.as_ref().and_then(|own| own.device_address);
+        let device = device.filter(|_| self.peer.has_tunnel_addresses());
         if let Some(range) = ranges
             .iter()
             .copied()
             .chain(single.clone())
+            .chain(device.map(IpNetwork::from))
             .find(|range| !usable(*range))
         {
             return Err(Refusal::UnusableRange { object, range });
@@ -385,7 +401,7 @@ impl Rules {
         addresses: &[(IpAddr, Role)],
     ) -> Result<(), Refusal> {
         let agreed = &self.peer.ranges;
-        let stand_ins = self.peer.stand_ins();
+        let stand_ins = self.peer.rewriting.as_ref().map(|how| &how.pods);
         // The record has mapped addresses already, and the operator names the real ones.
         let is_for_pods = |range: IpNetwork| {
             agreed.pod_cidrs.iter().any(|cidr| {
@@ -408,14 +424,24 @@ impl Rules {
         {
             return Err(refusal(range, "pod_cidrs"));
         }
+        let device = node.extension.as_ref().and_then(|own| own.device_address);
+        let real = |ip: IpAddr| match device {
+            Some(IpAddr::V4(real))
+                if self.peer.has_tunnel_addresses()
+                    && ip == tunnel_address(&self.peer.cluster, real) =>
+            {
+                real.into()
+            }
+            _ => ip,
+        };
         // Router, health and ingress addresses lie in the node's pod CIDRs.
         let is_agreed = |ip: IpAddr| {
-            agreed.node_cidrs.iter().any(|cidr| cidr.contains(ip))
+            agreed.node_cidrs.iter().any(|cidr| cidr.contains(real(ip)))
                 || node.pod_cidrs().any(|cidr| cidr.0.contains(ip))
         };
         match addresses.iter().find(|(ip, _)| !is_agreed(*ip)) {
             Some((ip, _)) if !agreed.node_cidrs.is_empty() => {
-                Err(refusal((*ip).into(), "node_cidrs"))
+                Err(refusal(real(*ip).into(), "node_cidrs"))
             }
             _ => Ok(()),
         }

@@ -1,121 +1,155 @@
-//! Records of a peer that has the same pod range, with stand-ins in place of its pods' addresses.
+//! Rewrites a peer's records to the addresses and the id that it has here.
 //!
-//! They are put in before anything else looks at a record. So checks, stored copies and agents know the stand-ins only. A
-//! record that has them already stays as it is.
+//! That comes before any check, so checks, stored copies and agents know only those. Rewriting a copy again changes nothing.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use clustermesh_api::address::{AddressOrPrefix, parse_address};
 use clustermesh_api::keys::RecordKey;
-use clustermesh_api::records::{AddressType, ClusterService, EndpointSlice, IpIdentityPair, Node};
-use clustermesh_api::stand_in::StandIns;
-use ipnetwork::IpNetwork;
+use clustermesh_api::records::{
+    AddressType, ClusterService, EndpointSlice, IpIdentityPair, Node, Rewriting,
+};
+use clustermesh_api::stand_in::tunnel_address;
 
+use super::config::Peer;
 use crate::keys;
 
-/// An event of the peer's store; `None` deletes.
-pub(super) fn event(all: StandIns, key: &Bytes, value: Option<&Bytes>) -> (Bytes, Option<Bytes>) {
-    // The caller refuses keys that cannot be read.
-    let Ok(parsed) = RecordKey::parse(key) else {
-        return (key.clone(), value.cloned());
-    };
-    let value = value.map(|value| changed(all, &parsed, value).unwrap_or_else(|| value.clone()));
-    (keys::bytes(&key_of(all, &parsed)), value)
+#[derive(Clone, Copy)]
+pub(super) struct Rewriter<'a> {
+    peer: &'a Peer,
+    how: &'a Rewriting,
 }
 
-/// The key under which the copy of a record is found.
-pub(super) fn key_of(all: StandIns, key: &RecordKey) -> RecordKey {
-    let mut key = key.clone();
-    if let RecordKey::Ip { address, .. } = &mut key {
-        *address = pod(all, *address);
+impl<'a> Rewriter<'a> {
+    /// `None` if the peer's records stay as they are.
+    pub(super) fn of(peer: &'a Peer) -> Option<Self> {
+        let how = peer.rewriting.as_ref()?;
+        Some(Self { peer, how })
     }
-    key
-}
 
-/// The record with stand-ins; `None` if it needs none or cannot be read.
-fn changed(all: StandIns, key: &RecordKey, value: &[u8]) -> Option<Bytes> {
-    match key {
-        RecordKey::Node { .. } => node(all, Node::decode(value).ok()?),
-        RecordKey::Ip { .. } => {
-            let mut pair = IpIdentityPair::decode(value).ok()?;
-            let instead = pod(all, pair.address_or_prefix()).address;
-            let before = std::mem::replace(&mut pair.ip, instead);
-            (before != instead).then(|| pair.encode())
+    /// An event of the peer's store; `None` deletes.
+    pub(super) fn event(self, key: &Bytes, value: Option<&Bytes>) -> (Bytes, Option<Bytes>) {
+        // The caller refuses keys and values that cannot be read.
+        let Ok(parsed) = RecordKey::parse(key) else {
+            return (key.clone(), value.cloned());
+        };
+        let value = value.map(|value| self.value(&parsed, value).unwrap_or_else(|| value.clone()));
+        (keys::bytes(&self.key(&parsed)), value)
+    }
+
+    /// The key under which the copy of a record is found.
+    pub(super) fn key(self, key: &RecordKey) -> RecordKey {
+        let mut key = key.clone();
+        match &mut key {
+            RecordKey::Ip { address, .. } => address.address = self.pod(*address),
+            RecordKey::Identity { id, .. } => *id = self.identity(*id),
+            _ => {}
         }
-        RecordKey::Service { .. } => service(all, ClusterService::decode(value).ok()?),
-        RecordKey::EndpointSlice { .. } => slice(all, EndpointSlice::decode(value).ok()?),
-        _ => None,
+        key
     }
-}
 
-fn pod(all: StandIns, address: AddressOrPrefix) -> AddressOrPrefix {
-    AddressOrPrefix {
-        address: all.network(address.network()).ip(),
-        ..address
+    fn value(self, key: &RecordKey, value: &[u8]) -> Option<Bytes> {
+        Some(match key {
+            RecordKey::Node { .. } => self.node(Node::decode(value).ok()?).encode(),
+            RecordKey::Ip { .. } => {
+                let mut pair = IpIdentityPair::decode(value).ok()?;
+                pair.ip = self.pod(pair.address_or_prefix());
+                pair.host_ip = pair.host_ip.map(|host| self.host(host));
+                pair.id = self.identity(pair.id);
+                pair.encode()
+            }
+            RecordKey::Service { .. } => {
+                let mut service = ClusterService::decode(value).ok()?;
+                service.cluster_id = self.id(service.cluster_id);
+                service.backends = self.by_backend(service.backends);
+                service.hostnames = self.by_backend(service.hostnames);
+                service.zones = self.by_backend(service.zones);
+                service.encode()
+            }
+            RecordKey::EndpointSlice { .. } => {
+                let mut slice = EndpointSlice::decode(value).ok()?;
+                slice.cluster_id = self.id(slice.cluster_id);
+                for address in slice.endpoints.iter_mut().flat_map(|of| &mut of.addresses) {
+                    *address = self.backend(std::mem::take(address));
+                }
+                slice.encode()
+            }
+            _ => return None,
+        })
     }
-}
 
-/// The machine's own addresses stay: packets between nodes are sent to them.
-fn node(all: StandIns, mut node: Node) -> Option<Bytes> {
-    let cidrs = node.ipv4_alloc_cidr.iter_mut();
-    let mut is_changed = false;
-    for cidr in cidrs.chain(&mut node.ipv4_secondary_alloc_cidrs) {
-        let instead: IpNetwork = all.network(cidr.0);
-        is_changed |= instead != cidr.0;
-        cidr.0 = instead;
+    fn node(self, mut node: Node) -> Node {
+        let (pods, mut is_mapped) = (&self.how.pods, self.how.nodes.is_some());
+        let mut extension = node.extension.take().unwrap_or_default();
+        node.cluster_id = self.id(node.cluster_id);
+        for cidr in node
+            .ipv4_alloc_cidr
+            .iter_mut()
+            .chain(&mut node.ipv4_secondary_alloc_cidrs)
+        {
+            cidr.0 = pods.network(cidr.0);
+            is_mapped |= pods.real(cidr.0) != cidr.0;
+        }
+        for address in &mut node.ip_addresses {
+            let real = address.ip;
+            if address.address_type == AddressType::CiliumInternalIP {
+                address.ip = pods.address(real);
+            } else if address.address_type == AddressType::InternalIP && self.host(real) != real {
+                address.ip = self.host(real);
+                extension.device_address.get_or_insert(real);
+            }
+        }
+        for address in [&mut node.ipv4_health_ip, &mut node.ipv4_ingress_ip] {
+            *address = address.map(|address| pods.address(address));
+        }
+        extension.stand_in = is_mapped;
+        extension.mapping = self.how.nodes.clone().map(Box::new);
+        node.extension = Some(extension);
+        node
     }
-    if !is_changed {
-        return None;
-    }
-    for address in &mut node.ip_addresses {
-        if address.address_type == AddressType::CiliumInternalIP {
-            address.ip = all.address(address.ip);
+
+    fn id(self, id: u32) -> u32 {
+        if id == self.how.real_id {
+            self.peer.cluster_id
+        } else {
+            id
         }
     }
-    for address in [&mut node.ipv4_health_ip, &mut node.ipv4_ingress_ip] {
-        *address = address.map(|address| all.address(address));
-    }
-    let mut extension = node.extension.take().unwrap_or_default();
-    extension.stand_in = true;
-    node.extension = Some(extension);
-    Some(node.encode())
-}
 
-fn service(all: StandIns, mut service: ClusterService) -> Option<Bytes> {
-    if !service
-        .backends
-        .keys()
-        .any(|text| backend(all, text).is_some())
-    {
-        return None;
+    fn identity(self, identity: u32) -> u32 {
+        let split = self.peer.split;
+        (self.id(split.cluster_of(identity)) << split.local_bits()) | (identity & split.max_local())
     }
-    service.backends = by_backend(all, service.backends);
-    service.hostnames = by_backend(all, service.hostnames);
-    service.zones = by_backend(all, service.zones);
-    Some(service.encode())
-}
 
-fn slice(all: StandIns, mut slice: EndpointSlice) -> Option<Bytes> {
-    let mut is_changed = false;
-    for address in slice.endpoints.iter_mut().flat_map(|e| &mut e.addresses) {
-        if let Some(instead) = backend(all, address) {
-            *address = instead;
-            is_changed = true;
+    fn pod(self, address: AddressOrPrefix) -> IpAddr {
+        self.how.pods.network(address.network()).ip()
+    }
+
+    fn host(self, address: IpAddr) -> IpAddr {
+        match address {
+            IpAddr::V4(v4) if self.peer.has_tunnel_addresses() => {
+                tunnel_address(&self.peer.cluster, v4).into()
+            }
+            _ => address,
         }
     }
-    is_changed.then(|| slice.encode())
-}
 
-/// The stand-in of a backend, if it has one.
-fn backend(all: StandIns, text: &str) -> Option<String> {
-    let address = parse_address(text).ok()?;
-    let instead = all.address(address);
-    (instead != address).then(|| instead.to_string())
-}
+    fn backend(self, text: String) -> String {
+        let Ok(address @ IpAddr::V4(_)) = parse_address(&text) else {
+            return text;
+        };
+        let real = self.how.pods.real(address.into()).ip();
+        let mapped = self.how.pods.address(real);
+        let is_pod = mapped != real || self.how.pod_ranges.iter().any(|range| range.contains(real));
+        let known = if is_pod { mapped } else { self.host(address) };
+        known.to_string()
+    }
 
-fn by_backend<T>(all: StandIns, map: BTreeMap<String, T>) -> BTreeMap<String, T> {
-    map.into_iter()
-        .map(|(text, value)| (backend(all, &text).unwrap_or(text), value))
-        .collect()
+    fn by_backend<T>(self, map: BTreeMap<String, T>) -> BTreeMap<String, T> {
+        map.into_iter()
+            .map(|(text, value)| (self.backend(text), value))
+            .collect()
+    }
 }

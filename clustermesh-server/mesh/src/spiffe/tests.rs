@@ -152,9 +152,16 @@ fn refusal(roots: &[Vec<u8>], key: JwtKey) -> Option<BundleError> {
     };
     config.set_spiffe(trust.clone());
     let value = config.encode();
-    let peer = accept_config(&Lab::new().settings, "c2", Some(&value), &BTreeMap::new()).unwrap();
+    let peer = accept_config(
+        &Lab::new().settings,
+        "c2",
+        Some(&value),
+        &BTreeMap::new(),
+        None,
+    )
+    .unwrap();
     assert_eq!(peer.warning().is_some(), peer.refused_bundle.is_some());
-    let copy = ClusterConfig::decode(&copied_config("c2", &value, false, false).unwrap()).unwrap();
+    let copy = ClusterConfig::decode(&copied_config(&peer, &value, false).unwrap()).unwrap();
     assert_eq!(
         copy.spiffe(),
         peer.refused_bundle.is_none().then_some(&trust)

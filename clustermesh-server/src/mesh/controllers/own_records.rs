@@ -13,6 +13,7 @@ use clustermesh_api::records::{
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::allocate::{Plan, heartbeat_at};
 use clustermesh_mesh::evacuation;
+use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::{Draft, Reader};
 use clustermesh_process::Drain;
@@ -65,6 +66,7 @@ pub async fn write(
             before.extension.unwrap_or_default().new_defaults
         });
         config.set_new_defaults(NewDefaults::resolve(stored, &defaults));
+        config.set_addressing(aliases::published(draft, &settings));
         if let Some((held, jwt_issuer)) = &spiffe {
             let mut trust = rotation::advanced(draft, &settings.name, held, now);
             trust.jwt_issuer.clone_from(jwt_issuer);

@@ -11,7 +11,7 @@ use clustermesh_api::records::EndpointSlicesExportMode;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, WatchStream};
 use clustermesh_mesh::peering::{
-    ConfigRefused, Ingested, Peer, PeerChange, PeerCopyState, accept_config, copied_config,
+    ConfigRefused, Ingested, PeerChange, PeerCopyState, copied_config,
 };
 use clustermesh_mesh::prefix_end;
 use futures_util::FutureExt;
@@ -19,6 +19,8 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::{info, warn};
 
+use super::Shared;
+use super::accept::{accept, retire_copy};
 use super::batch::{Batch, WATCH_CANARIES, WATCH_CONFIG, WATCH_HEARTBEAT, WATCH_RECORDS};
 use super::error::LinkError;
 use super::history;
@@ -28,7 +30,6 @@ use super::status::config_key;
 use super::switch;
 use super::timing::{Listings, Timing};
 use super::writer::Writer;
-use super::{Shared, drain_copy};
 use crate::mesh::reader::StateReader;
 use crate::metrics::{ClusterLabels, ClusterReasonLabels};
 
@@ -95,7 +96,7 @@ impl<'a> CopySession<'a> {
             ));
         }
         let config = response.kvs.into_iter().next().map(|kv| kv.value);
-        let peer = accept(shared, name, config.as_deref())?;
+        let peer = accept(shared, name, config.as_deref()).await?;
         let config = config.unwrap_or_default();
         let warning = peer.warning().unwrap_or_default();
         let mut is_new = false;
@@ -108,7 +109,7 @@ impl<'a> CopySession<'a> {
         if is_new && !warning.is_empty() {
             warn!(peer = name, "{warning}");
         }
-        drain_if_renumbered(shared, &peer).await?;
+        let is_rewritten = retire_copy(shared, &peer).await?;
         let mut writer = Writer::new(shared, name).await?;
         if writer.store_id() == store_id
             && (header.revision < writer.revision()
@@ -121,6 +122,9 @@ impl<'a> CopySession<'a> {
                 copied = writer.revision(),
                 "the peer's store was rolled back, or has compacted the history that was copied; copying all its records again"
             );
+            writer.begin(store_id, header.revision);
+        }
+        if is_rewritten {
             writer.begin(store_id, header.revision);
         }
         if shared.store.leading_term() != Some(term) {
@@ -184,10 +188,9 @@ impl<'a> CopySession<'a> {
         Ok(PeerChange {
             key: config_key(self.name).into(),
             value: Some(copied_config(
-                self.name,
+                self.copy.peer(),
                 &switch::in_mode(&self.config, self.earlier_mode.as_ref()),
                 !self.shared.terms().unheeded.contains(self.name),
-                self.copy.peer().stand_ins().is_some(),
             )?),
         })
     }
@@ -441,7 +444,7 @@ impl<'a> CopySession<'a> {
         }
         if let Some(config) = batch.config.filter(|config| *config != self.config) {
             // A change that concerns only our agents needs no new connection.
-            if accept(self.shared, self.name, Some(&config))? != *self.copy.peer() {
+            if accept(self.shared, self.name, Some(&config)).await? != *self.copy.peer() {
                 return Err(LinkError::Reconfigured);
             }
             self.config = config;
@@ -545,43 +548,4 @@ impl<'a> CopySession<'a> {
             }
         }
     }
-}
-
-/// Judges the configuration and reserves the peer's id.
-fn accept(shared: &Shared, name: &str, config: Option<&[u8]>) -> Result<Peer, LinkError> {
-    let mut ids = shared.ids.lock();
-    let peer = accept_config(&shared.terms().settings, name, config, &ids)?;
-    ids.retain(|id, holder| holder != name || *id == peer.cluster_id);
-    ids.insert(peer.cluster_id, name.to_owned());
-    Ok(peer)
-}
-
-/// A peer under another number is another peer: nothing of the old copy is valid. Nor is it if its pods have other addresses
-/// here, since `allow_overlap` was changed.
-async fn drain_if_renumbered(shared: &Shared, peer: &Peer) -> Result<(), LinkError> {
-    use clustermesh_api::records::ClusterConfig;
-    use clustermesh_mesh::Reader;
-    let stored = shared
-        .store
-        .read(|state| StateReader(state).get(&config_key(&peer.cluster)))
-        .and_then(|kv| ClusterConfig::decode(&kv.value).ok());
-    let has_stand_ins = peer.stand_ins().is_some();
-    let is_outdated = |stored: &ClusterConfig| {
-        stored.id != peer.cluster_id || stored.has_stand_ins() != has_stand_ins
-    };
-    if let Some(stored) = stored.filter(is_outdated) {
-        warn!(
-            peer = peer.cluster,
-            from = stored.id,
-            to = peer.cluster_id,
-            has_stand_ins,
-            "the peer's cluster id or `allow_overlap` changed, its copy begins anew"
-        );
-        drain_copy(shared, &peer.cluster).await?;
-        shared
-            .ids
-            .lock()
-            .insert(peer.cluster_id, peer.cluster.clone());
-    }
-    Ok(())
 }

@@ -96,7 +96,7 @@ fn one_node_passes_no_check_of_the_network_between_nodes() {
 #[test]
 fn only_the_ipv4_pods_of_an_overlapping_peer_are_asked_at_mapped_addresses() {
     let mut clusters = [cluster(1, 2, BOTH), cluster(2, 2, BOTH)];
-    clusters[0].stand_ins = StandIns::new(["10.1.0.0/16".parse().unwrap()], 1, 2).ok();
+    clusters[0].stand_ins = StandIns::fixed(["10.1.0.0/16".parse().unwrap()], 1, 2).ok();
     let asked = plan(&clusters, "test").into_iter().filter_map(|planned| {
         match planned.task.unwrap().probe {
             Probe::Fill { to } if planned.from == "c1/n1" => Some(to.ip().to_string()),

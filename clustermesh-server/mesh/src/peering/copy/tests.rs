@@ -1,6 +1,6 @@
 use clustermesh_api::IdentitySplit;
-use clustermesh_api::records::ClusterService;
-use clustermesh_api::stand_in::StandIns;
+use clustermesh_api::records::{ClusterService, Rewriting};
+use clustermesh_api::stand_in::{NodeMapping, StandIns, tunnel_address};
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -21,6 +21,7 @@ fn peer(cluster: &str, cluster_id: u32) -> Peer {
         services: true,
         endpoint_slices: true,
         overlap: Overlap::Refused,
+        rewriting: None,
         refused_bundle: None,
         ranges: Default::default(),
     }
@@ -452,9 +453,13 @@ fn a_peers_pod_network_is_checked_like_a_pod_cidr() {
 
 #[test]
 fn pods_of_a_peer_with_the_same_range_are_known_by_stand_ins() {
-    let all = StandIns::new(example().pod_cidrs, 1, 2).unwrap();
+    let all = StandIns::fixed(example().pod_cidrs, 1, 2).unwrap();
     let peer = Peer {
-        overlap: Overlap::StandIns(all),
+        rewriting: Some(Rewriting {
+            real_id: 2,
+            pods: all,
+            ..Rewriting::default()
+        }),
         ..peer("c2", 2)
     };
     let mut state = PeerCopyState::new(peer);
@@ -489,6 +494,50 @@ fn pods_of_a_peer_with_the_same_range_are_known_by_stand_ins() {
     }
     let outcome = state.ingest(&mut owners, &[gone("cilium/state/ip/v1/default/10.1.0.4")]);
     assert_eq!(keys_of(&outcome.changes), [(address, false)]);
+}
+
+#[test]
+fn a_twin_is_copied_with_another_id_and_with_tunnel_addresses() {
+    let mut twin = peer("c2", 255);
+    twin.ranges.node_cidrs = vec!["192.0.2.0/24".parse().unwrap()];
+    twin.rewriting = Some(Rewriting {
+        real_id: 2,
+        pods: serde_json::from_value(json!({"10.0.0.0/12": "198.16.0.0/12"})).unwrap(),
+        pod_ranges: vec!["10.0.0.0/12".parse().unwrap()],
+        nodes: Some(NodeMapping {
+            tunnel_addresses: true,
+            ..NodeMapping::default()
+        }),
+    });
+    let mut state = PeerCopyState::new(twin.clone());
+    let mut owners = CidrOwners::new(&example());
+    owners.set_own_node("own", &[[192, 0, 2, 21].into()]);
+    let end = tunnel_address("c2", [192, 0, 2, 21].into()).to_string();
+    let identity = ((255 << 16) | (ID & 0xffff)).to_string();
+    for (event, expected) in [
+        (
+            node("n1", "192.0.2.21", "10.1.0.0/24"),
+            [end.as_str(), r#""deviceAddress":"192.0.2.21""#],
+        ),
+        (
+            ip("10.1.0.4", ID, "192.0.2.21"),
+            [end.as_str(), identity.as_str()],
+        ),
+        (service("c2", "10.1.0.4"), ["198.17.0.4", ":255"]),
+        (service("c2", "192.0.2.21"), [end.as_str(), ":255"]),
+    ] {
+        let outcome = state.ingest(&mut owners, std::slice::from_ref(&event));
+        assert_eq!(outcome.refused, []);
+        let copy = outcome.changes[0].value.clone().unwrap();
+        let text = String::from_utf8_lossy(&copy);
+        assert!(expected.iter().all(|part| text.contains(part)), "{text}");
+        let (_, again) = Rewriter::of(&twin).unwrap().event(&event.0, Some(&copy));
+        assert_eq!(again, Some(copy));
+    }
+    state.ingest(&mut owners, &[node("n2", "198.51.100.1", "10.1.1.0/24")]);
+    assert_eq!(reasons(&state), ["not-agreed"]);
+    state.ingest(&mut owners, &[node("n2", "127.0.0.1", "10.1.1.0/24")]);
+    assert_eq!(reasons(&state), ["unusable-range"]);
 }
 
 #[test]

@@ -237,7 +237,7 @@ fn pods_with_stand_ins_are_reached_by_the_tunnel_also_with_direct_routing() {
 fn kernel_programs_and_servers_use_the_same_stand_ins() {
     for id in [1, 2, 63] {
         let range: ipnetwork::IpNetwork = "10.1.0.0/16".parse().unwrap();
-        let all = StandIns::new([range], 1, u32::from(id)).unwrap();
+        let all = StandIns::fixed([range], 1, u32::from(id)).unwrap();
         let half = stand_in_half(id).to_be_bytes();
         let expected = [half[2], half[3], 5, 7];
         assert_eq!(all.address(parse("10.1.5.7")), IpAddr::from(expected));

@@ -1,0 +1,86 @@
+//! Accepts a peer's configuration, and compares it with the one under which the stored copy was made.
+
+use std::convert::Infallible;
+
+use clustermesh_api::records::ClusterConfig;
+use clustermesh_api::stand_in::Aliases;
+use clustermesh_mesh::allocate::Plan;
+use clustermesh_mesh::peering::{Overlap, Peer, accept_config, aliases};
+use clustermesh_mesh::{Draft, Reader};
+use tonic::Status;
+use tracing::warn;
+
+use super::error::LinkError;
+use super::status::config_key;
+use super::{Shared, drain_copy};
+use crate::mesh::reader::StateReader;
+
+/// Judges the configuration and reserves the peer's id.
+pub(super) async fn accept(
+    shared: &Shared,
+    name: &str,
+    config: Option<&[u8]>,
+) -> Result<Peer, LinkError> {
+    let chosen = choose(shared, name, config).await?;
+    let mut ids = shared.ids.lock();
+    let peer = accept_config(
+        &shared.terms().settings,
+        name,
+        config,
+        &ids,
+        chosen.as_ref(),
+    )?;
+    ids.retain(|id, holder| holder != name || *id == peer.cluster_id);
+    ids.insert(peer.cluster_id, name.to_owned());
+    Ok(peer)
+}
+
+async fn choose(
+    shared: &Shared,
+    name: &str,
+    config: Option<&[u8]>,
+) -> Result<Option<Aliases>, LinkError> {
+    let terms = shared.terms();
+    let config = config.filter(|_| terms.settings.overlapping_peers.contains(name));
+    let Some(theirs) = config.and_then(|value| ClusterConfig::decode(value).ok()) else {
+        return Ok(None);
+    };
+    let (name, ids) = (name.to_owned(), shared.ids.lock().clone());
+    let done = shared.planner.commit(move |reader: &dyn Reader, _| {
+        let mut draft = Draft::new(reader);
+        let result = aliases::choose(&mut draft, &terms.settings, &name, &theirs, &ids);
+        Ok::<_, Infallible>(Plan {
+            txn: draft.into_txn(),
+            result,
+        })
+    });
+    Ok(done.await.map_err(Status::from)?.result?)
+}
+
+/// Deletes the copy of a peer that has another id now, or another `allow_overlap`.
+/// Returns true if the copy stays, but its records must be rewritten in another way.
+pub(super) async fn retire_copy(shared: &Shared, peer: &Peer) -> Result<bool, LinkError> {
+    let stored = shared
+        .store
+        .read(|state| StateReader(state).get(&config_key(&peer.cluster)));
+    let Some(stored) = stored.and_then(|kv| ClusterConfig::decode(&kv.value).ok()) else {
+        return Ok(false);
+    };
+    let has_stand_ins = peer.overlap == Overlap::Allowed;
+    if stored.id == peer.cluster_id && stored.has_stand_ins() == has_stand_ins {
+        return Ok(stored.rewritten() != peer.rewriting.as_ref());
+    }
+    warn!(
+        peer = peer.cluster,
+        from = stored.id,
+        to = peer.cluster_id,
+        has_stand_ins,
+        "the peer's cluster id or `allow_overlap` changed, its copy begins anew"
+    );
+    drain_copy(shared, &peer.cluster).await?;
+    shared
+        .ids
+        .lock()
+        .insert(peer.cluster_id, peer.cluster.clone());
+    Ok(false)
+}
