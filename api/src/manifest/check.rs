@@ -227,14 +227,23 @@ struct HeadMetadata {
     namespace: String,
 }
 
+fn object_name(kind: &str, scope: Scope, namespace: &str, name: &str) -> String {
+    if scope == Scope::Cluster && namespace == DEFAULT_NAMESPACE {
+        return format!("{kind} {name}");
+    }
+    format!("{kind} {namespace}/{name}")
+}
+
 pub(super) fn read(json: &[u8]) -> Result<Manifest, ManifestError> {
     let head: Head = serde_json::from_slice(json).map_err(ManifestError::NotAManifest)?;
-    let object = format!(
-        "{} {}/{}",
-        head.kind, head.metadata.namespace, head.metadata.name
-    );
     let found = ManifestKind::find(&head.kind);
     let kind = found.map_or(&ApiKind::BASE, |(_, kind)| kind);
+    let object = object_name(
+        &head.kind,
+        kind.scope,
+        &head.metadata.namespace,
+        &head.metadata.name,
+    );
     if !kind.has_version(&head.api_version) {
         return Err(ManifestError::ApiVersion {
             object,
@@ -299,11 +308,11 @@ pub(super) fn faults(manifest: &Manifest) -> Vec<ManifestError> {
     }
     let mut fields = BTreeSet::new();
     found.retain(|(field, _)| fields.insert(field.clone()));
-    let object = format!(
-        "{} {}/{}",
+    let object = object_name(
         manifest.kind(),
-        metadata.namespace,
-        metadata.name
+        manifest.api_kind().scope,
+        &metadata.namespace,
+        &metadata.name,
     );
     let errors = found
         .into_iter()

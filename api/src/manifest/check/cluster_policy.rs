@@ -265,7 +265,7 @@ mod tests {
             ),
         ] {
             let refusal = read(&spec).unwrap_err();
-            let expected = format!("ClusterNetworkPolicy default/guard: {field}");
+            let expected = format!("ClusterNetworkPolicy guard: {field}");
             assert!(refusal.starts_with(&expected), "{refusal}");
         }
     }
