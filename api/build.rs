@@ -61,11 +61,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .btree_map(".")
         .boxed(".tetragon.Process.cap")
         .boxed(".tetragon.Process.ns")
+        .boxed(".tetragon.Process.binary_properties")
         .boxed(".tetragon.Process.process_credentials")
         .extern_path(".tetragon.EncodedEvent", "crate::runtime::EncodedEvent")
         .out_dir(&messages)
         .compile_fds(descriptors.clone())?;
-    let of_events = protox::compile([RUNTIME_PROTOS[0]], ["proto"])?;
+    let of_events = protox::compile([RUNTIME_PROTOS[1]], ["proto"])?;
     fs::write(out.join("tetragon.bin"), of_events.encode_to_vec())?;
 
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {

@@ -2,6 +2,7 @@
 
 mod argument;
 mod clients;
+mod details;
 mod encoded;
 mod events;
 mod fields;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::generated::process_events::*;
 use crate::manifest::TracingPolicyManifest;
 pub use clients::PACKETS_MAX;
+pub use details::{ContainerDetails, DETAILS_ANNOTATION, PodDetails, command_digest};
 pub use encoded::EncodedEvent;
 pub use events::{Match, Parts};
 pub use fields::{FieldFilters, UnknownField};
@@ -77,4 +79,6 @@ pub struct Report {
     pub policies: BTreeMap<String, String>,
     /// Counters by the names of their outcomes. Each starts at zero with the eBPF maps or with the process.
     pub counters: BTreeMap<String, u64>,
+    /// Counts of matches since the process started, by policy, the pod's namespace, and action.
+    pub matches: Vec<([String; 3], u64)>,
 }

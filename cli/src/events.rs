@@ -199,6 +199,9 @@ fn line(response: &GetEventsResponse, several: bool) -> String {
     let (what, mut detail) = match (&response.event, matched) {
         (_, Some(of)) => {
             let what = match of.action {
+                KprobeAction::Sigkill if of.is_monitored => "would-kill",
+                KprobeAction::Signal if of.is_monitored => "would-signal",
+                KprobeAction::Override if of.is_monitored => "would-deny",
                 KprobeAction::Sigkill => "killed",
                 KprobeAction::Signal => "signalled",
                 KprobeAction::Override => "denied",

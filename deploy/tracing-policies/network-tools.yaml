@@ -19,3 +19,11 @@ spec:
               operator: Postfix
               values: [/nc, /nc.openbsd, /nc.traditional, /ncat, /nmap, /socat, /tcpdump]
           matchActions: [{action: Sigkill}, {action: Post, rateLimit: 1m}]
+    # BusyBox is one binary for many commands, so only the called name tells them apart.
+    - call: sys_execve
+      syscall: true
+      message: A network tool was called
+      args: [{index: 0, type: string}]
+      selectors:
+        - matchArgs: [{index: 0, operator: Postfix, values: [/nc]}]
+          matchActions: [{action: Sigkill}, {action: Post, rateLimit: 1m}]

@@ -159,6 +159,14 @@ impl TracingPolicyManifest {
             && selector.is_none_or(|selector| selector.matches(label))
     }
 
+    /// Returns its `containerSelector`, unless that selects all containers. The keys are `name` and `repo`.
+    #[must_use]
+    pub fn container_selector(&self) -> Option<LabelSelector> {
+        let selector =
+            LabelSelector::deserialize(self.spec.other.get("containerSelector")?).ok()?;
+        (selector != LabelSelector::default()).then_some(selector)
+    }
+
     /// Returns whether it is in monitor mode, where signals and denials are only reported.
     #[must_use]
     pub fn is_monitored(&self) -> bool {

@@ -25,12 +25,14 @@ pub struct Parts<'a> {
 pub struct Match<'a> {
     /// The policy's name.
     pub policy: &'a str,
-    /// The function or tracepoint, as the policy names it.
+    /// The function or tracepoint.
     pub hook: &'a str,
     /// The hook's arguments.
     pub args: &'a [KprobeArgument],
-    /// The action that the kernel took.
+    /// The action of the selector.
     pub action: KprobeAction,
+    /// Monitor mode has suppressed that action.
+    pub is_monitored: bool,
 }
 
 /// Evaluates `$body` for each event that has a process. The messages share names of fields, but no type.
@@ -96,6 +98,7 @@ impl GetEventsResponse {
                     hook: &$of.$hook,
                     args: &$of.args,
                     action: $of.action(),
+                    is_monitored: $of.monitored,
                 })
             };
         }

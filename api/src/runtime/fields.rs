@@ -6,7 +6,7 @@ use prost_reflect::{
     DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage as _, SerializeOptions, Value,
 };
 
-use crate::tetragon::{DESCRIPTOR_SET, FieldFilter, FieldFilterAction, GetEventsResponse};
+use crate::tetragon::{DESCRIPTOR_SET, FieldFilter, FieldFilterAction, Filter, GetEventsResponse};
 
 #[expect(
     clippy::expect_used,
@@ -36,6 +36,26 @@ impl GetEventsResponse {
         let mut message = DynamicMessage::new(RESPONSE.clone());
         message.transcode_from(self)?;
         Ok(message)
+    }
+}
+
+impl Filter {
+    /// Reads JSON objects, one on each line, as Tetragon's `export-allowlist` has them.
+    ///
+    /// # Errors
+    /// One is malformed, or has an unknown field.
+    pub fn from_lines(text: &str) -> serde_json::Result<Vec<Self>> {
+        use serde::de::Error as _;
+        let kind = RESPONSE
+            .parent_pool()
+            .get_message_by_name("tetragon.Filter");
+        let kind = kind.ok_or_else(|| serde_json::Error::custom("filters have no descriptor"))?;
+        let mut filters = Vec::new();
+        for object in serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>() {
+            let message = DynamicMessage::deserialize(kind.clone(), object?)?;
+            filters.push(message.transcode_to().map_err(serde_json::Error::custom)?);
+        }
+        Ok(filters)
     }
 }
 

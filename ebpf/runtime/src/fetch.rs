@@ -60,13 +60,15 @@ pub enum Form {
     Text,
     /// A string that is a path from the working directory.
     RelativePath,
-    /// Bytes of a system call. The operand is the offset of the register that counts them.
+    /// Bytes of the caller. The first operand is the offset of the register that counts them. For a function it is the
+    /// offset of an argument, and the second operand is the size of that.
     Buffer,
     /// The path of the binary, with ancestors as for [`Form::Pid`].
     Binary,
     /// A `struct dentry`, as its path within its file system.
     Dentry,
-    /// The bytes of an array of `struct iovec`, with the operand of [`Form::Buffer`].
+    /// The bytes of an array of `struct iovec`, with the operand of [`Form::Buffer`]. For an `iov_iter`, the operands are
+    /// the offsets of its count of bytes, its pointer and its count of segments.
     Vector,
     /// A part of an `sk_buff`'s headers. The operands are the part, and the offsets of `head` and `network_header`.
     Packet,

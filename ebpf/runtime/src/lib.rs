@@ -19,11 +19,13 @@ pub const LAYOUT_VERSION: u32 = 3;
 
 /// Limit of traced pods.
 pub const PODS_MAX: u32 = 4_096;
+/// Limit of containers with a plan of their own, and of those outside their pod's cgroup.
+pub const CONTAINERS_MAX: u32 = 4 * PODS_MAX;
 /// Limit of tables. Replaced ones stay for a moment.
 pub const TABLES_MAX: u32 = 4 * PODS_MAX;
 /// Limit of values in all tables.
 pub const PATHS_MAX: u32 = 262_144;
-/// Limit of processes in pods. Each takes 4 KiB while it lives.
+/// Limit of processes in pods. Each takes 8 to 12 KiB while it lives.
 pub const PROCESSES_MAX: u32 = 65_536;
 /// Size of the ring buffer. A usual record has 700 bytes.
 pub const RING_BYTES: u32 = 4 << 20;
@@ -54,11 +56,31 @@ pub struct Name {
     pub text: [u8; NAME_BYTES_MAX + 1],
 }
 
+/// The file of a process's last exec.
+#[repr(C)]
+pub struct Image {
+    /// The [`Facts::start_ns`] that it belongs to.
+    pub start_ns: u64,
+    /// Its number.
+    pub inode: u64,
+    /// 0 for a deleted file or a memfd.
+    pub links: u32,
+    /// Not 0: the file is setuid or setgid, or has capabilities.
+    pub is_privileged: u32,
+    /// The path under which it was called, after the working directory.
+    pub called: Name,
+}
+
+/// Size of a value in `LINEAGES`. It begins with an [`Image`].
+pub const LINEAGE_BYTES: usize = 3_944;
+
 /// The start of a record. Its values follow. Then come process and parent, each as [`Facts`], a cgroup, a [`Name`] and
 /// arguments.
 ///
-/// A record of [`EXEC`] or [`HOOK`] ends with the state of its thread: [`PRIVILEGES`] numbers of 64 bits, the eight IDs of
+/// A record of [`EXEC`] or [`HOOK`] goes on with the state of its thread: [`PRIVILEGES`] numbers of 64 bits, the eight IDs of
 /// `struct cred`, login UID, thread ID, and the working directory as a [`Name`].
+///
+/// Last come, for process and parent, the PID in its namespace, the login UID and an [`Image`]. Older builds lack those.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {
@@ -84,6 +106,8 @@ pub const EXIT: u32 = 2;
 pub const HOOK: u32 = 4;
 /// A TCP socket is about to send its SYN. This record has no [`Header`]: see [`Connect`].
 pub const CONNECT: u32 = 5;
+/// A pod with a `containerSelector` has a new cgroup. The record is this number and the pod, each in 64 bits.
+pub const NEW_CONTAINER: u64 = 6;
 
 /// The start of a record of [`CONNECT`]. Up to [`CLIENT_BYTES_MAX`] bytes of the binary's path follow.
 #[repr(C)]
@@ -122,7 +146,7 @@ pub struct Facts {
     pub execs: u64,
     /// In the initial PID namespace.
     pub pid: u32,
-    /// In the initial user namespace.
+    /// The effective one, in the initial user namespace.
     pub uid: u32,
     /// See the constants.
     pub flags: u32,
@@ -143,12 +167,14 @@ pub const NO_ARGUMENTS: u32 = 2;
 pub const CUT_ARGUMENTS: u32 = 4;
 /// The beginning of a path is unknown, because it is too long or too deep.
 pub const CUT_PATH: u32 = 8;
+/// The container runtime has executed it.
+pub const ENTERED: u32 = 16;
 
 const _: () = assert!(size_of::<Header>() == 72 && size_of::<Facts>() == 56);
 
 /// Index in `COUNTERS`: records that did not fit into the ring buffer, or into their pod's share of it.
 pub const LOST: u32 = 0;
-/// Index in `COUNTERS`: processes that did not fit into `PROCESSES` or `MARKS`.
+/// Index in `COUNTERS`: processes that did not fit into `PROCESSES`, `LINEAGES` or `MARKS`.
 pub const UNTRACKED: u32 = 1;
 /// Index in `COUNTERS`: killed processes.
 pub const KILLED: u32 = 2;
@@ -186,6 +212,7 @@ fields! {
     TaskLogin: task_struct.loginuid,
     TaskFlags: task_struct.flags,
     CredentialsUid: cred.uid,
+    CredentialsEffectiveUid: cred.euid,
     SignalLive: signal_struct.live,
     SignalExitCode: signal_struct.group_exit_code,
     MemoryBinary: mm_struct.exe_file,
@@ -196,6 +223,9 @@ fields! {
     FsInExec: fs_struct.in_exec,
     FileFlags: file.f_flags,
     FilePath: file.f_path,
+    FileInode: file.f_inode,
+    InodeNumber: inode.i_ino,
+    InodeLinks: inode.i_nlink,
     PathMount: path.mnt,
     PathDentry: path.dentry,
     DentryParent: dentry.d_parent,
@@ -208,6 +238,7 @@ fields! {
     MountPoint: mount.mnt_mountpoint,
     BinprmFilename: linux_binprm.filename,
     BinprmInterpreter: linux_binprm.interp,
+    BinprmCleared: linux_binprm.per_clear,
     SetUnified: css_set.dfl_cgrp,
     SetControllers: css_set.subsys,
     ControllerCgroup: cgroup_subsys_state.cgroup,
@@ -238,6 +269,7 @@ fields! {
     IpcCommon: ipc_namespace.ns,
     MountCommon: mnt_namespace.ns,
     PidCommon: pid_namespace.ns,
+    PidReaper: pid_namespace.child_reaper,
     NetCommon: net.ns,
     TimeCommon: time_namespace.ns,
     CgroupCommon: cgroup_namespace.ns,

@@ -1,6 +1,6 @@
 //! Finds the cgroups of pods. kubelet creates a pod's cgroup before the container runtime calls CNI ADD.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,11 @@ impl Cgroup {
         fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.id)
     }
 
+    /// Returns how the names of its containers begin if only kubelet uses the systemd driver.
+    pub fn stray_prefix(&self) -> String {
+        format!("{}:", self.path.file_name().unwrap_or_default().display())
+    }
+
     pub fn has_children(&self) -> bool {
         children(&self.path).next().is_some()
     }
@@ -49,6 +54,8 @@ pub struct Found {
     by_container: HashMap<String, Cgroup>,
     /// Cgroups that may be containers, by their pod's UID or else by their own ID.
     containers: HashMap<String, PathBuf>,
+    /// Name, path and ID of each `SLICE:RUNTIME:ID`, by its pod's UID.
+    strays: HashMap<String, Vec<(String, PathBuf, u64)>>,
 }
 
 impl Found {
@@ -57,11 +64,16 @@ impl Found {
         by_uid.or_else(|| self.by_container.get(&pod.sandbox))
     }
 
-    /// Returns a container of the pod that lies outside the pod's cgroup.
+    /// Returns a container of the pod that lies outside the pod's cgroup, under a name that the eBPF programs do not know.
     pub fn stray(&self, pod: &Pod, cgroup: &Cgroup) -> Option<PathBuf> {
         let names = [&cgroup.uid, &pod.sandbox].into_iter();
         let mut paths = names.filter_map(|name| self.containers.get(name));
-        paths.find(|path| !path.starts_with(&cgroup.path)).cloned()
+        let mut strays = self.strays.get(&cgroup.uid).into_iter().flatten();
+        let misnamed = strays.find(|(name, ..)| !name.starts_with(&cgroup.stray_prefix()));
+        paths
+            .find(|path| !path.starts_with(&cgroup.path))
+            .or(misnamed.map(|(_, path, _)| path))
+            .cloned()
     }
 }
 
@@ -92,6 +104,19 @@ impl Hierarchy {
         })
     }
 
+    /// Returns the IDs of a pod's containers, by those of their cgroups. `found` keeps a search for the next call.
+    pub fn containers(&self, pod: &Cgroup, found: &mut Option<Found>) -> BTreeMap<u64, String> {
+        let mut all = Vec::from_iter(children(&pod.path));
+        if all.is_empty() {
+            let found = found.get_or_insert_with(|| self.search());
+            all = found.strays.get(&pod.uid).cloned().unwrap_or_default();
+        }
+        all.retain(|(name, ..)| !name.starts_with("crio-conmon-"));
+        all.iter()
+            .map(|(name, _, id)| (*id, container_id(name).to_owned()))
+            .collect()
+    }
+
     /// Lists the pods. It takes nothing within a pod for a pod, because a container may create cgroups with any name.
     pub fn search(&self) -> Found {
         let mut found = Found::default();
@@ -102,7 +127,7 @@ impl Hierarchy {
             };
             for (name, path, id) in children(&directory) {
                 if let Some(uid) = stray_pod_uid(&name) {
-                    found.containers.insert(uid, path);
+                    found.strays.entry(uid).or_default().push((name, path, id));
                     continue;
                 }
                 let Some(uid) = pod_uid(&name) else {
@@ -152,7 +177,11 @@ mod tests {
             ..Pod::default()
         };
         for (path, is_stray) in [
-            (format!("system.slice/{slice}:cri-containerd:f00d"), true),
+            (format!("system.slice/{slice}:cri-containerd:f00d"), false),
+            (
+                format!("system.slice/other-{slice}:cri-containerd:f00d"),
+                true,
+            ),
             (format!("kubepods/pod{uid}/f00d"), true),
             ("system.slice/docker-c0de.scope".to_owned(), true),
             ("system.slice/crio-conmon-c0de.scope".to_owned(), false),

@@ -48,6 +48,8 @@ pub fn describe(host_run: &Path, id: &str) -> Container {
                 .join("config.json"),
         )
         .ok()?;
+        // The runtime writes it right before it starts the container.
+        let written = file.metadata().and_then(|of| of.modified()).ok();
         let config: Value =
             serde_json::from_reader(BufReader::new(file.take(CONFIG_BYTES_MAX))).ok()?;
         // A pod's own annotations may have the other runtime's keys.
@@ -57,7 +59,12 @@ pub fn describe(host_run: &Path, id: &str) -> Container {
         Some(Container {
             id: format!("{runtime}://{id}"),
             name: annotation(NAME).unwrap_or_default(),
-            image: annotation(IMAGE).map(|name| Image { name }),
+            image: annotation(IMAGE).map(|name| Image {
+                id: String::new(),
+                name,
+            }),
+            start_time: written.map(Into::into),
+            ..Container::default()
         })
     });
     found.unwrap_or_else(|| Container {

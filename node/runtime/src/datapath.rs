@@ -13,7 +13,8 @@ use aya::programs::{BtfTracePoint, CgroupAttachMode, Iter, Program, ProgramError
 use aya::{Btf, Ebpf, EbpfLoader, Endianness};
 use clustermesh_ebpf_runtime::table::{Hits, KEY_BYTES};
 use clustermesh_ebpf_runtime::{
-    CONTAINER_ID_BYTES, COUNTER_NAMES, LAYOUT_VERSION, PROCESS_BYTES, PROCESSES_MAX, UNIFIED,
+    CGROUP_BYTES, CONTAINER_ID_BYTES, COUNTER_NAMES, LAYOUT_VERSION, LINEAGE_BYTES, PROCESS_BYTES,
+    PROCESSES_MAX, UNIFIED,
 };
 use clustermesh_runtime_core::btf::{COMPAT, KernelLayout};
 use clustermesh_runtime_core::record::Process;
@@ -31,7 +32,12 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("CLUSTERMESH_BPF_OBJECT"
 
 const ERROR_BYTES_MAX: usize = 4_096;
 pub const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
-const PINNED_MAPS: [&str; 10] = [
+const PINNED_MAPS: [&str; 15] = [
+    "STRAYS",
+    "STRAY_NAMES",
+    "CONTAINERS",
+    "LINEAGES",
+    "CALLERS",
     "PODS",
     "TRACED_SINCE",
     "SANDBOXES",
@@ -44,10 +50,11 @@ const PINNED_MAPS: [&str; 10] = [
     "COUNTERS",
 ];
 /// Programs and their tracepoints. The one that deletes processes is attached first, so that no entry is left behind.
-const HOOKS: [(&str, &str); 3] = [
+const HOOKS: [(&str, &str); 4] = [
     ("on_exit", "sched_process_exit"),
     ("on_exec", "sched_process_exec"),
     ("on_fork", "sched_process_fork"),
+    ("on_mkdir", "cgroup_mkdir"),
 ];
 
 /// In `TRACED_SINCE` until the pod is in `PODS`. No mark counts yet, but a running sandbox or monitor is exempt.
@@ -63,6 +70,8 @@ pub struct Datapath {
     pods: HashMap<MapData, u64, u64>,
     traced_since: HashMap<MapData, u64, u64>,
     sandboxes: HashMap<MapData, [u8; CONTAINER_ID_BYTES], u64>,
+    stray_names: LpmTrie<MapData, [u8; CGROUP_BYTES], u64>,
+    containers: HashMap<MapData, [u64; 2], u64>,
     tables: HashMap<MapData, [u64; 2], StoredTable>,
     paths: LpmTrie<MapData, [u8; KEY_BYTES], Hits>,
     counters: PerCpuArray<MapData, u64>,
@@ -133,6 +142,8 @@ impl Datapath {
             pods: take("PODS")?.try_into()?,
             traced_since: take("TRACED_SINCE")?.try_into()?,
             sandboxes: take("SANDBOXES")?.try_into()?,
+            stray_names: take("STRAY_NAMES")?.try_into()?,
+            containers: take("CONTAINERS")?.try_into()?,
             tables: take("TABLES")?.try_into()?,
             paths: take("PATHS")?.try_into()?,
             counters: take("COUNTERS")?.try_into()?,
@@ -224,7 +235,36 @@ impl Datapath {
             Some(table) => self.pods.insert(cgroup, table, 0)?,
             None => self.pods.remove(&cgroup)?,
         }
+        if self.traced_since.get(&cgroup, 0).ok() == Some(NOT_YET) {
+            self.traced_since.insert(cgroup, monotonic_ns()?, 0)?;
+        }
         Ok(())
+    }
+
+    /// Returns the plans of containers, by their cgroup and their pod's plan.
+    pub fn containers(&self) -> Result<BTreeMap<[u64; 2], u64>> {
+        Ok(self.containers.iter().collect::<Result<_, _>>()?)
+    }
+
+    /// With `None`, the container has its pod's plan again.
+    pub fn set_container(&mut self, key: [u64; 2], plan: Option<u64>) -> Result<()> {
+        match plan {
+            Some(plan) => self.containers.insert(key, plan, 0)?,
+            None => self.containers.remove(&key)?,
+        }
+        Ok(())
+    }
+
+    /// Makes cgroups outside all pods containers of this one, if their names begin with `prefix`.
+    pub fn add_stray_name(&mut self, cgroup: u64, prefix: &str) -> Result<()> {
+        let mut bytes = [0; CGROUP_BYTES];
+        let used = bytes
+            .get_mut(..prefix.len())
+            .context("the name of its cgroup is too long")?;
+        used.copy_from_slice(prefix.as_bytes());
+        Ok(self
+            .stray_names
+            .insert(&Key::new((8 * prefix.len()).try_into()?, bytes), cgroup, 0)?)
     }
 
     /// Exempts the sandbox and the container runtime from a pod's policies. Call it before [`Self::set_pod`], and
@@ -241,13 +281,18 @@ impl Datapath {
         Ok(())
     }
 
-    /// Records the time from which new pods are traced. Deletes all other sandboxes, and the times of untraced pods.
+    /// Records the time from which new pods are traced. Deletes all other sandboxes, and the entries of untraced pods.
     pub fn keep_sandboxes(&mut self, ids: &BTreeSet<&str>) -> Result<()> {
         for (cgroup, since) in self.traced_since.iter().collect::<Result<Vec<_>, _>>()? {
             if self.pods.get(&cgroup, 0).is_err() {
                 self.traced_since.remove(&cgroup)?;
             } else if since == NOT_YET {
                 self.traced_since.insert(cgroup, monotonic_ns()?, 0)?;
+            }
+        }
+        for (name, cgroup) in self.stray_names.iter().collect::<Result<Vec<_>, _>>()? {
+            if self.pods.get(&cgroup, 0).is_err() {
+                self.stray_names.remove(&name)?;
             }
         }
         for id in self.sandboxes.keys().collect::<Result<Vec<_>, _>>()? {
@@ -274,8 +319,15 @@ impl Datapath {
         };
         // The kernel begins the list again when its current process has exited.
         let pids = BTreeSet::from_iter(map.keys().take(2 * PROCESSES_MAX as usize).flatten());
+        let lineages = self
+            .programs
+            .map("LINEAGES")
+            .and_then(|map| HashMap::<_, u32, [u8; LINEAGE_BYTES]>::try_from(map).ok());
         pids.iter()
-            .filter_map(|pid| Process::decode(&map.get(pid, 0).ok()?))
+            .filter_map(|pid| {
+                let lineage = lineages.as_ref().and_then(|map| map.get(pid, 0).ok());
+                Process::decode(&map.get(pid, 0).ok()?, lineage.as_slice().as_flattened())
+            })
             .collect()
     }
 

@@ -12,6 +12,7 @@ mod epoll;
 mod journal;
 mod policies;
 mod probes;
+mod requests;
 mod service;
 mod state;
 #[cfg(test)]

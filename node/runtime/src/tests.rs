@@ -1,5 +1,6 @@
 //! TracingPolicies in the running kernel, at whichever level it has. `make kernels` runs them at the full level.
 
+mod ancestry;
 mod containers;
 mod events;
 mod sandbox;
@@ -92,7 +93,11 @@ fn a_file_is_guarded_by_its_resolved_path_even_without_the_process() {
     pod.apply(&format!(
         "options: [{{name: policy-mode, value: monitor}}]\n            {deny}"
     ));
-    pod.expect("cat secret >copy", 0, &["Post file_open DIR/secret"]);
+    pod.expect(
+        "cat secret >copy",
+        0,
+        &["Monitored Override file_open DIR/secret"],
+    );
 }
 
 #[test]
@@ -281,7 +286,7 @@ fn the_shipped_policies_only_report_until_they_are_enforced() {
     let files = fs::read_dir(SHIPPED).unwrap();
     let texts = Vec::from_iter(files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()));
     pod.outside(
-        "echo 'not a module' >text; mkdir own; cp /bin/true own/nmap; cp /bin/true own/apk",
+        "echo 'not a module' >text; mkdir own; cp /bin/true own/nmap; cp /bin/true own/apk; ln -s /bin/true own/nc",
     );
     let call = |number, arguments: &str| format!("perl -e 'syscall({number}, {arguments})' <text");
     // Each of these sees the test's own directory in place of the machine's.
@@ -295,6 +300,7 @@ fn the_shipped_policies_only_report_until_they_are_enforced() {
             "sys_exit_unshare",
         ),
         (within("/mnt", "/mnt/nmap"), "security_bprm_check /mnt/nmap"),
+        (within("/mnt", "/mnt/nc"), "sys_execve /mnt/nc"),
         (within("/mnt", "/mnt/apk"), "security_bprm_check /mnt/apk"),
         (
             within("/var/tmp", "cp /bin/true /var/tmp && /var/tmp/true"),
@@ -326,7 +332,7 @@ fn the_shipped_policies_only_report_until_they_are_enforced() {
         _ => harmless = format!("{harmless} && {reenter}"),
     }
     for (mode, status, action) in [
-        ("value: monitor", 0, "Post"),
+        ("value: monitor", 0, "Monitored Sigkill"),
         ("value: enforce", KILLED, "Sigkill"),
     ] {
         let states = pod.apply_all(&Vec::from_iter(

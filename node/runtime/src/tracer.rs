@@ -1,5 +1,7 @@
 //! Makes the maps follow the feed, and names the records.
 
+mod containers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,22 +9,25 @@ use std::time::{Instant, SystemTime};
 
 use anyhow::Result;
 use clustermesh_api::runtime::{InspectRequest, Item, Observed, Pod, Report};
-use clustermesh_api::tetragon::{TracingPolicyStats, TracingPolicyStatus};
+use clustermesh_api::tetragon::{Container, TracingPolicyStats, TracingPolicyStatus};
 use clustermesh_ebpf_runtime::table::{FETCHES_MAX, SELECTORS_MAX};
 use clustermesh_ebpf_runtime::{COUNTER_NAMES, LOST, UNTRACKED};
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::feed::Entries;
 use clustermesh_runtime_core::clients::Clients;
 use clustermesh_runtime_core::events::Names;
-use clustermesh_runtime_core::record::{Process, Record};
+use clustermesh_runtime_core::record::{Process, Record, new_container};
+use clustermesh_runtime_core::selection::Selection;
 use clustermesh_runtime_core::table::Plan;
 use tracing::warn;
 
-use crate::cgroups::{Cgroup, Hierarchy};
-use crate::containers;
+use crate::cgroups::{Cgroup, Found, Hierarchy};
+use crate::containers::describe;
 use crate::datapath::{Datapath, Ring, monotonic_ns};
 use crate::policies::{Fitted, Loaded, blame, states, status};
+use crate::requests::Requests;
 use crate::service::Shared;
+use containers::Split;
 
 /// Ticks for which a replaced table stays, and the name of a deleted pod. Programs and waiting records still use them.
 const GRACE_TICKS: u32 = 10;
@@ -46,6 +51,13 @@ pub struct Tracer {
     stray_ticks: u32,
     /// The contents of `PODS`.
     traced: BTreeMap<u64, u64>,
+    /// The contents of `CONTAINERS`.
+    containers: BTreeMap<[u64; 2], u64>,
+    /// By the pods' cgroups.
+    splits: BTreeMap<u64, Split>,
+    /// The search for the containers of those, within one pass.
+    found: Option<Found>,
+    requests: Requests,
     names: Names,
     /// Ticks for which each cgroup and table that is no longer in `traced` stays.
     retired_pods: BTreeMap<u64, u32>,
@@ -74,6 +86,10 @@ impl Tracer {
     ) -> Result<Self> {
         let mut tracer = Self {
             traced: datapath.pods()?,
+            containers: datapath.containers()?,
+            splits: BTreeMap::new(),
+            found: None,
+            requests: Requests::default(),
             datapath,
             hierarchy,
             host_run,
@@ -125,7 +141,7 @@ impl Tracer {
 
     fn learn_container(&mut self, process: &Process) {
         self.names
-            .learn_container(process, |id| containers::describe(&self.host_run, id));
+            .learn_container(process, |id| describe(&self.host_run, id));
     }
 
     /// Returns once the kernel enforces these entries, or the report says why it does not.
@@ -185,6 +201,7 @@ impl Tracer {
             }
         }
         self.datapath.keep_sandboxes(&sandboxes)?;
+        self.keep_containers()?;
         self.datapath
             .keep_points(&self.traced.values().copied().collect())?;
         if is_first || self.traced.keys().any(|id| !before.contains_key(id)) {
@@ -256,15 +273,37 @@ impl Tracer {
 
     /// Puts a pod's policies in force. Returns the reason if it lacks one.
     fn trace(&mut self, pod: &Pod, cgroup: Cgroup, all: &mut [Loaded<'_>]) -> Option<String> {
-        self.names.set_pod(cgroup.id, cgroup.uid, pod);
+        self.names.set_pod(cgroup.id, cgroup.uid.clone(), pod);
         let mut policies = Vec::from_iter(all.iter_mut().filter(|of| of.selects(pod)));
-        let plan = Plan::new(policies.iter().filter_map(|of| of.policy.clone()).collect());
-        if let Err(error) = self.switch(pod, cgroup.id, &plan) {
-            self.has_garbage = true;
-            let fault =
-                format!("it keeps its earlier policies, because an eBPF map is full: {error:#}");
-            blame(policies, pod, &fault);
-            return Some(fault);
+        let loaded = policies
+            .iter()
+            .filter_map(|of| Some((of.policy.clone()?, of.manifest.container_selector())));
+        let mut selection = Selection(loaded.collect());
+        // A VM is one container without name and image.
+        let plan = selection.plan(pod.is_machine.then(Container::default).as_ref());
+        selection
+            .0
+            .retain(|(policy, _)| !plan.left_out.contains(policy));
+        match self.switch(pod, &cgroup, &plan, selection) {
+            Ok(None) => {}
+            Ok(Some(id)) => {
+                let fault = format!(
+                    "its container {id} has all of its policies, because {} has no bundle with its name; containerSelector needs containerd or CRI-O",
+                    self.host_run.display()
+                );
+                self.names.plans.insert(plan.id, plan);
+                policies.retain(|of| of.manifest.container_selector().is_some());
+                blame(policies, pod, &fault);
+                return Some(fault);
+            }
+            Err(error) => {
+                self.has_garbage = true;
+                let fault = format!(
+                    "it keeps its earlier policies, because an eBPF map is full: {error:#}"
+                );
+                blame(policies, pod, &fault);
+                return Some(fault);
+            }
         }
         if let Some(path) = self.strays.get(&cgroup.id) {
             let fault = format!(
@@ -295,16 +334,46 @@ impl Tracer {
         Some(fault)
     }
 
-    fn switch(&mut self, pod: &Pod, cgroup: u64, plan: &Plan) -> Result<()> {
+    /// Returns the ID of a container whose name a selector needs, but which has no bundle.
+    fn switch(
+        &mut self,
+        pod: &Pod,
+        cgroup: &Cgroup,
+        plan: &Plan,
+        selection: Selection,
+    ) -> Result<Option<String>> {
         if !pod.is_machine {
-            self.datapath.add_sandbox(cgroup, &pod.sandbox)?;
+            self.datapath.add_sandbox(cgroup.id, &pod.sandbox)?;
+            if self.entries.is_empty() || !self.traced.contains_key(&cgroup.id) {
+                self.datapath
+                    .add_stray_name(cgroup.id, &cgroup.stray_prefix())?;
+            }
         }
-        if self.traced.get(&cgroup) != Some(&plan.id) {
+        let mut split = (selection.has_selectors() && !pod.is_machine).then(|| Split {
+            cgroup: cgroup.clone(),
+            sandbox: pod.sandbox.clone(),
+            plan: plan.id,
+            selection,
+            containers: self
+                .splits
+                .get(&cgroup.id)
+                .map(|of| of.containers.clone())
+                .unwrap_or_default(),
+        });
+        // Containers get their plans first, so that the pod's switch changes all at once.
+        let unknown = split.as_mut().map(|split| self.split(split)).transpose()?;
+        if self.traced.get(&cgroup.id) != Some(&plan.id) {
             self.datapath.add_table(plan)?;
-            self.datapath.set_pod(cgroup, Some(plan.id))?;
-            self.traced.insert(cgroup, plan.id);
+            self.datapath.set_pod(cgroup.id, Some(plan.id))?;
+            self.traced.insert(cgroup.id, plan.id);
+            // The kernel has announced no container since the listing.
+            split.as_mut().map(|split| self.split(split)).transpose()?;
         }
-        Ok(())
+        match split {
+            Some(split) => self.splits.insert(cgroup.id, split),
+            None => self.splits.remove(&cgroup.id),
+        };
+        Ok(unknown.flatten())
     }
 
     /// Turns at most `limit` records into events. Returns their number.
@@ -314,6 +383,10 @@ impl Tracer {
             && let Some(bytes) = ring.next()
         {
             count += 1;
+            if let Some(pod) = new_container(&bytes) {
+                self.add_containers(pod);
+                continue;
+            }
             let Some(record) = Record::decode(&bytes) else {
                 self.names.unreadable += 1;
                 continue;
@@ -325,6 +398,9 @@ impl Tracer {
             self.names.encode(&record, &mut events);
         }
         self.shared.journal.push(events)?;
+        for request in self.names.requests.drain(..) {
+            self.requests.start(request);
+        }
         Ok(count)
     }
 
@@ -347,14 +423,17 @@ impl Tracer {
         }
         let named = COUNTER_NAMES.into_iter().zip(counters);
         let named = named.chain([("skipped", skipped), ("unreadable", self.names.unreadable)]);
+        let named = named.chain([("request-failed", self.requests.tick())]);
         let named = named.chain(self.shared.journal.counters());
         self.report.counters = named.map(|(name, sum)| (name.to_owned(), sum)).collect();
         let mut tables: BTreeSet<u64> = self.traced.values().copied().collect();
+        tables.extend(self.containers.values());
         expire(&mut self.retired_pods, |id| self.traced.contains_key(&id));
         self.has_garbage |= expire(&mut self.retired_tables, |id| tables.contains(&id));
         tables.extend(self.retired_tables.keys());
         let is_kept = |id: &u64| self.traced.contains_key(id) || self.retired_pods.contains_key(id);
         self.names.pods.retain(|id, _| is_kept(id));
+        self.names.details.retain(|id, _| is_kept(id));
         self.names.plans.retain(|id, _| tables.contains(id));
         if std::mem::take(&mut self.has_garbage) {
             self.datapath.keep_tables(&tables)?;
@@ -364,7 +443,9 @@ impl Tracer {
             self.find_strays();
         }
         let has_faults = self.report.pods.values().any(Option::is_some) || !self.strays.is_empty();
-        if has_faults || self.fitted.is_due(Instant::now()) {
+        // A full ring buffer loses the announcement of a container.
+        let are_containers_due = self.stray_ticks == 0 && !self.splits.is_empty();
+        if has_faults || are_containers_due || self.fitted.is_due(Instant::now()) {
             return self.apply(Arc::clone(&self.entries));
         }
         self.publish();
@@ -384,6 +465,11 @@ impl Tracer {
 
     /// Updates the counters of the policies, and forgets the actions of deleted ones.
     fn publish(&mut self) {
+        let policies = BTreeSet::from_iter(self.policies.iter().map(|of| of.name.as_str()));
+        self.names
+            .series
+            .retain(|[policy, ..], _| policy.is_empty() || policies.contains(policy.as_str()));
+        self.report.matches = self.names.series.clone().into_iter().collect();
         let mut before = std::mem::take(&mut self.names.actions);
         for policy in &mut self.policies {
             let name = (policy.namespace.clone(), policy.name.clone());

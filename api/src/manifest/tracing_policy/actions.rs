@@ -2,7 +2,9 @@
 
 use super::fields::{Fields, Read, refused};
 use super::selectors::{Declared, Placed, text};
-use super::tracing::{Hook, RateScope, Section, Selector, Subject, Target, Tracking, Type, Values};
+use super::tracing::{
+    Hook, RateScope, Request, Section, Selector, Subject, Target, Tracking, Type, Values,
+};
 use super::{Action, functions, values};
 
 pub(super) fn read_actions(
@@ -61,7 +63,28 @@ fn add_action(
                 "after the call, use Post, NoPost, TrackSock or UntrackSock",
             );
         }
-        "sigkill" => selector.signal = Selector::SIGKILL,
+        "sigkill" => {
+            // Tetragon's own examples have it, and Tetragon ignores it.
+            fields.take::<i32>("argError")?;
+            selector.signal = Selector::SIGKILL;
+        }
+        "geturl" => {
+            let url: String = fields.take("argUrl")?;
+            let Some(request) = values::url(&url) else {
+                return refused(
+                    format!("{field}.argUrl"),
+                    "must be http://HOST[:PORT][/PATH]",
+                );
+            };
+            selector.requests.push(request);
+        }
+        "dnslookup" => {
+            let name: String = fields.take("argFqdn")?;
+            if !values::is_host(&name) {
+                return refused(format!("{field}.argFqdn"), "must be a DNS name");
+            }
+            selector.requests.push(Request::Lookup(name));
+        }
         "signal" => signal(field, fields.take("argSig")?, selector)?,
         "override" => deny(field, fields.take("argError")?, selector)?,
         // The second name is that of Tetragon 1.0.
@@ -75,8 +98,7 @@ fn add_action(
             fields.take::<u32>("argName")?;
         }
         _ => {
-            let known =
-                "Post, NoPost, Sigkill, Signal, Override, NotifyEnforcer, TrackSock or UntrackSock";
+            let known = "Post, NoPost, Sigkill, Signal, Override, NotifyEnforcer, GetUrl, DnsLookup, TrackSock or UntrackSock";
             let name = &action.action;
             return refused(field, format!("{name:?} is not supported; use {known}"));
         }

@@ -37,6 +37,8 @@ const TYPES: &[(&str, Type)] = &[
     ("linux_binprm", Type::Binprm),
     ("filename", Type::Filename),
     ("module", Type::Module),
+    ("load_info", Type::LoadInfo),
+    ("iov_iter", Type::Iterator),
     ("sock", Type::Sock),
     ("socket", Type::Socket),
     ("sockaddr", Type::Sockaddr),
@@ -94,6 +96,8 @@ fn type_of(field: &str, argument: &Argument, hook: &Hook) -> Read<Type> {
             "uint64"
         }
         ("" | "auto", Target::Syscalls) => "int64",
+        // The kernel makes its `struct filename` from this string.
+        ("filename", Target::Syscall(_)) => "string",
         (name, _) => name,
     };
     match TYPES.iter().find(|(known, _)| *known == name) {
@@ -119,6 +123,8 @@ pub(super) fn add_argument(
     let resolve: String = fields.take("resolve")?;
     let size_index: u32 = fields.take("sizeArgIndex")?;
     let is_copied_at_return = fields.take::<bool>("returnCopy")? && hook.section == Section::Kprobe;
+    // It raises a limit of Tetragon. Nodes report ours in the policy's state.
+    fields.take::<bool>("maxData")?;
     let is_of_task = source == Source::Task;
     if is_of_task && (fields.take::<String>("source")? != "current_task" || resolve.is_empty()) {
         return refused(field, "needs source: current_task, and resolve");
@@ -191,13 +197,19 @@ fn check_type(target: &Target, argument: &tracing::Argument, name: &str) -> Resu
         (Target::Syscall(_), _) => fails(
             "a system call has integers, string, char_buf, char_iovec, fd and sockaddr, without resolve",
         ),
-        _ if is_bytes => fails("only system calls have char_buf and char_iovec"),
+        (Target::Function(_), Some(_)) if is_plain && matches!(kind, Type::Buffer(_)) => Ok(()),
+        _ if is_bytes => {
+            fails("only system calls have char_iovec, and only those and functions have char_buf")
+        }
         (Target::Function(function), Some(index)) if is_plain => {
             let Some(signature) = functions::signature(function) else {
                 return Ok(());
             };
-            let fits =
-                |known: &&str| ["nop", name].contains(known) || (*known == "int" && is_integer);
+            let fits = |known: &&str| {
+                ["nop", name].contains(known)
+                    || (*known == "int" && is_integer)
+                    || (*known, name) == ("filename", "string")
+            };
             if signature.get(index as usize).is_some_and(fits) {
                 return Ok(());
             }

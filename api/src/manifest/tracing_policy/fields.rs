@@ -49,20 +49,15 @@ impl<'a> Fields<'a> {
     }
 
     pub fn finish(self) -> Read<()> {
-        let is_empty = |name: &str, value: &Value| match value {
+        let is_empty = |value: &Value| match value {
             Value::Null | Value::Bool(false) => true,
             Value::Number(number) => number.as_u64() == Some(0),
             Value::String(text) => text.is_empty(),
             Value::Array(list) => list.is_empty(),
-            // An empty selector selects everything: all containers, or all processes of the host.
-            Value::Object(fields) => fields.is_empty() && name == "containerSelector",
-            Value::Bool(true) => false,
+            // An empty `hostSelector` selects all processes of the host.
+            Value::Object(_) | Value::Bool(true) => false,
         };
-        let Some((name, _)) = self
-            .left
-            .iter()
-            .find(|(name, value)| !is_empty(name, value))
-        else {
+        let Some((name, _)) = self.left.iter().find(|(_, value)| !is_empty(value)) else {
             return Ok(());
         };
         let reason = match name.as_str() {
@@ -70,7 +65,6 @@ impl<'a> Fields<'a> {
                 "not supported; only kprobes, fentries, lsmhooks and tracepoints are"
             }
             "hostSelector" => "not supported; policies apply only to pods",
-            "containerSelector" => "not supported; policies apply to all containers of a pod",
             _ => "unknown or unsupported field; remove it",
         };
         refused(format!("{}.{}", self.at, printable(name)), reason)

@@ -5,6 +5,7 @@ const SIGNATURES: &[(&str, &[&str])] = &[
     ("cap_capable", &["cred", "user_namespace", "int", "int"]),
     ("commit_creds", &["cred"]),
     ("create_user_ns", &["cred"]),
+    ("do_execve", &["filename", "nop", "nop"]),
     (
         "do_execveat_common",
         &["int", "filename", "nop", "nop", "int"],
@@ -42,7 +43,8 @@ const OF_PROCESS: &str = "__sock_create bpf_check do_dup2 do_filp_open do_linkat
 const FAMILIES_OF_PROCESS: [&str; 4] = ["__sys_", "do_sys_", "ksys_", "vfs_"];
 
 /// Those of [`SIGNATURES`] after which another CPU may free an argument.
-const RELEASING: &str = "do_execveat_common do_init_module fd_install free_module tcp_close";
+const RELEASING: &str =
+    "do_execve do_execveat_common do_init_module fd_install free_module tcp_close";
 
 /// System calls, and the checks that precede all their effects.
 const SYSCALL_CHECKS: &[(&str, &[&str])] = &[

@@ -1,5 +1,7 @@
 //! Checks a TracingPolicy's hooks.
 
+use std::collections::BTreeMap;
+
 use super::actions::{check_actions, track};
 use super::arguments::{Source, add_argument};
 use super::fields::{Fields, Read, printable, refused};
@@ -7,9 +9,9 @@ use super::lists::{self, Lists};
 use super::selectors::{Declared, read_selector};
 use super::tracing::{self, MAX_SELECTORS, SYSCALL_NUMBER, Section, Target, Values};
 use super::{Argument, Hook, MODE_OPTION, Other, Selector, TracingPolicyManifest, namespaced};
-use crate::manifest::Fault;
 use crate::manifest::check::network_policy::check_selector;
 use crate::manifest::check::{at, at_most};
+use crate::manifest::{Fault, LabelOperator, LabelRequirement};
 
 /// Limit of values in one policy.
 const MAX_VALUES: usize = 4_096;
@@ -31,6 +33,7 @@ impl TracingPolicyManifest {
         let tracepoints: Vec<Hook> = fields.take("tracepoints")?;
         let fentries: Vec<Hook> = fields.take("fentries")?;
         let lists = Lists::take(&mut fields)?;
+        check_container_selector(&fields.take("containerSelector")?)?;
         fields.finish()?;
         if let Some(selector) = &spec.pod_selector {
             let mut plain = selector.clone();
@@ -86,6 +89,31 @@ impl TracingPolicyManifest {
         at_most("spec (values)", values.sum(), MAX_VALUES)?;
         Ok(hooks)
     }
+}
+
+/// A repository is no valid value of a label, so the check of label selectors does not fit.
+fn check_container_selector(selector: &Other) -> Read<()> {
+    let field = "spec.containerSelector";
+    let mut fields = Fields::new(field, selector);
+    let labels: BTreeMap<String, String> = fields.take("matchLabels")?;
+    let terms: Vec<LabelRequirement> = fields.take("matchExpressions")?;
+    fields.finish()?;
+    let mut keys = labels.keys().chain(terms.iter().map(|term| &term.key));
+    if let Some(key) = keys.find(|key| !["name", "repo"].contains(&key.as_str())) {
+        return refused(field, format!("{key:?} is not supported; use name or repo"));
+    }
+    let compares =
+        |term: &LabelRequirement| matches!(term.operator, LabelOperator::In | LabelOperator::NotIn);
+    if terms
+        .iter()
+        .any(|term| compares(term) == term.values.is_empty())
+    {
+        return refused(
+            field,
+            "In and NotIn need values, and other operators take none",
+        );
+    }
+    Ok(())
 }
 
 /// Returns a hook's name, section and target.

@@ -10,6 +10,8 @@ pub(super) fn check(field: &str, hook: &Hook) -> Read<()> {
         Some("this hook may run for other namespaces' processes")
     } else if hook.selectors.iter().any(|of| of.tracking.is_some()) {
         Some("all policies of a node share the tracked sockets")
+    } else if hook.selectors.iter().any(|of| !of.requests.is_empty()) {
+        Some("GetUrl and DnsLookup use the node's network")
     } else {
         of_arguments()
     };

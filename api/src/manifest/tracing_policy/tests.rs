@@ -94,6 +94,10 @@ fn a_namespaced_policy_sees_only_the_data_of_its_pods() {
             "resolve can follow",
         ),
         (tracking, "tracked sockets"),
+        (
+            json!({"kprobes": [{"call": "sys_dup", "selectors": [{"matchActions": [{"action": "DnsLookup", "argFqdn": "a.test"}]}]}]}),
+            "node's network",
+        ),
     ] {
         read(KIND_TRACING_POLICY, &spec).unwrap();
         let error = read("TracingPolicyNamespaced", &spec).unwrap_err();
@@ -178,7 +182,30 @@ fn everything_else_is_refused_with_its_field_and_reason() {
     for ((parent, field, value), said) in [
         (("", "uprobes", json!([{}])), "spec.uprobes: not"),
         (("", "hostSelector", json!({})), "only to pods"),
-        (("", "kprobes", json!([])), "needs kprobes"),
+        (
+            ("", "kprobes", json!([])),
+            "TracingPolicy a: spec: needs kprobes",
+        ),
+        (
+            (
+                "",
+                "containerSelector",
+                json!({"matchLabels": {"image": "a"}}),
+            ),
+            "use name or repo",
+        ),
+        (
+            (
+                "",
+                "containerSelector",
+                json!({"matchLabel": {"name": "a"}}),
+            ),
+            "matchLabel: unknown",
+        ),
+        (
+            actions(json!({"action": "GetUrl", "argUrl": "http://a/b\r\nc: d"})),
+            "argUrl",
+        ),
         (("", "options", json!([{"name": "x"}])), "options[0]"),
         ((hook, "call", json!("tcp_conect")), "\"tcp_conect\" is not"),
         (

@@ -178,6 +178,10 @@ pub enum Type {
     Filename,
     /// `struct module`, as its name.
     Module,
+    /// `struct load_info`: the name of a module, and whether its signature is valid.
+    LoadInfo,
+    /// `struct iov_iter`, as the bytes of the caller.
+    Iterator,
     /// `struct sock`.
     Sock,
     /// `struct socket`, as its `sock`.
@@ -229,6 +233,8 @@ impl Type {
             Self::Binprm => "linux_binprm",
             Self::Filename => "filename",
             Self::Module => "module",
+            Self::LoadInfo => "load_info",
+            Self::Iterator => "iov_iter",
             Self::Sock => "sock",
             Self::Socket => "socket",
             Self::Sockaddr => "sockaddr",
@@ -262,8 +268,26 @@ pub struct Selector {
     pub rate_limit: Option<(u32, RateScope)>,
     /// From `TrackSock` or `UntrackSock`.
     pub tracking: Option<Tracking>,
+    /// From `GetUrl` and `DnsLookup`.
+    pub requests: Vec<Request>,
     /// How its actions depart from the policy's text on every kernel.
     pub caveat: Option<&'static str>,
+}
+
+/// A request that the node sends after a match, usually to a canary token.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Request {
+    /// Resolves this name.
+    Lookup(String),
+    /// Plain HTTP.
+    Get {
+        /// A name or an IPv4 address.
+        host: String,
+        /// The TCP port.
+        port: u16,
+        /// With the query.
+        path: String,
+    },
 }
 
 /// An action on the `sock` at this place in [`Hook::arguments`].

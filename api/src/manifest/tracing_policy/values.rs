@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 
-use super::tracing::{MAX_VALUE_BYTES, TextMatch};
+use super::tracing::{MAX_VALUE_BYTES, Request, TextMatch};
+use crate::names::check_dns_subdomain;
 
 pub(super) type Range = RangeInclusive<u128>;
 
@@ -204,6 +205,22 @@ pub(super) fn addresses(text: &str) -> Result<Vec<Range>, String> {
         return Ok(vec![first..=MAPPED.start() - 1, MAPPED.end() + 1..=last]);
     }
     Ok(vec![first..=last])
+}
+
+pub(super) fn is_host(text: &str) -> bool {
+    check_dns_subdomain(&text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase()).is_ok()
+}
+
+pub(super) fn url(text: &str) -> Option<Request> {
+    let rest = text.strip_prefix("http://")?;
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let (host, port) = authority.split_once(':').unwrap_or((authority, "80"));
+    let request = Request::Get {
+        host: host.to_owned(),
+        port: port.parse().ok()?,
+        path: format!("/{path}"),
+    };
+    (is_host(host) && path.bytes().all(|byte| byte.is_ascii_graphic())).then_some(request)
 }
 
 pub(super) fn seconds(text: &str) -> Option<u32> {

@@ -174,10 +174,15 @@ pub extern "C" fn prepend_dentry(slot: u32) -> u32 {
     1
 }
 
-/// Returns the register that counts bytes or entries. A failed call returns a negative count.
+/// Returns the register or argument that counts bytes or entries. A failed call returns a negative count.
 #[inline(always)]
 pub fn count_of(scratch: &Scratch) -> u64 {
-    let count = word_at(word_at(scratch.context) + u64::from(scratch.fetch.operands[0]));
+    let [place, bytes, _] = scratch.fetch.operands;
+    let count = match bytes {
+        0 => word_at(word_at(scratch.context) + u64::from(place)),
+        8 => word_at(scratch.context + u64::from(place)),
+        _ => i64::from(load(scratch.context + u64::from(place), bytes, 0) as i32) as u64,
+    };
     if count >> 63 == 0 { count } else { 0 }
 }
 
@@ -189,7 +194,17 @@ pub extern "C" fn read_vector(slot: u32, vector: u64) -> u32 {
     };
     scratch.name.bytes = 0;
     scratch.name.text[0] = 0;
-    let count = count_of(scratch);
+    let [bytes, pointer, segments] = scratch.fetch.operands;
+    let member = |place: u32| word_at(vector + u64::from(place));
+    let (vector, count) = match pointer {
+        0 => (vector, count_of(scratch)),
+        // An `iov_iter` points to one buffer of the caller, or to the kernel's copy of a vector.
+        _ if member(pointer) >> 63 == 0 => {
+            append_bytes(slot, member(pointer), member(bytes));
+            return 0;
+        }
+        _ => (member(pointer), member(segments)),
+    };
     for index in 0..SEGMENTS_MAX {
         append_segment(slot, vector, index, count);
     }
@@ -203,7 +218,16 @@ pub extern "C" fn append_segment(slot: u32, vector: u64, index: u64, count: u64)
         return 0;
     };
     let entry = vector + 16 * index;
-    let (start, length) = (load(entry, 8, 1), load(entry + 8, 8, 1));
+    let is_user = scratch.fetch.is_user.into();
+    append_bytes(slot, load(entry, 8, is_user), load(entry + 8, 8, is_user))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn append_bytes(slot: u32, start: u64, length: u64) -> u32 {
+    let Some(scratch) = Scratch::of(slot) else {
+        return 0;
+    };
     let used = masked(scratch.name.bytes as usize, NAME_BYTES_MAX);
     let bytes = masked((length as usize).min(NAME_BYTES_MAX - used), NAME_BYTES_MAX);
     let to = scratch.name.text.as_mut_ptr().wrapping_add(used).cast();

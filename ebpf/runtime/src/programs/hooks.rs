@@ -8,9 +8,11 @@ use aya_ebpf::macros::btf_tracepoint;
 use aya_ebpf::programs::BtfTracePointContext;
 use clustermesh_ebpf_runtime::{EXEC, EXECUTED, EXIT, Field, NAMESPACES, NO_ARGUMENTS, point};
 
-use crate::kernel::{argument, assign, half, now_ns, pod_of, word};
-use crate::maps::{ON_EXEC, ON_EXIT, ON_FORK, PODS, PROCESSES, SEED, Scratch};
-use crate::origin::{mark_exec, mark_fork, unmark};
+use crate::containers::{adopt, announce_container, plan_of};
+use crate::kernel::{argument, assign, half, now_ns, pod_around, word};
+use crate::lineage::{forget, inherit_at_exec, inherit_at_fork, seed_lineage};
+use crate::maps::{ON_EXEC, ON_EXIT, ON_FORK, PROCESSES, SEED, Scratch};
+use crate::origin::{cover_shared_sandbox, entered_flag, mark_exec, mark_fork, unmark};
 use crate::policy::judge;
 use crate::privileges::{find_host, note_host_namespace, note_privileges};
 use crate::process::{describe, locate, read_arguments, recall, remember, report};
@@ -18,17 +20,19 @@ use crate::process::{describe, locate, read_arguments, recall, remember, report}
 #[btf_tracepoint(function = "sched_process_exec")]
 pub fn on_exec(context: BtfTracePointContext) -> i32 {
     let task = argument(context.as_ptr(), 0);
-    let is_exempt = mark_exec(task, argument(context.as_ptr(), 2)) != 0;
-    let pod = pod_of(task);
-    // SAFETY: the value of a map.
-    if let Some(&plan) = unsafe { PODS.get(&pod) }
-        && handle_exec(task) != 0
-        && !is_exempt
-        && plan != 0
+    let binprm = argument(context.as_ptr(), 2);
+    let pod = adopt(task);
+    let entered = entered_flag(task, pod);
+    let is_exempt = mark_exec(task, binprm) != 0;
+    if pod == 0 || handle_exec(task, binprm, entered) == 0 || is_exempt {
+        return 0;
+    }
+    cover_shared_sandbox(task, pod);
+    let plan = plan_of(task, pod);
+    if plan != 0
         && let Some(scratch) = Scratch::of(ON_EXEC)
     {
         scratch.context = context.as_ptr() as u64;
-        let binprm = argument(context.as_ptr(), 2);
         if word(binprm, Field::BinprmInterpreter) != word(binprm, Field::BinprmFilename) {
             judge(ON_EXEC, pod, plan, point::SCRIPT.into());
         }
@@ -40,7 +44,7 @@ pub fn on_exec(context: BtfTracePointContext) -> i32 {
 /// Remembers and reports the new binary. Returns 0 if another build has done that.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn handle_exec(task: u64) -> u32 {
+pub extern "C" fn handle_exec(task: u64, binprm: u64, entered: u32) -> u32 {
     let Some(scratch) = Scratch::of(ON_EXEC) else {
         return 0;
     };
@@ -59,10 +63,11 @@ pub extern "C" fn handle_exec(task: u64) -> u32 {
     scratch.header.kind = EXEC;
     scratch.header.time_ns = now_ns();
     scratch.header.value_bytes = 0;
+    inherit_at_exec(task, binprm, entered);
     describe(ON_EXEC, task);
     read_arguments(ON_EXEC, task);
     note_privileges(ON_EXEC, task);
-    scratch.process.facts.flags |= EXECUTED;
+    scratch.process.facts.flags |= EXECUTED | entered;
     scratch.process.facts.execs = execs;
     scratch.process.facts.start_ns = scratch.header.time_ns;
     remember(scratch);
@@ -77,8 +82,8 @@ pub fn on_fork(context: BtfTracePointContext) -> i32 {
     if is_thread {
         return 0;
     }
+    let pod = adopt(child);
     mark_fork(parent, child);
-    let pod = pod_of(child);
     let Some(scratch) = Scratch::of(ON_FORK).filter(|_| pod != 0) else {
         return 0;
     };
@@ -95,12 +100,16 @@ pub fn on_fork(context: BtfTracePointContext) -> i32 {
             remember(scratch);
         }
     }
+    inherit_at_fork(parent, child);
     let facts = &mut scratch.process.facts;
     facts.flags &= !EXECUTED;
     facts.pod = pod;
     facts.pid = half(child, Field::TaskTgid);
     facts.parent_pid = half(word(child, Field::TaskParent), Field::TaskTgid);
-    facts.uid = half(word(child, Field::TaskCredentials), Field::CredentialsUid);
+    facts.uid = half(
+        word(child, Field::TaskCredentials),
+        Field::CredentialsEffectiveUid,
+    );
     facts.start_ns = word(child, Field::TaskStart);
     locate(ON_FORK, child);
     remember(scratch);
@@ -116,6 +125,7 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
         return 0;
     };
     unmark(pid);
+
     // Two threads can both seem to be the last. Only one of them deletes the entry.
     if recall(scratch, pid).is_none() || PROCESSES.remove(&pid).is_err() {
         return 0;
@@ -127,6 +137,14 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
         status => status,
     };
     report(ON_EXIT, task);
+    forget(pid);
+    0
+}
+
+#[btf_tracepoint(function = "cgroup_mkdir")]
+pub fn on_mkdir(context: BtfTracePointContext) -> i32 {
+    let cgroup = argument(context.as_ptr(), 0);
+    announce_container(word(cgroup, Field::CgroupNode), pod_around(cgroup));
     0
 }
 
@@ -141,9 +159,13 @@ pub fn seed(context: *mut c_void) -> i32 {
     }
     let task = argument(context, 1);
     let is_alive = task != 0 && word(task, Field::TaskMemory) != 0;
-    if is_alive
-        && pod_of(task) != 0
-        && PROCESSES.get_ptr(&half(task, Field::TaskTgid)).is_none()
+    let pod = if is_alive { adopt(task) } else { 0 };
+    if pod == 0 {
+        return 0;
+    }
+    seed_lineage(task);
+    cover_shared_sandbox(task, pod);
+    if PROCESSES.get_ptr(&half(task, Field::TaskTgid)).is_none()
         && let Some(scratch) = Scratch::of(SEED)
     {
         describe(SEED, task);

@@ -6,7 +6,7 @@ use aya_ebpf::Global;
 use aya_ebpf::helpers::generated;
 use clustermesh_ebpf_runtime::{CGROUP_LEVEL_MAX, FIELDS, Field, UNIFIED};
 
-use crate::maps::PODS;
+use crate::maps::{PODS, STRAYS};
 
 #[unsafe(no_mangle)]
 static OFFSETS: [Global<u32>; FIELDS.len()] = [const { Global::new(1) }; FIELDS.len()];
@@ -95,6 +95,16 @@ pub fn current_task() -> u64 {
 }
 
 #[inline(always)]
+pub fn start_of(task: u64) -> u64 {
+    word(word(task, Field::TaskLeader), Field::TaskStart)
+}
+
+#[inline(always)]
+pub fn binary_of(task: u64) -> u64 {
+    word(word(task, Field::TaskMemory), Field::MemoryBinary)
+}
+
+#[inline(always)]
 pub fn cgroup_of(task: u64) -> u64 {
     let set = word(task, Field::TaskCgroups);
     match CONTROLLER.load() {
@@ -110,7 +120,11 @@ pub fn cgroup_of(task: u64) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn pod_of(task: u64) -> u64 {
-    let cgroup = cgroup_of(task);
+    pod_around(cgroup_of(task))
+}
+
+#[inline(always)]
+pub fn pod_around(cgroup: u64) -> u64 {
     let depth = half(cgroup, Field::CgroupLevel).into();
     // `pod_at` compares the depth. Here the compiler would make it the loop's bound, which Linux 6.1 cannot follow.
     for level in 0..CGROUP_LEVEL_MAX + 1 {
@@ -122,7 +136,7 @@ pub extern "C" fn pod_of(task: u64) -> u64 {
     0
 }
 
-/// Returns the ID of the cgroup's ancestor at this level if that is a pod's, or else 0.
+/// Returns the pod if the cgroup's ancestor at this level is one or is its stray, or else 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn pod_at(cgroup: u64, level: u64, depth: u64) -> u64 {
@@ -134,5 +148,7 @@ pub extern "C" fn pod_at(cgroup: u64, level: u64, depth: u64) -> u64 {
         0 => word(word(ancestor, Field::CgroupNode), Field::NodeId),
         _ => ancestor,
     };
+    // SAFETY: the value of a map.
+    let id = unsafe { STRAYS.get(&id) }.copied().unwrap_or(id);
     PODS.get_ptr(&id).map_or(0, |_| id)
 }

@@ -24,9 +24,11 @@
 
 mod arguments;
 mod connect;
+mod containers;
 mod fetch;
 mod hooks;
 mod kernel;
+mod lineage;
 mod maps;
 mod origin;
 mod path;

@@ -11,12 +11,17 @@ use clustermesh_ebpf_runtime::fetch::Fetch;
 use clustermesh_ebpf_runtime::point::SYSCALLS_MAX;
 use clustermesh_ebpf_runtime::table::{FETCHES_MAX, Hits, KEY_BYTES, TEXTS_MAX, Table};
 use clustermesh_ebpf_runtime::{
-    ARGUMENT_BYTES_MAX, CGROUP_BYTES, COUNTER_NAMES, Facts, Header, NAMESPACES, Name, PATHS_MAX,
-    PODS_MAX, PRIVILEGES, PROCESS_BYTES, PROCESSES_MAX, RING_BYTES, TABLES_MAX,
+    ARGUMENT_BYTES_MAX, CGROUP_BYTES, CONTAINERS_MAX, COUNTER_NAMES, Facts, Header, Image,
+    NAMESPACES, Name, PATHS_MAX, PODS_MAX, PRIVILEGES, PROCESS_BYTES, PROCESSES_MAX, RING_BYTES,
+    TABLES_MAX,
 };
 
 #[map]
 pub static PODS: HashMap<u64, u64> = HashMap::with_max_entries(PODS_MAX, BPF_F_NO_PREALLOC);
+
+/// The pod of each container that lies outside that pod's cgroup.
+#[map]
+pub static STRAYS: LruHashMap<u64, u64> = LruHashMap::with_max_entries(CONTAINERS_MAX, 0);
 
 #[map]
 pub static TABLES: HashMap<[u64; 2], Table> =
@@ -89,9 +94,10 @@ pub struct Process {
 
 const _: () = assert!(
     size_of::<Header>()
-        + 24 * FETCHES_MAX
-        + TEXTS_MAX * size_of::<Name>()
-        + 2 * (size_of::<Process>() + size_of::<Name>())
+        + 24 * (FETCHES_MAX - TEXTS_MAX)
+        + TEXTS_MAX * (4 + size_of::<Name>())
+        + 2 * (core::mem::offset_of!(Process, privileges) + 8 + size_of::<Image>())
+        + (8 * PRIVILEGES + 40 + size_of::<Name>())
         <= RECORD_MASK
         && size_of::<Process>() <= PART_MASK
         && size_of::<Process>() == PROCESS_BYTES

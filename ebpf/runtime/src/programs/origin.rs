@@ -4,22 +4,23 @@
 //! container removes the mark, before the policies see that exec. Nothing inside a container creates one. So a full `MARKS`,
 //! a skipped eBPF program and a container from before an upgrade all fail closed.
 
-use core::ffi::c_void;
 use core::mem::MaybeUninit;
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
-use aya_ebpf::helpers::generated;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
 use clustermesh_ebpf_runtime::{
-    CGROUP_BYTES, CONTAINER_ID_BYTES, Field, PODS_MAX, PROCESSES_MAX, UNTRACKED, point,
+    CONTAINER_ID_BYTES, ENTERED, Field, PODS_MAX, PROCESSES_MAX, UNTRACKED, point,
 };
 
-use crate::kernel::{cgroup_of, copy, half, now_ns, offset, pod_of, word, word_at};
+use crate::containers::{is_container, name_end};
+use crate::kernel::{
+    binary_of, cgroup_of, copy, half, now_ns, offset, pod_of, start_of, word, word_at,
+};
 use crate::maps::{PROCESSES, Scratch, count};
 use crate::policy::subject;
-use crate::privileges::privilege;
+use crate::privileges::{innermost_pid, privilege};
 
 /// The role of a process to which policies apply.
 const WORKLOAD: u64 = 0;
@@ -36,8 +37,15 @@ const RESTARTING: u64 = 4;
 const MOUNT_NAMESPACE: u32 = 2;
 const PID_NAMESPACE: u32 = 3;
 const NET_NAMESPACE: u32 = 5;
+const PERMITTED: u32 = 12;
+const CAP_SYS_ADMIN: u64 = 1 << 21;
 const PF_FORKNOEXEC: u32 = 0x40;
 const FMODE_EXEC: u32 = 0x20;
+
+/// A WebAssembly workload runs within the runtime's process, so no exec ends its set-up. These limits do. The first is
+/// kubelet's timeout for the runtime. The second holds once the set-up has dropped its privileges, which it does last.
+const SETUP_NS_MAX: u64 = 120_000_000_000;
+const UNPRIVILEGED_SETUP_NS_MAX: u64 = 5_000_000_000;
 
 #[repr(C)]
 struct Mark {
@@ -67,16 +75,6 @@ static SANDBOXES: HashMap<[u8; CONTAINER_ID_BYTES], u64> =
 /// The numbers of `execve` and `execveat`, and the BTF ID of `security_file_open`.
 #[unsafe(no_mangle)]
 static EXEC_STARTS: [Global<u32>; 3] = [const { Global::new(1) }; 3];
-
-#[inline(always)]
-fn start_of(task: u64) -> u64 {
-    word(word(task, Field::TaskLeader), Field::TaskStart)
-}
-
-#[inline(always)]
-fn binary_of(task: u64) -> u64 {
-    word(word(task, Field::TaskMemory), Field::MemoryBinary)
-}
 
 #[inline(always)]
 fn root_of(task: u64) -> u64 {
@@ -121,13 +119,19 @@ fn mark(task: u64, role: u64, marked_ns: u64) {
 #[inline(never)]
 pub extern "C" fn mark_fork(parent: u64, child: u64) -> u32 {
     // The time precedes the look-up, because the pod may become traced between the two.
-    let time_ns = now_ns();
-    let role = match pod_of(parent) {
+    let mut time_ns = now_ns();
+    let pod = pod_of(parent);
+    let role = match pod {
         0 => RUNTIME,
         pod => role_of(parent, pod, 0),
     };
     if role != RUNTIME && role != OCI_HOOK {
         return 0;
+    }
+    // A fork does not prolong a container's set-up.
+    if pod != 0 && cgroup_role(parent, pod) == WORKLOAD {
+        // SAFETY: the value of a map.
+        time_ns = unsafe { MARKS.get(&half(parent, Field::TaskTgid)) }.map_or(0, |of| of.marked_ns);
     }
     mark(child, role, time_ns);
     1
@@ -172,7 +176,7 @@ pub extern "C" fn is_exempt(slot: u32, pod: u64, at: u64) -> u32 {
         || at == point::SYSCALL_ENTRY | EXEC_STARTS[1].load()
         || (at & !point::KIND == EXEC_STARTS[2].load()
             && half(word_at(scratch.context), Field::FileFlags) & FMODE_EXEC != 0)
-        || half(word(task, Field::TaskFs), Field::FsInExec) != 0;
+        || (offset(Field::FsInExec) != 0 && half(word(task, Field::TaskFs), Field::FsInExec) != 0);
     (!is_in_exec || role_of(task, pod, 1) != WORKLOAD).into()
 }
 
@@ -184,17 +188,54 @@ fn role_of(task: u64, pod: u64, is_in_exec: u32) -> u64 {
     }
 }
 
+#[inline(always)]
+fn mark_of(task: u64, pod: u64) -> Option<&'static Mark> {
+    // SAFETY: the value of a map.
+    let mark = unsafe { MARKS.get(&half(task, Field::TaskTgid)) }?;
+    // SAFETY: the value of a map.
+    let since = *unsafe { TRACED_SINCE.get(&pod) }?;
+    (mark.role != WORKLOAD && mark.marked_ns > since && mark.start_ns == start_of(task))
+        .then_some(mark)
+}
+
+/// Returns [`ENTERED`] if the caller of this exec came from outside the pod, or else 0. Call it before [`mark_exec`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn entered_flag(task: u64, pod: u64) -> u32 {
+    mark_of(task, pod).map_or(0, |_| ENTERED)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_overdue(task: u64, pod: u64, marked_ns: u64) -> u32 {
+    let limit_ns = match privilege(task, PERMITTED) & CAP_SYS_ADMIN {
+        0 => UNPRIVILEGED_SETUP_NS_MAX,
+        _ => SETUP_NS_MAX,
+    };
+    (now_ns() > marked_ns.wrapping_add(limit_ns) && cgroup_role(task, pod) == WORKLOAD).into()
+}
+
+/// Ends the exemption of a sandbox for good if this task of a container shares its PID namespace. The task could then
+/// inject code by `ptrace` or `/proc/1/mem`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn cover_shared_sandbox(task: u64, pod: u64) -> u32 {
+    let first = word(word_at(innermost_pid(task).1 + 8), Field::PidReaper);
+    if cgroup_of(first) == cgroup_of(task) || cgroup_role(first, pod) != PAUSE {
+        return 0;
+    }
+    mark(first, WORKLOAD, 0);
+    1
+}
+
 /// Within an exec, this returns the role of the new program.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn marked_role(task: u64, pod: u64, is_in_exec: u32) -> u64 {
-    // SAFETY: the value of a map.
-    let Some(mark) = (unsafe { MARKS.get(&half(task, Field::TaskTgid)) }) else {
+    let Some(mark) = mark_of(task, pod) else {
         return WORKLOAD;
     };
-    // SAFETY: the value of a map.
-    let is_recent = unsafe { TRACED_SINCE.get(&pod) }.is_some_and(|since| mark.marked_ns > *since);
-    if !is_recent || mark.start_ns != start_of(task) {
+    if is_overdue(task, pod, mark.marked_ns) != 0 {
         return WORKLOAD;
     }
     let has_same_binary = binary_of(task) == mark.binary;
@@ -215,6 +256,10 @@ pub extern "C" fn earlier_role(task: u64, pod: u64) -> u64 {
         return WORKLOAD;
     };
     if start_of(task) >= since {
+        return WORKLOAD;
+    }
+    // SAFETY: the value of a map.
+    if unsafe { MARKS.get(&half(task, Field::TaskTgid)) }.is_some_and(|of| of.role == WORKLOAD) {
         return WORKLOAD;
     }
     let cgroup = word(word(cgroup_of(task), Field::CgroupNode), Field::NodeId);
@@ -261,7 +306,7 @@ pub extern "C" fn role_after_exec(task: u64, pod: u64, role: u64) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn cgroup_role(task: u64, pod: u64) -> u64 {
-    let is_child = |node| word(word(node, Field::NodeParent), Field::NodeId) == pod;
+    let is_child = |node| is_container(node, pod) != 0;
     let mut node = word(cgroup_of(task), Field::CgroupNode);
     if !is_child(node) {
         // crun adds a level.
@@ -274,13 +319,7 @@ pub extern "C" fn cgroup_role(task: u64, pod: u64) -> u64 {
     if starts_with(name, *b"crio-con") && starts_with(name + 4, *b"-conmon-") {
         return RUNTIME;
     }
-    let mut buffer = MaybeUninit::<[u8; CGROUP_BYTES]>::uninit();
-    let to = buffer.as_mut_ptr();
-    // SAFETY: as in `copy`. This read only measures the text.
-    let read = unsafe {
-        generated::bpf_probe_read_kernel_str(to.cast(), CGROUP_BYTES as u32, name as *const c_void)
-    };
-    let mut end = name.wrapping_add(read as u64).wrapping_sub(1);
+    let mut end = name_end(name);
     if starts_with(end.wrapping_sub(6), *b".scope\0\0") {
         end = end.wrapping_sub(6);
     }
@@ -288,9 +327,11 @@ pub extern "C" fn cgroup_role(task: u64, pod: u64) -> u64 {
     if id < name {
         return WORKLOAD;
     }
+    let mut buffer = MaybeUninit::<[u8; CONTAINER_ID_BYTES]>::uninit();
+    let to = buffer.as_mut_ptr();
     copy(to.cast(), CONTAINER_ID_BYTES, id);
     // SAFETY: the copy has filled the key, and the result is the value of a map.
-    match unsafe { SANDBOXES.get(&*to.cast::<[u8; CONTAINER_ID_BYTES]>()) } {
+    match unsafe { SANDBOXES.get(&*to) } {
         Some(&owner) if owner == pod => PAUSE,
         _ => WORKLOAD,
     }

@@ -5,8 +5,11 @@
 use core::ffi::c_void;
 
 use aya_ebpf::helpers::generated;
-use clustermesh_ebpf_runtime::{CUT_PATH, Field, NAME_BYTES_MAX, NAME_HEAD_BYTES};
+use clustermesh_ebpf_runtime::{
+    CONTAINER_ID_BYTES, CUT_PATH, Field, NAME_BYTES_MAX, NAME_HEAD_BYTES,
+};
 
+use crate::containers::{is_stray, name_end};
 use crate::kernel::{copy, half, masked, offset, word};
 use crate::maps::{PART_MASK, Scratch};
 
@@ -157,7 +160,14 @@ pub extern "C" fn prepend_cgroup(slot: u32, top: u64) -> u32 {
     if top == 0 || node == 0 || word(node, Field::NodeId) == top {
         return DONE;
     }
-    let (to, text) = (scratch.name.text.as_mut_ptr(), word(node, Field::NodeName));
+    let (to, mut text) = (scratch.name.text.as_mut_ptr(), word(node, Field::NodeName));
+    scratch.dentry = word(node, Field::NodeParent);
+    if is_stray(node, top) {
+        text = name_end(text)
+            .wrapping_sub(CONTAINER_ID_BYTES as u64)
+            .max(text);
+        scratch.dentry = 0;
+    }
     // SAFETY: as in `copy`. This read only measures the text.
     let read = unsafe {
         generated::bpf_probe_read_kernel_str(
@@ -179,7 +189,6 @@ pub extern "C" fn prepend_cgroup(slot: u32, top: u64) -> u32 {
         text,
     );
     prepend_slash(scratch);
-    scratch.dentry = word(node, Field::NodeParent);
     MORE
 }
 

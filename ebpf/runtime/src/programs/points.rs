@@ -7,9 +7,10 @@ use aya_ebpf::bindings::bpf_sock_addr;
 use aya_ebpf::helpers::generated;
 use clustermesh_ebpf_runtime::{Field, LOST, point};
 
+use crate::containers::plan_of;
 use crate::fetch::{AF_INET, AF_INET6};
 use crate::kernel::{argument, current_task, fresh, half, pod_of, word, word_at};
-use crate::maps::{PODS, SYSCALLS, Scratch, TABLES, claim, count, release};
+use crate::maps::{SYSCALLS, Scratch, TABLES, claim, count, release};
 use crate::origin::is_exempt;
 use crate::policy::judge;
 use crate::sockets::{is_of_caller, owner_of};
@@ -122,11 +123,12 @@ fn gate_connect(context: *const bpf_sock_addr, is_v6: bool) -> i32 {
 /// Returns the positive error number with which a gate denies the call, or 0. See `Scratch::owner`.
 #[inline(always)]
 fn visit(context: *mut c_void, point: u64, owner: u64) -> u32 {
-    let pod = pod_of(if owner == 0 { current_task() } else { owner });
-    // SAFETY: the value of a map.
-    let Some(&plan) = (unsafe { PODS.get(&pod) }) else {
+    let task = if owner == 0 { current_task() } else { owner };
+    let pod = pod_of(task);
+    if pod == 0 {
         return 0;
-    };
+    }
+    let plan = plan_of(task, pod);
     if TABLES.get_ptr(&[plan, point]).is_none() {
         return 0;
     }

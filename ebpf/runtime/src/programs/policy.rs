@@ -9,13 +9,14 @@ use clustermesh_ebpf_runtime::{Field, HOOK, Header, KILL_FAILED, KILLED, NAME_BY
 
 use crate::fetch;
 use crate::kernel::{assign, copy, current_task, fresh, half, masked, now_ns, pod_of, word};
+use crate::lineage::take_ancestors;
 use crate::maps::{PATHS, QUIET, Scratch, TABLES, count};
 use crate::process::{append, report_current, used_bytes};
 use crate::sockets::{report_owner, track_socket};
 
 const TEXT_BYTES: usize = KEY_BYTES - KEY_TEXT;
 const SIGKILL: u32 = 9;
-const GENERATIONS: u32 = 16;
+pub const GENERATIONS: u32 = 16;
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
 #[inline(always)]
@@ -109,6 +110,9 @@ pub extern "C" fn take_value(slot: u32, index: usize, has_matched: u32) -> u32 {
         return (due != 0).into();
     }
     assign(&mut scratch.fetch, &raw const table.fetches[index]);
+    if scratch.fetch.form == Form::Binary && scratch.fetch.operands[0] > 1 {
+        take_ancestors(slot, index);
+    }
     let mut task = subject(scratch);
     for generation in 0..GENERATIONS {
         task = take_of_task(slot, index, task, generation);
@@ -176,7 +180,7 @@ pub extern "C" fn use_value(slot: u32, index: usize) -> u32 {
         append(scratch, name as u64, bytes);
     }
     if table.hashed & bit != 0 {
-        let hash = hash_name(slot);
+        let hash = hash_name(slot, scratch.header.table[0]);
         scratch.hashes[masked(index, FETCHES_MAX - 1)] = hash;
     }
     1
@@ -191,11 +195,11 @@ const fn mix(hash: u64, value: u64) -> u64 {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn hash_name(slot: u32) -> u32 {
+pub extern "C" fn hash_name(slot: u32, seed: u64) -> u32 {
     let Some(scratch) = Scratch::of(slot) else {
         return 0;
     };
-    let mut hash = scratch.header.table[0];
+    let mut hash = seed;
     for place in 0..NAME_BYTES_MAX {
         if place >= fresh(&scratch.name.bytes) as usize {
             break;

@@ -14,6 +14,7 @@ use clustermesh_ebpf_runtime::{
 };
 
 use crate::kernel::{assign, cgroup_of, copy, current_task, half, masked, offset, pod_of, word};
+use crate::lineage::{append_image, caller_of};
 use crate::maps::{PART_MASK, PROCESSES, Process, RECORD_MASK, RECORDS, SHARES, Scratch, count};
 use crate::path;
 use crate::privileges::note_privileges;
@@ -38,7 +39,10 @@ pub extern "C" fn describe(slot: u32, task: u64) -> u32 {
     facts.start_ns = word(word(task, Field::TaskLeader), Field::TaskStart);
     facts.pid = half(task, Field::TaskTgid);
     facts.parent_pid = half(word(task, Field::TaskParent), Field::TaskTgid);
-    facts.uid = half(word(task, Field::TaskCredentials), Field::CredentialsUid);
+    facts.uid = half(
+        word(task, Field::TaskCredentials),
+        Field::CredentialsEffectiveUid,
+    );
     1
 }
 
@@ -92,6 +96,12 @@ pub extern "C" fn read_arguments(slot: u32, task: u64) -> u32 {
 pub fn recall(scratch: &mut Scratch, pid: u32) -> Option<&'static Process> {
     // SAFETY: the value of a map. If another CPU reuses it meanwhile, the lengths still are those of the copy.
     let known = unsafe { PROCESSES.get(&pid) }?;
+    load(scratch, known);
+    Some(known)
+}
+
+#[inline(always)]
+fn load(scratch: &mut Scratch, known: &Process) {
     let process = &mut scratch.process;
     let head = offset_of!(Process, binary) + offset_of!(Name, text);
     copy(from_mut(process).cast(), head, from_ref(known) as u64);
@@ -101,7 +111,6 @@ pub fn recall(scratch: &mut Scratch, pid: u32) -> Option<&'static Process> {
     let bytes = (process.facts.argument_bytes as usize).min(ARGUMENT_BYTES_MAX);
     let (to, from) = (process.arguments.as_mut_ptr(), known.arguments.as_ptr());
     copy(to, masked(bytes, PART_MASK), from as u64);
-    Some(known)
 }
 
 /// Stores `Scratch::process` in `PROCESSES`.
@@ -156,8 +165,14 @@ pub extern "C" fn report(slot: u32, task: u64) -> u32 {
     scratch.record_bytes += scratch.header.value_bytes as usize;
     let pod = scratch.process.facts.pod;
     append_process(slot);
-    let parent = word(task, Field::TaskParent);
-    let is_from_outside = recall(scratch, half(parent, Field::TaskTgid)).is_none();
+    let has_caller = recall_caller(slot, task);
+    let parent = if has_caller == 0 {
+        word(task, Field::TaskParent)
+    } else {
+        task
+    };
+    let is_from_outside =
+        has_caller == 0 && recall(scratch, half(parent, Field::TaskTgid)).is_none();
     if is_from_outside {
         describe(slot, parent);
     }
@@ -165,6 +180,8 @@ pub extern "C" fn report(slot: u32, task: u64) -> u32 {
     if scratch.header.kind != EXIT {
         append_state(slot, task);
     }
+    append_image(slot, task, 0);
+    append_image(slot, parent, has_caller);
     let mut flags = admit(pod, scratch.record_bytes as u64);
     // This may be a new container. The reader takes its name from its bundle, which is deleted right after its end.
     if flags != 0 && is_from_outside && scratch.header.kind == EXEC {
@@ -175,6 +192,28 @@ pub extern "C" fn report(slot: u32, task: u64) -> u32 {
         flags,
     );
     1
+}
+
+/// Loads the program that the task has replaced without a fork into `Scratch::process`. Returns 0 if there is none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn recall_caller(slot: u32, task: u64) -> u32 {
+    let Some(caller) = caller_of(task) else {
+        return 0;
+    };
+    let Some(scratch) = Scratch::of(slot) else {
+        return 0;
+    };
+    load(scratch, caller);
+    1
+}
+
+#[inline(always)]
+pub fn login_uid(task: u64) -> u32 {
+    match offset(Field::TaskLogin) {
+        0 => u32::MAX,
+        _ => half(task, Field::TaskLogin),
+    }
 }
 
 /// Appends the state of a thread.
@@ -193,11 +232,7 @@ pub extern "C" fn append_state(slot: u32, task: u64) -> u32 {
     // The IDs follow each other, because a kernel with BTF does not randomise its structs.
     let ids = word(task, Field::TaskCredentials) + offset(Field::CredentialsUid);
     append(scratch, ids, size_of::<[u32; 8]>());
-    let login = match offset(Field::TaskLogin) {
-        0 => u32::MAX,
-        _ => half(task, Field::TaskLogin),
-    };
-    let numbers = [login, half(task, Field::TaskThread)];
+    let numbers = [login_uid(task), half(task, Field::TaskThread)];
     append(scratch, numbers.as_ptr() as u64, size_of_val(&numbers));
     // An exiting thread has none.
     let directory = match word(task, Field::TaskFs) {

@@ -72,8 +72,7 @@ async fn strace_sees_the_same_execs_and_exits() -> Result<()> {
         pids.insert(pid);
         for line in std::fs::read_to_string(&path)?.lines() {
             if line.starts_with("execve(") && line.ends_with("= 0") {
-                let binary = std::fs::canonicalize(line.split('"').nth(1).unwrap())?;
-                witnessed.insert((pid, binary.display().to_string()));
+                witnessed.insert((pid, line.split('"').nth(1).unwrap().to_owned()));
             } else if let Some(status) = line.strip_prefix("+++ exited with ") {
                 witnessed.insert((pid, status.replace(" +++", "")));
             }

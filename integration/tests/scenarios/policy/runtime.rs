@@ -130,7 +130,8 @@ async fn each_hook_stops_its_binaries_and_events_stay_text() -> Result<()> {
     enforce(cluster, spec).await?;
     assert!(runs(&web, &bad).await?);
     let monitored = event(cluster, &["--policy", "guard"], "process_lsm").await?;
-    assert_eq!(monitored["action"], "KPROBE_ACTION_POST");
+    assert_eq!(monitored["action"], "KPROBE_ACTION_SIGKILL");
+    assert_eq!(monitored["monitored"], true);
     assert_eq!(monitored["args"][0]["linux_binprm_arg"]["path"], bad);
 
     let odd = copy_of(node, "true", "odd").await?;

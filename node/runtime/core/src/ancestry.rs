@@ -22,16 +22,25 @@ struct Known {
     brief: Vec<u8>,
 }
 
-/// Processes by PID.
+/// Processes by PID. The key with `true` is the program that a process has replaced without a fork.
 #[derive(Debug, Default)]
-pub(crate) struct Ancestry(Recent<u32, Known, BYTES_MAX>);
+pub(crate) struct Ancestry(Recent<(u32, bool), Known, BYTES_MAX>);
 
 impl Ancestry {
     /// Keeps a process of a pod. Others have no exit record that would remove them.
     pub fn note(&mut self, facts: &Facts, process: &Process) {
+        self.insert((facts.pid, false), facts, process);
+    }
+
+    /// Keeps the parent in a record about `child`.
+    pub fn note_parent(&mut self, child: &Facts, facts: &Facts, process: &Process) {
+        self.insert((facts.pid, facts.pid == child.pid), facts, process);
+    }
+
+    fn insert(&mut self, key: (u32, bool), facts: &Facts, process: &Process) {
         let known = self
             .0
-            .get(&facts.pid)
+            .get(&key)
             .map(|of| (of.facts.start_ns, of.facts.flags));
         if facts.pod == 0 || known == Some((facts.start_ns, facts.flags)) {
             return;
@@ -53,26 +62,36 @@ impl Ancestry {
             directory: process.cwd.clone(),
         };
         let bytes = known.brief.len() + known.exec_id.len() + known.directory.len();
-        self.0.insert(facts.pid, known, bytes);
+        self.0.insert(key, known, bytes);
     }
 
     /// Returns the working directory of a process whose exec was noted.
     pub fn directory(&self, facts: &Facts) -> &str {
-        let known = self.0.get(&facts.pid);
-        let same = known.filter(|of| of.facts.start_ns == facts.start_ns);
+        let known = [false, true].map(|is_replaced| self.0.get(&(facts.pid, is_replaced)));
+        let same = known
+            .into_iter()
+            .flatten()
+            .find(|of| of.facts.start_ns == facts.start_ns);
         same.map_or("", |of| &of.directory)
     }
 
     pub fn forget(&mut self, pid: u32) {
-        self.0.remove(&pid);
+        self.0.remove(&(pid, false));
+        self.0.remove(&(pid, true));
     }
 
     /// Returns the ancestors of this process within its pod, its parent first. Each has its `exec_id`, and is encoded.
     pub fn of(&self, facts: &Facts) -> impl Iterator<Item = (&str, &[u8])> {
         let parent_of = move |child: &Facts| {
             // A younger process has only reused the PID, or has executed another binary since.
-            let found = self.0.get(&child.parent_pid);
-            found.filter(|of| of.facts.pod == child.pod && of.facts.start_ns < child.start_ns)
+            let keys = [
+                (child.pid, true),
+                (child.parent_pid, false),
+                (child.parent_pid, true),
+            ];
+            keys.into_iter()
+                .filter_map(|key| self.0.get(&key))
+                .find(|of| of.facts.pod == child.pod && of.facts.start_ns < child.start_ns)
         };
         let chain = std::iter::successors(parent_of(facts), move |child| parent_of(&child.facts));
         chain.map(|of| (of.exec_id.as_str(), of.brief.as_slice()))

@@ -61,6 +61,8 @@ impl KernelLayout {
                 Field::CgroupAncestors => ancestor_ids,
                 // A kernel without the audit subsystem lacks it.
                 Field::TaskLogin => btf.offset(of, member).or(Some(0)),
+                // Without it, gates miss the first exec of a container. `sched_process_exec` still covers that.
+                Field::FsInExec => btf.offset(of, member).or(Some(0)),
                 Field::NodeParent => btf.offset(of, "__parent"),
                 Field::RegistersNumber if IS_ARM => btf.offset(of, "syscallno"),
                 Field::RegistersFirst if IS_ARM => btf.offset(of, "orig_x0"),

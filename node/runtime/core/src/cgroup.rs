@@ -21,11 +21,11 @@ pub fn stray_pod_uid(name: &str) -> Option<String> {
     pod_uid(name.split_once(':')?.0)
 }
 
-/// Returns the container's ID from the name of its cgroup: `ID`, `crio-ID`, `cri-containerd-ID.scope` or `crio-ID.scope`.
+/// Returns the container's ID from the name of its cgroup: `ID`, `crio-ID`, `cri-containerd-ID.scope` or `SLICE:crio:ID`.
 #[must_use]
 pub fn container_id(name: &str) -> &str {
     let name = name.strip_suffix(".scope").unwrap_or(name);
-    name.rsplit('-').next().unwrap_or(name)
+    name.rsplit(['-', ':']).next().unwrap_or(name)
 }
 
 /// Returns the ID of the container to which a path below a pod's cgroup belongs. The container itself can name deeper levels.

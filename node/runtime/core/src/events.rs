@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clustermesh_api::runtime::{self, InspectRequest, Observed, Redaction, RunningProcess};
+use clustermesh_api::manifest::tracing::Request;
+use clustermesh_api::runtime::{
+    self, InspectRequest, Observed, PodDetails, Redaction, RunningProcess,
+};
 use clustermesh_api::tetragon::get_events_response::Event;
 use clustermesh_api::tetragon::kprobe_argument::Arg;
 use clustermesh_api::tetragon::{
@@ -61,6 +64,12 @@ pub struct Names {
     pub plans: BTreeMap<u64, Plan>,
     /// Actions of each policy, by namespace and name.
     pub actions: BTreeMap<(String, String), TracingPolicyActionCounters>,
+    /// Counts of matches by policy, the pod's namespace, and action.
+    pub series: BTreeMap<[String; 3], u64>,
+    /// Those of the matches so far. The caller takes and sends them.
+    pub requests: Vec<Request>,
+    /// By the IDs of the pods' cgroups.
+    pub details: BTreeMap<u64, PodDetails>,
     /// Number of records that yield no event, such as the matches of a plan that only an earlier run knew.
     pub unreadable: u64,
     /// The processes behind connections.
@@ -86,7 +95,7 @@ impl Names {
             workload: name_label(&pod.labels)
                 .map_or(&pod.name, |(_, name)| name)
                 .clone(),
-            workload_kind: if pod.is_machine { KIND_VM } else { "" }.to_owned(),
+            workload_kind: if pod.is_machine { KIND_VM } else { "Pod" }.to_owned(),
             container: None,
         };
         if self.pods.get(&cgroup) != Some(&named) {
@@ -191,13 +200,18 @@ impl Names {
         let (mut process, mut parent) =
             (self.process(&record.process), self.process(&record.parent));
         process.parent_exec_id.clone_from(&parent.exec_id);
+        parent.tid = parent.pid;
+        if header.kind == EXEC {
+            process.binary_properties = wire::binary_properties(record).map(Box::new);
+        }
         let mut privileges = Bytes::new();
         if let Some(thread) = &record.thread {
             process.cwd.clone_from(&thread.directory);
             (process.auid, process.tid) = (Some(thread.login_uid), Some(thread.id));
             privileges = self.privileges(&thread.privileges);
         }
-        self.ancestry.note(&record.parent.facts, &parent);
+        self.ancestry
+            .note_parent(facts, &record.parent.facts, &parent);
         let events = match header.kind {
             EXEC => vec![self.exec(record, &process)],
             EXIT => vec![self.exit(record)],
@@ -228,7 +242,7 @@ impl Names {
         let facts = &record.process.facts;
         if let Some(pod) = self.pods.get(&facts.pod) {
             self.profiles
-                .note(pod, &process.binary, record.header.time_ns, 1);
+                .note(pod, &record.process.binary, record.header.time_ns, 1);
             self.ancestry.note(facts, process);
         }
         Event::ProcessExec(ProcessExec::default())
@@ -297,14 +311,44 @@ impl Names {
         }
     }
 
+    fn container_details(&self, process: &record::Process) -> Option<&runtime::ContainerDetails> {
+        let name = &self.containers.get(&process.facts.cgroup)?.name;
+        self.details.get(&process.facts.pod)?.containers.get(name)
+    }
+
+    /// Returns the members of `pod.container` that differ by process. Decoders merge them with the rest.
+    fn within_container(&self, process: &record::Process) -> Option<Pod> {
+        self.pods.get(&process.facts.pod)?;
+        self.containers.get(&process.facts.cgroup)?;
+        let is_probe = |command: &u32| {
+            self.container_details(process)
+                .is_some_and(|of| of.probes.contains(command))
+        };
+        let container = Container {
+            pid: process.namespace_pid,
+            maybe_exec_probe: process.commands.iter().any(is_probe),
+            ..Container::default()
+        };
+        Some(Pod {
+            container: Some(container),
+            ..Pod::default()
+        })
+    }
+
     fn container(&self, pod: &Pod, process: &record::Process) -> Option<Container> {
         if pod.workload_kind != KIND_VM {
-            return self.containers.get(&process.facts.cgroup).cloned();
+            let mut container = self.containers.get(&process.facts.cgroup)?.clone();
+            if let (Some(image), Some(details)) =
+                (&mut container.image, self.container_details(process))
+            {
+                image.id.clone_from(&details.image_id);
+            }
+            return Some(container);
         }
         unit_of(&process.cgroup).map(|unit| Container {
             id: format!("systemd://{unit}"),
             name: unit.to_owned(),
-            image: None,
+            ..Container::default()
         })
     }
 
@@ -314,7 +358,7 @@ impl Names {
         if let Some(known) = self.places.get(&key) {
             return known.clone();
         }
-        let place = Process {
+        let mut place = Process {
             pod: self.pods.get(&process.facts.pod).map(|pod| Pod {
                 container: self.container(pod, process),
                 ..pod.clone()
@@ -324,6 +368,13 @@ impl Names {
                 .to_owned(),
             ..Process::default()
         };
+        let owner = self
+            .details
+            .get(&process.facts.pod)
+            .and_then(|of| of.owner.clone());
+        if let (Some(pod), Some(owner)) = (&mut place.pod, owner) {
+            (pod.workload_kind, pod.workload) = owner;
+        }
         let encoded = Bytes::from(place.encode_to_vec());
         self.places.insert(key, encoded.clone(), encoded.len());
         encoded
@@ -339,7 +390,7 @@ impl Names {
         encoded
     }
 
-    /// Returns a process without its pod and privileges.
+    /// Returns a process without its place and privileges.
     fn process(&self, process: &record::Process) -> Process {
         let facts = &process.facts;
         let flags = [
@@ -349,12 +400,23 @@ impl Names {
             (CUT_PATH, "truncFilename"),
         ];
         let flags = flags.iter().filter(|(flag, _)| facts.flags & flag != 0);
+        let called = process
+            .image
+            .as_ref()
+            .map_or(&process.binary, |image| &image.called);
         Process {
             exec_id: STANDARD.encode(format!("{}:{}:{}", self.node, facts.start_ns, facts.pid)),
             pid: Some(facts.pid),
             uid: Some(facts.uid),
             cwd: self.ancestry.directory(facts).to_owned(),
-            binary: process.binary.clone(),
+            binary: called.clone(),
+            resolved_binary: if *called == process.binary {
+                String::new()
+            } else {
+                process.binary.clone()
+            },
+            auid: process.login_uid,
+            pod: self.within_container(process),
             arguments: self.redaction.apply(&process.arguments),
             flags: Vec::from_iter(flags.map(|(_, name)| *name)).join(" "),
             start_time: Some(self.time(facts.start_ns)),

@@ -108,7 +108,6 @@ impl Filters {
 impl Filter {
     fn new(lists: tetragon::Filter) -> Result<Self, FilterError> {
         refuse(&[
-            ("health_check", lists.health_check.is_some()),
             ("labels", !lists.labels.is_empty()),
             ("capabilities", lists.capabilities.is_some()),
             ("cel_expression", !lists.cel_expression.is_empty()),
@@ -162,7 +161,14 @@ impl Filter {
             process.container_name(),
         ];
         let mut expressions = self.expressions.iter().zip(texts);
-        admits(&self.lists.event_set, |of| *of == i32::from(kind))
+        let is_probe = [process, parent].iter().any(|of| {
+            let container = of.pod.as_ref().and_then(|pod| pod.container.as_ref());
+            container.is_some_and(|of| of.maybe_exec_probe)
+        });
+        self.lists
+            .health_check
+            .is_none_or(|wanted| wanted == is_probe)
+            && admits(&self.lists.event_set, |of| *of == i32::from(kind))
             && admits(&self.lists.namespace, |of| of == namespace)
             && admits(&self.lists.pid, |of| Some(*of) == process.pid)
             && admits(&self.lists.policy_names, |of| Some(of.as_str()) == policy)
@@ -235,6 +241,30 @@ pub(crate) mod tests {
         assert!(!of_shop.pass(&exec("bank", "/bin/ls")));
         let of_tetra = filters(tetragon::Filter::default(), "sh$").unwrap();
         assert!(of_tetra.pass(&exec("bank", "/bin/ls")));
+    }
+
+    #[test]
+    fn the_default_lists_of_tetragons_chart_are_read() {
+        let read = |text| tetragon::Filter::from_lines(text).unwrap();
+        let filters = Filters::new(GetEventsRequest {
+            allow_list: read(r#"{"event_set":["PROCESS_EXEC", "PROCESS_UPROBE"]}"#),
+            deny_list: read("{\"health_check\":true}\n{\"namespace\":[\"\", \"kube-system\"]}\n"),
+            ..GetEventsRequest::default()
+        })
+        .unwrap();
+        let mut event = exec("shop", "/ls");
+        assert!(filters.pass(&event) && !filters.pass(&exec("kube-system", "/ls")));
+        let Some(Event::ProcessExec(of)) = &mut event.event else {
+            panic!()
+        };
+        let pod = of
+            .parent
+            .get_or_insert_default()
+            .pod
+            .get_or_insert_default();
+        pod.container.get_or_insert_default().maybe_exec_probe = true;
+        assert!(!filters.pass(&event));
+        assert!(tetragon::Filter::from_lines(r#"{"namespaces":["a"]}"#).is_err());
     }
 
     #[test]

@@ -23,5 +23,6 @@ pub mod policy;
 mod profile;
 mod recent;
 pub mod record;
+pub mod selection;
 pub mod table;
 mod wire;

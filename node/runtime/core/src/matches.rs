@@ -3,8 +3,8 @@
 use std::net::Ipv6Addr;
 
 use clustermesh_api::manifest::tracing::{
-    CAPABILITIES, FAMILIES, Hook, MAP_TYPES, PERF_TYPES, PROGRAM_TYPES, PROTOCOLS, SOCKET_TYPES,
-    STATES, Section, Selector, Type,
+    CAPABILITIES, FAMILIES, Hook, MAP_TYPES, PERF_TYPES, PROGRAM_TYPES, PROTOCOLS, Request,
+    SOCKET_TYPES, STATES, Section, Selector, Target, Type,
 };
 use clustermesh_api::tetragon::get_events_response::Event;
 use clustermesh_api::tetragon::kprobe_argument::Arg;
@@ -20,6 +20,10 @@ use crate::btf::IS_ARM;
 use crate::bytes::Bytes;
 use crate::events::Names;
 use crate::record::{self, Record};
+
+const ABI: &str = if IS_ARM { "arm64" } else { "x64" };
+/// Limit of counted series. Further matches count without policy and namespace.
+const SERIES_MAX: usize = 1_024;
 
 impl Names {
     /// Returns an event for each selector that the record has matched, and counts the actions.
@@ -42,16 +46,38 @@ impl Names {
             actions.r#override += u64::from(has_denied);
             actions.monitor_signal += u64::from(signals && policy.is_monitored);
             actions.monitor_override += u64::from(denies && policy.is_monitored);
+            let is_monitored = policy.is_monitored && selector.enforces();
+            let (action, label) = match (
+                has_signalled || (signals && is_monitored),
+                denies,
+                selector.requests.last(),
+            ) {
+                (true, ..) if selector.signal == Selector::SIGKILL => {
+                    (KprobeAction::Sigkill, "sigkill")
+                }
+                (true, ..) => (KprobeAction::Signal, "signal"),
+                (_, true, _) => (KprobeAction::Override, "override"),
+                (.., Some(Request::Get { .. })) => (KprobeAction::Geturl, "post"),
+                (.., Some(Request::Lookup(_))) => (KprobeAction::Dnslookup, "post"),
+                (.., None) => (KprobeAction::Post, "post"),
+            };
+            let label = if is_monitored { "monitor" } else { label };
+            let pod = self.pods.get(&record.process.facts.pod);
+            let mut series = [
+                policy.name.as_str(),
+                pod.map_or("", |pod| &pod.namespace),
+                label,
+            ]
+            .map(str::to_owned);
+            if self.series.len() >= SERIES_MAX && !self.series.contains_key(&series) {
+                series = ["", "", label].map(str::to_owned);
+            }
+            *self.series.entry(series).or_default() += 1;
+            self.requests.extend(selector.requests.iter().cloned());
             if !selector.posts {
                 continue;
             }
             actions.post += 1;
-            let action = match (has_signalled, has_denied) {
-                (true, _) if selector.signal == Selector::SIGKILL => KprobeAction::Sigkill,
-                (true, _) => KprobeAction::Signal,
-                (false, true) => KprobeAction::Override,
-                (false, false) => KprobeAction::Post,
-            };
             let hook = &policy.hooks[site.hook];
             let arguments = hook
                 .arguments
@@ -69,6 +95,7 @@ impl Names {
                 hook,
                 arguments.collect(),
                 action,
+                is_monitored,
             ));
         }
         events
@@ -81,6 +108,7 @@ fn event(
     hook: &Hook,
     mut args: Vec<KprobeArgument>,
     action: KprobeAction,
+    monitored: bool,
 ) -> Event {
     // The three messages have these fields under other numbers.
     macro_rules! event {
@@ -91,6 +119,7 @@ fn event(
                 parent: exec.parent,
                 args,
                 action: action.into(),
+                monitored,
                 policy_name: policy.to_owned(),
                 message: hook.message.clone(),
                 tags: hook.tags.clone(),
@@ -106,6 +135,10 @@ fn event(
                     .last()
                     .is_some_and(|last| last.index.is_none())
             });
+            let name = match &hook.target {
+                Target::Syscall(call) => format!("__{ABI}_sys_{call}"),
+                _ => name,
+            };
             let of_task = hook.arguments.iter().filter(|of| of.is_of_task).count();
             let data = args.split_off(args.len() - of_task);
             event!(ProcessKprobe {
@@ -122,6 +155,19 @@ fn event(
             event: name
         }),
     }
+}
+
+/// Writes a file's mode as `ls -l` does.
+fn permission(mode: u32) -> String {
+    let kind = b"?pc?d?b?-?l?s???"[(mode >> 12 & 15) as usize];
+    let mut text = String::from(char::from(kind));
+    for (shift, letters) in [(2, b"-xSs"), (1, b"-xSs"), (0, b"-xTt")] {
+        let (bits, special) = (mode >> (3 * shift), mode >> (9 + shift) & 1);
+        text.push(if bits & 4 == 0 { '-' } else { 'r' });
+        text.push(if bits & 2 == 0 { '-' } else { 'w' });
+        text.push(letters[(2 * special + (bits & 1)) as usize].into());
+    }
+    text
 }
 
 /// Puts an argument together from its parts, which `policy::place` lists.
@@ -149,12 +195,23 @@ fn shown<'a>(kind: Type, part: impl Fn(usize) -> Option<Bytes<'a>>) -> Option<Ar
             name: CAPABILITIES.name(number(0)?),
         }),
         Type::Text | Type::Filename => Arg::StringArg(text()?),
-        Type::Buffer(_) | Type::Vector(_) => Arg::BytesArg(bytes(0)?.to_vec().into()),
-        Type::File | Type::Descriptor | Type::Kiocb => Arg::FileArg(KprobeFile { path: text()? }),
-        Type::Path | Type::Dentry => Arg::PathArg(KprobePath { path: text()? }),
+        Type::Buffer(_) | Type::Vector(_) | Type::Iterator => {
+            Arg::BytesArg(bytes(0)?.to_vec().into())
+        }
+        Type::File | Type::Descriptor | Type::Kiocb => Arg::FileArg(KprobeFile {
+            path: text()?,
+            permission: number(1).map(permission).unwrap_or_default(),
+        }),
+        Type::Path | Type::Dentry => Arg::PathArg(KprobePath {
+            path: text()?,
+            permission: number(1).map(permission).unwrap_or_default(),
+        }),
         Type::Binprm => Arg::LinuxBinprmArg(KprobeLinuxBinprm { path: text()? }),
         Type::Device => Arg::NetDevArg(KprobeNetDev { name: text()? }),
-        Type::Module => Arg::ModuleArg(KernelModule { name: text()? }),
+        Type::Module | Type::LoadInfo => Arg::ModuleArg(KernelModule {
+            name: text()?,
+            signature_ok: number(1).map(|ok| ok != 0),
+        }),
         Type::Sockaddr => Arg::SockaddrArg(KprobeSockaddr {
             family: FAMILIES.name(number(0)?),
             addr: address(1)?,
@@ -185,7 +242,7 @@ fn shown<'a>(kind: Type, part: impl Fn(usize) -> Option<Bytes<'a>>) -> Option<Ar
         }),
         Type::Syscall => Arg::SyscallId(SyscallId {
             id: number(0)?,
-            abi: if IS_ARM { "arm64" } else { "x64" }.to_owned(),
+            abi: ABI.to_owned(),
         }),
         Type::BpfCommand => Arg::BpfCmdArg(number(0)?.cast_signed()),
         Type::BpfAttributes => Arg::BpfAttrArg(KprobeBpfAttr {
@@ -263,6 +320,14 @@ mod tests {
     use crate::table::tests::{KILL_ALL, policy};
 
     #[test]
+    fn a_mode_is_written_as_by_ls() {
+        assert_eq!(
+            [0o104_754, 0o41_776].map(permission),
+            ["-rwsr-xr--", "drwxrwxrwT"]
+        );
+    }
+
+    #[test]
     fn a_monitored_policy_reports_no_kill_even_if_another_one_kills() {
         let monitored = Policy {
             is_monitored: true,
@@ -277,10 +342,22 @@ mod tests {
         names.plans.insert(plan.id, plan);
         let events = names.events(&record).into_iter();
         let actions = events.filter_map(|response| match response.event? {
-            Event::ProcessKprobe(of) => Some(format!("{} {:?}", of.policy_name, of.action())),
+            Event::ProcessKprobe(of) => Some(format!(
+                "{} {:?} {}",
+                of.policy_name,
+                of.action(),
+                of.monitored
+            )),
             _ => None,
         });
-        assert_eq!(Vec::from_iter(actions), ["deny Sigkill", "trial Post"]);
+        assert_eq!(
+            Vec::from_iter(actions),
+            ["deny Sigkill false", "trial Sigkill true"]
+        );
+        assert_eq!(
+            Vec::from_iter(names.series.keys().map(|of| of.join("/"))),
+            ["deny//sigkill", "trial//monitor"]
+        );
         let trial = names.actions[&(String::new(), "trial".to_owned())];
         assert_eq!((trial.signal, trial.monitor_signal), (0, 1));
     }

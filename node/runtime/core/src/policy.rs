@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::TracingPolicyManifest;
 use clustermesh_api::manifest::tracing::{
-    Condition, Hook, SYSCALL_NUMBER, Subject, Target, Values,
+    Condition, Hook, SYSCALL_NUMBER, Subject, Target, Type, Values,
 };
 use clustermesh_ebpf_runtime::fetch::{Fetch, Form};
 use clustermesh_ebpf_runtime::point;
@@ -192,6 +192,12 @@ impl Policy {
         if hook.enforces() && hook.compares_return() {
             note("has matchReturnArgs, so all its signals come after the call");
         }
+        let is_bytes = |kind| matches!(kind, Type::Buffer(_) | Type::Iterator);
+        if matches!(hook.target, Target::Function(_))
+            && hook.arguments.iter().any(|of| is_bytes(of.kind))
+        {
+            note("shows 511 bytes of a buffer, and only if that is the caller's memory");
+        }
         for route in routes {
             if !hook.selectors.iter().any(route.acts) {
                 continue;
@@ -243,8 +249,8 @@ impl Policy {
             });
         }
         self.notes.extend(hook.conditions().filter_map(|condition| match condition.subject {
-            Subject::Binary(all) | Subject::Pid(all) | Subject::NamespacePid(all) if all.count_ones() > 1 => {
-                Some("followForks and followChildren see 15 living ancestors in the pod".to_owned())
+            Subject::Pid(all) | Subject::NamespacePid(all) if all.count_ones() > 1 => {
+                Some("followForks sees 15 living ancestors in the pod".to_owned())
             }
             Subject::ChangedNamespaces | Subject::ChangedCapabilities(_) => {
                 Some("a change of namespaces or capabilities matches until the next exec, not only once".to_owned())

@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
+use clustermesh_api::runtime::command_digest;
 use clustermesh_ebpf_runtime::{
-    CGROUP_BYTES, CLIENT_BYTES_MAX, CONNECT, Facts, HOOK, Header, NAME_BYTES_MAX, NAME_HEAD_BYTES,
-    NAMESPACES, Name, PRIVILEGES, table::Selectors,
+    CGROUP_BYTES, CLIENT_BYTES_MAX, CONNECT, ENTERED, EXIT, Facts, HOOK, Header, NAME_BYTES_MAX,
+    NAME_HEAD_BYTES, NAMESPACES, NEW_CONTAINER, Name, PRIVILEGES, table::Selectors,
 };
 
 use crate::bytes::Bytes;
@@ -73,18 +74,87 @@ pub struct Process {
     pub cgroup: String,
     /// The resolved path.
     pub binary: String,
-    /// Without the program's name, except for a multi-call binary. Those with a space are quoted, as Tetragon does.
+    /// Without the program's name. Those with a space are quoted, as Tetragon does.
     pub arguments: String,
+    /// Unknown for a process that is older than the tracing of its pod.
+    pub image: Option<Image>,
+    /// In its own PID namespace.
+    pub namespace_pid: Option<u32>,
+    /// `u32::MAX` outside a login session.
+    pub login_uid: Option<u32>,
+    /// If the container runtime has executed it: the digests of its command, also without a script's interpreter and its option.
+    pub commands: Vec<u32>,
+}
+
+/// The file of a process's last exec.
+#[derive(Clone, Debug, Default)]
+pub struct Image {
+    /// The path under which it was called.
+    pub called: String,
+    /// Its inode, if no directory has it.
+    pub unlinked: Option<u64>,
+    /// It is setuid or setgid, or has capabilities.
+    pub is_privileged: bool,
 }
 
 impl Process {
-    /// Decodes a value of the map `PROCESSES`.
+    /// Decodes its values of the maps `PROCESSES` and `LINEAGES`. The second may be empty.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        process(&mut Bytes(bytes), |bytes| {
+    pub fn decode(bytes: &[u8], lineage: &[u8]) -> Option<Self> {
+        let mut process = process(&mut Bytes(bytes), |bytes| {
             name(&mut Bytes(bytes.take(size_of::<Name>())?))
-        })
+        })?;
+        process.read_image(&mut Bytes(lineage));
+        Some(process)
     }
+
+    fn read_image(&mut self, bytes: &mut Bytes<'_>) -> Option<()> {
+        let (start_ns, inode, links) = (bytes.u64()?, bytes.u64()?, bytes.u32()?);
+        let (is_privileged, called) = (bytes.u32()? != 0, name(bytes)?);
+        if start_ns != self.facts.start_ns || called.is_empty() {
+            return Some(());
+        }
+        // The command of a multi-call binary stays in the arguments only if the called path hides it.
+        let [own, command] =
+            [&self.binary, &called].map(|path| path.rsplit('/').next().unwrap_or_default());
+        let (first, rest) = self
+            .arguments
+            .split_once(' ')
+            .unwrap_or((&self.arguments, ""));
+        if MULTI_CALL.contains(&own) && command != own && first == command {
+            self.arguments = rest.to_owned();
+        }
+        self.image = Some(Image {
+            called: cleaned(called),
+            unlinked: (links == 0).then_some(inode),
+            is_privileged,
+        });
+        Some(())
+    }
+}
+
+/// Removes `.`, `..` and repeated slashes from an absolute path, so that `/usr/../tmp/a` begins with `/tmp`.
+fn cleaned(path: String) -> String {
+    if !path.contains("/.") && !path.contains("//") {
+        return path;
+    }
+    let mut names = Vec::new();
+    for name in path.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => _ = names.pop(),
+            _ => names.push(name),
+        }
+    }
+    format!("/{}", names.join("/"))
+}
+
+/// Returns the pod if this is a record of [`NEW_CONTAINER`].
+#[must_use]
+pub fn new_container(bytes: &[u8]) -> Option<u64> {
+    let bytes = &mut Bytes(bytes);
+    bytes.u64().filter(|kind| *kind == NEW_CONTAINER)?;
+    bytes.u64()
 }
 
 impl Record {
@@ -118,7 +188,7 @@ impl Record {
             matched: selectors(bytes)?,
         };
         let values = &mut Bytes(bytes.take(header.value_bytes.try_into().ok()?)?);
-        Some(Self {
+        let mut record = Self {
             header,
             values: if header.kind == HOOK {
                 values.0.to_vec()
@@ -128,8 +198,13 @@ impl Record {
             connection: None,
             process: process(bytes, name)?,
             parent: process(bytes, name)?,
-            thread: thread(bytes).filter(|_| bytes.0.is_empty()),
-        })
+            thread: if kind == EXIT { None } else { thread(bytes) },
+        };
+        for process in [&mut record.process, &mut record.parent] {
+            (process.namespace_pid, process.login_uid) = (bytes.u32(), bytes.u32());
+            process.read_image(bytes);
+        }
+        Some(record)
     }
 }
 
@@ -197,11 +272,22 @@ fn process(bytes: &mut Bytes<'_>, name: fn(&mut Bytes<'_>) -> Option<String>) ->
     let _padding = bytes.u32()?;
     let cgroup = text(bytes.take(CGROUP_BYTES)?.split(|byte| *byte == 0).next()?);
     let binary = name(bytes)?;
+    let all = bytes.take(facts.argument_bytes as usize)?;
+    let words = || {
+        all.strip_suffix(&[0])
+            .unwrap_or(all)
+            .split(|byte| *byte == 0)
+    };
+    let starts = if facts.flags & ENTERED == 0 { 0 } else { 3 };
     Some(Process {
-        arguments: arguments(&binary, bytes.take(facts.argument_bytes as usize)?),
+        arguments: arguments(&binary, all),
+        commands: (0..starts)
+            .map(|start| command_digest(words().skip(start)))
+            .collect(),
         facts,
         cgroup,
         binary,
+        ..Process::default()
     })
 }
 

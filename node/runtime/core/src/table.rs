@@ -194,7 +194,11 @@ impl Plan {
                     if selector.enforces() && !policy.is_monitored {
                         set(&mut table.enforcing, bit);
                     }
-                    if selector.enforces() || selector.posts || tracking != 0 {
+                    if selector.enforces()
+                        || selector.posts
+                        || tracking != 0
+                        || !selector.requests.is_empty()
+                    {
                         set(&mut table.recorded, bit);
                     }
                 }
@@ -253,7 +257,8 @@ impl Plan {
 }
 
 fn action(selector: &Selector, is_monitored: bool, shown: u64, tracking: u8) -> Action {
-    let is_silent = tracking != 0 && !selector.posts && !selector.enforces();
+    let is_silent =
+        tracking != 0 && !selector.posts && !selector.enforces() && selector.requests.is_empty();
     let mut action = Action {
         tracking: if is_silent {
             tracking | SILENT

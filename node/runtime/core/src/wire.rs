@@ -6,12 +6,13 @@
 use clustermesh_api::runtime::EncodedEvent;
 use clustermesh_api::tetragon::get_events_response::Event;
 use clustermesh_api::tetragon::{
-    Capabilities, EventType, Namespace, Namespaces, Process, ProcessCredentials,
+    BinaryProperties, Capabilities, EventType, FileProperties, InodeProperties, Namespace,
+    Namespaces, Process, ProcessCredentials, ProcessPrivilegesChanged as Raised,
 };
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use crate::record::Privileges;
+use crate::record::{Privileges, Record};
 
 /// Numbers of fields in each event about a process.
 const PROCESS: u32 = 1;
@@ -63,6 +64,39 @@ impl Family<'_> {
         whole.extend_from_slice(envelope);
         Some(EncodedEvent(whole))
     }
+}
+
+/// Returns the properties of an exec's file, if it has changed privileges or lies in no directory.
+pub(crate) fn binary_properties(record: &Record) -> Option<BinaryProperties> {
+    let (image, privileges) = (
+        record.process.image.as_ref()?,
+        &record.thread.as_ref()?.privileges,
+    );
+    let [uid, gid, _, _, euid, egid, ..] = privileges.ids;
+    let changed =
+        |real: u32, effective: u32| (image.is_privileged && real != effective).then_some(effective);
+    let (setuid, setgid) = (changed(uid, euid), changed(gid, egid));
+    // Such a file clears the ambient set, so it is the only source of a user's capabilities.
+    let has_capabilities =
+        image.is_privileged && uid != 0 && euid != 0 && privileges.capabilities[2] != 0;
+    let raised = [
+        has_capabilities.then_some(Raised::PrivilegesRaisedExecFileCap),
+        (setuid == Some(0)).then_some(Raised::PrivilegesRaisedExecFileSetuid),
+        (setgid == Some(0)).then_some(Raised::PrivilegesRaisedExecFileSetgid),
+    ];
+    let properties = BinaryProperties {
+        setuid,
+        setgid,
+        privileges_changed: raised.into_iter().flatten().map(i32::from).collect(),
+        file: image.unlinked.map(|number| FileProperties {
+            inode: Some(InodeProperties {
+                number,
+                links: Some(0),
+            }),
+            path: record.process.binary.clone(),
+        }),
+    };
+    (properties != BinaryProperties::default()).then_some(properties)
 }
 
 /// Returns the part of a process that has its privileges.

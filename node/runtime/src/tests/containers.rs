@@ -190,6 +190,53 @@ fn a_container_that_is_restored_without_an_exec_is_covered() {
     assert!(pod.directory().join("set-up").exists());
 }
 
+#[test]
+fn a_container_of_another_cgroup_driver_is_covered() {
+    let mut pod = Sandbox::new();
+    pod.apply(NO_PASSWD);
+    pod.name_sandbox(SANDBOX);
+    let id = "c0de".repeat(16);
+    let (container, sandbox) = (pod.stray(&id), pod.stray(SANDBOX));
+    assert_eq!(pod.observe(&enter(&container, READ)).0, KILLED);
+    assert_eq!(pod.records[0].process.cgroup, format!("/{id}"));
+    assert_eq!(pod.outside(&enter(&sandbox, READ)), 0);
+    assert_eq!(pod.outside(&enter(&container.replace("-:", ":"), READ)), 0);
+    assert_eq!(
+        pod.outside(&enter(&sandbox.replace("..", "container"), READ)),
+        KILLED
+    );
+}
+
+#[test]
+fn a_workload_that_never_execs_is_covered() {
+    let mut pod = Sandbox::new();
+    pod.apply(NO_PASSWD);
+    pod.name_sandbox(SANDBOX);
+    let script = r#"open C, ">$ENV{POD}/container/cgroup.procs"; print C $$; close C; open P, "/etc/passwd"; open S, ">set-up";
+        POSIX::setuid(7); for (1..600) { select undef, undef, undef, 0.1; open P, "/etc/passwd" }"#;
+    assert_eq!(pod.outside(&format!("perl -MPOSIX -e '{script}'")), KILLED);
+    assert!(pod.directory().join("set-up").exists());
+}
+
+#[test]
+fn a_sandbox_is_covered_once_a_container_has_shared_its_pid_namespace() {
+    let mut pod = Sandbox::new();
+    pod.apply(NO_PASSWD);
+    pod.name_sandbox(SANDBOX);
+    pod.outside("mkfifo ready go");
+    let pause = enter(
+        SANDBOX,
+        r#"sh -c "echo >ready; read x <go; : </etc/passwd; : >passed""#,
+    );
+    for (join, status) in [("", 0), ("nsenter --pid=/proc/$!/ns/pid_for_children", 1)] {
+        let container = enter("container", "/bin/true");
+        let line = format!(
+            "unshare -fp sh -c '{pause}' & read x <ready; {join} sh -c '{container}'; echo >go; wait; rm passed"
+        );
+        assert_eq!(pod.outside(&line), status, "{line}");
+    }
+}
+
 /// Starts a shell in a cgroup. It runs the line when its input closes.
 fn waiting(pod: &Sandbox, cgroup: &str, line: &str) -> Child {
     let mut shell = pod.command(&enter(cgroup, &format!("sh -c 'echo; read go; {line}'")));
@@ -227,7 +274,7 @@ fn running_containers_are_covered_after_the_first_start_and_an_upgrade() {
             pod.stop();
             // Release 9cff2ab1 has the same layout without these maps.
             assert_eq!(
-                pod.outside("cd pins/v3 && rm MARKS SANDBOXES TRACED_SINCE"),
+                pod.outside("cd pins/v3 && rm MARKS SANDBOXES TRACED_SINCE LINEAGES CALLERS CONTAINERS STRAYS STRAY_NAMES"),
                 0
             );
             pod.start();

@@ -82,3 +82,79 @@ fn an_exec_and_a_match_have_the_state_of_their_thread() {
         ]
     );
 }
+
+#[test]
+fn an_exec_has_the_called_path_its_caller_and_the_properties_of_its_file() {
+    let mut pod = Sandbox::new();
+    pod.apply("kprobes: [{call: sys_sync}]");
+    let files = "chmod 755 .; mkdir fs; mount -t tmpfs none fs; cd fs; cp /bin/true root; chmod 4755 root; cp /bin/true gone; ln -s /bin/busybox echo";
+    assert_eq!(pod.outside(files), 0);
+    let line = "cd fs; env ../fs/echo a; setpriv --reuid 7 ./root; exec 3<gone; rm gone; /dev/fd/3; cd ..; umount -l fs";
+    assert_eq!(pod.run(line).0, 0);
+    let events = Vec::from_iter(
+        pod.records
+            .iter()
+            .flat_map(|record| pod.names.events(record)),
+    );
+    let of = |end: &str| {
+        Vec::from_iter(
+            events
+                .iter()
+                .filter_map(|event| event.parts())
+                .filter(|of| of.process.binary.ends_with(end)),
+        )
+    };
+    let echo = of(&format!("{}/fs/echo", pod.directory().display()));
+    assert_eq!(echo.len(), 2, "{events:?}");
+    for parts in echo {
+        assert!(parts.process.resolved_binary.ends_with("/busybox"));
+        assert_eq!(
+            (&*parts.process.arguments, &*parts.parent.arguments),
+            ("a", "../fs/echo a")
+        );
+        assert_eq!(parts.process.binary_properties, None);
+    }
+    let root = of("/root")[0].process;
+    let properties = root.binary_properties.as_ref().unwrap();
+    assert_eq!(
+        (
+            root.uid,
+            properties.setuid,
+            &properties.privileges_changed[..]
+        ),
+        (Some(0), Some(0), &[2][..])
+    );
+    let gone = of("/dev/fd/3")[0]
+        .process
+        .binary_properties
+        .clone()
+        .unwrap();
+    assert_eq!(gone.file.unwrap().inode.unwrap().links, Some(0));
+}
+
+#[test]
+fn functions_show_the_buffers_of_their_callers() {
+    let mut pod = Sandbox::new();
+    let state = pod.apply(
+        "kprobes:
+            - call: vfs_write
+              args: [{index: 1, type: char_buf, sizeArgIndex: 3}]
+            - call: pipe_write
+              args: [{index: 1, type: iov_iter, maxData: true}]",
+    );
+    assert_eq!(state.starts_with("refused"), !pod.is_full, "{state}");
+    if pod.is_full {
+        let line = r#"/usr/bin/python3 -Sc 'import os; w = os.pipe()[1]; os.write(w, b"one"); os.writev(w, [b"t", b"wo"])'"#;
+        pod.expect(
+            line,
+            0,
+            &[
+                "Post vfs_write one",
+                "Post pipe_write one",
+                "Post pipe_write two",
+            ],
+        );
+    }
+    pod.apply("kprobes: [{call: do_execve, args: [{index: 0, type: filename}], selectors: [{matchActions: [{action: Sigkill, argError: -1}]}]}]");
+    pod.expect("/bin/true", super::KILLED, &["Sigkill do_execve /bin/true"]);
+}

@@ -133,6 +133,16 @@ impl Sandbox {
         self.datapath().keep_sandboxes(&[id].into()).unwrap();
     }
 
+    /// Returns a cgroup outside the pod's that belongs to it by its name.
+    pub fn stray(&mut self, id: &str) -> String {
+        let root = self.hierarchy.root.clone();
+        let prefix = format!("{}{}:", root.file_name().unwrap().display(), "-".repeat(60));
+        self.datapath()
+            .add_stray_name(fs::metadata(root).unwrap().ino(), &prefix)
+            .unwrap();
+        format!("../{prefix}cri-containerd:{id}")
+    }
+
     pub fn directory(&self) -> &Path {
         self.files.path()
     }
@@ -173,6 +183,11 @@ impl Sandbox {
             .iter()
             .flat_map(|record| self.names.events(record));
         let matches = events.filter_map(|response| {
+            let mode = if response.parts()?.matched?.is_monitored {
+                "Monitored "
+            } else {
+                ""
+            };
             let (action, name, arguments, returned) = match response.event? {
                 Event::ProcessKprobe(of) => (
                     of.action(),
@@ -184,10 +199,11 @@ impl Sandbox {
                 Event::ProcessTracepoint(of) => (of.action(), of.event, of.args, None),
                 _ => return None,
             };
+            let name = name.replace("__x64_", "").replace("__arm64_", "");
             let all = arguments.iter().chain(&returned);
             self.arguments
                 .extend(all.clone().filter_map(|of| of.arg.clone()));
-            let line = all.fold(format!("{action:?} {name}"), |line, one| {
+            let line = all.fold(format!("{mode}{action:?} {name}"), |line, one| {
                 format!("{line} {one}")
             });
             Some(line.replace(self.files.path().to_str()?, "DIR"))
@@ -222,6 +238,8 @@ impl Drop for Sandbox {
         let _ = umount(&self.files.path().join("pins"));
         // A failed test may leave a container behind.
         let _ = fs::write(self.hierarchy.root.join("cgroup.kill"), "1");
-        let _ = self.command(r#"find "$POD" -type d -delete"#).output();
+        let _ = self
+            .command(r#"find "$POD" "$POD"-* -type d -delete"#)
+            .output();
     }
 }

@@ -175,6 +175,9 @@ impl Kernel<'_> {
         let (kind, is_plain) = (argument.kind, argument.resolve.is_empty());
         let is_integer = kind.is_integer();
         match (route.origin(argument), declared.transpose()?) {
+            (Origin::Stored(place), Some(_)) if matches!(kind, Type::Buffer(_)) => {
+                self.buffer(route, place, argument)
+            }
             (Origin::Stored(place), Some(id)) => {
                 let parts = self.typed(place, id, argument)?;
                 if kind != Type::Sockaddr || !self.has_length(route, argument) {
@@ -215,6 +218,39 @@ impl Kernel<'_> {
         }
     }
 
+    /// Returns the `char_buf` of a function. The caller may have chosen the pointer, so it never leads into the kernel.
+    fn buffer(&self, route: &Route, place: Place, argument: &Argument) -> Fit<Vec<Fetch>> {
+        let (Type::Buffer(index), Some(signature)) = (argument.kind, &route.signature) else {
+            return Ok(Vec::new());
+        };
+        let declared = index.map_or(Some(&signature.returned), |index| {
+            signature.parameters.get(index as usize)
+        });
+        let Some(Shape::Integer(bytes)) = declared.map(|id| self.btf.shape(*id)) else {
+            return Err("the size of a char_buf is no integer in this kernel".to_owned());
+        };
+        Ok(
+            match route.origin(&Argument {
+                index,
+                ..argument.clone()
+            }) {
+                Origin::Stored(size) if size.position().is_some() => vec![
+                    place
+                        .follow()?
+                        .user()
+                        .read_with(Form::Buffer, [size.0.offset, bytes, 0]),
+                ],
+                _ => Vec::new(),
+            },
+        )
+    }
+
+    /// Returns the mode of the file at a `struct path`.
+    fn mode(&self, path: Place) -> Fit<Fetch> {
+        let inode = self.pointee(self.pointee(path, "path", "dentry")?, "dentry", "d_inode")?;
+        Ok(self.member(inode, "inode", "i_mode")?.integer(2))
+    }
+
     /// Follows `resolve` from a value of this BTF type. A wrong type is refused, because it would show unrelated memory.
     fn typed(&self, mut place: Place, mut id: u32, argument: &Argument) -> Fit<Vec<Fetch>> {
         for name in argument.resolve.split('.').filter(|name| !name.is_empty()) {
@@ -228,6 +264,9 @@ impl Kernel<'_> {
             (place, id) = (place.plus(offset), member);
         }
         let (kind, shape) = (argument.kind, self.btf.shape(id));
+        if matches!(kind, Type::Buffer(_)) {
+            return Ok(Vec::new());
+        }
         let wanted = kind
             .kernel_struct()
             .map(|name| Shape::Struct(name.as_bytes()));
@@ -283,7 +322,21 @@ impl Kernel<'_> {
             }
             Type::Dentry => vec![place.read(Form::Dentry)],
             Type::Kiocb => self.parts(member("ki_filp")?.follow()?, Type::File)?,
-            Type::Path => vec![place.read(Form::Path)],
+            Type::Path => std::iter::once(place.read(Form::Path))
+                .chain(self.mode(place).ok())
+                .collect(),
+            Type::LoadInfo => vec![
+                member("name")?.follow()?.read(Form::Text),
+                member("sig_ok")?.integer(1),
+            ],
+            Type::Iterator => {
+                let operands = [
+                    self.offset(of, "count")?,
+                    self.offset(of, "kvec")?,
+                    self.offset(of, "nr_segs")?,
+                ];
+                vec![place.read_with(Form::Vector, operands)]
+            }
             Type::Descriptor => self.parts(place.file()?, Type::File)?,
             Type::File => self.parts(member("f_path")?, Type::Path)?,
             Type::Binprm => self.parts(member("file")?.follow()?, Type::File)?,

@@ -195,8 +195,8 @@ impl Kernel<'_> {
     }
 
     fn function(&self, name: &str) -> Option<Signature> {
-        // It takes structs by value, and fentry cannot attach to such a function on older kernels. It has a substitute.
-        if name == "do_execveat_common" {
+        // Older kernels cannot attach to the first, which takes structs by value. The second is inlined. Both have a substitute.
+        if name == "do_execveat_common" || name == "do_execve" {
             return None;
         }
         self.btf.function(name).or_else(|| {

@@ -141,13 +141,14 @@ impl Kernel<'_> {
                     "is seen when mmap of a file returns",
                 )
             }
-            "do_execveat_common" => {
+            "do_execveat_common" | "do_execve" => {
+                let first = usize::from(function == "do_execve");
                 let name =
                     self.pointee(Place::argument(2).follow()?, "linux_binprm", "filename")?;
                 (
                     vec![Route::new(
                         EXEC,
-                        vec![Missing, Origin::Text(name.read(Form::Text))],
+                        [Missing, Origin::Text(name.read(Form::Text))][first..].to_vec(),
                     )],
                     "is seen when an exec has succeeded",
                 )
