@@ -65,7 +65,9 @@ pub fn kind(alarm: AlarmType) -> &'static str {
 fn remedy(alarm: AlarmType) -> &'static str {
     match alarm {
         AlarmType::None => "",
-        AlarmType::Nospace => "delete keys and compact, or raise quota_bytes; then disarm",
+        AlarmType::Nospace => {
+            "delete keys, or raise quota_bytes; with compaction off, also compact and disarm"
+        }
         AlarmType::Corrupt => "replace this replica (member replace): the alarm goes with it",
     }
 }

@@ -101,7 +101,9 @@ impl Server {
             &mut replica_tasks,
         ));
         let replica = AdminServer::during(config.listen_admin, "store", opening).await?;
-        let store = Store::new(replica, config.auth_token_ttl_seconds);
+        let compacts = config.compaction.mode != crate::config::CompactionMode::Off;
+        let store = Store::new(replica, config.auth_token_ttl_seconds, compacts);
+        tasks.spawn("space", store.clone().keep_space());
         metrics.register_store(&mut registry, store.clone());
 
         let health = {

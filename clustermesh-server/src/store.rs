@@ -5,6 +5,7 @@ mod kv;
 mod lease;
 mod maintenance;
 mod peer_view;
+mod space;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,6 +48,8 @@ struct Shared {
     member_id: u64,
     term: AtomicU64,
     token_uses: TokenUses,
+    quota: space::Quota,
+    early_compactions: AtomicU64,
 }
 
 impl std::fmt::Debug for Store {
@@ -59,15 +62,21 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Over a started replica, which has its cluster id by then; users' tokens end after so long without use.
+    /// Over a started replica, which has its cluster id by then; users' tokens end after so long without use. Only with `compacts`
+    /// does it drop history for lack of space.
     #[must_use]
-    pub fn new(replica: TokioReplica, auth_token_ttl_seconds: u32) -> Self {
+    pub fn new(replica: TokioReplica, auth_token_ttl_seconds: u32, compacts: bool) -> Self {
         let status = replica.status();
         let shared = Shared {
             cluster_id: status.cluster_id,
             member_id: status.replica_id,
             term: AtomicU64::new(status.term),
             token_uses: TokenUses::new(auth_token_ttl_seconds),
+            quota: space::Quota {
+                bytes: status.quota_bytes,
+                compacts,
+            },
+            early_compactions: AtomicU64::new(0),
         };
         Self {
             replica,
@@ -218,6 +227,7 @@ impl Store {
     /// # Errors
     /// A key outside the copy's ranges, `Aborted` for a step that is not the next one, or this replica does not lead.
     pub async fn peer_copy(&self, copy: PeerCopy) -> Result<usize, Status> {
+        self.admit_copy(&copy).await?;
         match self.propose_as_leader(Command::PeerCopy(copy)).await? {
             (Outcome::PeerCopy { written }, _) => Ok(written),
             _ => Err(mixed_up()),

@@ -20,5 +20,5 @@ pub use copy::{
 };
 pub use owners::{CidrOwners, Conflict};
 pub use rules::Refusal;
-pub use usage::CopyQuota;
+pub use usage::{CopyQuota, StoreShare};
 pub use visibility::{Visibility, visibility};

@@ -64,6 +64,10 @@ metrics! {
     struct DataMetrics in "clustermesh_server" {
         /// Size of live and historic data
         data_bytes: Gauge,
+        /// Size of live data, which no compaction frees
+        data_live_bytes: Gauge,
+        /// Compactions before the end of the retention, for lack of space
+        early_compactions: Counter,
         /// Limit of the data's size; 0 for no limit
         data_quota_bytes: Gauge,
         /// Newest applied revision
@@ -158,6 +162,7 @@ impl Collector for DataCollector {
         let metrics = self.0.read(|state| {
             let metrics = DataMetrics {
                 data_bytes: gauge(status.state_bytes),
+                data_live_bytes: gauge(state.live_bytes()),
                 data_quota_bytes: gauge(status.quota_bytes),
                 revision: gauge(status.revision),
                 compact_revision: gauge(state.compact_revision()),
@@ -165,6 +170,7 @@ impl Collector for DataCollector {
                 alarms: gauge(state.alarms().count()),
                 ..DataMetrics::default()
             };
+            metrics.early_compactions.inc_by(self.0.early_compactions());
             for (cluster, usage) in state.peer_usages() {
                 let labels = ClusterLabels { cluster };
                 metrics

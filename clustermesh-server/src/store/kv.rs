@@ -170,6 +170,7 @@ impl Store {
     /// # Errors
     /// etcd's.
     pub async fn txn_planned(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        self.admit_own(&request).await;
         match self.propose(Command::Txn(request)).await? {
             (Outcome::Txn(mut response), header) => {
                 response.header = Some(header);
@@ -184,6 +185,7 @@ impl Store {
     /// # Errors
     /// etcd's; `Unavailable` where another replica leads.
     pub async fn txn_as_leader(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        self.admit_own(&request).await;
         match self.propose_as_leader(Command::Txn(request)).await? {
             (Outcome::Txn(mut response), header) => {
                 response.header = Some(header);

@@ -9,6 +9,7 @@ mod relay;
 mod reload;
 mod replicas;
 mod reverse;
+mod space;
 mod views;
 
 use clustermesh_api::etcd::rpc::kv_client::KvClient;

@@ -13,7 +13,7 @@ use super::config::Peer;
 use super::owners::CidrOwners;
 use super::rules::{Refusal, Rules, Taken};
 use super::stand_in::Rewriter;
-use super::usage::{CopyQuota, Usage};
+use super::usage::{CopyQuota, StoreShare, Usage};
 use crate::keys;
 use crate::reader::Reader;
 use refused::{Kept, tell};
@@ -88,6 +88,11 @@ impl PeerCopyState {
     pub fn with_quota(mut self, quota: CopyQuota) -> Self {
         self.usage.set_quota(quota);
         self
+    }
+
+    /// Bounds the growth of the copy from now on.
+    pub fn set_share(&mut self, share: StoreShare) {
+        self.usage.set_share(share);
     }
 
     /// Continues with a copy that is already in the store. The changes delete nodes that are no longer acceptable
@@ -376,6 +381,10 @@ impl PeerCopyState {
                 records_max,
                 bytes_max,
             });
+        }
+        if self.usage.exceeds_share(copy, value.len()) {
+            self.quota_reached = true;
+            return Err(Refusal::StoreShare(key.to_string()));
         }
         let taken = self.rules.accept(owners, key, value)?;
         self.usage.set(copy, value.len());

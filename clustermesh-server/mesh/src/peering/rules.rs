@@ -111,6 +111,9 @@ pub enum Refusal {
         /// Limit of bytes.
         bytes_max: usize,
     },
+    /// Our store has no space for a larger copy.
+    #[error("{0}: the peer's copy has reached its share of this store; raise quota_bytes")]
+    StoreShare(String),
     /// A reserved identity on an address that does not have it.
     #[error(
         "{object}: reserved identity {identity} is only taken on the addresses of nodes that have that role"
@@ -136,7 +139,7 @@ impl Refusal {
             Self::NotAgreed { .. } => "not-agreed",
             Self::NotOwned { .. } => "not-owned",
             Self::UnknownHost { .. } => "unknown-host",
-            Self::Quota { .. } => "quota",
+            Self::Quota { .. } | Self::StoreShare(_) => "quota",
             Self::ReservedIdentity { .. } => "reserved-identity",
         }
     }

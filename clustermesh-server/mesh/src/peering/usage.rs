@@ -27,10 +27,26 @@ impl Default for CopyQuota {
     }
 }
 
+/// The part of our store's quota that a copy may take now. It depends on all other data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreShare {
+    /// Its size.
+    pub bytes: u64,
+    /// Bytes that the store counts for a record beside its key and value.
+    pub record_overhead_bytes: u64,
+}
+
+impl StoreShare {
+    const fn cost(self, records: usize, bytes: usize) -> u64 {
+        records as u64 * self.record_overhead_bytes + bytes as u64
+    }
+}
+
 /// Size of the copy. Keys are kept as hashes, because a peer may have a million records.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Usage {
     quota: CopyQuota,
+    share: Option<StoreShare>,
     sizes: HashMap<u64, u32>,
     bytes: usize,
     /// Something became free since the last [`Usage::take_freed`].
@@ -51,6 +67,23 @@ impl Usage {
 
     pub(super) const fn quota(&self) -> CopyQuota {
         self.quota
+    }
+
+    pub(super) fn set_share(&mut self, share: StoreShare) {
+        self.freed |= self.share.is_some_and(|old| old.bytes < share.bytes);
+        self.share = Some(share);
+    }
+
+    /// Whether this record would let the copy grow past its share. A copy whose share has shrunk keeps what it has.
+    pub(super) fn exceeds_share(&self, key: &[u8], value_bytes: usize) -> bool {
+        self.share.is_some_and(|share| {
+            let old = self
+                .sizes
+                .get(&place(key))
+                .map_or(0, |old| share.cost(1, *old as usize));
+            let new = share.cost(1, key.len() + value_bytes);
+            new > old && share.cost(self.sizes.len(), self.bytes) + (new - old) > share.bytes
+        })
     }
 
     /// Whether there is room for this record in place of the one under its key.
@@ -83,7 +116,12 @@ impl Usage {
     /// Whether there is room for many more records.
     pub(super) fn has_much_room(&self) -> bool {
         let below = |used: usize, max: usize| used < max / 100 * WORTH_RELIST_PERCENT;
-        below(self.sizes.len(), self.quota.records_max) && below(self.bytes, self.quota.bytes_max)
+        below(self.sizes.len(), self.quota.records_max)
+            && below(self.bytes, self.quota.bytes_max)
+            && self.share.is_none_or(|share| {
+                share.cost(self.sizes.len(), self.bytes)
+                    < share.bytes / 100 * WORTH_RELIST_PERCENT as u64
+            })
     }
 }
 

@@ -10,8 +10,9 @@ use clustermesh_api::keys::{HEARTBEAT_KEY, Kind, SYNCED_PREFIX};
 use clustermesh_api::records::EndpointSlicesExportMode;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, WatchStream};
+use clustermesh_core::limits::VERSION_OVERHEAD_BYTES;
 use clustermesh_mesh::peering::{
-    ConfigRefused, Ingested, PeerChange, PeerCopyState, copied_config,
+    ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, copied_config,
 };
 use clustermesh_mesh::prefix_end;
 use futures_util::FutureExt;
@@ -305,7 +306,15 @@ impl<'a> CopySession<'a> {
         Ok(())
     }
 
+    fn update_share(&mut self) {
+        self.copy.set_share(StoreShare {
+            bytes: self.shared.store.share_of_peer(self.name),
+            record_overhead_bytes: VERSION_OVERHEAD_BYTES,
+        });
+    }
+
     async fn replace(&mut self, kind: Kind, records: &[(Bytes, Bytes)]) -> Result<(), LinkError> {
+        self.update_share();
         let outcome = {
             let mut owners = self.shared.owners.lock();
             let now = clustermesh_raft::wall_clock();
@@ -451,6 +460,7 @@ impl<'a> CopySession<'a> {
             let changes = vec![self.own_config()?];
             self.writer.write(changes).await?;
         }
+        self.update_share();
         let outcome = self
             .copy
             .ingest(&mut self.shared.owners.lock(), &batch.events);

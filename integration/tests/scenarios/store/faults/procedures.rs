@@ -4,9 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use clustermesh_api::etcd::rpc::alarm_request::AlarmAction;
-use clustermesh_api::etcd::rpc::kv_client::KvClient;
 use clustermesh_api::etcd::rpc::maintenance_client::MaintenanceClient;
-use clustermesh_api::etcd::rpc::{AlarmRequest, AlarmType, CompactionRequest};
+use clustermesh_api::etcd::rpc::{AlarmRequest, AlarmType};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::scenario::until;
 use nix::sys::signal::Signal;
@@ -296,25 +295,13 @@ async fn nospace_is_raised_at_the_quota_and_disarmed_when_there_is_room() -> Res
         }
         logged(cluster, lonely, &["an alarm stands"]).await?;
         leader(cluster, &ALL).await?;
-        // Space must be freed first. Otherwise the alarm would soon return.
         for number in 0..fillers {
             store.delete(&format!("filler/{number}")).await?;
         }
-        let revision = store.revision().await?;
-        store
-            .call(move |client| async move {
-                let request = CompactionRequest {
-                    revision,
-                    physical: true,
-                };
-                KvClient::new(client.channel()).compact(request).await?;
-                Ok(())
-            })
-            .await?;
-        ensure!(
-            store.put("small", "x").await.is_err(),
-            "the alarm stands still"
-        );
+        until("the alarm ends by itself", || async {
+            Ok(store.put("small", "x").await.ok().map(drop))
+        })
+        .await?;
         cluster.run_cli(&["alarm", "disarm"]).await?;
         let alarms = cluster.run_cli(&["alarm", "list", "-o", "json"]).await?;
         ensure!(!alarms.contains("NOSPACE"), "{alarms}");
