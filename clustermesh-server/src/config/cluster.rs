@@ -7,9 +7,11 @@ use clustermesh_api::defaults::DefaultOverrides;
 use clustermesh_api::identity_split::NumberingError;
 use clustermesh_api::limits::SESSION_TTL_DEFAULT_SECONDS;
 use clustermesh_api::validate::ClusterError;
+use clustermesh_mesh::address::overlaps;
 use clustermesh_mesh::{ClusterSettings, SettingsError};
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
-use serde::Deserialize;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
 
 use super::fault;
 
@@ -24,10 +26,12 @@ pub struct ClusterConfig {
     /// 255 or 511; the same in the whole mesh.
     #[serde(default = "default_max_connected_clusters")]
     pub max_connected_clusters: u32,
-    /// Range that nodes' IPv4 pod CIDRs are cut from.
-    pub pod_cidr_v4: Option<Ipv4Network>,
-    /// Range that nodes' IPv6 pod CIDRs are cut from.
-    pub pod_cidr_v6: Option<Ipv6Network>,
+    /// Range that nodes' IPv4 pod CIDRs are cut from, or a list of ranges.
+    #[serde(default, deserialize_with = "one_or_list")]
+    pub pod_cidr_v4: Vec<Ipv4Network>,
+    /// Range that nodes' IPv6 pod CIDRs are cut from, or a list of ranges.
+    #[serde(default, deserialize_with = "one_or_list")]
+    pub pod_cidr_v6: Vec<Ipv6Network>,
     /// Networks from which another CNI plugin gives pods single addresses, such as the subnets of a VPC.
     #[serde(default)]
     pub pod_networks: Vec<Ipv4Network>,
@@ -42,7 +46,8 @@ pub struct ClusterConfig {
     /// Range of services' virtual IPv6 addresses.
     pub service_cidr_v6: Option<Ipv6Network>,
     /// A store made anew tells peers that its records are complete only so long after the server's start, in seconds:
-    /// its agents come back first. New nodes wait as long for a pod CIDR after each start. 0 for a cluster that never ran before.
+    /// its agents come back first. After each start, new identities and addresses wait at most as long for them.
+    /// 0 for a cluster that never ran before.
     #[serde(default = "default_settle_seconds")]
     pub settle_seconds: u32,
     /// Selectors in the rules of policies mean only this cluster, unless they name one.
@@ -56,6 +61,19 @@ pub struct ClusterConfig {
     /// `hubble.port` of the agents. The server connects clients to it that cannot reach the nodes.
     #[serde(default = "default_agent_port")]
     pub agent_port: u16,
+}
+
+fn one_or_list<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    let values = match toml::Value::deserialize(from)? {
+        toml::Value::Array(list) => list,
+        one => vec![one],
+    };
+    let parse = |value: toml::Value| {
+        T::deserialize(value).map_err(|error| D::Error::custom(error.message()))
+    };
+    values.into_iter().map(parse).collect()
 }
 
 fn default_agent_port() -> u16 {
@@ -126,6 +144,15 @@ impl ClusterConfig {
             {
                 "cluster.pod_networks"
             }
+            SettingsError::Overlap(first, _)
+                if self
+                    .pod_cidrs()
+                    .filter(|own| overlaps(*own, *first))
+                    .count()
+                    > 1 =>
+            {
+                "cluster.pod_cidr"
+            }
             SettingsError::Overlap(..) | SettingsError::TooMany(_) => "cluster.service_cidr",
             SettingsError::NodeMask { cidr, .. } if cidr.is_ipv4() => "cluster.node_mask_size_v4",
             SettingsError::NodeMask { .. } => "cluster.node_mask_size_v6",
@@ -135,8 +162,8 @@ impl ClusterConfig {
 
     /// The cluster's pod CIDRs, IPv4 first.
     pub fn pod_cidrs(&self) -> impl Iterator<Item = IpNetwork> + use<> {
-        let v4 = self.pod_cidr_v4.map(IpNetwork::V4);
-        v4.into_iter().chain(self.pod_cidr_v6.map(IpNetwork::V6))
+        let v4 = self.pod_cidr_v4.clone().into_iter().map(IpNetwork::V4);
+        v4.chain(self.pod_cidr_v6.clone().into_iter().map(IpNetwork::V6))
     }
 
     /// The ranges of services' virtual addresses, IPv4 first.

@@ -372,3 +372,23 @@ fn an_issuer_needs_its_keys_and_conditions() {
     let reason = load(&format!("{GOOD}{ISSUER}")).unwrap_err().to_string();
     assert!(reason.contains("issuers: add [enrolment]"), "{reason}");
 }
+
+#[test]
+fn the_pod_range_may_be_a_list() {
+    let with = |second: &str| {
+        load(&GOOD.replace("\"10.1.0.0/16\"", &format!("[\"10.1.0.0/16\", {second:?}]")))
+    };
+    assert_eq!(
+        with("10.7.0.0/20")
+            .unwrap()
+            .cluster
+            .unwrap()
+            .pod_cidrs()
+            .count(),
+        3
+    );
+    for wrong in ["10.1.4.0/22", "fd00:2::/48"] {
+        let error = with(wrong).unwrap_err().to_string();
+        assert!(error.contains("pod_cidr"), "{error}");
+    }
+}

@@ -122,9 +122,23 @@ fn flags<T: Args>(workload: &Value) -> Result<T> {
     Ok(Flags::<T>::try_parse_from(words)?.args)
 }
 
+/// The pod CIDRs of an imaginary node: the smallest range of each family, so that every range can hold such a block.
+fn blocks(args: &ServerArgs) -> Vec<String> {
+    let smallest = |is_v6: bool| {
+        let ranges = args
+            .pod_cidr
+            .iter()
+            .filter(|cidr| cidr.contains(':') == is_v6);
+        ranges
+            .max_by_key(|cidr| cidr.rsplit('/').next()?.parse::<u8>().ok())
+            .cloned()
+    };
+    [false, true].into_iter().filter_map(smallest).collect()
+}
+
 fn check_agent(args: &NodeArgs, server: &ServerArgs, encrypts: bool) -> Result<()> {
     let addresses = json!([{"type": "InternalIP", "address": ADDRESS}]);
-    let node = json!({"spec": {"podCIDRs": server.pod_cidr}, "status": {"addresses": addresses}});
+    let node = json!({"spec": {"podCIDRs": blocks(server)}, "status": {"addresses": addresses}});
     let mut given = settings(&server.settings.with_file_name(AGENT_SETTINGS))?;
     defaults::apply(&mut given, encrypts)?;
     // This machine's hierarchy says nothing about the nodes'.
@@ -142,7 +156,7 @@ fn check_server(args: &ServerArgs) -> Result<()> {
     let place = Place {
         listen: "0.0.0.0",
         address: ADDRESS,
-        pod_cidrs: args.pod_cidr.clone(),
+        pod_cidrs: blocks(args),
         is_new: false,
         encrypts: false,
         start: Start::First(first),

@@ -75,7 +75,9 @@ pub(super) async fn write(client: &Client, args: &ServerArgs, node: &Node) -> Re
     // A range that contradicts Kubernetes is a mistake, which an upgrade may correct.
     if args.cloud_node_mask_size.is_none() && args.pod_networks.is_empty() {
         for block in cidrs(&cluster::pod_cidrs(node).join(",")) {
-            used.retain(|cidr| cidr.is_ipv4() != block.is_ipv4() || covers(*cidr, block));
+            if !used.iter().any(|cidr| covers(*cidr, block)) {
+                used.retain(|cidr| cidr.is_ipv4() != block.is_ipv4());
+            }
         }
     }
     let used: Vec<String> = used.iter().map(ToString::to_string).collect();

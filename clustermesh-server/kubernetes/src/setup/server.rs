@@ -31,7 +31,7 @@ pub struct ServerArgs {
     /// Earlier name and number of a renamed cluster. Only its store may be put aside for an empty one
     #[arg(long, value_name = "NAME-ID")]
     pub replaces: Option<String>,
-    /// Range of the cluster's pods; one of another family may follow a comma
+    /// Ranges of the cluster's pods, of either family, separated by commas
     #[arg(long, value_name = "CIDR", required = true, value_delimiter = ',')]
     pub pod_cidr: Vec<String>,
     /// Networks from which another CNI plugin gives pods single addresses, separated by commas
@@ -249,13 +249,15 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
     let cluster = section(&mut table, "cluster")?;
     cluster.insert("name".to_owned(), Value::String(args.cluster.clone()));
     cluster.insert("id".to_owned(), Value::Integer(args.cluster_id.into()));
-    for cidr in &args.pod_cidr {
-        let key = if cidr.contains(':') {
-            "pod_cidr_v6"
-        } else {
-            "pod_cidr_v4"
-        };
-        cluster.insert(key.to_owned(), Value::String(cidr.clone()));
+    for (key, is_v6) in [("pod_cidr_v4", false), ("pod_cidr_v6", true)] {
+        let ranges = args
+            .pod_cidr
+            .iter()
+            .filter(|cidr| cidr.contains(':') == is_v6);
+        let ranges = Vec::from_iter(ranges.cloned().map(Value::String));
+        if !ranges.is_empty() {
+            cluster.insert(key.to_owned(), Value::Array(ranges));
+        }
     }
     if !args.pod_networks.is_empty() {
         let networks = args.pod_networks.iter().map(|cidr| cidr.to_string().into());
@@ -374,7 +376,10 @@ mod tests {
             table["cluster"]["pod_networks"][0].as_str(),
             Some("172.30.0.0/16")
         );
-        assert_eq!(table["cluster"]["pod_cidr_v6"].as_str(), Some("fd01::/48"));
+        assert_eq!(
+            table["cluster"]["pod_cidr_v6"][0].as_str(),
+            Some("fd01::/48")
+        );
         assert_eq!(table["cluster"]["settle_seconds"].as_integer(), Some(0));
         assert_eq!(table["tls"]["cert"].as_str(), Some("/out/server.crt"));
         let replica = &table["replica"];
