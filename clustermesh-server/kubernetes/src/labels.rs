@@ -1,9 +1,10 @@
-//! Selects the labels of a pod that make its identity. The choice is Cilium's default, so that a rollout or another
+//! Selects the labels of a pod that make its identity. The default is Cilium's, so that a rollout or another
 //! replica uses up no number. A pod keeps any other label only while a policy [selects by it](Selected).
 
 mod selected;
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use clustermesh_api::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 
@@ -33,10 +34,40 @@ const LEFT_OUT: [&str; 17] = [
     "topology.kubernetes.io",
 ];
 
+/// Every translation of a process must agree on the labels, and they never change while it runs.
+static RULES: OnceLock<String> = OnceLock::new();
+
+/// Sets the operator's rules, once: key prefixes, separated by spaces. One after `!` is left out, and the longest match decides.
+pub fn configure(rules: String) {
+    RULES.get_or_init(|| rules);
+}
+
 /// Whether a label with this key is part of an identity.
 #[must_use]
 pub fn counts(key: &str) -> bool {
-    !LEFT_OUT.iter().any(|prefix| key.starts_with(prefix)) && !key.contains("beta.kubernetes.io")
+    counts_by(RULES.get().map_or("", String::as_str), key)
+}
+
+fn counts_by(rules: &str, key: &str) -> bool {
+    // Features of the mesh depend on these, and no pod may forge them.
+    let is_own = [NAMESPACE_LABEL, "istio.io/dataplane-mode"].contains(&key)
+        || key.starts_with("io.cilium.k8s.")
+        || key.contains("clustermesh.io/")
+        || key.contains(':');
+    let rules = rules.split_whitespace().filter(|_| !is_own);
+    let rules = rules.map(|rule| {
+        rule.strip_prefix('!')
+            .map_or((rule, true), |prefix| (prefix, false))
+    });
+    let all = LEFT_OUT
+        .into_iter()
+        .map(|prefix| (prefix, false))
+        .chain(rules);
+    let matching = all.filter(|(prefix, _)| key.starts_with(prefix));
+    match matching.max_by_key(|(prefix, _)| prefix.len()) {
+        Some((_, counts)) => counts,
+        None => !key.contains("beta.kubernetes.io"),
+    }
 }
 
 /// Whether a label is part of an identity only if a policy selects by it. The mesh's own keys never come from a pod.
@@ -72,6 +103,24 @@ pub fn of_namespace(labels: Labels) -> Labels {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_longest_rule_decides_except_about_the_keys_of_the_mesh() {
+        for (rules, key, expected) in [
+            ("", "job-name", true),
+            ("!job-name !spark-", "spark-app-selector", false),
+            ("!job-name", "app", true),
+            ("pod-template-hash", "pod-template-hash", true),
+            ("! app", "app.kubernetes.io/name", true),
+            ("! app", "apps.kubernetes.io/pod-index", false),
+            ("! app", "tier", false),
+            ("!", "clustermesh.io/mtls", true),
+            ("!", "io.cilium.k8s.namespace.labels.team", true),
+            (NAMESPACE_LABEL, NAMESPACE_LABEL, false),
+        ] {
+            assert_eq!(counts_by(rules, key), expected, "{rules}: {key}");
+        }
+    }
 
     #[test]
     fn replicas_and_rollouts_of_one_deployment_have_one_label_set() {

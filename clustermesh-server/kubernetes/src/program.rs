@@ -38,6 +38,9 @@ struct Arguments {
     /// `controller` and `renew`: serve the pod's metrics at this address too
     #[arg(long, global = true, value_name = "ADDRESS", env = "METRICS_IP")]
     metrics_ip: Option<IpAddr>,
+    /// `controller` and `renew node`: key prefixes of the labels that count for identities, separated by spaces; `!` leaves one out
+    #[arg(long, global = true, value_name = "RULES", env = "IDENTITY_LABELS")]
+    identity_labels: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -106,6 +109,7 @@ struct ManifestArgs {
 #[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    crate::labels::configure(arguments.identity_labels.unwrap_or_default());
     match start(arguments.command, arguments.metrics_ip) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -5,8 +5,8 @@ cluster:
   id: 1
   # To rename a cluster: its earlier name and ID, such as `west-2`. The server then begins with an empty store.
   replaces: ""
-  # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); a second family
-  # follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
+  # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); each further range
+  # of either family follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
   podCIDR: 10.244.0.0/16
   # Behind aws-vpc-cni: the IPv4 subnets of the pods, separated by commas. `podCIDR` is then an unused range outside the VPC.
   podNetworks: ""
@@ -24,6 +24,9 @@ podAnnotations: {}
 seLinuxOptions: {type: spc_t, level: s0}
 # A ResourceQuota that admits the critical priority classes in this namespace. GKE demands one.
 resourceQuota: true
+
+# Key prefixes of the pod labels that count for identities, separated by spaces. `!` leaves one out: `"!job-name !spark-"`.
+identityLabels: ""
 
 # Before an upgrade, a Job of the new image checks the values: docs/install/upgrade.md.
 upgradeCheck: true

@@ -80,6 +80,10 @@ spec:
           envFrom: [{secretRef: {name: {{ .Values.cloud.credentialsSecret | quote }} }}]
           {{- end }}
           env:
+            {{- if .Values.identityLabels }}
+            - name: IDENTITY_LABELS
+              value: {{ .Values.identityLabels | quote }}
+            {{- end }}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # Its own lines say what fails.

@@ -154,6 +154,10 @@ spec:
             - --port={{ .Values.server.port }}
             - --enrolment-port={{ .Values.machines.port }}
           env:
+            {{- if .Values.identityLabels }}
+            - name: IDENTITY_LABELS
+              value: {{ .Values.identityLabels | quote }}
+            {{- end }}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE_NAME
