@@ -29,6 +29,8 @@ pub struct Metrics {
     pub peering: PeeringMetrics,
     /// The relay between nodes and peers.
     pub relay: RelayMetrics,
+    /// Identities and pod CIDRs.
+    pub allocations: AllocationMetrics,
     /// Controllers.
     pub controllers: ControllerMetrics,
     /// Certificates for machines and nodes.
@@ -172,6 +174,26 @@ metrics! {
 }
 
 metrics! {
+    /// Identities and pod CIDRs. Only the leader sets them.
+    pub struct AllocationMetrics in "clustermesh_server" {
+        /// Identities of this cluster; on the leader only
+        identities_allocated: Gauge,
+        /// Freed identity numbers that wait for their reuse; on the leader only
+        identities_quarantined: Gauge,
+        /// Identity numbers that this cluster has in all; on the leader only
+        identities_limit: Gauge,
+        /// Allocated and quarantined identities of the namespace that has the most; on the leader only
+        identities_of_largest_namespace: Family<NamespaceLabels, Gauge>,
+        /// Pod CIDRs of nodes and VMs, in the family with the lower limit; on the leader only
+        pod_cidrs_allocated: Gauge,
+        /// Pod CIDRs that the ranges of that family hold; on the leader only
+        pod_cidrs_limit: Gauge,
+        /// Identities, addresses and pod CIDRs that the store had lost, and keeps for their owners; on the leader only
+        reserved_numbers: Gauge,
+    }
+}
+
+metrics! {
     /// Controllers.
     pub struct ControllerMetrics in "clustermesh_server_controllers" {
         /// Records written to merge the services of all clusters
@@ -202,6 +224,13 @@ pub struct HandledLabels {
 pub struct ReasonLabels {
     /// Why.
     pub reason: String,
+}
+
+/// Label `workload_namespace`. Prometheus uses `namespace` for the server's own pod.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct NamespaceLabels {
+    /// The namespace.
+    pub workload_namespace: String,
 }
 
 /// Label `cluster`.
@@ -241,6 +270,7 @@ impl Metrics {
             sessions: SessionMetrics::register(&mut registry),
             peering: PeeringMetrics::register(&mut registry),
             relay: RelayMetrics::register(&mut registry),
+            allocations: AllocationMetrics::register(&mut registry),
             controllers: ControllerMetrics::register(&mut registry),
             enrolment: EnrolmentMetrics::register(&mut registry),
             spiffe: SpiffeMetrics::register(&mut registry),

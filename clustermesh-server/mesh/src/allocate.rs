@@ -5,6 +5,7 @@
 
 mod identity;
 mod pod_cidr;
+pub(crate) mod reserved;
 mod restart;
 mod virtual_address;
 
@@ -21,8 +22,14 @@ use crate::txn::Txn;
 
 pub use identity::{IDENTITIES_PER_RELEASE, Released, identity, plan_identity, plan_release};
 pub(crate) use pod_cidr::reserve_pod_cidr;
-pub use pod_cidr::{NodePodCidrs, assign_pod_cidrs, plan_pod_cidrs, pod_cidrs, release_pod_cidrs};
-pub use restart::{FIRST_RETURN_MS, Start, check_settled, heartbeat_at, plan_start};
+pub use pod_cidr::{
+    NodePodCidrs, assign_pod_cidrs, plan_pod_cidrs, pod_cidr_usage, pod_cidrs, release_pod_cidrs,
+};
+pub use reserved::{
+    RESERVATION_BINDS_MS, RESERVATION_LASTS_MS, RESERVATIONS_MAX, Reservations, lost_allocations,
+    plan_reserve,
+};
+pub use restart::{Settling, Start, connected_nodes, heartbeat_at, plan_start};
 pub use virtual_address::{
     VIRTUAL_ADDRESS_QUARANTINE_MS, VirtualAddressRequest, release_virtual_addresses,
     virtual_addresses,
@@ -51,6 +58,19 @@ pub enum AllocateError {
         /// Numbers in the cluster's range.
         capacity: u32,
     },
+    /// The rest is for other namespaces.
+    #[error(
+        "namespace {namespace} has {held} identities in use or in quarantine, and the last {free} are kept for other namespaces: \
+         leave out labels that differ for each pod (Helm value identityLabels)"
+    )]
+    IdentityShare {
+        /// The namespace.
+        namespace: String,
+        /// Its numbers.
+        held: usize,
+        /// Free numbers of the cluster.
+        free: usize,
+    },
     /// The label set names another cluster, or none.
     #[error("label set {labels:?} is not of cluster {cluster}")]
     ForeignLabels {
@@ -70,7 +90,8 @@ pub enum AllocateError {
     },
     /// No block is free.
     #[error(
-        "no free /{mask} block for node {node} in pod CIDRs {cidrs}: add a pod CIDR or remove nodes"
+        "no free /{mask} block for node {node} in pod CIDRs {cidrs}: add a pod CIDR to the list in cluster.pod_cidr_v4 or pod_cidr_v6 \
+         (Helm value cluster.podCIDR), or remove nodes"
     )]
     PodCidrsExhausted {
         /// The node.
@@ -94,7 +115,7 @@ pub enum AllocateError {
     /// The settings contradict a block that is in use.
     #[error(
         "node {node} has pods in {cidr}, outside the configured pod range {cidrs}. Set cluster.pod_cidr_v4 or pod_cidr_v6 back, \
-         or to a range that contains the old one. To move the range, remove the pods first"
+         or to a list or range that contains the old one. To move the range, remove the pods first"
     )]
     PodCidrOutsideRanges {
         /// The node.
@@ -104,16 +125,9 @@ pub enum AllocateError {
         /// The configured ranges of that family.
         cidrs: String,
     },
-    /// A node that the store has forgotten may still use any free block.
-    #[error(
-        "node {node} gets its pod CIDR once cluster.settle_seconds have passed since a server's start: running nodes claim theirs first"
-    )]
-    Settling {
-        /// The node.
-        node: String,
-        /// Time until then.
-        left_ms: u64,
-    },
+    /// Other settings contradict the store.
+    #[error(transparent)]
+    Contradiction(#[from] Box<crate::contradictions::Contradiction>),
     /// The cluster has no pod CIDR at all.
     #[error("cluster {0} has no pod CIDR: set one in the server's configuration")]
     NoPodCidr(String),
@@ -205,10 +219,11 @@ fn join(cidrs: impl Iterator<Item = IpNetwork>) -> String {
 /// Keys of the allocator's bookkeeping; agents and peers never see them.
 mod keys {
     use super::{Bytes, Family, IpAddr, IpNetwork};
+    use crate::identity_usage::QUARANTINE_PREFIX;
 
-    /// Value: [`super::identity::NumberRecord`] of a freed number.
+    /// Value: the quarantine of a freed number.
     pub(super) fn quarantined_identity(id: u32) -> Bytes {
-        format!("clustermesh.io/alloc/identities/{id}").into()
+        format!("{QUARANTINE_PREFIX}{id}").into()
     }
 
     /// Value: label set and number. The hash keeps keys short, the value settles collisions.
@@ -227,9 +242,6 @@ mod keys {
     pub(super) fn virtual_address_cursor(family: Family) -> Bytes {
         format!("clustermesh.io/alloc/cursor/vip-{}", family.name()).into()
     }
-
-    /// Value: the last start of a server, and how long new nodes wait after it.
-    pub(super) const SETTLING: &str = "clustermesh.io/alloc/settling";
 
     pub(super) const POD_CIDRS: &str = "clustermesh.io/alloc/podcidrs/";
 

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 
+use crate::identity_usage::IdentityUsage;
 use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
 use crate::reader::{Kv, Reader};
 use crate::step::{MAX_STEP_GUARDS, MAX_STEP_WRITES};
@@ -71,6 +73,9 @@ impl<'a> Draft<'a> {
     /// Adds a plan that was made on this draft. Its guards are kept, except for keys that this draft writes
     /// itself. Its writes already differ from this draft, so all are kept.
     pub fn absorb(&mut self, plan: Txn) {
+        if plan.allocates() {
+            self.note_allocation();
+        }
         let (guards, writes) = plan.into_parts();
         for guard in guards {
             match &guard {
@@ -88,6 +93,11 @@ impl<'a> Draft<'a> {
                 None => self.txn.delete(key),
             }
         }
+    }
+
+    /// See [`Txn::allocates`].
+    pub(crate) const fn note_allocation(&mut self) {
+        self.txn.note_allocation();
     }
 
     /// Number of keys that the plan writes so far.
@@ -169,6 +179,19 @@ impl Reader for Draft<'_> {
                 && visit(self.pending(key, value)).is_break()
             {
                 return;
+            }
+        }
+    }
+
+    fn identity_usage(&self) -> Arc<IdentityUsage> {
+        self.base.identity_usage()
+    }
+
+    fn uncommitted(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8])) {
+        self.base.uncommitted(prefix, visit);
+        for (key, value) in self.pending_under(prefix) {
+            if let Some(value) = value {
+                visit(key, value);
             }
         }
     }

@@ -183,7 +183,7 @@ pub(crate) fn apply(
 
 /// The gateways of a policy that is to be stored under `key`.
 fn plan_policy(
-    reader: &dyn Reader,
+    draft: &mut Draft<'_>,
     settings: &ClusterSettings,
     key: &Bytes,
     manifest: &EgressGatewayPolicyManifest,
@@ -196,13 +196,14 @@ fn plan_policy(
         return Err(EgressError::Clusters);
     }
     let planned = gateways(
-        reader,
+        draft,
         settings,
         &mut Memo::default(),
         &manifest.spec,
         machines,
         None,
     )?;
+    let reader: &dyn Reader = &*draft;
     let stored = reader.get(key);
     let namespace = manifest.namespace();
     let of_namespace = format!("{EGRESS_POLICIES_PREFIX}{namespace}/");
@@ -371,7 +372,8 @@ pub fn plan_gateways(
         let (spec, held) = (&stored.object.spec, &stored.status.gateways);
         let machines = NamedMachines::read(reader, settings, &stored);
         // Without its pool the policy keeps the gateways that it has.
-        let Ok(planned) = gateways(&draft, settings, &mut memo, spec, &machines, Some(held)) else {
+        let Ok(planned) = gateways(&mut draft, settings, &mut memo, spec, &machines, Some(held))
+        else {
             continue;
         };
         let mut planned = holder(
@@ -444,13 +446,14 @@ struct Memo {
 /// `held` are the gateways of a stored policy. With them an empty pool is no error: a node without an address from it keeps the one that
 /// it has, or is left out.
 fn gateways(
-    reader: &dyn Reader,
+    draft: &mut Draft<'_>,
     settings: &ClusterSettings,
     memo: &mut Memo,
     spec: &EgressGatewayPolicySpec,
     machines: &NamedMachines,
     held: Option<&[PlannedGateway]>,
 ) -> Result<Vec<PlannedGateway>, EgressError> {
+    let reader: &dyn Reader = &*draft;
     let mut planned: Vec<PlannedGateway> = Vec::new();
     for gateway in &spec.gateways {
         let cluster = gateway.cluster.as_deref().unwrap_or(&settings.name);
@@ -472,7 +475,7 @@ fn gateways(
                 Some((name, pool)) => memo
                     .holders
                     .get_or_insert_with(|| GatewayAddresses::read(reader, settings))
-                    .give(name, pool, cluster, &node),
+                    .give(reader, name, pool, cluster, &node),
                 None => Ok(gateway.addresses.clone()),
             };
             let addresses = match (given, held) {
@@ -493,6 +496,9 @@ fn gateways(
                 interface: gateway.interface.clone(),
             });
         }
+    }
+    if memo.holders.as_ref().is_some_and(|of| of.has_allocated) {
+        draft.note_allocation();
     }
     Ok(planned)
 }

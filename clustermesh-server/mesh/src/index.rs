@@ -5,12 +5,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
-use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, is_of_node, own_address};
+use crate::identity_usage::{self, IdentityUsage};
+use crate::keys::{ALL_NODES_PREFIXES, is_of_node, own_address};
 use crate::reader::Reader;
 
 /// Nodes by underlay address and by WireGuard key, and addresses by the node that holds them, as of one revision.
@@ -25,6 +27,7 @@ pub struct ClusterIndex {
     /// WireGuard keys with the keys of the node records that have them, and the reverse.
     key_holders: BTreeSet<([u8; 32], Bytes)>,
     node_keys: HashMap<Bytes, Vec<[u8; 32]>>,
+    identities: Arc<IdentityUsage>,
 }
 
 impl ClusterIndex {
@@ -41,7 +44,10 @@ impl ClusterIndex {
     #[must_use]
     pub fn of(cluster: &str, reader: &dyn Reader) -> Self {
         let mut index = Self::new(cluster);
-        for prefix in ALL_NODES_PREFIXES.into_iter().chain([OWN_ADDRESSES_PREFIX]) {
+        for prefix in ALL_NODES_PREFIXES
+            .into_iter()
+            .chain(identity_usage::PREFIXES)
+        {
             reader.scan(prefix.as_bytes(), &mut |kv| {
                 index.apply(&kv.key, Some(&kv.value));
                 ControlFlow::Continue(())
@@ -65,6 +71,7 @@ impl ClusterIndex {
     /// Takes one change of the store; `None` means deleted. Other keys are ignored, and a record that cannot be read
     /// counts as absent.
     pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>) {
+        Arc::make_mut(&mut self.identities).apply(key, value);
         if let Some(address) = own_address(key) {
             let node = value
                 .and_then(|value| IpIdentityPair::decode(value).ok())
@@ -131,6 +138,12 @@ impl ClusterIndex {
         self.node_addresses.insert(name.to_owned(), addresses);
     }
 
+    /// The use of identities. Drop it before the next change, which would otherwise copy it.
+    #[must_use]
+    pub fn identity_usage(&self) -> Arc<IdentityUsage> {
+        Arc::clone(&self.identities)
+    }
+
     /// Addresses whose records name `node` as their machine, in order.
     #[must_use]
     pub fn addresses_of(&self, node: &str) -> BTreeSet<IpAddr> {
@@ -157,6 +170,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::keys::OWN_ADDRESSES_PREFIX;
     use crate::reader::MapReader;
     use crate::test_support::Lab;
 

@@ -22,16 +22,6 @@ pub(crate) fn identity(id: u32) -> Bytes {
     })
 }
 
-pub(crate) fn identity_of(key: &[u8]) -> Option<u32> {
-    match RecordKey::parse(key) {
-        Ok(RecordKey::Identity {
-            origin: Origin::Own,
-            id,
-        }) => Some(id),
-        _ => None,
-    }
-}
-
 pub(crate) fn address(address: IpAddr) -> Bytes {
     bytes(&RecordKey::Ip {
         origin: Origin::Own,

@@ -11,6 +11,7 @@ pub mod address;
 pub mod allocate;
 pub mod claims;
 pub mod cloud;
+pub mod contradictions;
 pub mod drill;
 pub mod egress;
 pub mod enrolment;
@@ -26,6 +27,7 @@ pub mod spiffe;
 
 mod draft;
 mod holders;
+mod identity_usage;
 mod index;
 mod keys;
 mod reader;
@@ -35,6 +37,7 @@ mod test_support;
 mod txn;
 
 pub use draft::Draft;
+pub use identity_usage::IdentityUsage;
 pub use index::ClusterIndex;
 pub use reader::{Kv, MapReader, Reader};
 pub use settings::{AgreedRanges, ClusterSettings, SettingsError};

@@ -161,10 +161,15 @@ fn revisit(
     }
 }
 
+/// Decides again about the claims that wait for an address.
+pub(crate) fn retry_waiting(draft: &mut Draft<'_>, settings: &ClusterSettings) {
+    revisit(draft, settings, |claim| claim.status.problem.is_some());
+}
+
 /// Gives the addresses that this plan releases to claims that wait.
 pub(crate) fn reuse_released(draft: &mut Draft<'_>, settings: &ClusterSettings) {
     if draft.deletes_under(HOLDERS.as_bytes()) {
-        revisit(draft, settings, |claim| claim.status.problem.is_some());
+        retry_waiting(draft, settings);
     } else if draft.writes_under(CLAIMS.prefix().as_bytes()) {
         // A holder may have freed a port or agreed to share. The guard on all claims also keeps two plans from taking one port.
         revisit(draft, settings, |claim| {

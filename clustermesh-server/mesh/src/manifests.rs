@@ -15,7 +15,7 @@ use clustermesh_api::v1::object_outcome::Action;
 use clustermesh_api::v1::{ObjectOutcome, ObjectRef};
 
 use crate::allocate::{
-    AllocateError, Plan, VirtualAddressRequest, identity, release_virtual_addresses,
+    AllocateError, Plan, VirtualAddressRequest, identity, release_virtual_addresses, reserved,
     virtual_addresses,
 };
 use crate::claims::{ClaimError, clear_endpoints, remove_node};
@@ -311,6 +311,23 @@ pub fn plan_delete_step(
         txn,
         result: Step::Done(result),
     })
+}
+
+/// Lets reservations age. Once they no longer bind, Services that wait for a LoadBalancer address may have one of them.
+#[must_use]
+pub fn plan_reservation_ageing(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    now_unix_ms: i64,
+) -> Plan<()> {
+    let mut draft = Draft::new(reader);
+    if reserved::age(&mut draft, now_unix_ms) {
+        load_balancer::retry_waiting(&mut draft, settings);
+    }
+    Plan {
+        txn: draft.into_txn(),
+        result: (),
+    }
 }
 
 fn check_count(count: usize) -> Result<(), Vec<ApplyError>> {

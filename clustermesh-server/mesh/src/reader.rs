@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
+use crate::identity_usage::{self, IdentityUsage};
 use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
 
 /// One key of the keyspace with the revision of its last change.
@@ -43,6 +45,21 @@ pub trait Reader {
         });
         found
     }
+
+    /// The use of identities, without [`Reader::uncommitted`] writes. An index saves reading all records.
+    fn identity_usage(&self) -> Arc<IdentityUsage> {
+        let mut usage = IdentityUsage::default();
+        for prefix in identity_usage::PREFIXES {
+            self.scan(prefix.as_bytes(), &mut |kv| {
+                usage.apply(&kv.key, Some(&kv.value));
+                ControlFlow::Continue(())
+            });
+        }
+        Arc::new(usage)
+    }
+
+    /// Calls `visit` with each key and value that plans of the same transaction put below `prefix`.
+    fn uncommitted(&self, _prefix: &[u8], _visit: &mut dyn FnMut(&[u8], &[u8])) {}
 
     /// Addresses whose records name `node` as their machine, in order. There may be some others. An index saves reading
     /// all records.
@@ -119,6 +136,14 @@ impl<V: Reader + ?Sized> Reader for &V {
         (**self).scan(prefix, visit);
     }
 
+    fn identity_usage(&self) -> Arc<IdentityUsage> {
+        (**self).identity_usage()
+    }
+
+    fn uncommitted(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8])) {
+        (**self).uncommitted(prefix, visit);
+    }
+
     fn addresses_of(&self, node: &str) -> BTreeSet<IpAddr> {
         (**self).addresses_of(node)
     }
@@ -137,6 +162,7 @@ impl<V: Reader + ?Sized> Reader for &V {
 pub struct MapReader {
     revision: i64,
     entries: BTreeMap<Bytes, (Bytes, i64)>,
+    identities: Arc<IdentityUsage>,
 }
 
 impl MapReader {
@@ -145,28 +171,25 @@ impl MapReader {
     pub fn new() -> Self {
         Self {
             revision: 1,
-            entries: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
     /// Stores one key at a new revision.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.revision += 1;
-        self.entries
-            .insert(key.into(), (value.into(), self.revision));
+        self.apply([(key.into(), Some(value.into()))]);
     }
 
     /// Removes one key at a new revision, if it exists.
     pub fn delete(&mut self, key: &[u8]) {
-        if self.entries.remove(key).is_some() {
-            self.revision += 1;
-        }
+        self.apply([(Bytes::copy_from_slice(key), None)]);
     }
 
     /// Applies writes as one revision, as a transaction does.
     pub fn apply(&mut self, writes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
         let revision = self.revision + 1;
         for (key, value) in writes {
+            Arc::make_mut(&mut self.identities).apply(&key, value.as_deref());
             let changed = match value {
                 Some(value) => {
                     self.entries.insert(key, (value, revision));
@@ -182,6 +205,10 @@ impl MapReader {
 }
 
 impl Reader for MapReader {
+    fn identity_usage(&self) -> Arc<IdentityUsage> {
+        Arc::clone(&self.identities)
+    }
+
     fn revision(&self) -> i64 {
         self.revision
     }

@@ -27,6 +27,7 @@ pub enum Guard {
 pub struct Txn {
     guards: BTreeSet<Guard>,
     writes: BTreeMap<Bytes, Option<Bytes>>,
+    allocates: bool,
 }
 
 impl Txn {
@@ -40,6 +41,16 @@ impl Txn {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
+    }
+
+    /// Whether the plan chooses an identity, address or pod CIDR because the store lists it as free.
+    #[must_use]
+    pub const fn allocates(&self) -> bool {
+        self.allocates
+    }
+
+    pub(crate) const fn note_allocation(&mut self) {
+        self.allocates = true;
     }
 
     /// Approximate size of the transaction in the log, bytes.

@@ -4,6 +4,7 @@ pub mod dead;
 pub mod elsewhere;
 #[cfg(test)]
 mod fixture;
+pub mod ledgers;
 pub mod listing;
 pub mod message;
 pub mod node_view;

@@ -1,8 +1,8 @@
 //! Tasks of the leader: own records, the join of services, compaction of what is stale.
 
+pub mod allocations;
 pub mod drills;
 pub mod egress;
-pub mod identities;
 pub mod machines;
 pub mod own_records;
 pub mod services;

@@ -1,7 +1,11 @@
 //! Runs the pure planners: in one task, on the newest state, many plans in one transaction, again when a guard fails.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use clustermesh_mesh::allocate::{Plan, Start, plan_start};
 use clustermesh_mesh::{ClusterIndex, ClusterSettings, Draft, Reader, Step, Txn};
@@ -22,11 +26,15 @@ const MAX_BATCH_PLANS: usize = 512;
 const MAX_BATCH_KEYS: usize = 4_096;
 /// Or once it has about so many bytes; one entry of the log takes four times that.
 const MAX_BATCH_BYTES: usize = 1 << 20;
+/// A plan waits so long for [`Planner::settle`]. Agents give up on a Hello after ten seconds.
+const PARKED_MAX: Duration = Duration::from_secs(8);
+const PARKED_POLL: Duration = Duration::from_millis(50);
 
 /// The one place from which planned transactions are proposed; clones share it.
 #[derive(Debug, Clone)]
 pub struct Planner {
     jobs: mpsc::Sender<Box<dyn Job>>,
+    is_settled: Arc<AtomicBool>,
 }
 
 /// A plan that was carried out.
@@ -166,12 +174,21 @@ impl Planner {
     #[must_use]
     pub fn start(store: Store, settings: ClusterSettings, start: Start, tasks: &Tasks) -> Self {
         let (jobs, queue) = mpsc::channel(MAX_WAITING_PLANS);
-        tasks.spawn_finite("planner", run(store, settings, start, queue));
-        Self { jobs }
+        let is_settled = Arc::new(AtomicBool::new(start.settle_ms == 0));
+        tasks.spawn_finite(
+            "planner",
+            run(store, settings, start, Arc::clone(&is_settled), queue),
+        );
+        Self { jobs, is_settled }
     }
 
-    /// Queues a plan; plans are carried out in the order in which this returns. The returned future waits for the
-    /// outcome.
+    /// Lets plans pass that [allocate](Txn::allocates). Until then they wait, and others overtake them.
+    pub fn settle(&self) {
+        self.is_settled.store(true, Ordering::Release);
+    }
+
+    /// Queues a plan; plans are carried out in the order in which this returns, except as [`Self::settle`] says. The returned
+    /// future waits for the outcome.
     ///
     /// # Errors
     /// `Unavailable` when the server stops.
@@ -265,8 +282,14 @@ async fn commit_start(
         outcome: None,
         reply,
     });
-    let (_, outcome) =
-        commit_some(store, &settings.name, index, std::slice::from_mut(&mut job)).await;
+    let (_, outcome) = commit_some(
+        store,
+        &settings.name,
+        index,
+        std::slice::from_mut(&mut job),
+        true,
+    )
+    .await;
     job.finish(outcome);
     answered(answer).await?;
     Ok(())
@@ -276,15 +299,33 @@ async fn run(
     store: Store,
     settings: ClusterSettings,
     start: Start,
+    is_settled: Arc<AtomicBool>,
     mut queue: mpsc::Receiver<Box<dyn Job>>,
 ) {
     let cluster = settings.name.clone();
     let mut has_started = false;
     let mut waiting: Vec<Box<dyn Job>> = Vec::new();
     let mut index = ClusterIndex::new(&cluster);
+    let mut parked: VecDeque<(Instant, Box<dyn Job>)> = VecDeque::new();
     loop {
-        if waiting.is_empty() && queue.recv_many(&mut waiting, MAX_BATCH_PLANS).await == 0 {
-            return;
+        if is_settled.load(Ordering::Acquire) {
+            waiting.extend(parked.drain(..).map(|(_, job)| job));
+        }
+        let late = parked.partition_point(|(since, _)| since.elapsed() >= PARKED_MAX);
+        let surplus = parked.len().saturating_sub(MAX_WAITING_PLANS);
+        for (_, job) in parked.drain(..late.max(surplus)) {
+            job.finish(Err(Status::unavailable(
+                "the server has just started, and gives out new identities and addresses once its nodes are back or \
+                 cluster.settle_seconds have passed; try again",
+            )));
+        }
+        if waiting.is_empty() {
+            tokio::select! {
+                count = queue.recv_many(&mut waiting, MAX_BATCH_PLANS) => if count == 0 {
+                    return;
+                },
+                () = tokio::time::sleep(PARKED_POLL), if !parked.is_empty() => continue,
+            }
         }
         // An alarm stops all allocation, and the deletions that end it must pass.
         if !has_started && store.read(|state| state.alarms().next().is_none()) {
@@ -296,7 +337,12 @@ async fn run(
             }
             has_started = true;
         }
-        let (mut taken, outcome) = commit_some(&store, &cluster, &mut index, &mut waiting).await;
+        let may_allocate = is_settled.load(Ordering::Acquire);
+        let (mut taken, outcome) =
+            commit_some(&store, &cluster, &mut index, &mut waiting, may_allocate).await;
+        if taken == 0 {
+            parked.push_back((Instant::now(), waiting.remove(0)));
+        }
         if outcome.is_ok()
             && let Some(last) = taken.checked_sub(1)
             && let Some(job) = waiting.get_mut(last).filter(|job| job.has_more())
@@ -310,12 +356,13 @@ async fn run(
     }
 }
 
-/// Commits the first plans of `jobs` in one transaction; how many, and its revision.
+/// Commits the first plans of `jobs` in one transaction; how many, and its revision. None if the first must not allocate yet.
 async fn commit_some(
     store: &Store,
     cluster: &str,
     index: &mut ClusterIndex,
     jobs: &mut [Box<dyn Job>],
+    may_allocate: bool,
 ) -> (usize, Result<i64, Status>) {
     let mut most = jobs.len();
     // The state that is planned on must have everything that a client was told before.
@@ -329,6 +376,7 @@ async fn commit_some(
                 &IndexedReader::new(state, cluster, index),
                 jobs.get_mut(..most).unwrap_or_default(),
                 now,
+                may_allocate,
             );
             (txn, taken, state.revision())
         });
@@ -353,11 +401,19 @@ async fn commit_some(
 }
 
 /// Each plan is made on what the ones before it leave.
-fn plan_batch(reader: &dyn Reader, jobs: &mut [Box<dyn Job>], now_unix_ms: i64) -> (Txn, usize) {
+fn plan_batch(
+    reader: &dyn Reader,
+    jobs: &mut [Box<dyn Job>],
+    now_unix_ms: i64,
+    may_allocate: bool,
+) -> (Txn, usize) {
     let mut draft = Draft::new(reader);
     let (mut taken, mut bytes) = (0, 0);
     for job in jobs {
         let txn = job.plan(&draft, now_unix_ms);
+        if txn.allocates() && !may_allocate {
+            break;
+        }
         bytes += txn.approximate_bytes();
         draft.absorb(txn);
         taken += 1;
@@ -416,15 +472,15 @@ mod tests {
         let mut jobs: Vec<Box<dyn Job>> = vec![Box::new(stepped), counter(other)];
         let mut reader = MapReader::new();
         for step in 0..2 {
-            let (txn, taken) = plan_batch(&reader, &mut jobs, 0);
+            let (txn, taken) = plan_batch(&reader, &mut jobs, 0, true);
             assert_eq!((taken, txn.writes().len()), (1, 1), "step {step}");
             assert!(jobs[0].has_more());
             // Planned again, as after a failed guard, it is the same step.
-            assert_eq!(plan_batch(&reader, &mut jobs, 0).0, txn);
+            assert_eq!(plan_batch(&reader, &mut jobs, 0, true).0, txn);
             jobs[0].advance();
             reader.apply(txn.writes().clone());
         }
-        let (txn, taken) = plan_batch(&reader, &mut jobs, 0);
+        let (txn, taken) = plan_batch(&reader, &mut jobs, 0, true);
         assert_eq!((taken, txn.writes().len()), (2, 2));
         jobs.remove(0).finish(Ok(7));
         assert!(matches!(
@@ -446,7 +502,7 @@ mod tests {
             jobs.push(counter(reply));
             answers.push(answer);
         }
-        let (txn, taken) = plan_batch(&reader, &mut jobs, 0);
+        let (txn, taken) = plan_batch(&reader, &mut jobs, 0, true);
         assert_eq!(taken, 5);
         assert!(txn.holds(&reader));
         assert!(txn.guards().iter().eq([&Guard::Absent("counter".into())]));

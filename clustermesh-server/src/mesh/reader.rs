@@ -4,12 +4,13 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_core::{EventKind, State};
-use clustermesh_mesh::{ClusterIndex, Kv, Reader, prefix_end};
+use clustermesh_mesh::{ClusterIndex, IdentityUsage, Kv, Reader, prefix_end};
 
 /// One state, held for as long as the planner runs.
 #[derive(Debug, Clone, Copy)]
@@ -112,6 +113,10 @@ impl Reader for IndexedReader<'_> {
 
     fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(Kv) -> ControlFlow<()>) {
         self.state.scan(prefix, visit);
+    }
+
+    fn identity_usage(&self) -> Arc<IdentityUsage> {
+        self.asked(ClusterIndex::identity_usage)
     }
 
     fn addresses_of(&self, node: &str) -> BTreeSet<IpAddr> {

@@ -20,11 +20,12 @@ use tracing::{info, warn};
 
 use crate::config::Config;
 use crate::enrolment;
+use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::session::NodeSessionService;
 use crate::mesh::agents::stream::AgentStreamService;
 use crate::mesh::api::MeshService;
 use crate::mesh::controllers::{
-    drills, egress, identities, machines, own_records, services, sessions,
+    allocations, drills, egress, machines, own_records, services, sessions,
 };
 use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::Peering;
@@ -43,6 +44,7 @@ const OWN_RECORDS_RETRY_PAUSE: Duration = Duration::from_secs(1);
 struct ClusterParts {
     settings: Arc<ClusterSettings>,
     planner: Planner,
+    ledgers: Arc<Ledgers>,
     gossip: Gossip,
     /// The configuration with the present peers. `settings` says nothing about peers.
     current: watch::Receiver<Arc<Config>>,
@@ -86,8 +88,10 @@ pub(super) async fn start(
         settle_ms: u64::from(settle) * 1000,
         random: rand::random(),
     };
+    let planner = Planner::start(store.clone(), settings.clone(), start, drain);
     let parts = ClusterParts {
-        planner: Planner::start(store.clone(), settings.clone(), start, drain),
+        ledgers: Ledgers::new(store.clone(), planner.clone(), start.settle_ms),
+        planner,
         gossip,
         current,
         peers_see_all_flows: config.peers_see_all_flows,
@@ -278,6 +282,7 @@ fn add_services(
         parts.settings.id,
         parts.current.clone(),
         metrics.watch.clone(),
+        Arc::clone(&parts.ledgers),
         drain.clone(),
     );
     let session = NodeSessionService::new(
@@ -335,14 +340,18 @@ fn start_controllers(
             drain.clone(),
         ),
     );
+    tasks.spawn_finite(
+        "settle",
+        Arc::clone(&parts.ledgers).settle(parts.gossip.sessions.clone()),
+    );
     tasks.spawn(
         "identities",
-        identities::release(
+        allocations::run(
             store.clone(),
             parts.planner.clone(),
             Arc::clone(&parts.settings),
+            metrics.allocations.clone(),
             metrics.controllers.clone(),
-            drain.clone(),
         ),
     );
     tasks.spawn(

@@ -1,11 +1,12 @@
 //! Pod CIDRs of nodes: one block of each family from the cluster's ranges.
 
+use clustermesh_api::ledger::Owner;
 use clustermesh_api::manifest::CloudNodeSpec;
 use clustermesh_api::records::Node;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{AllocateError, Plan, join, keys, plan, read_json, write_json};
+use super::{AllocateError, Plan, join, keys, plan, read_json, reserved, write_json};
 use crate::address::{
     FAMILIES, Family, bounds, canonical, covers, family_bits, from_number, overlaps,
 };
@@ -70,15 +71,18 @@ fn blocks(reader: &dyn Reader) -> Result<Vec<(IpNetwork, String)>, AllocateError
         .collect()
 }
 
-/// Refuses ranges under which a node with running pods would get another block. A family may be dropped as a whole.
+/// Refuses ranges under which a node with running pods would get another block. A dual-stack cluster may drop a family.
 pub(super) fn check_ranges(
     reader: &dyn Reader,
     settings: &ClusterSettings,
 ) -> Result<(), AllocateError> {
     // An operator needs a running server to repair a damaged record.
-    for (cidr, node) in blocks(reader).unwrap_or_default() {
+    let blocks = blocks(reader).unwrap_or_default();
+    let is_kept = |cidr: IpNetwork| settings.pod_cidrs(Family::of(cidr.ip())).next().is_some();
+    let keeps_a_family = blocks.iter().any(|(cidr, _)| is_kept(*cidr));
+    for (cidr, node) in blocks {
         let ranges = || settings.pod_cidrs(Family::of(cidr.ip()));
-        if ranges().next().is_some()
+        if (is_kept(cidr) || !keeps_a_family)
             && !ranges().any(|range| covers(range, cidr))
             && !is_stale(reader, &node)
             && reader
@@ -86,11 +90,31 @@ pub(super) fn check_ranges(
                 .iter()
                 .any(|ip| cidr.contains(*ip))
         {
-            let cidrs = join(ranges());
+            let cidrs = join(settings.pod_cidrs.iter().copied());
             return Err(AllocateError::PodCidrOutsideRanges { node, cidr, cidrs });
         }
     }
     Ok(())
+}
+
+/// The blocks that are given out, and all that the ranges hold, in the family that holds fewer.
+#[must_use]
+pub fn pod_cidr_usage(reader: &dyn Reader, settings: &ClusterSettings) -> (usize, u64) {
+    let given = reader.list(keys::POD_CIDRS.as_bytes());
+    let families = FAMILIES.map(|family| {
+        let bits = settings
+            .pod_cidrs(family)
+            .map(|range| settings.node_mask(family) - range.prefix());
+        let limit = bits
+            .map(|bits| 2_u64.saturating_pow(bits.into()))
+            .fold(0, u64::saturating_add);
+        let own = given
+            .iter()
+            .filter(|kv| kv.key.contains(&b':') == (family == Family::IPv6));
+        (own.count(), limit)
+    });
+    let used = families.into_iter().filter(|(_, limit)| *limit > 0);
+    used.min_by_key(|(_, limit)| *limit).unwrap_or_default()
 }
 
 /// Blocks that the node has now.
@@ -237,16 +261,26 @@ fn block(
     let is_machine = member(draft, node).is_some();
     let mask = settings.node_mask(family);
     let free = |cidr: IpNetwork| !given.iter().any(|(taken, _)| overlaps(*taken, cidr));
+    let is_usable = |cidr: IpNetwork| {
+        cidr == canonical(cidr) && cidr.prefix() == mask && inside(cidr) && free(cidr)
+    };
+    let next_free = if is_machine { last_free } else { first_free };
     let cidr = held
         .iter()
         .map(|cidr| canonical(*cidr))
-        .find(|cidr| cidr.prefix() == mask && inside(*cidr) && free(*cidr))
+        .find(|cidr| is_usable(*cidr))
         .or_else(|| {
-            if is_machine {
-                last_free(settings, family, given)
-            } else {
-                first_free(settings, family, given)
-            }
+            draft.note_allocation();
+            reserved::choose::<IpNetwork>(&*draft, Owner::Node(node), is_usable, |is_reserved| {
+                let mut taken = given.to_vec();
+                loop {
+                    let cidr = next_free(settings, family, &taken)?;
+                    if !is_reserved(cidr) {
+                        return Some(cidr);
+                    }
+                    taken.push((cidr, String::new()));
+                }
+            })
         })
         .ok_or_else(|| AllocateError::PodCidrsExhausted {
             node: node.to_owned(),

@@ -3,29 +3,30 @@
 //! A server cannot know whether its data is the newest: a rolled-back disk looks like any other. Kernels, also those of absent
 //! agents and of peers, may still use what was allocated since. So every start takes the same precautions:
 //!
-//! * Identities and VIPs are allocated in sequence, and their cursors skip far ahead. The distance is random, because one backup
-//!   may be restored twice.
-//! * Pod CIDRs are too few for that. New nodes wait until the others have had time to claim theirs.
+//! * New numbers wait until the nodes have returned ([`Settling`]). Their ledgers name the lost numbers, which are then reserved.
+//! * Perhaps no node that knows them returns. So the cursors of identities and VIPs also skip far ahead. The distance is random, because
+//!   one backup may be restored twice.
 
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use clustermesh_api::address::parse_cidr;
-use clustermesh_api::keys::HEARTBEAT_KEY;
+use clustermesh_api::keys::{HEARTBEAT_KEY, SESSIONS_PREFIX};
 use clustermesh_api::records::Timestamp;
-use clustermesh_api::v1::Hello;
-use ipnetwork::IpNetwork;
-use serde::{Deserialize, Serialize};
 
 use super::identity::number_range;
 use super::pod_cidr::check_ranges;
-use super::{AllocateError, NodePodCidrs, Plan, keys, plan, read_json, write_json};
-use crate::address::{FAMILIES, canonical, from_number, number};
+use super::{AllocateError, Plan, keys, plan};
+use crate::address::{FAMILIES, from_number, number};
+use crate::claims::is_connected;
+use crate::contradictions;
+use crate::enrolment::member;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
-/// An empty store counts as that of a new cluster if no node returns with a pod CIDR in this time. Agents retry every second.
-pub const FIRST_RETURN_MS: u64 = 3_000;
+/// A store without nodes counts as that of a new cluster if none returns in this time.
+const FIRST_RETURN_MS: u64 = 3_000;
+/// Once nodes return, the others that run follow within this time: agents retry every second.
+const OTHERS_RETURN_MS: u64 = 1_500;
 
 /// One start of a server.
 #[derive(Clone, Copy, Debug)]
@@ -34,15 +35,6 @@ pub struct Start {
     pub settle_ms: u64,
     /// A random number.
     pub random: u64,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Settling {
-    since_unix_ms: i64,
-    settle_ms: u64,
-    /// The cluster is known to have run before.
-    has_run: bool,
 }
 
 /// The value of the heartbeat. Readers tell histories apart by it, so it has milliseconds.
@@ -56,7 +48,7 @@ pub fn heartbeat_at(now_unix_ms: i64) -> Bytes {
 /// Plans the first write of a server.
 ///
 /// # Errors
-/// The pod ranges of the settings leave out a block in which pods run.
+/// The settings contradict the stored records.
 pub fn plan_start(
     reader: &dyn Reader,
     settings: &ClusterSettings,
@@ -64,6 +56,7 @@ pub fn plan_start(
     now_unix_ms: i64,
 ) -> Result<Plan<()>, AllocateError> {
     check_ranges(reader, settings)?;
+    contradictions::check(reader, settings).map_err(Box::new)?;
     let text = |key: &[u8]| String::from_utf8(reader.get(key)?.value.to_vec()).ok();
     plan(reader, |draft| {
         if reader.get(HEARTBEAT_KEY.as_bytes()).is_some() {
@@ -71,13 +64,6 @@ pub fn plan_start(
         } else if start.settle_ms == 0 {
             return Ok(());
         }
-        let settling = Settling {
-            since_unix_ms: now_unix_ms,
-            settle_ms: start.settle_ms,
-            has_run: !reader.list(keys::POD_CIDRS.as_bytes()).is_empty(),
-        };
-        draft.put(keys::SETTLING, write_json(&settling));
-
         let (first, last) = number_range(settings)?;
         let cursor = text(keys::IDENTITY_CURSOR.as_bytes()).and_then(|text| text.parse().ok());
         let next = skip((first.into(), last.into()), cursor, start.random);
@@ -105,48 +91,59 @@ fn skip((first, last): (u128, u128), cursor: Option<u128>, random: u64) -> u128 
     first + cursor.map_or(0, |at| at - first).wrapping_add(distance) % size
 }
 
-/// Checks the plan for a node's `Hello`. While the store settles, a node gets only blocks that it has or names.
-///
-/// # Errors
-/// [`AllocateError::Settling`], or damaged bookkeeping.
-pub fn check_settled(
-    reader: &dyn Reader,
-    hello: &Hello,
-    mut planned: Plan<NodePodCidrs>,
-    now_unix_ms: i64,
-) -> Result<Plan<NodePodCidrs>, AllocateError> {
-    let is_new = |cidr: &IpNetwork| reader.get(&keys::pod_cidr(*cidr)).is_none();
-    let new: Vec<IpNetwork> = planned.result.iter().filter(is_new).collect();
-    let Some(kv) = reader
-        .get(keys::SETTLING.as_bytes())
-        .filter(|_| !new.is_empty())
-    else {
-        return Ok(planned);
-    };
-    let mut settling: Settling = read_json(&kv.key, &kv.value)?;
-    let is_held = |cidr: &IpNetwork| {
-        let mut held = hello.pod_cidrs_held.iter();
-        held.any(|text| parse_cidr(text).is_ok_and(|held| canonical(held) == *cidr))
-    };
-    if new.iter().all(is_held) {
-        if !std::mem::replace(&mut settling.has_run, true) {
-            planned.txn.guard_seen(keys::SETTLING, Some(&kv));
-            planned.txn.put(keys::SETTLING, write_json(&settling));
+/// The nodes that a starting server expects back. VMs do not count, because their ledgers do not.
+#[must_use]
+pub fn connected_nodes(reader: &dyn Reader) -> Vec<String> {
+    let sessions = reader.list(SESSIONS_PREFIX.as_bytes()).into_iter();
+    let nodes =
+        sessions.map(|kv| String::from_utf8_lossy(&kv.key[SESSIONS_PREFIX.len()..]).into_owned());
+    nodes
+        .filter(|node| is_connected(reader, node) && member(reader, node).is_none())
+        .collect()
+}
+
+/// Decides when a server that has started may give out new numbers.
+#[derive(Clone, Debug, Default)]
+pub struct Settling {
+    settle_ms: u64,
+    has_lost: bool,
+    has_ledger: bool,
+    returned_ms: Option<u64>,
+}
+
+impl Settling {
+    /// It takes `settle_ms` at most.
+    #[must_use]
+    pub fn new(settle_ms: u64) -> Self {
+        Self {
+            settle_ms,
+            ..Self::default()
         }
-        return Ok(planned);
     }
-    let wait_ms = if settling.has_run {
-        settling.settle_ms
-    } else {
-        settling.settle_ms.min(FIRST_RETURN_MS)
-    };
-    // A clock that was set far back must not keep nodes out.
-    match wait_ms.saturating_sub(now_unix_ms.abs_diff(settling.since_unix_ms)) {
-        0 => Ok(planned),
-        left_ms => Err(AllocateError::Settling {
-            node: hello.node.clone(),
-            left_ms,
-        }),
+
+    /// An agent holds changes that the store lacks.
+    pub const fn note_loss(&mut self) {
+        self.has_lost = true;
+    }
+
+    /// The numbers of such an agent's ledger are reserved.
+    pub const fn note_ledger(&mut self) {
+        self.has_ledger = true;
+    }
+
+    /// `now_ms` counts from the start. Of the `known` [`connected_nodes`], `absent` have not returned.
+    pub fn is_over(&mut self, now_ms: u64, known: usize, absent: usize) -> bool {
+        if (known > 0 || self.has_ledger) && absent <= known / 2 {
+            self.returned_ms.get_or_insert(now_ms);
+        }
+        let end_ms = match self.returned_ms {
+            // Agents of earlier releases have no ledger. Each must claim its own pod CIDR.
+            _ if self.has_lost && !self.has_ledger => self.settle_ms,
+            Some(returned_ms) => returned_ms + OTHERS_RETURN_MS,
+            None if known == 0 => FIRST_RETURN_MS,
+            None => self.settle_ms,
+        };
+        now_ms >= end_ms.min(self.settle_ms)
     }
 }
 

@@ -170,7 +170,8 @@ fn exhaustion_is_an_error_with_a_remedy() {
     let error = plan_pod_cidrs(&reader, &settings, "c", &[]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "no free /24 block for node c in pod CIDRs 10.1.0.0/23: add a pod CIDR or remove nodes"
+        "no free /24 block for node c in pod CIDRs 10.1.0.0/23: add a pod CIDR to the list in cluster.pod_cidr_v4 or pod_cidr_v6 \
+         (Helm value cluster.podCIDR), or remove nodes"
     );
 }
 
@@ -249,4 +250,95 @@ proptest! {
         let distinct: std::collections::BTreeSet<_> = given.values().collect();
         prop_assert_eq!(distinct.len(), given.len());
     }
+}
+
+/// A cluster of which only `free` identities are left. Namespace `batch` has the others.
+fn crowded(free: u32) -> Lab {
+    let mut lab = Lab::new();
+    lab.settings.split = IdentitySplit::Clusters511;
+    // A release looks only at the cluster's own range, so these need no Workloads.
+    for id in 0..lab.settings.split.max_local() - free {
+        lab.reader.put(
+            crate::keys::identity(1_000_000 + id),
+            "k8s:io.kubernetes.pod.namespace=batch;",
+        );
+    }
+    lab
+}
+
+fn release(lab: &mut Lab) {
+    let plan = plan_release(&lab.reader, &lab.settings, lab.now_unix_ms).unwrap();
+    commit(&mut lab.reader, plan);
+}
+
+#[test]
+fn jobs_reuse_their_own_oldest_numbers_and_no_others() {
+    let mut lab = crowded(1_000);
+    let of_api = lab.apply(&[workload("job-0", &[("app", "api")])])[0].identity;
+    let mut last_round = std::collections::BTreeMap::new();
+    for round in 0..40 {
+        let job = |index: u32| {
+            workload(
+                &format!("job-{index}"),
+                &[("run", &format!("{round}-{index}")), ("app", "job")],
+            )
+        };
+        for outcome in lab.apply(&Vec::from_iter((0..50).map(job))) {
+            let before = last_round.insert(outcome.identity, round);
+            assert!(
+                before.is_none_or(|before| round - before > 5),
+                "{before:?}, {round}"
+            );
+        }
+        lab.now_unix_ms += 1;
+        release(&mut lab);
+    }
+    assert!(last_round.len() < 400 && !last_round.contains_key(&of_api));
+    let of_guest = lab.apply(&[workload("guest", &[("run", "x"), ("app", "guest")])])[0].identity;
+    assert!(of_guest != of_api && !last_round.contains_key(&of_guest));
+
+    lab.now_unix_ms += IDENTITY_QUARANTINE_MS;
+    release(&mut lab);
+    assert_eq!(lab.reader.list(b"clustermesh.io/alloc/labels/").len(), 51);
+    let counted_anew = crate::ClusterIndex::of("c1", &lab.reader).identity_usage();
+    assert!(counted_anew == lab.reader.identity_usage() && counted_anew.quarantined() == 0);
+}
+
+#[test]
+fn each_namespace_leaves_an_eighth_of_what_it_finds_even_within_one_transaction() {
+    let mut lab = crowded(800);
+    for (namespace, expected) in [("batch", 0), ("second", 700), ("third", 88)] {
+        let (mut draft, mut given) = (Draft::new(&lab.reader), 0_u32);
+        let error = loop {
+            let labels = [("n".to_owned(), given.to_string())].into();
+            let labels = Identity::of_workload("c1", namespace, None, &labels).unwrap();
+            match identity(&mut draft, &lab.settings, &labels, 0) {
+                Ok(_) => given += 1,
+                Err(error) => break error.to_string(),
+            }
+        };
+        assert_eq!(given, expected, "{error}");
+        assert!(
+            error.starts_with(&format!("namespace {namespace} has")),
+            "{error}"
+        );
+        let writes = draft.into_txn().writes().clone();
+        lab.reader.apply(writes);
+    }
+}
+
+#[test]
+fn a_workload_of_the_same_transaction_keeps_its_identity() {
+    let mut lab = Lab::new();
+    lab.apply(&[workload("a", &[])]);
+    lab.reader.delete(b"clustermesh.io/workloads/v1/shop/a");
+    let mut draft = Draft::new(&lab.reader);
+    let again = crate::manifests::plan_apply(&draft, &lab.settings, &[workload("b", &[])], 0);
+    draft.absorb(again.unwrap().txn);
+    assert!(
+        plan_release(&draft, &lab.settings, 0)
+            .unwrap()
+            .txn
+            .is_empty()
+    );
 }

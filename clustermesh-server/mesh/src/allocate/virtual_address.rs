@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use clustermesh_api::ledger::Owner;
 use serde::{Deserialize, Serialize};
 
-use super::{AllocateError, join, keys, read_json, write_json};
+use super::{AllocateError, join, keys, read_json, reserved, write_json};
 use crate::address::{FAMILIES, Family, from_number, number};
 use crate::draft::Draft;
 use crate::reader::Reader;
@@ -212,18 +213,31 @@ fn free_address(
         }
         None => order.extend(&ranges),
     }
-    let candidates = order
-        .into_iter()
-        .flat_map(|(first, last)| first..=last)
-        .take(MAX_PROBES);
-    for candidate in candidates {
-        let Some(address) = from_number(family, candidate) else {
-            continue;
-        };
-        if holder_against(draft, address, service, now_unix_ms)?.is_none() {
+    let is_free = |address: IpAddr| {
+        Family::of(address) == family
+            && ranges
+                .iter()
+                .any(|(first, last)| (*first..=*last).contains(&number(address)))
+            && matches!(
+                holder_against(draft, address, service, now_unix_ms),
+                Ok(None)
+            )
+    };
+    let found =
+        reserved::choose::<IpAddr>(&*draft, Owner::Service(service), is_free, |is_reserved| {
+            let candidates = order
+                .iter()
+                .flat_map(|(first, last)| *first..=*last)
+                .take(MAX_PROBES);
+            let mut addresses = candidates.filter_map(|candidate| from_number(family, candidate));
+            addresses.find(|address| is_free(*address) && !is_reserved(*address))
+        });
+    if let Some(address) = found {
+        draft.note_allocation();
+        if !reserved::is_listed(draft, &address) {
             draft.put(cursor_key, address.to_string());
-            return Ok(address);
         }
+        return Ok(address);
     }
     Err(AllocateError::VirtualAddressesExhausted {
         service: service.to_owned(),

@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::keys::{CACHE_PREFIX, Kind};
+use clustermesh_api::ledger::Owner;
 use clustermesh_api::manifest::{AddressRange, EgressIpPoolSpec, PlannedGateway};
 use clustermesh_api::records::Node;
 use ipnetwork::IpNetwork;
 
 use super::{EgressError, Name, stored_policies};
 use crate::address::{FAMILIES, Family, first_free, overlaps};
+use crate::allocate::reserved;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
@@ -18,6 +20,8 @@ pub(crate) struct GatewayAddresses {
     holders: BTreeMap<IpAddr, Name>,
     /// Addresses of nodes, and those that gateways share.
     others: BTreeSet<IpAddr>,
+    /// A gateway has got an address that it did not have.
+    pub(super) has_allocated: bool,
 }
 
 impl GatewayAddresses {
@@ -26,6 +30,7 @@ impl GatewayAddresses {
         let others = nodes.iter().flat_map(|node| &node.ip_addresses);
         let mut read = Self {
             holders: BTreeMap::new(),
+            has_allocated: false,
             others: others.map(|address| address.ip).collect(),
         };
         for (_, stored) in stored_policies(reader) {
@@ -60,6 +65,7 @@ impl GatewayAddresses {
     /// All are taken.
     pub(super) fn give(
         &mut self,
+        reader: &dyn Reader,
         name: &str,
         pool: &EgressIpPoolSpec,
         cluster: &str,
@@ -79,21 +85,29 @@ impl GatewayAddresses {
             let held = own
                 .find(|(ip, _)| ranges().any(|range| range.contains(**ip)))
                 .map(|(ip, _)| *ip);
-            let free = || ranges().find_map(|range| self.free(range));
+            let hosts = || ranges().map(AddressRange::hosts);
+            let free = || {
+                reserved::choose::<IpAddr>(
+                    reader,
+                    Owner::Gateway(cluster, node),
+                    |ip| hosts().any(|range| range.contains(ip)) && !self.has(ip),
+                    |is_reserved| {
+                        hosts().find_map(|range| {
+                            first_free(range, |ip| self.has(ip) || is_reserved(ip))
+                        })
+                    },
+                )
+            };
             let address = held.or_else(free).ok_or_else(|| EgressError::PoolIsEmpty {
                 pool: name.to_owned(),
                 gateway: format!("{cluster}/{node}"),
                 family: family.name(),
             })?;
             self.holders.insert(address, gateway.clone());
+            self.has_allocated |= held.is_none();
             given.push(address);
         }
         Ok(given)
-    }
-
-    /// The first address of a range that nobody has.
-    fn free(&self, range: IpNetwork) -> Option<IpAddr> {
-        first_free(AddressRange::hosts(range), |ip| self.has(ip))
     }
 }
 
@@ -156,10 +170,12 @@ mod tests {
     fn each_gateway_has_its_own_addresses_until_none_is_left() {
         let mut holders = GatewayAddresses {
             holders: BTreeMap::new(),
+            has_allocated: false,
             others: [ip("198.51.100.1")].into(),
         };
         let pool = pool(&["198.51.100.0/30", "2001:db8::/126", "192.0.2.7/32"]);
-        let mut give = |node: &str| holders.give("bank", &pool, "a", node);
+        let mut give =
+            |node: &str| holders.give(&crate::reader::MapReader::new(), "bank", &pool, "a", node);
         let first = vec![ip("198.51.100.2"), ip("2001:db8::1")];
         assert_eq!(give("n1").unwrap(), first);
         assert_eq!(give("n2").unwrap(), [ip("192.0.2.7"), ip("2001:db8::2")]);

@@ -4,21 +4,24 @@
 //! 2. the address in its Service's status, so that a lost store or an earlier allocator moves nothing;
 //! 3. the address that it holds, also if its pool has shrunk, no longer selects it, or is gone;
 //! 4. an address that it can share;
-//! 5. the lowest free address of the first pool that has one.
+//! 5. the address that it had before the store lost it;
+//! 6. the lowest free address of the first pool that has one.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use clustermesh_api::ledger::Owner;
 use clustermesh_api::manifest::{
-    KIND_LOAD_BALANCER_POOL, LoadBalancerIpManifest, LoadBalancerIpSpec, LoadBalancerIpStatus,
-    LoadBalancerPoolManifest, Metadata, StoredLoadBalancerIp,
+    AddressRange, KIND_LOAD_BALANCER_POOL, LoadBalancerIpManifest, LoadBalancerIpSpec,
+    LoadBalancerIpStatus, LoadBalancerPoolManifest, Metadata, StoredLoadBalancerIp,
 };
 use clustermesh_api::v1::object_outcome::Action;
 
 use super::{CLAIMS, HOLDERS, pools, stored_claim};
 use crate::address::{Family, first_free};
+use crate::allocate::reserved;
 use crate::draft::Draft;
 use crate::egress::pool::GatewayAddresses;
 use crate::keys;
@@ -230,25 +233,38 @@ impl<'a> Allocator<'a> {
                 return shared;
             }
         }
-        let mut full = Vec::new();
+        let mut ranges: Vec<(&LoadBalancerPoolManifest, AddressRange)> = Vec::new();
         for pool in pools {
-            let is_taken = |ip| {
-                let is_buggy = matches!(ip, IpAddr::V4(v4) if matches!(v4.octets(), [.., 0 | 255]));
-                (is_buggy && pool.spec.avoid_buggy_ips)
-                    || reader.get(&holder_key(ip)).is_some()
-                    || self.is_of_node(reader, ip)
-            };
-            for range in pool
+            let own = pool
                 .spec
                 .ranges()
-                .filter(|range| Family::of(range.first) == family)
-            {
-                match first_free(range, is_taken) {
-                    Some(address) => return Some(address),
-                    None => full.push(pool.metadata.name.as_str()),
-                }
-            }
+                .filter(|range| Family::of(range.first) == family);
+            ranges.extend(own.map(|range| (pool, range)));
         }
+        let is_taken = |pool: &LoadBalancerPoolManifest, ip: IpAddr| {
+            let is_buggy = matches!(ip, IpAddr::V4(v4) if matches!(v4.octets(), [.., 0 | 255]));
+            (is_buggy && pool.spec.avoid_buggy_ips)
+                || reader.get(&holder_key(ip)).is_some()
+                || self.is_of_node(reader, ip)
+        };
+        let found = reserved::choose::<IpAddr>(
+            reader,
+            Owner::LoadBalancer(&holder_name(&claim.metadata)),
+            |ip| {
+                ranges
+                    .iter()
+                    .any(|(pool, range)| range.contains(ip) && !is_taken(pool, ip))
+            },
+            |is_reserved| {
+                ranges.iter().find_map(|(pool, range)| {
+                    first_free(*range, |ip| is_taken(pool, ip) || is_reserved(ip))
+                })
+            },
+        );
+        if found.is_some() {
+            return found;
+        }
+        let mut full = Vec::from_iter(ranges.iter().map(|(pool, _)| pool.metadata.name.as_str()));
         full.dedup();
         if !full.is_empty() {
             let (names, family) = (full.join(", "), family.name());
@@ -310,6 +326,9 @@ impl<'a> Allocator<'a> {
             set_holder(draft, *address, metadata, false);
         }
         for address in addresses.keys().filter(|ip| !before.contains_key(ip)) {
+            if !spec.requested.contains(address) && !spec.published.contains(address) {
+                draft.note_allocation();
+            }
             set_holder(draft, *address, metadata, true);
         }
         let mut revoked = spec.published.clone();

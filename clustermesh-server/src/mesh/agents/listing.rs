@@ -55,18 +55,38 @@ pub fn visible_ranges() -> Vec<KeyRange> {
 /// Each server writes the heartbeat when it starts. So two histories differ in it from the revision at which they part.
 #[must_use]
 pub fn is_rolled_back(state: &State, request: &AgentWatchRequest) -> bool {
-    request.store_id == state.cluster_id()
-        && request.resume_after_revision > 0
-        && (request.resume_after_revision > state.revision()
-            || has_same_heartbeat(state, request) == Some(false))
+    let (store_id, revision, heartbeat) = position(request);
+    store_id == state.cluster_id()
+        && revision > 0
+        && (revision > state.revision()
+            || has_same_heartbeat(state, revision, heartbeat) == Some(false))
+}
+
+/// Whether the agent holds changes that this store lacks, whatever its id.
+#[must_use]
+pub fn has_lost(state: &State, request: &AgentWatchRequest) -> bool {
+    let (store_id, ..) = position(request);
+    ![0, state.cluster_id()].contains(&store_id) || is_rolled_back(state, request)
+}
+
+/// Store, revision and heartbeat of the agent's records. One that has to list again still knows them by its ledger.
+fn position(request: &AgentWatchRequest) -> (u64, i64, Option<&KeyValue>) {
+    match &request.ledger {
+        Some(of) if request.store_id == 0 => (of.store_id, of.revision, of.heartbeat.as_ref()),
+        _ => (
+            request.store_id,
+            request.resume_after_revision,
+            request.heartbeat.as_ref(),
+        ),
+    }
 }
 
 /// `None` if the agent names no heartbeat, or if its revision is compacted.
-fn has_same_heartbeat(state: &State, request: &AgentWatchRequest) -> Option<bool> {
-    let held = request.heartbeat.as_ref()?;
+fn has_same_heartbeat(state: &State, revision: i64, held: Option<&KeyValue>) -> Option<bool> {
+    let held = held?;
     let then = state.range_page(&RangeRequest {
         key: HEARTBEAT_KEY.into(),
-        revision: request.resume_after_revision,
+        revision,
         ..RangeRequest::default()
     });
     let is_same = |kv: &KeyValue| kv.mod_revision == held.mod_revision && kv.value == held.value;
@@ -81,7 +101,12 @@ pub fn can_resume(state: &State, request: &AgentWatchRequest) -> bool {
         && request.resume_after_revision > 0
         && request.resume_after_revision <= state.revision()
         && request.resume_after_revision + 1 >= state.compact_revision()
-        && (request.heartbeat.is_none() || has_same_heartbeat(state, request) == Some(true))
+        && (request.heartbeat.is_none()
+            || has_same_heartbeat(
+                state,
+                request.resume_after_revision,
+                request.heartbeat.as_ref(),
+            ) == Some(true))
         && !have_slices_ended(state, request.resume_after_revision)
 }
 

@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status};
 use crate::auth::{Caller, Role};
 use crate::config::Config;
 use crate::etcd::status::kv_status;
+use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::listing::{ListingPlace, can_resume, is_rolled_back, visible_ranges};
 use crate::mesh::agents::message::{AgentCodec, AgentMessage, Changes};
 use crate::mesh::agents::node_view::{NodeView, Told};
@@ -64,6 +65,7 @@ pub struct AgentStreamService {
     drain: Drain,
     permits: Permits,
     places: Arc<Places>,
+    ledgers: Arc<Ledgers>,
 }
 
 impl AgentStreamService {
@@ -75,6 +77,7 @@ impl AgentStreamService {
         cluster_id: u32,
         config: watch::Receiver<Arc<Config>>,
         metrics: WatchMetrics,
+        ledgers: Arc<Ledgers>,
         drain: Drain,
     ) -> Self {
         Self {
@@ -86,6 +89,7 @@ impl AgentStreamService {
             drain,
             permits: Permits::new(MAX_SESSIONS, MAX_STREAMS_OF_ONE_NODE),
             places: Arc::default(),
+            ledgers,
         }
     }
 }
@@ -143,12 +147,13 @@ impl AgentStreamService {
                 ),
             })
         })?;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         // The agent may have seen newer state at another replica. This one must have it before it tells the agent to go
         // on.
         self.store.linearize().await?;
         let asker = asker.for_user_now();
         asker.permit_records(Access::Read)?;
+        self.ledgers.take(&caller, &mut request).await?;
         let (listing, node, keys, sent_revision) = self.store.read(|state| {
             let keys = KeyAccess::new(&caller, state);
             let resumes = can_resume(state, &request)

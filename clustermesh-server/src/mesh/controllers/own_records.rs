@@ -12,10 +12,10 @@ use clustermesh_api::records::{
 };
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::allocate::{Plan, heartbeat_at};
-use clustermesh_mesh::evacuation;
 use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::{Draft, Reader};
+use clustermesh_mesh::{contradictions, evacuation};
 use clustermesh_process::Drain;
 use tonic::Status;
 use tracing::warn;
@@ -72,6 +72,7 @@ pub async fn write(
             trust.jwt_issuer.clone_from(jwt_issuer);
             config.set_spiffe(trust);
         }
+        contradictions::accept(draft, &settings);
         evacuation::announce(draft, &settings, &mut config);
         draft.put(key.to_bytes(), config.encode());
     })

@@ -3,9 +3,8 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::claims::plan_hello;
 use crate::reader::MapReader;
-use crate::test_support::{Lab, commit, hello, service, workload};
+use crate::test_support::{Lab, commit, service, workload};
 
 const SETTLE_MS: u32 = 30_000;
 
@@ -20,14 +19,6 @@ fn start(lab: &mut Lab, settle_ms: u32, random: u64) -> Result<(), AllocateError
     commit(&mut lab.reader, plan);
     lab.reader.put(HEARTBEAT_KEY, heartbeat_at(lab.now_unix_ms));
     Ok(())
-}
-
-fn join(lab: &mut Lab, node: usize, held: NodePodCidrs) -> Option<NodePodCidrs> {
-    let mut hello = hello(&format!("n{node}"), &format!("192.0.2.{}", node + 1));
-    hello.pod_cidrs_held = held.iter().map(|cidr| cidr.to_string()).collect();
-    let plan = plan_hello(&lab.reader, &lab.settings, &hello).unwrap();
-    let plan = check_settled(&lab.reader, &hello, plan, lab.now_unix_ms).ok()?;
-    Some(commit(&mut lab.reader, plan))
 }
 
 /// Adds Workloads and Services. Returns the keys of the identities and VIPs that they get.
@@ -71,42 +62,25 @@ proptest! {
         prop_assert_eq!(given.len(), 3 * new);
         prop_assert!(given.is_disjoint(&in_use));
     }
-
-    /// Nodes 0 to 4 ran before; the backup has the first `saved` of them.
-    #[test]
-    fn nodes_that_return_in_time_keep_their_blocks_whoever_comes_first(
-        saved in 0_usize..5,
-        order in Just(Vec::from_iter(0_usize..7)).prop_shuffle(),
-    ) {
-        let (mut lab, none) = (Lab::new(), NodePodCidrs::default());
-        let (mut backup, mut held) = (MapReader::new(), Vec::new());
-        start(&mut lab, 0, 0).unwrap();
-        for node in 0..5 {
-            held.push(join(&mut lab, node, none).unwrap());
-            if node < saved {
-                backup = lab.reader.clone();
-            }
-        }
-        lab.reader = backup;
-        start(&mut lab, SETTLE_MS, 0).unwrap();
-        for node in order {
-            let before = held.get(node).copied();
-            prop_assert_eq!(join(&mut lab, node, before.unwrap_or(none)), before);
-            lab.now_unix_ms += 1_400;
-        }
-        lab.now_unix_ms += i64::from(SETTLE_MS);
-        prop_assert!(!held.contains(&join(&mut lab, 6, none).unwrap()));
-    }
 }
 
 #[test]
-fn a_new_cluster_does_not_wait_for_the_whole_time() {
-    let mut lab = Lab::new();
-    start(&mut lab, SETTLE_MS, 0).unwrap();
-    lab.now_unix_ms += i64::try_from(FIRST_RETURN_MS).unwrap();
-    for node in 0..2 {
-        assert!(join(&mut lab, node, NodePodCidrs::default()).is_some());
-    }
+fn new_numbers_wait_only_until_the_nodes_are_back() {
+    // From the first second on, only `absent` nodes are still away.
+    let end_ms = |known: usize, absent: usize, has_lost: bool, has_ledger: bool| {
+        let mut settling = Settling::new(SETTLE_MS.into());
+        (0..60_000).step_by(500).find(|now_ms| {
+            let are_back = *now_ms >= 1_000;
+            settling.has_lost = are_back && has_lost;
+            settling.has_ledger = are_back && has_ledger;
+            settling.is_over(*now_ms, known, if are_back { absent } else { known })
+        })
+    };
+    assert_eq!(end_ms(0, 0, false, false), Some(3_000), "a new cluster");
+    assert_eq!(end_ms(4, 2, false, false), Some(2_500), "a restart");
+    assert_eq!(end_ms(0, 0, true, true), Some(2_500), "a wipe");
+    assert_eq!(end_ms(4, 3, true, true), Some(30_000), "too few are back");
+    assert_eq!(end_ms(4, 0, true, false), Some(30_000), "old agents");
 }
 
 #[test]
@@ -114,21 +88,21 @@ fn a_pod_range_must_contain_the_blocks_in_which_pods_run() {
     let mut lab = Lab::new();
     lab.apply(&[workload("a", &[])]);
     for node in 0..3 {
-        join(&mut lab, node, NodePodCidrs::default()).unwrap();
+        lab.node(&format!("n{node}"), &format!("192.0.2.{}", node + 1));
     }
     lab.endpoint("n1", "a", "10.1.1.4");
     let mut with = |range: &str| {
-        lab.settings.pod_cidrs = vec![range.parse().unwrap()];
+        lab.settings.pod_cidrs = range.split(',').map(|one| one.parse().unwrap()).collect();
         start(&mut lab, 0, 0)
     };
-    for range in ["10.19.0.0/16", "10.1.0.0/24"] {
+    for range in ["10.19.0.0/16", "10.1.0.0/24", "10.19.0.0/16,10.1.2.0/23"] {
         let error = with(range).unwrap_err().to_string();
         assert!(
             error.starts_with("node n1 has pods in 10.1.1.0/24"),
             "{error}"
         );
     }
-    for range in ["10.0.0.0/15", "10.1.0.0/23"] {
+    for range in ["10.0.0.0/15", "10.1.0.0/23", "10.19.0.0/16,10.1.0.0/16"] {
         with(range).unwrap();
     }
 }

@@ -16,7 +16,7 @@ use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::session_response::Message as Answer;
 use clustermesh_api::v1::{Ack, Hello, Refused, SessionRequest, SessionResponse, Welcome};
 use clustermesh_mesh::Reader;
-use clustermesh_mesh::allocate::{AllocateError, FIRST_RETURN_MS, Plan, check_settled};
+use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::claims::{
     ClaimError, NodeMemo, SyncProgress, is_connected, plan_delete_endpoint, plan_hello_from,
     plan_readiness, plan_session, plan_sync, plan_upsert,
@@ -240,26 +240,16 @@ impl SessionTask {
         hello: &Hello,
         ttl: Duration,
     ) -> Result<Result<(), (Reason, String)>, Status> {
-        let commit = || {
-            let settings = Arc::clone(&self.shared.settings);
-            let (claim, caller) = (hello.clone(), Arc::clone(&self.caller));
-            self.shared.planner.commit(move |reader: &dyn Reader, now| {
+        let settings = Arc::clone(&self.shared.settings);
+        let (claim, caller) = (hello.clone(), Arc::clone(&self.caller));
+        let committed = self
+            .shared
+            .planner
+            .commit(move |reader: &dyn Reader, _| {
                 check_caller(reader, &caller)?;
-                let plan = plan_hello_from(reader, &settings, &claim, caller.address())?;
-                check_settled(reader, &claim, plan, now).map_err(ClaimError::from)
+                plan_hello_from(reader, &settings, &claim, caller.address())
             })
-        };
-        let mut committed = commit().await;
-        // The first nodes of a new cluster should see no refusal.
-        if let Err(CommitError::Refused(ClaimError::Allocate(AllocateError::Settling {
-            left_ms,
-            ..
-        }))) = committed
-            && left_ms <= FIRST_RETURN_MS
-        {
-            tokio::time::sleep(Duration::from_millis(left_ms + 1)).await;
-            committed = commit().await;
-        }
+            .await;
         let cidrs = match committed {
             Ok(done) => done.result,
             Err(CommitError::Refused(error)) => {

@@ -1,0 +1,152 @@
+//! Takes the ledgers of returning nodes, and lets the planner give out new numbers once they have had their say.
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::limits::MAX_SESSIONS;
+use clustermesh_api::v1::{AgentWatchRequest, LedgerReport};
+use clustermesh_mesh::Reader;
+use clustermesh_mesh::allocate::{
+    RESERVATION_BINDS_MS, Settling, connected_nodes, lost_allocations, plan_reserve,
+};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::Status;
+use tracing::{info, warn};
+
+use super::listing::has_lost;
+use super::registry::Registry;
+use crate::auth::Caller;
+use crate::mesh::planner::Planner;
+use crate::mesh::reader::StateReader;
+use crate::store::Store;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A store loses changes only while its servers are down. Later ledgers are ignored, which limits what a lying node can do.
+const TAKEN_FOR: Duration = Duration::from_millis(RESERVATION_BINDS_MS);
+
+/// The ledgers that this replica has been offered since its start.
+#[derive(Debug)]
+pub struct Ledgers {
+    store: Store,
+    planner: Planner,
+    settling: Mutex<Settling>,
+    /// When the group first had a leader.
+    serving_since: Mutex<Option<Instant>>,
+    /// Hashes of the stored ledgers, and of their nodes' names. Most nodes have the same ledger, and none needs a second one.
+    /// Locked while one is being stored.
+    taken: tokio::sync::Mutex<HashSet<u64>>,
+    hasher: RandomState,
+}
+
+impl Ledgers {
+    /// New numbers wait for `settle_ms` at most.
+    #[must_use]
+    pub fn new(store: Store, planner: Planner, settle_ms: u64) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            planner,
+            settling: Mutex::new(Settling::new(settle_ms)),
+            serving_since: Mutex::default(),
+            taken: tokio::sync::Mutex::default(),
+            hasher: RandomState::new(),
+        })
+    }
+
+    /// Reserves what the caller has seen allocated and the store has lost. The caller's listing, which replaces its ledger, must
+    /// wait for this.
+    ///
+    /// # Errors
+    /// `DataLoss` asks for the same request with the allocations. Others: the store has no leader.
+    pub async fn take(
+        &self,
+        caller: &Caller,
+        request: &mut AgentWatchRequest,
+    ) -> Result<(), Status> {
+        let since = *self.serving_since.lock();
+        let Some(node) = caller.node() else {
+            return Ok(());
+        };
+        if since.is_some_and(|since| since.elapsed() > TAKEN_FOR)
+            || !self.store.read(|state| has_lost(state, request))
+        {
+            return Ok(());
+        }
+        self.settling.lock().note_loss();
+        // A VM answers only for itself.
+        let is_machine = caller.node_certificate().is_some_and(|of| of.is_machine);
+        match request.ledger.as_mut().filter(|_| !is_machine) {
+            None => Ok(()),
+            Some(ledger) if !ledger.has_allocations => Err(Status::data_loss(
+                "the store has lost changes, and asks for the allocations that this node knows",
+            )),
+            // An alarm stops all allocation, and must not keep records from nodes.
+            Some(_) if self.store.read(|state| state.alarms().next().is_some()) => Ok(()),
+            Some(ledger) => self.reserve(node, ledger).await,
+        }
+    }
+
+    async fn reserve(&self, node: &str, ledger: &mut LedgerReport) -> Result<(), Status> {
+        let allocations = std::mem::take(&mut ledger.allocations);
+        let hashes = [
+            self.hasher.hash_one(&allocations),
+            self.hasher.hash_one(node),
+        ];
+        let mut taken = self.taken.lock().await;
+        if hashes.iter().any(|hash| taken.contains(hash)) {
+            return Ok(());
+        }
+        let lost = self
+            .store
+            .read(|state| lost_allocations(&StateReader(state), allocations));
+        let numbers = lost.len();
+        let plan = move |reader: &dyn Reader, now: i64, from: &usize| {
+            Ok::<_, Infallible>(plan_reserve(reader, &lost, *from, now))
+        };
+        let past_limit = self.planner.submit_steps(plan).await?.await?.result;
+        if numbers > 0 {
+            warn!(
+                node,
+                numbers,
+                past_limit,
+                "the store has lost identities or addresses that this node knows; reserving them for their owners"
+            );
+        }
+        if taken.len() < 2 * MAX_SESSIONS {
+            taken.extend(hashes);
+        }
+        self.settling.lock().note_ledger();
+        Ok(())
+    }
+
+    /// Returns once the planner may give out new numbers. Nodes count at whichever replica they return.
+    pub async fn settle(self: Arc<Self>, sessions: Registry) {
+        while self.store.linearize().await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let since = Instant::now();
+        *self.serving_since.lock() = Some(since);
+        let mut absent = self
+            .store
+            .read(|state| connected_nodes(&StateReader(state)));
+        let known = absent.len();
+        loop {
+            absent.retain(|node| sessions.report(node).is_none());
+            let ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+            if self.settling.lock().is_over(ms, known, absent.len()) {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        // The lock is fair, so all ledgers that have arrived come first.
+        drop(self.taken.lock().await);
+        self.planner.settle();
+        info!(
+            absent_nodes = absent.len(),
+            "giving out new identities and addresses"
+        );
+    }
+}
