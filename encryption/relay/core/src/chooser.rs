@@ -1,0 +1,276 @@
+//! Chooses the path to one WireGuard device of a peer's node, and decides when to probe.
+//!
+//! Probes follow traffic, so an idle pair of nodes sends none. The path in use is probed five times a second. At the first late
+//! answer all others are probed too, so that a successor is known when the path is given up.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+const PROBE_EVERY: Duration = Duration::from_millis(200);
+/// A path is down after this time without an answer, plus two round trips.
+const DOWN_AFTER: Duration = Duration::from_millis(600);
+/// An older answer does not show that a path works now.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+/// Better paths are looked for until this long after the last traffic.
+const AWAKE_FOR: Duration = Duration::from_secs(30);
+/// A path that is down gets a new attempt after a second for each failure. These are the limits, with and without a working path.
+const RETRY_SECONDS_MAX: u32 = 10;
+const RETRY_SECONDS_MAX_IN_DOUBT: u32 = 2;
+/// Answers in a row before traffic leaves a working path for a better one.
+const ANSWERS_TO_MOVE_UP: u32 = 3;
+/// Answers in a row after which earlier failures are forgotten.
+const ANSWERS_TO_FORGET: u32 = 50;
+/// The first probe has full size, and then one in so many. A path that loses large datagrams counts as down.
+const FULL_SIZE_EVERY: u32 = 16;
+
+/// A link, as a node knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Link {
+    /// The node's stream to the server that has the link.
+    pub stream: u64,
+    /// That server's number for it.
+    pub id: u64,
+}
+
+/// A path, from the best kind to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Path {
+    /// To the address in the node's record.
+    Direct(SocketAddr),
+    /// To an address of its NAT.
+    Public(SocketAddr),
+    /// Through servers that exchange datagrams.
+    RelayUdp(Link),
+    /// Through their stream.
+    RelayTcp(Link),
+}
+
+impl Path {
+    /// The name of its kind, as in status and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Direct(_) => "direct",
+            Self::Public(_) => "public",
+            Self::RelayUdp(_) => "relay-udp",
+            Self::RelayTcp(_) => "relay-tcp",
+        }
+    }
+
+    /// The endpoint, unless the path is relayed.
+    #[must_use]
+    pub const fn address(self) -> Option<SocketAddr> {
+        match self {
+            Self::Direct(address) | Self::Public(address) => Some(address),
+            Self::RelayUdp(_) | Self::RelayTcp(_) => None,
+        }
+    }
+
+    const fn rank(self) -> u8 {
+        match self {
+            Self::Direct(_) => 0,
+            Self::Public(_) => 1,
+            Self::RelayUdp(_) => 2,
+            Self::RelayTcp(_) => 3,
+        }
+    }
+}
+
+/// A probe to send now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ping {
+    /// The path to probe.
+    pub path: Path,
+    /// It must be as large as the device's datagrams.
+    pub is_full_size: bool,
+}
+
+#[derive(Debug)]
+struct Candidate {
+    path: Path,
+    /// Times of the last probe, and of the last one that was answered.
+    sent: Option<Duration>,
+    answered: Option<Duration>,
+    waiting_since: Option<Duration>,
+    round_trip: Duration,
+    /// Answers since it was last down.
+    answers: u32,
+    failures: u32,
+    /// The other node's probe has arrived on it, so it may work again.
+    is_triggered: bool,
+}
+
+impl Candidate {
+    fn has_waited(&self, now: Duration, limit: Duration) -> bool {
+        let limit = limit + 2 * self.round_trip;
+        self.waiting_since.is_some_and(|since| now >= since + limit)
+    }
+
+    fn is_sound(&self, now: Duration) -> bool {
+        self.answers > 0 && !self.has_waited(now, PROBE_EVERY)
+    }
+
+    fn is_fresh(&self, now: Duration) -> bool {
+        let limit = FRESH_FOR + self.round_trip;
+        self.is_sound(now) && self.answered.is_some_and(|at| now < at + limit)
+    }
+
+    fn is_due(&self, now: Duration, retry_seconds_max: u32) -> bool {
+        let pause = if self.answers > 0 || self.waiting_since.is_some() || self.is_triggered {
+            PROBE_EVERY
+        } else {
+            Duration::from_secs(self.failures.min(retry_seconds_max).into())
+        };
+        self.sent.is_none_or(|sent| now >= sent + pause)
+    }
+}
+
+/// The paths to one device.
+#[derive(Debug, Default)]
+pub struct Chooser {
+    candidates: Vec<Candidate>,
+    current: Option<Path>,
+    /// There was traffic since the last probe of the current path.
+    is_used: bool,
+    awake_until: Duration,
+}
+
+impl Chooser {
+    /// Sets the possible paths.
+    pub fn set_paths(&mut self, paths: &[Path], now: Duration) {
+        let had = self.candidates.len();
+        self.candidates.retain(|known| paths.contains(&known.path));
+        let mut is_changed = had != self.candidates.len();
+        for path in paths {
+            if self.candidates.iter().all(|known| known.path != *path) {
+                is_changed = true;
+                self.candidates.push(Candidate {
+                    path: *path,
+                    sent: None,
+                    answered: None,
+                    waiting_since: None,
+                    round_trip: Duration::ZERO,
+                    answers: 0,
+                    failures: 0,
+                    is_triggered: false,
+                });
+            }
+        }
+        self.current = self.current.filter(|path| paths.contains(path));
+        if is_changed {
+            self.awake_until = now + AWAKE_FOR;
+        }
+    }
+
+    /// Notes traffic in either direction.
+    pub fn note_traffic(&mut self, now: Duration) {
+        self.is_used = true;
+        self.awake_until = now + AWAKE_FOR;
+    }
+
+    /// Notes a probe of the other node. As with ICE's triggered checks, that path is tried at once, while both NATs are open.
+    pub fn note_ping(&mut self, path: Path, now: Duration) {
+        if let Some(candidate) = self.find(path) {
+            candidate.is_triggered = candidate.answers == 0;
+        }
+        // The other node has traffic, or has just started. One attempt is enough, because it asks again.
+        if self.working().is_none() {
+            self.awake_until = self.awake_until.max(now + PROBE_EVERY);
+        }
+    }
+
+    /// Notes the answer to the probe of time `sent`. Replays are ignored.
+    pub fn note_pong(&mut self, path: Path, sent: Duration, now: Duration) {
+        let is_new = |of: &&mut Candidate| of.answered < Some(sent) && Some(sent) <= of.sent;
+        let sample = now.saturating_sub(sent);
+        let Some(candidate) = self.find(path).filter(is_new) else {
+            return;
+        };
+        if sample > AWAKE_FOR {
+            return;
+        }
+        candidate.round_trip = match candidate.answers {
+            0 => sample,
+            _ => (3 * candidate.round_trip + sample) / 4,
+        };
+        candidate.answered = Some(sent);
+        candidate.waiting_since = None;
+        candidate.answers = candidate.answers.saturating_add(1);
+        if candidate.answers >= ANSWERS_TO_FORGET {
+            candidate.failures = 0;
+        }
+        self.choose(now);
+    }
+
+    /// Advances the time, and returns the probes to send. Call it several times in 200 ms.
+    pub fn poll(&mut self, now: Duration) -> Vec<Ping> {
+        for candidate in &mut self.candidates {
+            if candidate.has_waited(now, DOWN_AFTER) {
+                (candidate.waiting_since, candidate.answers) = (None, 0);
+                candidate.failures = candidate.failures.saturating_add(1);
+            }
+        }
+        self.choose(now);
+        let sound = self.chosen().filter(|chosen| chosen.is_sound(now));
+        let sound = sound.map(|chosen| chosen.path);
+        let retry = sound.map_or(RETRY_SECONDS_MAX_IN_DOUBT, |_| RETRY_SECONDS_MAX);
+        let mut pings = Vec::new();
+        for candidate in &mut self.candidates {
+            let path = candidate.path;
+            let is_wanted = match sound {
+                Some(sound) if sound == path => self.is_used,
+                Some(sound) => path.rank() < sound.rank(),
+                None => true,
+            };
+            let is_wanted = is_wanted && now < self.awake_until;
+            if !(is_wanted || candidate.waiting_since.is_some()) || !candidate.is_due(now, retry) {
+                continue;
+            }
+            self.is_used &= self.current != Some(path);
+            (candidate.sent, candidate.is_triggered) = (Some(now), false);
+            candidate.waiting_since.get_or_insert(now);
+            let is_full_size = candidate.answers.is_multiple_of(FULL_SIZE_EVERY)
+                && !matches!(path, Path::RelayTcp(_));
+            pings.push(Ping { path, is_full_size });
+        }
+        pings
+    }
+
+    /// The path for traffic. It stays while no other one answers.
+    #[must_use]
+    pub const fn current(&self) -> Option<Path> {
+        self.current
+    }
+
+    /// The current path and its round trip, unless it is down.
+    #[must_use]
+    pub fn working(&self) -> Option<(Path, Duration)> {
+        let chosen = self.chosen().filter(|chosen| chosen.answers > 0)?;
+        Some((chosen.path, chosen.round_trip))
+    }
+
+    fn find(&mut self, path: Path) -> Option<&mut Candidate> {
+        self.candidates.iter_mut().find(|known| known.path == path)
+    }
+
+    fn chosen(&self) -> Option<&Candidate> {
+        let path = self.current?;
+        self.candidates.iter().find(|known| known.path == path)
+    }
+
+    /// Never moves between working paths of one kind, because each move can reorder packets.
+    fn choose(&mut self, now: Duration) {
+        let working = self.working();
+        let better = self.candidates.iter().filter(|other| {
+            let is_proven = other.answers >= ANSWERS_TO_MOVE_UP;
+            other.is_fresh(now)
+                && working.is_none_or(|(path, _)| is_proven && other.path.rank() < path.rank())
+        });
+        if let Some(best) = better.min_by_key(|other| (other.path.rank(), other.round_trip)) {
+            self.current = Some(best.path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,133 @@
+use proptest::prelude::*;
+
+use super::*;
+
+const TICK_MS: u64 = 50;
+
+/// The round trip of each of [`paths`] in milliseconds; `None` if it is down.
+type Network = [Option<u64>; 6];
+
+fn paths() -> [Path; 6] {
+    let link = |stream| Link { stream, id: 1 };
+    [
+        Path::Direct(([10, 0, 0, 1], 1).into()),
+        Path::Public(([192, 0, 2, 1], 1).into()),
+        Path::RelayUdp(link(1)),
+        Path::RelayUdp(link(2)),
+        Path::RelayTcp(link(1)),
+        Path::RelayTcp(link(2)),
+    ]
+}
+
+fn place(path: Path) -> usize {
+    paths().iter().position(|of| *of == path).unwrap()
+}
+
+fn network() -> impl Strategy<Value = Network> {
+    proptest::array::uniform6(proptest::option::weighted(0.5, 0..100_u64))
+}
+
+#[derive(Default)]
+struct World {
+    chooser: Chooser,
+    now: Duration,
+    is_idle: bool,
+    loses_large: bool,
+    /// Answers under way: path, and times of probe and arrival.
+    flying: Vec<(Path, Duration, Duration)>,
+}
+
+impl World {
+    /// Returns the numbers of probes and of moves.
+    fn run(&mut self, network: Network, ms: u64) -> (usize, usize) {
+        self.chooser.set_paths(&paths(), self.now);
+        let (mut probes, mut moves) = (0, 0);
+        for _ in 0..ms / TICK_MS {
+            self.now += Duration::from_millis(TICK_MS);
+            let (now, before) = (self.now, self.chooser.current());
+            for (path, sent, _) in self.flying.extract_if(.., |pong| pong.2 <= now) {
+                self.chooser.note_pong(path, sent, now);
+            }
+            if !self.is_idle {
+                self.chooser.note_traffic(now);
+            }
+            for ping in self.chooser.poll(now) {
+                probes += 1;
+                let is_lost = ping.is_full_size && self.loses_large;
+                if let Some(ms) = network[place(ping.path)].filter(|_| !is_lost) {
+                    let arrival = now + Duration::from_millis(ms);
+                    self.flying.push((ping.path, now, arrival));
+                }
+            }
+            moves += usize::from(before != self.chooser.current());
+        }
+        (probes, moves)
+    }
+
+    fn kind(&self) -> Option<&'static str> {
+        self.chooser.working().map(|(path, _)| path.name())
+    }
+}
+
+proptest! {
+    #[test]
+    fn after_any_history_traffic_settles_on_the_best_kind_and_stays(
+        history in proptest::collection::vec((network(), 0..5_000_u64), 0..6),
+        last in network(),
+    ) {
+        let mut world = World::default();
+        for (network, ms) in history {
+            world.run(network, ms);
+        }
+        world.run(last, 13_000);
+        let best = last.iter().position(Option::is_some);
+        prop_assert_eq!(world.kind(), best.map(|best| paths()[best].name()));
+        prop_assert_eq!(world.run(last, 12_000).1, 0);
+        world.is_idle = true;
+        world.run(last, 32_000);
+        prop_assert_eq!(world.run(last, 12_000), (0, 0));
+    }
+
+    #[test]
+    fn a_silent_path_is_left_within_1100_ms(before in network(), dies: [bool; 6], ms in 2_000..4_000_u64) {
+        let mut world = World::default();
+        world.run(before, ms);
+        let after: Network = std::array::from_fn(|at| before[at].filter(|_| !dies[at]));
+        world.run(after, 1_100);
+        let works = world.chooser.working().map(|(path, _)| after[place(path)].is_some());
+        prop_assert_eq!(works, after.iter().any(Option::is_some).then_some(true));
+    }
+}
+
+#[test]
+fn one_lost_probe_moves_nothing() {
+    let (mut world, all) = (World::default(), [Some(10); 6]);
+    world.run(all, 2_000);
+    let mut lossy = all;
+    lossy[0] = None;
+    assert_eq!(world.run(lossy, 200).1 + world.run(all, 2_000).1, 0);
+}
+
+#[test]
+fn paths_that_begin_to_lose_large_datagrams_are_left() {
+    let mut world = World::default();
+    world.run([Some(10); 6], 1_000);
+    assert_eq!(world.kind(), Some("direct"));
+    world.loses_large = true;
+    world.run([Some(10); 6], 20_000);
+    assert_eq!(world.kind(), Some("relay-tcp"));
+}
+
+#[test]
+fn a_slow_path_is_used_and_a_replayed_answer_does_not_revive_it() {
+    let mut world = World::default();
+    world.run([Some(900), None, None, None, None, None], 5_000);
+    let (direct, slow) = (paths()[0], Duration::from_millis(900));
+    assert_eq!(world.chooser.working(), Some((direct, slow)));
+    world.run([None; 6], 5_000);
+    for sent in [Duration::from_millis(TICK_MS), 2 * world.now] {
+        world.chooser.note_pong(direct, sent, world.now);
+    }
+    assert_eq!(world.kind(), None);
+    assert_eq!(world.chooser.current(), Some(direct));
+}

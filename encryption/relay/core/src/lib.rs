@@ -1,0 +1,14 @@
+//! Pure: paths between the nodes of two clusters.
+//!
+//! ```text
+//! device ─ loopback ─ forwarder ─ TLS ─ server ═ link: TLS and UDP ═ peer's server ─ TLS ─ forwarder ─ loopback ─ device
+//!    └─────────────────────────────── UDP to a private address or public endpoint ─────────────────────────────────┘
+//! ```
+//!
+//! A *link* is a stream between two servers. Nodes probe every path from end to end, and name the link in each datagram.
+//! So servers learn no routes, and one mechanism notices the failure of any hop.
+//!
+//! Time comes in as a duration since any fixed moment.
+
+pub mod chooser;
+pub mod rate;

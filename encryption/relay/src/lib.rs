@@ -1,0 +1,3 @@
+//! The sockets of the paths between clusters. `clustermesh-relay-core` has the picture and the decisions.
+
+pub mod udp;
