@@ -20,6 +20,7 @@ mod pods;
 mod process;
 mod proofs;
 mod replicas;
+mod restores;
 mod revocation;
 mod slow;
 mod spiffe;
