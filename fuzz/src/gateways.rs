@@ -1,11 +1,17 @@
 //! A route that somebody has applied, and a request from the internet for it.
 
-use clustermesh_api::manifest::{GatewayListener, Manifest};
+use clustermesh_api::manifest::{GatewayListener, GatewaySettings, Manifest};
 use clustermesh_proxy_core::route::{Arrival, Decision, Item, Router};
-use clustermesh_proxy_core::{head, keep_alive};
+use clustermesh_proxy_core::{head, keep_alive, proxy_protocol};
 
 /// The input has a line for the host, one for the target, and then the manifest.
 pub(crate) fn request(input: &[u8]) -> bool {
+    for signature in [&b"PROXY "[..], b"\r\n\r\n\0\r\nQUIT\n"] {
+        let bytes = [signature, input].concat();
+        assert!(
+            !matches!(proxy_protocol::parse(&bytes), proxy_protocol::Parsed::Header(end, _) if end > bytes.len())
+        );
+    }
     let mut parts = input.splitn(3, |byte| *byte == b'\n');
     let [host, target, manifest] = [(); 3].map(|()| parts.next().unwrap_or_default());
     let request = http::Request::get(target).header("host", host);
@@ -28,6 +34,11 @@ pub(crate) fn request(input: &[u8]) -> bool {
         namespace: "default".to_owned(),
         name: "edge".to_owned(),
         listeners: vec![GatewayListener::default()],
+        settings: Box::new(GatewaySettings {
+            trusted_proxies: vec![std::net::IpAddr::from([192, 0, 2, 1]).into()],
+            client_header: Some("cookie".to_owned()),
+            ..GatewaySettings::default()
+        }),
     };
     let mut router = Router::default();
     router.set("gateway", Some(&gateway));

@@ -121,7 +121,8 @@ impl Asked {
         }
         let mut request = request.body(()).map_err(|error| error.to_string())?;
         head::canonicalise(&mut request).map_err(|error| error.to_string())?;
-        head::normalise_path(&mut request).map_err(|error| error.to_string())?;
+        clustermesh_proxy_core::path::normalise_leniently(request.uri().path())
+            .map_err(|error| error.to_string())?;
         Ok(Self {
             request,
             protocol,
@@ -153,6 +154,7 @@ fn router(gateway: &ProxyGatewayManifest) -> Router {
         namespace: gateway.metadata.namespace.clone(),
         name: gateway.metadata.name.clone(),
         listeners: gateway.spec.listeners.clone(),
+        settings: gateway.spec.settings.clone(),
     };
     router.set("gateway", Some(&item));
     router
@@ -241,6 +243,10 @@ fn ask(
             Some(to) => format!("redirect to {to}"),
             None => response.body().trim_end().to_owned(),
         };
+        if response.status() == 421 && route.is_some() {
+            "the host needs a client certificate, or passes TLS through; see the route's `hosts`"
+                .clone_into(&mut answer.text);
+        }
     } else {
         let (method, host, target) = (request.method(), head::host(&request), request.uri());
         answer.text = format!("{method} {target} with Host {host}");

@@ -3,8 +3,12 @@
 //! Upstream sockets are the host's. Their source is the node's router address, which every cluster of the mesh can route.
 
 mod access;
+mod access_log;
+mod buffer;
+mod compress;
 mod forward;
 mod policy;
+mod proxied;
 mod service_routes;
 #[cfg(test)]
 mod tests;
@@ -18,12 +22,14 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use clustermesh_api::manifest::{ListenerProtocol, Protocol};
+use clustermesh_api::manifest::{GatewaySettings, ListenerProtocol, Protocol};
 use clustermesh_ebpf_abi::INGRESS_MARK;
 use clustermesh_process::feed::Change;
 use clustermesh_process::permits::Permits;
 use clustermesh_proxy_core::feed::{Event, Item};
-use clustermesh_proxy_core::route::{self, Arrival, DeniedBackend, GatewayPolicy, Router};
+use clustermesh_proxy_core::route::{
+    self, Arrival, DeniedBackend, GatewayPolicy, Handshake, Router,
+};
 use rustls::sign::CertifiedKey;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
@@ -61,6 +67,10 @@ impl Shared {
     fn policy(&self) -> Option<Arc<GatewayPolicy>> {
         let port = (self.1?, Protocol::Tcp);
         self.read().router.policy(port).cloned()
+    }
+
+    fn settings(&self, port: u16) -> Option<Arc<GatewaySettings>> {
+        self.read().router.settings(port).cloned()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
@@ -262,13 +272,15 @@ fn listen(port: u16) -> io::Result<OwnedFd> {
 async fn accept(listener: TcpListener, port: u16, state: Shared, context: Context) {
     let acceptor = Arc::new(tls::Acceptor::new(port, state.clone()));
     let workers = context.workers.clone();
+    let shared = state.clone();
+    let is_proxy = move |address| shared.settings(port).is_some_and(|of| of.trusts(address));
     let serve =
         move |io, client| serve(io, client, acceptor.clone(), state.clone(), context.clone());
-    workers.accept(listener, serve).await;
+    workers.accept_behind(listener, is_proxy, serve).await;
 }
 
 async fn serve(
-    io: Watched,
+    mut io: Watched,
     client: SocketAddr,
     acceptor: Arc<tls::Acceptor>,
     state: Shared,
@@ -286,6 +298,16 @@ async fn serve(
     {
         return deny(local);
     }
+    let mut source = client.ip();
+    if state
+        .settings(port)
+        .is_some_and(|of| of.proxy_protocol && of.trusts(source))
+    {
+        let Some(named) = Box::pin(proxied::client(&mut io, source, &context.limits)).await else {
+            return;
+        };
+        source = named;
+    }
     let admitted = context.limits.connection(io, &workload, &context.ending);
     let Some(io) = admitted.await else { return };
     let protocol = state.read().router.protocol(port);
@@ -296,11 +318,11 @@ async fn serve(
         mark: INGRESS_MARK,
         namespace: None,
     };
-    let handler = |forwarder, server_name, certificate: Option<::http::HeaderValue>| {
+    let handler = |forwarder, server_name, certificate: Option<Arc<Handshake>>| {
         let connection = Arc::new(forward::Connection {
             arrival: Arrival {
                 port,
-                client: client.ip(),
+                client: source,
                 server_name,
             },
             client,
@@ -309,7 +331,7 @@ async fn serve(
             forwarder,
         });
         move |mut request: ::http::Request<http::Body>| {
-            tls::set_client_certificate(request.headers_mut(), certificate.as_ref());
+            tls::set_client_certificate(&mut request, certificate.as_ref());
             connection.clone().handle(request)
         }
     };

@@ -32,6 +32,8 @@ pub struct Shares {
 pub struct Limits {
     connections: Permits,
     refusals: Permits,
+    /// Connections of the clients that the PROXY protocol names.
+    pub(crate) proxied: Permits,
     requests: Permits,
     client_requests: Permits<IpAddr>,
     pub(crate) mtls: MtlsLimits,
@@ -55,6 +57,7 @@ impl Limits {
         Self {
             connections: Permits::new(usize::MAX, workload_connections_max),
             refusals: Permits::new(REFUSALS_MAX.0, REFUSALS_MAX.1),
+            proxied: Permits::new(usize::MAX, shares.client),
             requests: Permits::new(shares.all, shares.workload),
             client_requests: Permits::new(usize::MAX, shares.client),
             mtls: MtlsLimits {

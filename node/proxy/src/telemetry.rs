@@ -82,6 +82,14 @@ pub enum Fault {
     Flood,
     /// A connection was still open at the end of the drain.
     CutByDrain,
+    /// A trusted proxy has sent no valid header of the PROXY protocol.
+    ProxyProtocol,
+    /// A body was streamed, because there was no room to buffer it.
+    BufferLimit,
+    /// A response was sent as it is, because too many are being compressed.
+    CompressionLimit,
+    /// Standard output was too slow for a line of the access log.
+    LogLost,
 }
 
 /// In the order of [`Fault`].
@@ -116,6 +124,10 @@ const REASONS: &[&str] = &[
     "slow_body",
     "flood",
     "cut_by_drain",
+    "proxy_protocol",
+    "buffer_limit",
+    "compression_limit",
+    "access_log_lost",
 ];
 
 static FAULTS: [AtomicU64; REASONS.len()] = [const { AtomicU64::new(0) }; REASONS.len()];

@@ -1,7 +1,7 @@
 //! The threads that serve connections. A connection and its upstream connections stay on one thread.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -81,10 +81,23 @@ impl Workers {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.accept_behind(socket, |_| false, connection).await;
+    }
+
+    /// The same behind load balancers. The limit of one client does not hold for an address that `is_proxy`.
+    pub(crate) async fn accept_behind<F>(
+        self,
+        socket: TcpListener,
+        is_proxy: impl Fn(IpAddr) -> bool + Send + Sync + 'static,
+        connection: impl Fn(Watched, SocketAddr) -> F + Clone + Send + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
         let permits = self.permits.clone();
         let listener =
             Listener::refusing("a port of the proxy", socket, move |client: &SocketAddr| {
-                let permit = permits.take(Some(client.ip().to_canonical().to_string()));
+                let address = client.ip().to_canonical();
+                let permit = permits.take((!is_proxy(address)).then(|| address.to_string()));
                 permit.inspect_err(|_| Fault::ConnectionLimit.count()).ok()
             });
         loop {

@@ -187,6 +187,7 @@ impl Served {
                     namespace: gateway.metadata.namespace.clone(),
                     name: gateway.metadata.name.clone(),
                     listeners: gateway.spec.listeners.clone(),
+                    settings: gateway.spec.settings.clone(),
                 },
                 StoredManifest::ProxyRoute(route) => Item::Route(Box::new(route.clone())),
                 StoredManifest::ProxyCertificate(certificate) => {

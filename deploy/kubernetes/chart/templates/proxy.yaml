@@ -60,6 +60,7 @@ spec:
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh}
             - {name: pod, mountPath: /run/pod}
+            - {name: request-bodies, mountPath: /tmp}
             # For routes between Services it connects from the network namespace of the client.
             - {name: netns, mountPath: /var/run/netns, mountPropagation: HostToContainer}
       volumes:
@@ -69,4 +70,6 @@ spec:
           hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
         - name: pod
           emptyDir: {medium: Memory}
+        - name: request-bodies
+          emptyDir: {}
 {{- end }}

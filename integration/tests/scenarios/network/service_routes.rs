@@ -272,8 +272,8 @@ async fn requests_between_services_follow_their_routes_under_the_clients_identit
     assert_eq!(ask(&team, v2, "/", &[]).await, seen("v1", &team, "/"));
     assert_eq!(ask(&team, shop, "/next", &[]).await, seen("v2", &team, "/"));
     assert_eq!(
-        ask(&web, v2, "/a/../b", &[]).await,
-        seen("v2", &web, "/a/../b")
+        ask(&web, v2, "/a/..;/b", &[]).await,
+        seen("v2", &web, "/a/..;/b")
     );
 
     let mut routed = Open::to(&team, v1);
@@ -292,8 +292,8 @@ async fn requests_between_services_follow_their_routes_under_the_clients_identit
     a.wait_converged().await.unwrap();
     routed.get("/next/6", "/next/6").await;
     assert_eq!(
-        ask(&web, v1, "/a/../b", &[]).await,
-        seen("v1", &web, "/a/../b")
+        ask(&web, v1, "/a/..;/b", &[]).await,
+        seen("v1", &web, "/a/..;/b")
     );
 
     apply(a, &format!("{PRODUCER}---{POLICIES}")).await;

@@ -91,7 +91,7 @@ fn a_request_that_reaches_no_backend_is_told_why() {
     assert_eq!(Vec::from_iter(rules), ["0", "cart"]);
     for (method, url) in [
         ("GET", "ftp://shop.example/"),
-        ("GET", "http://shop.example/a%2Fb"),
+        ("GET", "http://shop.example/a%00b"),
         ("G T", "http://shop.example/"),
     ] {
         assert!(matches!(

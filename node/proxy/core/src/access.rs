@@ -14,6 +14,7 @@ use http::{HeaderValue, Response, StatusCode};
 use ipnetwork::IpNetwork;
 
 pub use counters::{Counters, Limits, Slot};
+pub(crate) use external::escape;
 pub use external::{External, Original};
 pub use passwords::{Credentials, Passwords};
 

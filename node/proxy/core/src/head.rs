@@ -77,16 +77,21 @@ pub fn normalise_path<B>(request: &mut Request<B>) -> Result<(), Malformed> {
         return Ok(());
     }
     let normal = path::normalise(uri.path())?;
-    if normal == uri.path() {
-        return Ok(());
+    if normal != uri.path() {
+        *request.uri_mut() = with_path(uri, &normal)?;
     }
-    let target = match uri.query() {
-        Some(query) => format!("{normal}?{query}"),
-        None => normal.into_owned(),
-    };
-    let target = PathAndQuery::try_from(target).map_err(|_| PathError::Relative)?;
-    *request.uri_mut() = target.into();
     Ok(())
+}
+
+/// The target with another path, and the same query.
+pub(crate) fn with_path(uri: &Uri, path: &str) -> Result<Uri, PathError> {
+    let target = match uri.query() {
+        Some(query) => format!("{path}?{query}"),
+        None => path.to_owned(),
+    };
+    PathAndQuery::try_from(target)
+        .map(Uri::from)
+        .map_err(|_| PathError::Relative)
 }
 
 /// The host of a [canonical](canonicalise) request, with its port if the client has named one.

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod balance;
+pub mod compression;
 pub mod feed;
 pub mod framing;
 pub mod grpc;
@@ -12,6 +13,7 @@ pub mod keep_alive;
 pub mod mtls;
 pub mod path;
 pub mod policy;
+pub mod proxy_protocol;
 mod random;
 pub mod redact;
 pub mod route;

@@ -1,7 +1,13 @@
-//! The normal form of a path. Rules match it and backends get it, so the two cannot disagree about `..` or escapes.
+//! The normal form of a path, which rules match, and the other ways in which a backend may read it.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
+
+/// Limits of [`readings`]: their number, and their length together. They bound the lookups for one request.
+const READINGS_MAX: usize = 64;
+const READINGS_BYTES_MAX: usize = 128 << 10;
+/// The reserved characters that a path may have with or without an escape.
+const RESERVED: &str = "!$&'()*+,;=:@";
 
 /// Why a path has no normal form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,46 +31,140 @@ pub enum PathError {
 /// # Errors
 /// Backends would read the path in different ways.
 pub fn normalise(path: &str) -> Result<Cow<'_, str>, PathError> {
-    let rest = path.strip_prefix('/').ok_or(PathError::Relative)?;
-    if !path.contains(['%', '\\']) && !path.contains("//") && !path.contains("/.") {
-        return Ok(Cow::Borrowed(path));
-    }
-    let decoded = decode_unreserved(rest)?;
-    let mut kept = Vec::new();
-    let mut is_directory = false;
-    for segment in decoded.split('/') {
-        is_directory = matches!(segment, "" | "." | "..");
-        if segment == ".." {
-            kept.pop();
-        } else if [".;", "..;", ".%3B", "..%3B"]
-            .iter()
-            .any(|dots| segment.starts_with(dots))
-        {
-            return Err(PathError::DotParameters);
-        } else if !is_directory {
-            kept.push(segment);
-        }
-    }
-    if is_directory {
-        kept.push("");
-    }
-    Ok(Cow::Owned(format!("/{}", kept.join("/"))))
+    normal_form(path, false)
 }
 
-fn decode_unreserved(text: &str) -> Result<String, PathError> {
+/// The same, but encoded slashes and backslashes stay. Only [`readings`] can tell whether a backend may get such a path.
+///
+/// # Errors
+/// The path has no normal form.
+pub fn normalise_leniently(path: &str) -> Result<Cow<'_, str>, PathError> {
+    normal_form(path, true)
+}
+
+/// Whether every backend reads the path as it is.
+#[must_use]
+pub fn is_plain(path: &str) -> bool {
+    path.is_ascii()
+        && !path.contains(['%', '\\', ';'])
+        && !path.contains("//")
+        && !path.contains("/.")
+}
+
+/// Whether a segment is `.` or `..`.
+#[must_use]
+pub fn has_dots(path: &str) -> bool {
+    path.split('/').any(|segment| matches!(segment, "." | ".."))
+}
+
+/// The path, and all that servers may make of it. They differ in their steps, and in the order of those. `None` if there are too many.
+#[must_use]
+pub fn readings(path: &str) -> Option<Vec<String>> {
+    let (mut all, mut bytes, mut next) = (vec![path.to_owned()], path.len(), 0);
+    while let Some(known) = all.get(next) {
+        let without_parameters = known
+            .split('/')
+            .map(|of| of.split(';').next().unwrap_or_default());
+        let steps = [
+            decode(known, is_unreserved),
+            decode(known, |of| is_unreserved(of) || RESERVED.contains(of)),
+            decode(known, |of| of == '/'),
+            decode(known, |of| of == '%'),
+            decode(known, |of| of == '\\').replace('\\', "/"),
+            known.replace('\\', "/"),
+            Vec::from_iter(without_parameters).join("/"),
+            merge_slashes(known),
+            resolve_dots(known),
+        ];
+        for reading in steps {
+            if !all.contains(&reading) {
+                bytes += reading.len();
+                all.push(reading);
+            }
+        }
+        if all.len() > READINGS_MAX || bytes > READINGS_BYTES_MAX {
+            return None;
+        }
+        next += 1;
+    }
+    Some(all)
+}
+
+fn is_unreserved(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-._~".contains(character)
+}
+
+/// Decodes some escapes. The others, and bytes beyond ASCII, become escapes in upper case, as rules have them.
+fn decode(path: &str, is_decoded: fn(char) -> bool) -> String {
+    let (mut decoded, mut rest) = (String::with_capacity(path.len()), path.as_bytes());
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    while let [first, after @ ..] = rest {
+        rest = after;
+        let (mut character, mut is_literal) = (char::from(*first), first.is_ascii());
+        if let (b'%', [high, low, later @ ..]) = (*first, after)
+            && let Some(value) = digit(high)
+                .zip(digit(low))
+                .and_then(|(high, low)| char::from_u32(high * 16 + low))
+        {
+            (character, is_literal, rest) = (value, is_decoded(value), later);
+        }
+        match is_literal {
+            true => decoded.push(character),
+            false => _ = write!(decoded, "%{:02X}", u32::from(character)),
+        }
+    }
+    decoded
+}
+
+fn merge_slashes(path: &str) -> String {
+    let mut last = ' ';
+    path.chars()
+        .filter(|of| std::mem::replace(&mut last, *of) != '/' || *of != '/')
+        .collect()
+}
+
+/// RFC 3986, 5.2.4.
+fn resolve_dots(path: &str) -> String {
+    let mut kept = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => _ = kept.pop(),
+            _ => kept.push(segment),
+        }
+    }
+    kept.extend((path.ends_with("/.") || path.ends_with("/..")).then_some(""));
+    format!("/{}", kept.join("/"))
+}
+
+fn normal_form(path: &str, keeps_separators: bool) -> Result<Cow<'_, str>, PathError> {
+    path.strip_prefix('/').ok_or(PathError::Relative)?;
+    if is_plain(path) {
+        return Ok(Cow::Borrowed(path));
+    }
+    let decoded = decode_unreserved(path, keeps_separators)?;
+    if ["/.;", "/..;", "/.%3B", "/..%3B"]
+        .iter()
+        .any(|dots| decoded.contains(dots))
+    {
+        return Err(PathError::DotParameters);
+    }
+    Ok(Cow::Owned(resolve_dots(&merge_slashes(&decoded))))
+}
+
+fn decode_unreserved(text: &str, keeps_separators: bool) -> Result<String, PathError> {
     let mut decoded = String::with_capacity(text.len());
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match character {
-            '\\' => return Err(PathError::Separator),
+            '\\' if !keeps_separators => return Err(PathError::Separator),
             '%' => {
                 let mut digit = || characters.next()?.to_digit(16);
                 let value = digit().zip(digit()).map(|(high, low)| high * 16 + low);
                 match value.and_then(char::from_u32).ok_or(PathError::Escape)? {
-                    '/' | '\\' | '\0' => return Err(PathError::Separator),
-                    plain if plain.is_ascii_alphanumeric() || "-._~".contains(plain) => {
-                        decoded.push(plain);
-                    }
+                    '\0' => return Err(PathError::Separator),
+                    '/' | '\\' if !keeps_separators => return Err(PathError::Separator),
+                    plain if is_unreserved(plain) => decoded.push(plain),
                     other => _ = write!(decoded, "%{:02X}", u32::from(other)),
                 }
             }

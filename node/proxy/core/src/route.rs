@@ -8,12 +8,15 @@ mod chosen;
 mod conditions;
 mod cors;
 mod filters;
+mod forwarded;
+mod hosts;
 mod index;
 mod policy;
 mod retry;
 mod rule;
 mod services;
 mod session;
+mod spelling;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -23,7 +26,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
-    ClientValidation, GatewayListener, ListenerProtocol, ProxyCertificateSpec,
+    ClientValidation, GatewayListener, GatewaySettings, ListenerProtocol, ProxyCertificateSpec,
     ProxyPasswordFileSpec, ProxyRouteManifest, Reference,
 };
 use http::{Method, Request, Response, StatusCode};
@@ -33,6 +36,8 @@ use crate::balance::SharedBalancer;
 use crate::head;
 use crate::service_routes::Frontend;
 pub use chosen::Chosen;
+pub use forwarded::Source;
+pub use hosts::{Handshake, VerifiedClient};
 use index::{Index, host_key, host_keys};
 pub use policy::{DeniedBackend, GatewayPolicy, POLICY_PREFIX, Sender};
 pub use retry::{Ended, Retries};
@@ -54,6 +59,9 @@ pub enum Item {
         name: String,
         /// Its listeners.
         listeners: Vec<GatewayListener>,
+        /// Its settings.
+        #[serde(default)]
+        settings: Box<GatewaySettings>,
     },
     /// A VIP with routes, under its [key](crate::service_routes::frontend_key).
     Frontend(Frontend),
@@ -108,6 +116,20 @@ pub enum Decision {
 }
 
 impl Decision {
+    fn ambiguous() -> Self {
+        Self::error(
+            StatusCode::BAD_REQUEST,
+            "the host or the path is invalid or ambiguous\n",
+        )
+    }
+
+    fn misdirected() -> Self {
+        Self::error(
+            StatusCode::MISDIRECTED_REQUEST,
+            "this connection is for another listener or host\n",
+        )
+    }
+
     fn error(status: StatusCode, text: &'static str) -> Self {
         let mut response = Response::new(text);
         *response.status_mut() = status;
@@ -128,6 +150,9 @@ struct Listener {
 #[derive(Debug)]
 struct Port {
     gateway: String,
+    /// `None` while they are the defaults.
+    settings: Option<Arc<GatewaySettings>>,
+    default_certificate: Option<String>,
     protocol: ListenerProtocol,
     /// By [`host_key`].
     listeners: HashMap<String, Listener>,
@@ -142,7 +167,7 @@ impl Port {
 /// All gateways of this node.
 #[derive(Debug, Default)]
 pub struct Router {
-    gateways: BTreeMap<String, (String, String, Vec<GatewayListener>)>,
+    gateways: BTreeMap<String, Item>,
     ports: BTreeMap<u16, Port>,
     udp_ports: BTreeMap<u16, Port>,
     conflicts: Vec<String>,
@@ -160,13 +185,8 @@ impl Router {
         let balancer = self.balancers.remove(key);
         let mut are_ports_new = self.gateways.remove(key).is_some();
         match item {
-            Some(Item::Gateway {
-                namespace,
-                name,
-                listeners,
-            }) => {
-                let gateway = (namespace.clone(), name.clone(), listeners.clone());
-                self.gateways.insert(key.to_owned(), gateway);
+            Some(gateway @ Item::Gateway { .. }) => {
+                self.gateways.insert(key.to_owned(), gateway.clone());
                 are_ports_new = true;
             }
             Some(Item::Frontend(of)) => drop(self.frontends.insert(key.to_owned(), of.clone())),
@@ -189,7 +209,18 @@ impl Router {
         self.ports.clear();
         self.udp_ports.clear();
         self.conflicts.clear();
-        for (namespace, name, listeners) in self.gateways.values() {
+        for item in self.gateways.values() {
+            let Item::Gateway {
+                namespace,
+                name,
+                listeners,
+                settings,
+            } = item
+            else {
+                continue;
+            };
+            let shared = (**settings != GatewaySettings::default())
+                .then(|| Arc::new(GatewaySettings::clone(settings)));
             let gateway = format!("{namespace}/{name}");
             for listener in listeners {
                 let number = listener.bound_port();
@@ -199,6 +230,11 @@ impl Router {
                 };
                 let port = ports.entry(number).or_insert_with(|| Port {
                     gateway: gateway.clone(),
+                    settings: shared.clone(),
+                    default_certificate: settings
+                        .default_certificate
+                        .as_ref()
+                        .map(|of| certificate_key(of, namespace)),
                     protocol: listener.protocol,
                     listeners: HashMap::new(),
                 });
@@ -236,6 +272,12 @@ impl Router {
         self.ports.get(&port).map(|port| port.protocol)
     }
 
+    /// The settings of the gateway that has a TCP port. `None` while they are the defaults.
+    #[must_use]
+    pub fn settings(&self, port: u16) -> Option<&Arc<GatewaySettings>> {
+        self.ports.get(&port)?.settings.as_ref()
+    }
+
     /// Warnings about listeners whose port another gateway has.
     #[must_use]
     pub fn conflicts(&self) -> &[String] {
@@ -251,8 +293,11 @@ impl Router {
         match port.listener(server_name) {
             None => Vec::new(),
             Some(listener) if listener.certificates.is_empty() => {
-                self.index
-                    .certificates(&port.gateway, &listener.name, server_name)
+                let mut keys = self
+                    .index
+                    .certificates(&port.gateway, &listener.name, server_name);
+                keys.extend(port.default_certificate.as_deref());
+                keys
             }
             Some(listener) => listener.certificates.iter().map(String::as_str).collect(),
         }
@@ -274,11 +319,8 @@ impl Router {
             );
         }
         let host = without_port(head::host(request)).to_ascii_lowercase();
-        if host.len() > HOST_BYTES_MAX || head::normalise_path(request).is_err() {
-            return Decision::error(
-                StatusCode::BAD_REQUEST,
-                "the host or the path is invalid or ambiguous\n",
-            );
+        if host.len() > HOST_BYTES_MAX {
+            return Decision::ambiguous();
         }
         let not_found =
             || Decision::error(StatusCode::NOT_FOUND, "no route matches this request\n");
@@ -307,21 +349,36 @@ impl Router {
         };
         if !fits {
             note(request, Chosen::default());
-            return Decision::error(
-                StatusCode::MISDIRECTED_REQUEST,
-                "this connection is for another listener\n",
+            return Decision::misdirected();
+        }
+        let (mut source, mut is_strict) = (
+            Source::direct(arrival.client, listener.protocol, listener.port),
+            false,
+        );
+        if let Some(settings) = &port.settings {
+            (source, is_strict) = (
+                source.forwarded(settings, request.headers()),
+                settings.normalize_paths,
             );
         }
-        match self
-            .index
-            .find(&port.gateway, &listener.name, &host, request)
-        {
+        // Any namespace can choose the authorities of a single host, so only those of a listener stand behind this header.
+        if arrival.server_name.is_some() && listener.client_validation.is_none() {
+            request.headers_mut().remove("client-cert");
+        }
+        let Ok(selected) = spelling::select(request, is_strict, |of, path| {
+            self.index
+                .find(&port.gateway, &listener.name, &host, of, path)
+        }) else {
+            note(request, Chosen::default());
+            return Decision::ambiguous();
+        };
+        match selected {
             Some((rule, matched)) => {
                 note(request, rule.chosen.clone());
                 let found = rule::Found {
-                    listener,
+                    source,
+                    has_tls: arrival.server_name.is_some(),
                     is_edge: true,
-                    client: arrival.client,
                     host: &host,
                     matched,
                     balancers: &self.balancers,

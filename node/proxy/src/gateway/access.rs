@@ -13,12 +13,13 @@ use clustermesh_proxy_core::access::{
 };
 use clustermesh_proxy_core::route::{Item, Plan, Rule};
 use http::header::{AUTHORIZATION, SET_COOKIE};
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Body as _;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use super::buffer;
 use super::forward::Forwarder;
 use crate::http::{Body, answer};
 use crate::telemetry::Fault;
@@ -152,7 +153,19 @@ impl Forwarder {
             let counted = self.count(access, client)?;
             let cookies = self.authenticate(access, client, &mut request).await?;
             let is_too_large = limit_body(&mut request, access.body_bytes_max);
-            let mut response = self.deliver(client, request, rule, plan, destination).await;
+            let is_buffered = request
+                .extensions_mut()
+                .remove::<buffer::Wanted>()
+                .is_some();
+            let mut response =
+                if is_buffered && Box::pin(buffer::read(&mut request, client)).await.is_err() {
+                    answer(
+                        StatusCode::BAD_REQUEST,
+                        "the request's body is incomplete\n",
+                    )
+                } else {
+                    self.deliver(client, request, rule, plan, destination).await
+                };
             if is_too_large.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
                 return Err(Refusal::Own(Denial::TooLarge));
             }

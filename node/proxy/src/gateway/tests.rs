@@ -362,3 +362,57 @@ async fn a_denied_datagram_is_reported() {
         assert_eq!(ends, (client.local_addr().unwrap(), expected));
     }
 }
+
+#[tokio::test]
+async fn only_a_trusted_proxy_names_the_client_by_the_proxy_protocol() {
+    let edge = Edge::start().await;
+    edge.route("web", Value::Null, &[edge.backend("web", false).await]);
+    let header = "PROXY TCP4 192.0.2.7 10.0.0.1 1 80\r\n";
+    for (trusted, header, client) in [
+        ("127.0.0.0/8", header, Some("192.0.2.7")),
+        ("127.0.0.0/8", "", None),
+        ("10.0.0.0/8", header, None),
+        ("10.0.0.0/8", "", Some("127.0.0.1")),
+    ] {
+        edge.set("edge", json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": [{"name": "web", "protocol": "HTTP", "port": edge.port}],
+                "settings": {"trustedProxies": [trusted], "proxyProtocol": true}}}));
+        let mut io = TcpStream::connect(("127.0.0.1", edge.port)).await.unwrap();
+        io.write_all(header.as_bytes()).await.unwrap();
+        let response = exchange(io, "a").await.unwrap_or_default();
+        assert_eq!(
+            response
+                .lines()
+                .find_map(|line| line.strip_prefix("x-real-ip: ")),
+            client,
+            "{response}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn single_hosts_of_a_listener_ask_for_certificates_or_pass_tls_through() {
+    let (edge, clients) = (Edge::start().await, Authority::new());
+    edge.set("edge", json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": [{"name": "web", "protocol": "HTTPS", "port": edge.port}],
+            "settings": {"defaultCertificate": {"name": "tls"}, "tlsVersion": "TLSv1.3"}}}));
+    edge.route("web", Value::Null, &[edge.backend("web", false).await]);
+    edge.route("raw", Value::Null, &[edge.backend("raw", true).await]);
+    let to = |name: &str| json!({"service": {"name": name}, "port": 1});
+    let spec = json!({"parents": [{"gateway": {"name": "edge"}}],
+        "hosts": [{"hostname": "staff.shop.example", "clientAuth": {"ca": clients.0.pem()}}, {"hostname": "raw.shop.example", "passthrough": to("raw")}],
+        "rules": [{"hostnames": ["staff.shop.example"], "status": 503, "requires": ["HostTLS"], "backends": [to("web")]}]});
+    edge.set("hosts", json!({"Route": {"apiVersion": "", "kind": "", "metadata": {"namespace": "shop", "name": "hosts"}, "spec": spec}}));
+    for (host, own, expected) in [
+        (
+            "staff",
+            Some(clients.issue()),
+            "ssl-client-issuer-dn: CN=ca\r",
+        ),
+        ("staff", Some(Authority::new().issue()), "400 Bad Request"),
+        ("staff", None, "400 Bad Request"),
+        ("raw", None, "backend=raw "),
+        ("other", None, "backend=web "),
+    ] {
+        let response = edge.ask(host, own).await.unwrap();
+        assert!(response.contains(expected), "{response}");
+    }
+}

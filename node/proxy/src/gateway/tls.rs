@@ -1,13 +1,15 @@
 //! The TLS of listeners. Each handshake chooses its listener and its certificate, so a change needs no new socket.
 
 use std::collections::HashMap;
+use std::fmt::Write as _;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clustermesh_proxy_core::route::Termination;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use clustermesh_api::manifest::TlsVersion;
+use clustermesh_proxy_core::route::{Handshake, Termination, VerifiedClient};
+use http::{HeaderName, HeaderValue, Request};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject as _;
@@ -21,20 +23,22 @@ use rustls::{
     DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
 };
 use tokio_rustls::server::{StartHandshake, TlsStream};
+use x509_parser::objects::{oid_registry, oid2abbrev};
+use x509_parser::x509::X509Name;
 
 use super::Shared;
 use crate::hello;
 use crate::http::Watched;
 
 /// Limit of a port's configurations. Each change of a CA leaves one behind.
-const CONFIGS_MAX: usize = 64;
+const CONFIGS_MAX: usize = 512;
 
 /// A client whose handshake has found its listener.
 pub(super) enum Client {
     /// The backend ends the TLS. It must get these bytes first.
     Passthrough(Watched, Vec<u8>),
-    /// With the value of the header `Client-Cert`.
-    Https(Box<TlsStream<Watched>>, Option<HeaderValue>),
+    /// With the outcome, if it was asked for a certificate.
+    Https(Box<TlsStream<Watched>>, Option<Arc<Handshake>>),
     Terminated(Box<TlsStream<Watched>>),
 }
 
@@ -96,9 +100,16 @@ impl Acceptor {
         let valid = chain.filter(|(leaf, rest)| {
             strict.is_none_or(|of| of.verify_client_cert(leaf, rest, UnixTime::now()).is_ok())
         });
-        let header =
-            valid.and_then(|(leaf, _)| format!(":{}:", STANDARD.encode(leaf)).try_into().ok());
-        Ok((name, Client::Https(io, header)))
+        let handshake = termination.client_validation.map(|validation| {
+            Arc::new(Handshake {
+                validation,
+                chain_length: chain.map_or(0, |(_, rest)| {
+                    1 + rest.iter().filter(|of| !is_root(of)).count()
+                }),
+                client: valid.and_then(|(leaf, _)| described(leaf)),
+            })
+        });
+        Ok((name, Client::Https(io, handshake)))
     }
 
     fn config(&self, termination: &Termination) -> io::Result<Config> {
@@ -122,8 +133,13 @@ impl Acceptor {
                 verifier = Arc::new(Lenient(verifier));
             }
         }
+        let versions = match termination.version {
+            Some(TlsVersion::V12) => vec![&rustls::version::TLS12],
+            Some(TlsVersion::V13) => vec![&rustls::version::TLS13],
+            None => rustls::DEFAULT_VERSIONS.to_vec(),
+        };
         let mut server = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(&versions)
             .map_err(io::Error::other)?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(self.resolver.clone());
@@ -141,12 +157,59 @@ impl Acceptor {
     }
 }
 
+fn is_root(certificate: &CertificateDer<'_>) -> bool {
+    x509_parser::parse_x509_certificate(certificate)
+        .is_ok_and(|(_, of)| of.subject().as_raw() == of.issuer().as_raw())
+}
+
+fn described(leaf: &CertificateDer<'_>) -> Option<VerifiedClient> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
+    Some(VerifiedClient {
+        subject: distinguished(parsed.subject()),
+        issuer: distinguished(parsed.issuer()),
+        base64: STANDARD.encode(leaf),
+    })
+}
+
+/// RFC 4514, as OpenSSL prints it. `=` is escaped too, so that no value looks like another attribute to a regular expression.
+fn distinguished(name: &X509Name<'_>) -> String {
+    let mut parts = Vec::new();
+    for attribute in name.iter_attributes() {
+        let mut part = match oid2abbrev(attribute.attr_type(), oid_registry()) {
+            Ok("Email") => "emailAddress=".to_owned(),
+            Ok(short) => format!("{short}="),
+            Err(_) => format!("{}=", attribute.attr_type().to_id_string()),
+        };
+        for byte in attribute.as_slice() {
+            match *byte {
+                b',' | b'+' | b'"' | b'\\' | b'<' | b'>' | b';' | b'=' => {
+                    part.extend(['\\', char::from(*byte)])
+                }
+                _ if (b' '..=b'~').contains(byte) => part.push(char::from(*byte)),
+                _ => _ = write!(part, "\\{byte:02X}"),
+            }
+        }
+        parts.push(part);
+    }
+    parts.reverse();
+    parts.join(",")
+}
+
 /// Tells the backend of a valid client certificate (RFC 9440). No client can set this header itself, on any listener.
-pub(super) fn set_client_certificate(headers: &mut HeaderMap, value: Option<&HeaderValue>) {
+pub(super) fn set_client_certificate<B>(
+    request: &mut Request<B>,
+    handshake: Option<&Arc<Handshake>>,
+) {
+    if let Some(handshake) = handshake {
+        request.extensions_mut().insert(handshake.clone());
+    }
+    let value = handshake
+        .and_then(|of| HeaderValue::try_from(format!(":{}:", of.client.as_ref()?.base64)).ok());
+    let headers = request.headers_mut();
     let name = const { HeaderName::from_static("client-cert") };
     headers.remove(const { HeaderName::from_static("client-cert-chain") });
     match value {
-        Some(value) => headers.insert(name, value.clone()),
+        Some(value) => headers.insert(name, value),
         None => headers.remove(name),
     };
 }

@@ -22,7 +22,7 @@ pub struct Watched {
     period: Pin<Box<Sleep>>,
     has_moved: bool,
     _slot: Slot,
-    _share: Option<Permit>,
+    shares: Vec<Permit>,
 }
 
 impl Watched {
@@ -32,13 +32,13 @@ impl Watched {
             period: Box::pin(tokio::time::sleep(IDLE_PERIOD)),
             has_moved: false,
             _slot: slot,
-            _share: None,
+            shares: Vec::new(),
         }
     }
 
-    /// Keeps its workload's permit for as long as the connection lasts.
+    /// Keeps a permit for as long as the connection lasts.
     pub(crate) fn hold(&mut self, share: Permit) {
-        self._share = Some(share);
+        self.shares.push(share);
     }
 
     /// The socket, for its addresses and options.

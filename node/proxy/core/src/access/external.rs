@@ -43,7 +43,7 @@ impl Original {
         }
     }
 
-    fn expand(&self, text: &str) -> Option<String> {
+    pub(crate) fn expand(&self, text: &str) -> Option<String> {
         let target = self.uri.path_and_query().map_or("/", PathAndQuery::as_str);
         RequestVariable::expand(text, |variable, into| match variable {
             RequestVariable::Scheme => into.push_str(self.scheme),
@@ -57,7 +57,7 @@ impl Original {
     }
 }
 
-fn escape(text: &str, into: &mut String) {
+pub(crate) fn escape(text: &str, into: &mut String) {
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             into.push(byte.into());

@@ -74,7 +74,7 @@ impl Conditions {
         })
     }
 
-    pub(super) fn accept<B>(&self, request: &Request<B>) -> bool {
+    pub(super) fn accept<B>(&self, request: &Request<B>, path: &str) -> bool {
         let (uri, headers) = (request.uri(), request.headers());
         let has_header = |(name, value): &(HeaderName, Value)| {
             let mut values = headers.get_all(name).iter();
@@ -98,7 +98,7 @@ impl Conditions {
             && self
                 .path
                 .as_ref()
-                .is_none_or(|path| path.matches(uri.path().as_bytes()))
+                .is_none_or(|pattern| pattern.matches(path.as_bytes()))
     }
 }
 

@@ -11,7 +11,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 
 use super::Destination;
 use super::cors::Cors;
-use crate::path::normalise;
+use crate::access::Original;
+use crate::path::{has_dots, is_plain, readings};
 use crate::random::Random;
 
 /// How a rule has matched the path.
@@ -28,7 +29,7 @@ pub(super) struct Changes(Vec<(HeaderName, Option<HeaderValue>)>);
 
 impl Changes {
     /// The server has checked names and values.
-    fn then(&self, changes: &HeaderChanges) -> Self {
+    pub(super) fn then(&self, changes: &HeaderChanges) -> Self {
         let removed = changes.remove.iter().chain(changes.set.keys());
         let removed = removed.filter_map(|name| Some((name.parse().ok()?, None)));
         let added = changes.set.iter().chain(&changes.add);
@@ -37,13 +38,16 @@ impl Changes {
         Self(self.0.iter().cloned().chain(removed).chain(added).collect())
     }
 
-    pub(super) fn apply(&self, headers: &mut HeaderMap) {
+    /// With `variables`, the values are templates.
+    pub(super) fn apply(&self, headers: &mut HeaderMap, variables: Option<&Original>) {
         for (name, value) in &self.0 {
-            if let Some(value) = value {
-                headers.append(name, value.clone());
-            } else {
+            let Some(value) = value else {
                 headers.remove(name);
-            }
+                continue;
+            };
+            let expanded = variables
+                .and_then(|of| of.expand(value.to_str().ok()?)?.parse::<HeaderValue>().ok());
+            headers.append(name, expanded.unwrap_or_else(|| value.clone()));
         }
     }
 }
@@ -87,11 +91,16 @@ impl Filters {
         }
     }
 
+    pub(super) fn changes_path(&self) -> bool {
+        self.rewrite.path.is_some() || self.redirect.as_ref().is_some_and(|to| to.path.is_some())
+    }
+
     /// `None` if the new URL is invalid.
     pub(super) fn change_request<B>(
         &self,
         matched: Matched<'_>,
         request: &mut Request<B>,
+        variables: Option<&Original>,
     ) -> Option<()> {
         if let Some(path) = &self.rewrite.path {
             *request.uri_mut() = target(request.uri(), Some(path), matched)?.parse().ok()?;
@@ -99,7 +108,7 @@ impl Filters {
         if let Some(hostname) = &self.rewrite.hostname {
             request.headers_mut().insert(HOST, hostname.parse().ok()?);
         }
-        self.request_headers.apply(request.headers_mut());
+        self.request_headers.apply(request.headers_mut(), variables);
         Some(())
     }
 
@@ -163,9 +172,6 @@ fn expand(template: &str, groups: &[&[u8]]) -> Option<String> {
     expanded.push_str(rest);
     // `/files(.*)` to `/public/$1` would make `/public/../x` of `/files../x`.
     let path = expanded.split('?').next().unwrap_or_default();
-    let is_kept = |segment: &str| {
-        let is_plain = segment.is_empty() || !segment.starts_with(['.', '%']);
-        is_plain || normalise(&format!("/{segment}")).is_ok_and(|normal| normal != "/")
-    };
-    path.split('/').all(is_kept).then_some(expanded)
+    let stays = is_plain(path) || readings(path)?.iter().all(|of| !has_dots(of));
+    (stays && !has_dots(path)).then_some(expanded)
 }

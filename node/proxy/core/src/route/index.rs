@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use clustermesh_api::limits::MAX_ROUTE_PATH_BYTES;
-use clustermesh_api::manifest::{ProxyRouteManifest, RouteMatch, RoutePath};
+use clustermesh_api::manifest::{ProxyFeature, ProxyRouteManifest, RouteMatch, RoutePath};
 use http::Request;
 
 use super::conditions::{Conditions, literal_start};
 use super::filters::Matched;
+use super::hosts::HostTls;
 use super::{Chosen, Rule, certificate_key};
-use crate::path::normalise;
+use crate::path::normalise_leniently;
 
 /// `a.example` stays, `*.example` becomes `.example`, and no hostname is the empty key.
 pub(super) fn host_key(hostname: &str) -> &str {
@@ -82,6 +83,8 @@ struct Host {
     regexes: BTreeMap<usize, Paths>,
     /// Keys of certificates, in the order of their routes.
     certificates: Vec<(Arc<Attachment>, String)>,
+    /// In the same order.
+    handshakes: Vec<(Arc<Attachment>, Arc<HostTls>)>,
 }
 
 /// The list in a [`Host`] that has something of a route.
@@ -118,9 +121,31 @@ impl Index {
             let hosts = self.gateways.entry(gateway.clone()).or_default();
             let certificate = parent.client_certificate.as_ref();
             let certificate = certificate.map(|of| certificate_key(of, namespace));
+            let mut handshakes = HashMap::new();
+            for written in &spec.hosts {
+                let (host, tls) = (
+                    host_key(&written.hostname),
+                    Arc::new(HostTls::new(written, namespace)),
+                );
+                let list = &mut hosts.entry(host.to_owned()).or_default().handshakes;
+                let at =
+                    list.partition_point(|(of, _)| (of.order, &*of.route) <= (spec.order, key));
+                list.insert(at, (attachment.clone(), tls.clone()));
+                places.push((gateway.clone(), host.to_owned(), Slot::Certificates));
+                handshakes.insert(&written.hostname, tls);
+            }
             for (place, written) in spec.rules.iter().enumerate() {
                 let mut rule = Rule::new(written, namespace, certificate.as_deref());
                 rule.chosen = Chosen::of_rule(route, place);
+                if written.requires.contains(&ProxyFeature::HostTls) {
+                    rule.set_host_tls(
+                        written
+                            .hostnames
+                            .first()
+                            .and_then(|name| handshakes.get(name))
+                            .cloned(),
+                    );
+                }
                 let rule = Arc::new(rule);
                 let fallback = (Slot::Prefix(String::new()), None);
                 let matches = written.matches.iter().filter_map(compiled);
@@ -183,6 +208,28 @@ impl Index {
         host_keys(host).filter_map(move |(key, is_deep)| Some((hosts?.get(key)?, is_deep)))
     }
 
+    /// The same for rules. As in nginx, the wildcard of an Ingress does not stand for a host that has rules of its own.
+    fn servers<'a>(&'a self, gateway: &str, host: &str) -> impl Iterator<Item = (&'a Host, bool)> {
+        let (hosts, mut is_taken) = (self.gateways.get(gateway), false);
+        host_keys(host).filter_map(move |(key, is_deep)| {
+            let found = hosts?.get(key)?;
+            let is_hidden = is_deep || (is_taken && !key.is_empty());
+            is_taken |= found.has_rules();
+            Some((found, is_hidden))
+        })
+    }
+
+    /// The handshake that the oldest route asks for.
+    pub(super) fn handshake(&self, gateway: &str, listener: &str, name: &str) -> Option<&HostTls> {
+        self.servers(gateway, name).find_map(|(host, is_deep)| {
+            let found = host
+                .handshakes
+                .iter()
+                .find(|(of, _)| of.serves(listener, is_deep));
+            found.map(|(_, tls)| &**tls)
+        })
+    }
+
     /// Returns the best rule, and how it has matched the path.
     pub(super) fn find<B>(
         &self,
@@ -190,13 +237,13 @@ impl Index {
         listener: &str,
         host: &str,
         request: &Request<B>,
+        path: &str,
     ) -> Option<(&Arc<Rule>, Matched<'_>)> {
-        let path = request.uri().path();
-        self.hosts(gateway, host).find_map(|(of, is_deep)| {
+        self.servers(gateway, host).find_map(|(of, is_deep)| {
             let (found, bytes) = of.find(path, |one| {
                 let conditions = one.conditions.as_ref();
                 one.attachment.serves(listener, is_deep)
-                    && conditions.is_none_or(|all| all.accept(request))
+                    && conditions.is_none_or(|all| all.accept(request, path))
             })?;
             let regex = found.conditions.as_ref().and_then(|all| all.path.as_ref());
             Some((
@@ -277,13 +324,17 @@ impl Host {
                     }
                 }
             }
-            None => self.certificates.retain(|(of, _)| *of.route != *route),
+            None => {
+                self.certificates.retain(|(of, _)| *of.route != *route);
+                self.handshakes.retain(|(of, _)| *of.route != *route);
+            }
         }
         self.regexes.retain(|_, paths| !paths.is_empty());
-        self.exact.is_empty()
-            && self.prefixes.is_empty()
-            && self.regexes.is_empty()
-            && self.certificates.is_empty()
+        !self.has_rules() && self.certificates.is_empty() && self.handshakes.is_empty()
+    }
+
+    fn has_rules(&self) -> bool {
+        !(self.exact.is_empty() && self.prefixes.is_empty() && self.regexes.is_empty())
     }
 }
 
@@ -295,10 +346,13 @@ fn keys_of(hostnames: &[String]) -> impl Iterator<Item = &str> {
 /// `None` for a path without a normal form. Requests for such a path get status 400.
 fn compiled(written: &RouteMatch) -> Option<(Slot, Option<Arc<Conditions>>)> {
     let slot = match &written.path {
-        RoutePath::Exact(path) => Slot::Exact(normalise(path).ok()?.into_owned()),
-        RoutePath::Prefix(path) => {
-            Slot::Prefix(normalise(path).ok()?.trim_end_matches('/').to_owned())
-        }
+        RoutePath::Exact(path) => Slot::Exact(normalise_leniently(path).ok()?.into_owned()),
+        RoutePath::Prefix(path) => Slot::Prefix(
+            normalise_leniently(path)
+                .ok()?
+                .trim_end_matches('/')
+                .to_owned(),
+        ),
         RoutePath::Regex(expression) => Slot::Regex(literal_start(expression)),
     };
     Some((slot, Some(Arc::new(Conditions::new(written)?))))

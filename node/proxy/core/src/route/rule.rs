@@ -1,19 +1,20 @@
 //! Applies a rule to a request that it has matched, and to the response.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::manifest::{
-    BackendProtocol, BackendTls, ListenerProtocol, RouteRedirect, RouteRetry, RouteRule,
-    RouteService, RouteSession,
+    BackendProtocol, BackendTls, HeaderChanges, ListenerProtocol, ProxyFeature, RouteAccess,
+    RouteRedirect, RouteRetry, RouteRule, RouteService, RouteSession,
 };
-use http::header::{FORWARDED, HOST, LOCATION};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http::header::{LOCATION, UPGRADE};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 
-use super::filters::{Filters, Matched, target};
-use super::{Chosen, Decision, Listener, Retries, backends_key, session};
+use super::filters::{Changes, Filters, Matched, target};
+use super::hosts::HostTls;
+use super::{Chosen, Decision, Handshake, Retries, Source, backends_key, session};
 use crate::access::{Access, Original};
 use crate::balance::{SharedBalancer, token};
 
@@ -27,6 +28,18 @@ pub struct Rule {
     pub(super) chosen: Chosen,
     status: Option<StatusCode>,
     https_only: bool,
+    /// The namespace and the access control, if that can refuse a client.
+    checks: Option<Box<(String, RouteAccess)>>,
+    host_tls: Option<Arc<HostTls>>,
+    pub(super) rewrites_path: bool,
+    has_variables: bool,
+    success_headers: Changes,
+    /// Overrides the gateway's setting.
+    pub buffers_requests: Option<bool>,
+    /// Likewise.
+    pub is_logged: Option<bool>,
+    /// Longest wait for a connection to a backend, in place of the default.
+    pub connect_timeout: Option<Duration>,
     filters: Arc<Filters>,
     /// With the sum of the weights so far. `None` is an invalid reference.
     backends: Vec<(u64, Option<Backend>)>,
@@ -50,7 +63,7 @@ struct Backend {
 }
 
 /// A Service's port, and how to speak to its backends.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Destination {
     /// The key for [`Router::balancer`](super::Router::balancer).
     pub backends: String,
@@ -63,6 +76,17 @@ pub struct Destination {
 }
 
 impl Destination {
+    /// HTTP/2 has no upgrades, and would turn the request for a WebSocket into a plain GET.
+    fn for_request(self: &Arc<Self>, headers: &HeaderMap) -> Arc<Self> {
+        match self.protocol == BackendProtocol::Http2 && headers.contains_key(UPGRADE) {
+            true => Arc::new(Self {
+                protocol: BackendProtocol::Http1,
+                ..Self::clone(self)
+            }),
+            false => self.clone(),
+        }
+    }
+
     /// `namespace` is that of the route.
     #[must_use]
     pub fn new(of: &RouteService, namespace: &str, client_certificate: Option<&str>) -> Self {
@@ -89,6 +113,7 @@ pub struct Plan {
     filters: Arc<Filters>,
     /// The origin that CORS allows.
     origin: Option<HeaderValue>,
+    variables: Option<Box<Original>>,
     session: Option<Arc<RouteSession>>,
     unix_seconds: u64,
     is_https: bool,
@@ -104,6 +129,7 @@ impl Plan {
             mirrors: Vec::new(),
             filters: Arc::default(),
             origin: None,
+            variables: None,
             session: None,
             unix_seconds: 0,
             is_https: false,
@@ -112,7 +138,12 @@ impl Plan {
 
     /// Changes the headers of the response. `backend` has sent it; `None` is the proxy itself.
     pub fn change_response(&self, headers: &mut HeaderMap, backend: Option<SocketAddr>) {
-        change_response(&self.filters, self.origin.as_ref(), headers);
+        change_response(
+            &self.filters,
+            self.origin.as_ref(),
+            self.variables.as_deref(),
+            headers,
+        );
         if let (Some(asked), Some(address)) = (&self.session, backend)
             && backend != self.pinned
         {
@@ -122,19 +153,25 @@ impl Plan {
     }
 }
 
-fn change_response(filters: &Filters, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+fn change_response(
+    filters: &Filters,
+    origin: Option<&HeaderValue>,
+    variables: Option<&Original>,
+    headers: &mut HeaderMap,
+) {
     if let Some(cors) = &filters.cors {
         cors.change_response(origin, headers);
     }
-    filters.response_headers.apply(headers);
+    filters.response_headers.apply(headers, variables);
 }
 
 /// How a request has come to its rule.
 pub(super) struct Found<'a> {
-    pub listener: &'a Listener,
+    pub source: Source,
+    /// This proxy has ended the TLS of its connection.
+    pub has_tls: bool,
     /// It has come to a gateway, and not from a pod to a Service.
     pub is_edge: bool,
-    pub client: IpAddr,
     /// Without the port.
     pub host: &'a str,
     pub matched: Matched<'a>,
@@ -159,14 +196,35 @@ impl Rule {
             });
             (sum, backend)
         });
-        let backends = backends.collect();
+        let backends: Vec<_> = backends.collect();
+        let mut of_backends = backends.iter().filter_map(|(_, of)| of.as_ref());
+        let rewrites_path =
+            filters.changes_path() || of_backends.any(|of| of.filters.changes_path());
+        let checks = rule.access.as_deref().map(|of| RouteAccess {
+            body_bytes_max: 0,
+            ..of.clone()
+        });
+        let on_success = HeaderChanges {
+            add: rule.success_headers.clone(),
+            ..HeaderChanges::default()
+        };
         let status = |code| StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let limit = |ms: u64| (ms > 0).then(|| Duration::from_millis(ms));
         let idle_default = rule.timeout_ms.is_none().then_some(IDLE_TIMEOUT_DEFAULT);
         Self {
             takes_streams: rule.status.is_none() && rule.access.is_none(),
             chosen: Chosen::default(),
-            status: rule.status.map(status),
+            status: rule.refusal().map(status),
+            checks: checks
+                .filter(|of| *of != RouteAccess::default())
+                .map(|of| Box::new((namespace.to_owned(), of))),
+            host_tls: None,
+            rewrites_path,
+            has_variables: rule.requires.contains(&ProxyFeature::HeaderVariables),
+            success_headers: Changes::default().then(&on_success),
+            buffers_requests: rule.buffer_requests,
+            is_logged: rule.access_log,
+            connect_timeout: rule.connect_timeout_ms.and_then(limit),
             https_only: rule.https_only,
             filters,
             backends,
@@ -179,6 +237,30 @@ impl Rule {
             timeout: rule.timeout_ms.and_then(limit),
             idle_timeout: rule.idle_timeout_ms.map_or(idle_default, limit),
             backend_timeout: rule.backend_timeout_ms.and_then(limit),
+        }
+    }
+
+    /// For a rule that requires it. Without one it is closed.
+    pub(super) fn set_host_tls(&mut self, tls: Option<Arc<HostTls>>) {
+        self.status = self
+            .status
+            .or(tls.is_none().then_some(StatusCode::SERVICE_UNAVAILABLE));
+        self.host_tls = tls;
+    }
+
+    /// Whether a request that passes this rule has passed all checks of `other`. People also hide paths by redirects.
+    pub(super) fn checks_all_of(&self, other: &Self) -> bool {
+        let answers = |rule: &Self| rule.status.is_some() || rule.filters.redirect.is_some();
+        answers(self)
+            || (!answers(other)
+                && (other.checks.is_none() || other.checks == self.checks)
+                && (other.host_tls.is_none() || other.host_tls == self.host_tls))
+    }
+
+    /// Adds the headers that only responses without an error get.
+    pub fn add_success_headers<B>(&self, response: &mut Response<B>) {
+        if response.status().as_u16() < 400 {
+            self.success_headers.apply(response.headers_mut(), None);
         }
     }
 
@@ -222,7 +304,18 @@ impl Rule {
         let filters = backend.map_or(&self.filters, |backend| &backend.filters);
         let cors = filters.cors.as_deref();
         let origin = cors.and_then(|cors| cors.origin(request.headers()));
-        let is_https = found.listener.protocol == ListenerProtocol::Https;
+        let is_https = found.source.protocol == ListenerProtocol::Https;
+        let is_judged = self.access.as_ref().is_some_and(|of| of.external.is_some());
+        let source = &found.source;
+        let original = (is_judged || self.has_variables)
+            .then(|| Original::new(request, source.client, source.protocol.scheme(), found.host));
+        let variables = original
+            .as_ref()
+            .filter(|_| self.has_variables)
+            .cloned()
+            .map(Box::new);
+        let host_tls = self.host_tls.as_deref();
+        let handshake = host_tls.and_then(|_| request.extensions_mut().remove::<Arc<Handshake>>());
         let mut answer = if self.https_only && !is_https {
             let to_https = RouteRedirect {
                 status: Some(StatusCode::PERMANENT_REDIRECT.as_u16()),
@@ -230,26 +323,32 @@ impl Rule {
                 ..RouteRedirect::default()
             };
             redirect(&to_https, found, request.uri())?
+        } else if let Some(refusal) =
+            host_tls.and_then(|of| of.refusal(found.has_tls, handshake.as_deref()))
+        {
+            return Some(refusal);
         } else if let Some(preflight) = cors.and_then(|cors| cors.preflight(request)) {
             preflight
         } else if let Some(to) = &filters.redirect {
             redirect(to, found, request.uri())?
         } else if let Some(backend) = backend {
-            if self.access.as_ref().is_some_and(|of| of.external.is_some()) {
-                let scheme = found.listener.protocol.scheme();
-                let original = Original::new(request, found.client, scheme, found.host);
+            if let Some(original) = original.filter(|_| is_judged) {
                 request.extensions_mut().insert(original);
             }
             if found.is_edge {
-                set_forwarded(found, request.headers_mut())?;
+                source.set_headers(request.headers_mut(), is_judged)?;
             }
-            filters.change_request(found.matched, request)?;
+            if let Some(tls) = host_tls {
+                tls.describe(handshake.as_deref(), request.headers_mut())?;
+            }
+            filters.change_request(found.matched, request, variables.as_deref())?;
             let plan = Plan {
-                destination: backend.destination.clone(),
+                destination: backend.destination.for_request(request.headers()),
                 balancer: found.balancers.get(&backend.destination.backends).cloned(),
                 pinned: of_session.map(|(_, address)| address),
                 mirrors: filters.mirrors(random),
                 filters: filters.clone(),
+                variables,
                 origin,
                 session: self.session.clone(),
                 unix_seconds: found.unix_seconds,
@@ -261,7 +360,13 @@ impl Rule {
             let text = "the route has no valid backend\n";
             return Some(Decision::error(StatusCode::INTERNAL_SERVER_ERROR, text));
         };
-        change_response(filters, origin.as_ref(), answer.headers_mut());
+        change_response(
+            filters,
+            origin.as_ref(),
+            variables.as_deref(),
+            answer.headers_mut(),
+        );
+        self.add_success_headers(&mut answer);
         Some(Decision::Answer(answer))
     }
 
@@ -290,9 +395,9 @@ impl Rule {
 }
 
 fn redirect(to: &RouteRedirect, found: &Found<'_>, uri: &Uri) -> Option<Response<&'static str>> {
-    let protocol = to.protocol.unwrap_or(found.listener.protocol);
+    let protocol = to.protocol.unwrap_or(found.source.protocol);
     let of_protocol = to.protocol.map(ListenerProtocol::default_port);
-    let port = match to.port.or(of_protocol).unwrap_or(found.listener.port) {
+    let port = match to.port.or(of_protocol).unwrap_or(found.source.port) {
         port if port == protocol.default_port() => String::new(),
         port => format!(":{port}"),
     };
@@ -307,48 +412,4 @@ fn redirect(to: &RouteRedirect, found: &Found<'_>, uri: &Uri) -> Option<Response
         )
         .body("")
         .ok()
-}
-
-/// CGI, WSGI and PHP read `X_Real_IP` and `X.Real.IP` as `X-Real-IP`.
-fn is_alias_of_a_claim(name: &HeaderName) -> bool {
-    let is_odd = |character: char| character != '-' && !character.is_ascii_alphanumeric();
-    name.as_str().contains(is_odd) && {
-        let read = name.as_str().replace(is_odd, "-");
-        ["x-forwarded-", "x-real-ip", "client-cert"]
-            .iter()
-            .any(|ours| read.starts_with(ours))
-    }
-}
-
-/// A gateway is the edge, so it replaces what a client claims about itself.
-fn set_forwarded(found: &Found<'_>, headers: &mut HeaderMap) -> Option<()> {
-    let client = HeaderValue::try_from(found.client.to_string()).ok()?;
-    let host = headers.get(HOST).cloned();
-    headers.remove(FORWARDED);
-    let aliases = headers.keys().filter(|name| is_alias_of_a_claim(name));
-    for alias in Vec::from_iter(aliases.cloned()) {
-        headers.remove(alias);
-    }
-    for (name, value) in [
-        (
-            const { HeaderName::from_static("x-forwarded-for") },
-            client.clone(),
-        ),
-        (const { HeaderName::from_static("x-real-ip") }, client),
-        (
-            const { HeaderName::from_static("x-forwarded-host") },
-            host.unwrap_or(HeaderValue::from_static("")),
-        ),
-        (
-            const { HeaderName::from_static("x-forwarded-port") },
-            found.listener.port.into(),
-        ),
-        (
-            const { HeaderName::from_static("x-forwarded-proto") },
-            HeaderValue::from_static(found.listener.protocol.scheme()),
-        ),
-    ] {
-        headers.insert(name, value);
-    }
-    Some(())
 }

@@ -7,7 +7,7 @@ use clustermesh_api::manifest::{BackendProtocol, ListenerProtocol};
 use http::{Request, Version};
 
 use super::rule::Found;
-use super::{Decision, Destination, Listener, Plan, Router};
+use super::{Decision, Destination, Plan, Router, Source, spelling};
 
 /// An extension of such a request.
 #[derive(Debug)]
@@ -35,20 +35,17 @@ impl Router {
     ) -> Option<Decision> {
         let frontend = self.frontends.get(&call.frontend)?;
         let group = frontend.group(&call.namespace);
-        let (rule, matched) = self.index.find(group, "", host, request)?;
-        request.extensions_mut().insert(rule.chosen.clone());
-        // Redirects take their defaults from it.
-        let listener = Listener {
-            name: String::new(),
-            port: frontend.address.port(),
-            protocol: ListenerProtocol::Http,
-            certificates: Vec::new(),
-            client_validation: None,
+        let Ok(selected) = spelling::select(request, false, |of, path| {
+            self.index.find(group, "", host, of, path)
+        }) else {
+            return Some(Decision::ambiguous());
         };
+        let (rule, matched) = selected?;
+        request.extensions_mut().insert(rule.chosen.clone());
         let found = Found {
-            listener: &listener,
+            source: Source::direct(client, ListenerProtocol::Http, frontend.address.port()),
+            has_tls: false,
             is_edge: false,
-            client,
             host,
             matched,
             balancers: &self.balancers,

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::manifest::{ClientValidation, ListenerProtocol, Protocol};
+use clustermesh_api::manifest::{ClientValidation, ListenerProtocol, Protocol, TlsVersion};
 
-use super::{Destination, Router};
+use super::hosts::HostTls;
+use super::{Destination, Port, Router};
 
 /// The key of the backends of the UDP port that has the same number as a [`backends_key`](super::backends_key)'s.
 #[must_use]
@@ -19,9 +20,20 @@ pub struct Termination {
     pub is_http: bool,
     /// `None` asks for no certificate.
     pub client_validation: Option<Arc<ClientValidation>>,
+    /// `None` accepts all.
+    pub version: Option<TlsVersion>,
 }
 
 impl Router {
+    /// A route cannot replace the validation of its listener.
+    fn host_tls(&self, port: &Port, server_name: &str) -> Option<&HostTls> {
+        let listener = port.listener(server_name).filter(|of| {
+            of.protocol == ListenerProtocol::Https && of.client_validation.is_none()
+        })?;
+        self.index
+            .handshake(&port.gateway, &listener.name, server_name)
+    }
+
     /// The UDP ports to listen on.
     pub fn udp_ports(&self) -> impl Iterator<Item = u16> {
         self.udp_ports.keys().copied()
@@ -32,12 +44,19 @@ impl Router {
     pub fn termination(&self, port: u16, server_name: &str) -> Option<Termination> {
         let port = self.ports.get(&port)?;
         let listener = port.listener(server_name);
+        let host = self.host_tls(port, server_name);
+        if host.is_some_and(|of| of.passthrough.is_some()) {
+            return None;
+        }
         // Without a listener the handshake finds no certificate, and browsers can show its alert.
         let is_http = listener.map_or(port.protocol, |of| of.protocol) == ListenerProtocol::Https;
         let has_certificates = listener.is_some_and(|of| !of.certificates.is_empty());
         (is_http || has_certificates).then(|| Termination {
             is_http,
-            client_validation: listener.and_then(|of| of.client_validation.clone()),
+            client_validation: listener
+                .and_then(|of| of.client_validation.clone())
+                .or_else(|| host?.validation.clone()),
+            version: port.settings.as_ref().and_then(|of| of.tls_version),
         })
     }
 
@@ -53,6 +72,9 @@ impl Router {
             Protocol::Tcp => self.ports.get(&port)?,
             Protocol::Udp => self.udp_ports.get(&port)?,
         };
+        if let Some(host) = self.host_tls(port, server_name) {
+            return host.passthrough.clone();
+        }
         let listener = port
             .listener(server_name)
             .filter(|of| !of.protocol.is_http())?;

@@ -1,3 +1,4 @@
+mod edge;
 mod filters;
 
 use clustermesh_api::manifest::{RouteMatch, RoutePath};

@@ -2,6 +2,7 @@
 
 mod access;
 mod connections;
+mod settings;
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};

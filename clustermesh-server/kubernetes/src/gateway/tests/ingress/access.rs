@@ -410,7 +410,7 @@ fn access_control_of_a_host_closes_the_paths_of_all_its_ingresses() {
             edge.expect(&[
                 ("a.example/api", unless_closed("api /api")),
                 ("a.example/sso", unless_closed("sso /sso")),
-                ("a.example/x", unless_closed("api /x")),
+                ("a.example/x", unless_closed("404")),
                 ("b.example/x", "api /x"),
             ]);
             let events = notes(&edge.plan);
