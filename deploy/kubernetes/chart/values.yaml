@@ -154,6 +154,8 @@ proxy:
   clientConnectionsMax: 2048
   # The same for the pods of one identity
   workloadConnectionsMax: 4096
+  # Under HTTP rules, send a path as it is, `%2F` and `//` too, if the rules allow every way to read it.
+  keepPaths: false
   # Request headers that HTTP flows show, such as `[x-request-id, user-agent]`. Credentials are always redacted.
   flowHeaders: []
   traces:

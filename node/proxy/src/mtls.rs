@@ -266,6 +266,7 @@ impl Call<'_> {
             namespace: self.namespace.cloned(),
             protocol: Protocol::H2c,
             tls: None,
+            connect_within: None,
             dedicated: None,
         };
         dial(&upstream).await

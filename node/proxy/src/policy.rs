@@ -17,7 +17,7 @@ use clustermesh_ebpf_abi::MTLS_PORT;
 use clustermesh_process::LastFault;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Device, Event, Item, RESOLVER_SOCKET_NAME};
-use clustermesh_proxy_core::head;
+
 use clustermesh_proxy_core::policy::{Connection, Rules};
 use http::{Request, Response, StatusCode, Version};
 use socket2::SockRef;
@@ -85,14 +85,20 @@ impl Duty {
 }
 
 impl Enforcer {
-    pub fn new(context: Context, routes: ServiceRoutes, mtls: Mtls, run_dir: &Path) -> Self {
+    pub fn new(
+        context: Context,
+        routes: ServiceRoutes,
+        mtls: Mtls,
+        run_dir: &Path,
+        keeps_paths: bool,
+    ) -> Self {
         Self {
             routes,
             mtls,
             intercepting: None,
             listeners: Ports::new("policy/", context.sockets.clone()),
             context,
-            rules: watch::Sender::default(),
+            rules: watch::Sender::new(Arc::new(Rules::new(keeps_paths))),
             device: None,
             ports: BTreeSet::new(),
             workloads: watch::Sender::default(),
@@ -361,10 +367,10 @@ async fn connection(
         if rules.has_changed().unwrap_or(false) {
             current = Arc::clone(&rules.borrow_and_update());
         }
-        let refusal = match head::normalise_path(&mut request) {
-            Ok(()) if current.allow(&connection, &request) => None,
+        let refusal = match current.admit(&connection, &mut request) {
+            Ok(true) => None,
             // Cilium's words, which people's tests look for.
-            Ok(()) => Some(answer(StatusCode::FORBIDDEN, "Access denied\r\n")),
+            Ok(false) => Some(answer(StatusCode::FORBIDDEN, "Access denied\r\n")),
             Err(malformed) => {
                 Fault::Malformed.count();
                 Some(answer(StatusCode::BAD_REQUEST, format!("{malformed}\n")))

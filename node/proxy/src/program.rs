@@ -1,7 +1,7 @@
 //! The command line of `clustermesh-proxy`, and its main loop.
 
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,6 +74,9 @@ struct Arguments {
     /// Only check that a proxy answers on this `--ready-socket`.
     #[arg(long, value_name = "PATH", exclusive = true)]
     check_ready: Option<PathBuf>,
+    /// Under HTTP rules, send a path as it is, `%2F` and `//` too, if the rules allow every way to read it.
+    #[arg(long)]
+    keep_paths: bool,
     /// `text` or `json`.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: String,
@@ -175,7 +178,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     // Changes are applied during the drain too, because open connections must follow the rules.
     tokio::select! {
-        () = apply_changes(context.clone(), gateways, changed, unready, &arguments.run_dir) => {
+        () = apply_changes(context.clone(), gateways, changed, unready, &arguments) => {
             anyhow::bail!("the task that follows the agent has ended; this is a bug, please report it")
         }
         ended = life => ended,
@@ -221,7 +224,7 @@ async fn apply_changes(
     mut gateways: Gateways,
     mut changes: mpsc::Receiver<(Change<Item>, oneshot::Sender<()>)>,
     unready: ReadyToken,
-    run_dir: &Path,
+    arguments: &Arguments,
 ) {
     let (mut unready, mut is_configured, mut pause) = (Some(unready), false, REPAIR_EVERY);
     let sockets = context.sockets.clone();
@@ -229,7 +232,13 @@ async fn apply_changes(
     let events = context.events.clone();
     let routes = ServiceRoutes::default();
     let mtls = Mtls::default();
-    let mut enforcer = Enforcer::new(context, routes.clone(), mtls.clone(), run_dir);
+    let mut enforcer = Enforcer::new(
+        context,
+        routes.clone(),
+        mtls.clone(),
+        &arguments.run_dir,
+        arguments.keep_paths,
+    );
     loop {
         let change = tokio::select! {
             change = changes.recv() => match change {

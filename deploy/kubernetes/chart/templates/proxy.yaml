@@ -37,6 +37,9 @@ spec:
             - --connections-max={{ .Values.proxy.connectionsMax | toJson }}
             - --client-connections-max={{ .Values.proxy.clientConnectionsMax | toJson }}
             - --workload-connections-max={{ .Values.proxy.workloadConnectionsMax | toJson }}
+            {{- if .Values.proxy.keepPaths }}
+            - --keep-paths
+            {{- end }}
           # Its start waits for the agent, so a restart would not help.
           startupProbe:
             exec: {command: [clustermesh-proxy, --check-ready=/run/pod/ready.sock]}

@@ -93,6 +93,7 @@ pub struct Rules {
     patterns: HashMap<String, Arc<Pattern>>,
     /// See [`Self::with_audited`].
     audited: Option<Box<Self>>,
+    keeps_paths: bool,
 }
 
 /// The grants of one workload, each with its compiled requests.
@@ -114,7 +115,7 @@ impl Rules {
         &self,
         workloads: impl IntoIterator<Item = &'a Workload>,
     ) -> (Self, Vec<String>) {
-        let (mut next, mut faults) = (Self::default(), Vec::new());
+        let (mut next, mut faults) = (Self::new(self.keeps_paths), Vec::new());
         for workload in workloads {
             let grants = workload.grants.iter().map(|grant| {
                 let matchers = grant.requests.iter().map(|rule| next.compile(rule, self));
@@ -128,6 +129,46 @@ impl Rules {
                 .extend(addresses.map(|address| (*address, Arc::clone(&grants))));
         }
         (next, faults)
+    }
+
+    /// No rules yet. With `keeps_paths`, a path stays as it is if the rules allow all its [readings](crate::path::readings).
+    #[must_use]
+    pub fn new(keeps_paths: bool) -> Self {
+        Self {
+            keeps_paths,
+            ..Self::default()
+        }
+    }
+
+    /// Gives a canonical request the path that its backend gets, and returns whether it may pass.
+    ///
+    /// # Errors
+    /// The path is ambiguous.
+    pub fn admit<B>(
+        &self,
+        connection: &Connection,
+        request: &mut Request<B>,
+    ) -> Result<bool, head::Malformed> {
+        if self.keeps_paths
+            && crate::path::normalise_leniently(request.uri().path()).is_ok()
+            && !crate::path::is_plain(request.uri().path())
+        {
+            let sent = request.uri().clone();
+            let is_allowed = |reading: &String| {
+                head::with_path(&sent, reading).is_ok_and(|uri| {
+                    *request.uri_mut() = uri;
+                    self.allow(connection, request)
+                })
+            };
+            let is_kept =
+                crate::path::readings(sent.path()).is_some_and(|all| all.iter().all(is_allowed));
+            *request.uri_mut() = sent;
+            if is_kept {
+                return Ok(true);
+            }
+        }
+        head::normalise_path(request)?;
+        Ok(self.allow(connection, request))
     }
 
     fn compile(&mut self, rule: &CiliumHttpRule, before: &Self) -> Result<Matcher, String> {

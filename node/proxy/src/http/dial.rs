@@ -77,7 +77,7 @@ async fn connect(socket: Socket, upstream: &Upstream) -> io::Result<TcpStream> {
     let stream = TcpSocket::from_std_stream(socket.into()).connect(upstream.address);
     let connected = tokio::select! {
         biased;
-        connected = tokio::time::timeout(CONNECT_WITHIN, stream) => connected?,
+        connected = tokio::time::timeout(upstream.connect_within.unwrap_or(CONNECT_WITHIN), stream) => connected?,
         () = health::until_lost(upstream.address.ip()) => Err(io::Error::new(io::ErrorKind::TimedOut, "its node is dead")),
     };
     connected.inspect_err(|error| {

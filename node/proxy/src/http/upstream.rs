@@ -55,6 +55,8 @@ pub struct Upstream {
     pub tls: Option<Tls>,
     /// `None` shares the thread's pool.
     pub dedicated: Option<Dedicated>,
+    /// Replaces the default limit of the wait for a connection.
+    pub connect_within: Option<std::time::Duration>,
 }
 
 impl Upstream {
@@ -72,6 +74,7 @@ impl Upstream {
             protocol: Protocol::Http1,
             tls: None,
             dedicated: None,
+            connect_within: None,
         }
     }
 

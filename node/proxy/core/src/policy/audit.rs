@@ -3,7 +3,6 @@
 use http::Request;
 
 use super::{Connection, Rules, Workload};
-use crate::head;
 
 impl Rules {
     /// Adds the rules that would hold if the policies in audit mode were enforced, too. `before` has compiled patterns.
@@ -27,13 +26,13 @@ impl Rules {
         audited.filter(|rules| rules.cover(connection))
     }
 
-    /// Whether those rules would refuse a [canonical](head::canonicalise) request. The request stays as it is.
+    /// Whether those rules would refuse a [canonical](crate::head::canonicalise) request. The request stays as it is.
     pub fn would_refuse<B>(&self, connection: &Connection, request: &mut Request<B>) -> bool {
         let Some(rules) = self.audited(connection) else {
             return false;
         };
         let sent = request.uri().clone();
-        let is_allowed = head::normalise_path(request).is_ok() && rules.allow(connection, request);
+        let is_allowed = rules.admit(connection, request) == Ok(true);
         *request.uri_mut() = sent;
         !is_allowed
     }
@@ -43,6 +42,24 @@ impl Rules {
 mod tests {
     use super::super::tests::{WEB, from, grant, request, rule};
     use super::*;
+
+    #[test]
+    fn a_path_is_kept_only_if_the_rules_allow_all_its_readings() {
+        let workload = Workload {
+            addresses: [[10, 1, 0, 9].into()].into(),
+            grants: vec![grant(WEB, rule("GET", "/orders/.*"))],
+        };
+        let rules = Rules::new(true).updated([&workload]).0;
+        for (target, expected) in [
+            ("/orders/a%2Fb//c", Some("/orders/a%2Fb//c")),
+            ("//orders/7", Some("/orders/7")),
+            ("/orders/..%2Fadmin", None),
+        ] {
+            let mut sent = request("GET", target, &[]);
+            let passes = rules.admit(&from(WEB, [10, 2, 0, 4]), &mut sent) == Ok(true);
+            assert_eq!(passes.then(|| sent.uri().path()), expected);
+        }
+    }
 
     #[test]
     fn audited_rules_allow_nothing_and_change_no_request() {

@@ -217,7 +217,8 @@ impl Forwarder {
             if chosen.replace(address).is_none() {
                 balancer.with(|all| all.count_request(attempt.began));
             }
-            let upstream = self.upstream(&plan.destination, address)?;
+            let mut upstream = self.upstream(&plan.destination, address)?;
+            upstream.connect_within = rule.connect_timeout;
             let total = rule.backend_timeout.unwrap_or(Duration::MAX).min(left());
             let idle = rule.idle_timeout.unwrap_or(Duration::MAX);
             let request = Request::from_parts(head.clone(), body);
@@ -306,6 +307,7 @@ impl Forwarder {
             mark: pod.as_ref().map_or(self.mark, |_| PROXY_ROUTED_MARK_BIT),
             namespace: pod.or_else(|| self.namespace.clone()),
             dedicated: None,
+            connect_within: None,
             protocol: protocol(to),
             tls: to.tls.clone().map(|settings| Tls { settings, client }),
         })
