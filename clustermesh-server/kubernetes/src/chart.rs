@@ -50,6 +50,7 @@ pub fn render(namespace: &str, given: &str, set: &[String]) -> Result<String> {
             .with_context(|| format!("--set {pair}: expected KEY=VALUE"))?;
         let old = values
             .pointer(&format!("/{}", key.replace('.', "/")))
+            .or(key.starts_with("gateway.config.").then_some(&Value::Null))
             .with_context(|| format!("--set {pair}: the chart has no value {key}"))?;
         let value = match old {
             Value::Number(_) => value

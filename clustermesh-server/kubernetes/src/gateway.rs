@@ -1,6 +1,6 @@
 //! Ingress and Gateway API. Both become ProxyGateways, ProxyRoutes and ProxyCertificates, which the nodes' proxies serve.
 //!
-//! Everything but `run`, `applied` and `foreign::kinds` is pure: the `planner` turns changed objects into manifests, Services, statuses and events.
+//! Everything but `run`, `applied`, the lookups of `external` and `foreign::kinds` is pure: the `planner` turns changed objects into manifests, Services, statuses and events.
 
 mod api;
 mod applied;
@@ -9,6 +9,7 @@ mod backend_tls;
 mod backends;
 mod classes;
 mod exposure;
+mod external;
 mod foreign;
 mod gateways;
 mod ingress;
@@ -19,6 +20,7 @@ mod planner;
 mod routes;
 mod rules;
 mod run;
+mod secrets;
 mod state;
 mod status;
 #[cfg(test)]

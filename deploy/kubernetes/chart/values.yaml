@@ -172,6 +172,10 @@ gateway:
   enabled: false
   # Source of a gateway's address: LoadBalancer, NodePort or HostNetwork
   exposure: LoadBalancer
+  # Local keeps the addresses of clients. Empty: the gateways' Services keep their value, which at first is Cluster.
+  externalTrafficPolicy: ""
+  # Settings for whole classes, with the keys of ingress-nginx's ConfigMap: docs/guides/gateway-settings.md
+  config: {}
 
 loadBalancer:
   # Values of loadBalancerClass to serve besides clustermesh.io/load-balancer, separated by commas

@@ -53,12 +53,7 @@ impl Applied {
     }
 
     /// Returns the actions of the gateways' plan that may be performed now.
-    pub fn hold_back(&self, state: &State, of: &Plan) -> Vec<Action> {
-        let mut plan = Plan {
-            manifests: of.manifests.clone(),
-            actions: of.actions.clone(),
-            ..Plan::default()
-        };
+    pub fn hold_back(&self, state: &State, mut plan: Plan) -> Vec<Action> {
         let new = hold_back(state, &mut plan, &self.outcomes.borrow());
         self.awaited
             .send_if_modified(|held| std::mem::replace(held, new) != *held);

@@ -51,11 +51,14 @@ impl Metadata for ConfigMap {
 pub type Bundle = Result<String, &'static str>;
 
 pub fn bundle(map: ConfigMap) -> Option<Bundle> {
-    let pem = map.data?.pem?;
+    map.data?.pem.map(checked)
+}
+
+pub fn checked(pem: String) -> Bundle {
     let mut store = RootCertStore::empty();
     let is_readable = CertificateDer::pem_slice_iter(pem.as_bytes())
         .all(|read| read.is_ok_and(|der| store.add(der).is_ok()));
-    Some(if pem.len() > MAX_MANIFEST_BYTES / 8 {
+    if pem.len() > MAX_MANIFEST_BYTES / 8 {
         Err("ca.crt is longer than 32 KiB")
     } else if pem.contains("PRIVATE KEY-----") {
         Err("ca.crt has a private key; remove it")
@@ -63,7 +66,7 @@ pub fn bundle(map: ConfigMap) -> Option<Bundle> {
         Err("ca.crt must be certificates in PEM")
     } else {
         Ok(pem)
-    })
+    }
 }
 
 impl State {

@@ -12,6 +12,7 @@ use kube::ResourceExt as _;
 
 use super::api::{ObjectRef, RouteKind};
 use super::backend_tls::Ancestor;
+use super::external;
 use super::listed::Keys;
 use super::state::{Name, State, reference};
 use super::status::Problem;
@@ -123,19 +124,19 @@ impl State {
         Some(spec.ports.clone().unwrap_or_default())
     }
 
-    /// The backend for the TCP port of a Service that `is_meant`. No BackendTLSPolicy applies.
+    /// The backend for a TCP port of a Service, by its number or name. No BackendTLSPolicy applies.
     pub fn backend(
         &self,
         namespace: &str,
         name: &str,
-        is_meant: impl Fn(&ServicePort) -> bool,
+        wanted: (Option<i32>, Option<&str>),
     ) -> Result<RouteBackend, Problem> {
         let target = Target {
             is_import: false,
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
-        self.backend_at(&target, &self.port(&target, "TCP", is_meant)?)
+        self.backend_at(&target, &self.port(&target, "TCP", wanted)?)
     }
 
     /// The backend for a `backendRef` of a route in namespace `own`. `used` gets its target, if the route may use that.
@@ -151,9 +152,7 @@ impl State {
         })?;
         self.check_grant((kind.name(), own), target.kind(), written)?;
         let protocol = if kind == RouteKind::Udp { "UDP" } else { "TCP" };
-        let port = self.port(&target, protocol, |port| {
-            written.port.map(i32::from) == Some(port.port)
-        })?;
+        let port = self.port(&target, protocol, (written.port.map(i32::from), None))?;
         let mut backend = self.backend_at(&target, &port)?;
         if matches!(kind, RouteKind::Tcp | RouteKind::Udp) {
             return Ok(backend);
@@ -174,22 +173,83 @@ impl State {
         &self,
         target: &Target,
         protocol: &str,
-        is_meant: impl Fn(&ServicePort) -> bool,
+        (number, name): (Option<i32>, Option<&str>),
     ) -> Result<ServicePort, Problem> {
         let missing = |text: &str| target.problem("BackendNotFound", text);
         let mut ports = self
             .ports(target)
             .ok_or_else(|| missing("does not exist"))?
             .into_iter();
+        let is_meant = |port: &ServicePort| {
+            number == Some(port.port) || (name.is_some() && name == port.name.as_deref())
+        };
         let port = ports
             .find(|port| is_meant(port) && port.protocol.as_deref().unwrap_or("TCP") == protocol);
+        // Such a Service need not list its ports.
+        let unlisted = number.filter(|_| self.external_name(target).is_some());
+        let port = port.or(unlisted.map(|port| ServicePort {
+            port,
+            ..ServicePort::default()
+        }));
         port.ok_or_else(|| missing(&format!("has no such {protocol} port")))
+    }
+
+    fn external_name(&self, target: &Target) -> Option<&str> {
+        external::name(
+            self.services
+                .get(&target.namespace, &target.name)
+                .filter(|_| !target.is_import)?,
+        )
+    }
+
+    /// The backend for an ExternalName that names a Service of this cluster. Another namespace must consent (CVE-2021-25740).
+    fn aliased(
+        &self,
+        from: &Target,
+        (namespace, name): (&str, &str),
+        port: &ServicePort,
+    ) -> Result<RouteBackend, Problem> {
+        let to = Target {
+            is_import: false,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        };
+        let found = self.port(
+            &to,
+            port.protocol.as_deref().unwrap_or("TCP"),
+            (Some(external::port(port)), None),
+        )?;
+        let consent = self
+            .services
+            .get(namespace, name)
+            .and_then(|of| of.annotations().get(external::CONSENT_ANNOTATION));
+        let mut allowed = consent
+            .into_iter()
+            .flat_map(|of| of.split(','))
+            .map(str::trim)
+            .chain([namespace]);
+        if !allowed.any(|of| of == "*" || of == from.namespace) {
+            let text = format!(
+                "leads to {to}; give that the annotation {}: {}",
+                external::CONSENT_ANNOTATION,
+                from.namespace
+            );
+            return Err(from.problem("RefNotPermitted", &text));
+        }
+        if self.external_name(&to).is_some() {
+            return Err(from.problem("UnsupportedValue", "leads to another ExternalName"));
+        }
+        self.backend_at(&to, &found)
     }
 
     fn backend_at(&self, target: &Target, port: &ServicePort) -> Result<RouteBackend, Problem> {
         let Target {
             namespace, name, ..
         } = target;
+        let outside = self.external_name(target);
+        if let Some(service) = outside.and_then(external::service) {
+            return self.aliased(target, service, port);
+        }
         // The nodes find an import by its address. Its own name may be that of a local Service.
         let (service, address) = if target.is_import {
             let import = self.imports.get(namespace, name);
@@ -206,9 +266,8 @@ impl State {
         };
         let cluster_ip = address.and_then(|text| text.parse::<IpAddr>().ok());
         let is_headless = !target.is_import && address.is_some_and(|text| text == "None");
-        if cluster_ip.is_none() && !is_headless {
-            let text =
-                "has no address; ExternalNames and headless ServiceImports are not supported";
+        if cluster_ip.is_none() && !is_headless && outside.is_none() {
+            let text = "has no address; headless ServiceImports are not supported";
             return Err(target.problem("UnsupportedValue", text));
         }
         let is_http2 = has_app_protocol(port, &HTTP2);
@@ -216,10 +275,12 @@ impl State {
             service: Some(reference(namespace, service)),
             port: u16::try_from(port.port).unwrap_or_default(),
             cluster_ip,
-            endpoints: if is_headless {
-                self.endpoints(target, port)
-            } else {
-                Vec::new()
+            endpoints: match outside {
+                Some(host) => self
+                    .external_endpoints(host, port)
+                    .map_err(|text| target.problem("UnsupportedValue", &text))?,
+                None if is_headless => self.endpoints(target, port),
+                None => Vec::new(),
             },
             protocol: if is_http2 {
                 BackendProtocol::Http2

@@ -1,12 +1,11 @@
 //! GatewayClasses.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
 
 use super::CONTROLLER;
-use super::api::resource;
+use super::api::{Custom, GatewayClass, resource};
 use super::exposure::Exposure;
+use super::ingress::Settings;
 use super::state::{Action, Plan, State, Verb};
 use super::status::{Condition, Problem, list};
 
@@ -28,22 +27,37 @@ const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute
     TLSRouteModeTerminate UDPRoute";
 
 impl State {
-    /// Plans the statuses of our classes, and returns their exposures.
-    pub fn plan_classes(&self, plan: &mut Plan) -> BTreeMap<&String, Result<Exposure, Problem>> {
+    pub fn read_class(
+        &self,
+        class: &Custom<GatewayClass>,
+    ) -> Result<(Exposure, Settings), Problem> {
+        let settings = self.class_settings(&json!(class.spec.parameters_ref))?;
+        Ok((self.exposure_of(&class.metadata)?, settings))
+    }
+
+    /// Plans the statuses of our classes.
+    pub fn plan_classes(&self, plan: &mut Plan) {
         self.plan_default_class(plan);
-        let mut classes = BTreeMap::new();
-        for ((_, name), class) in self.classes.all() {
+        for class in self.classes.all().values() {
             if class.spec.controller_name != CONTROLLER {
                 continue;
             }
-            let exposure = match class.spec.parameters_ref {
-                Some(_) => Err(Problem::new(
-                    "InvalidParameters",
-                    "parametersRef is not supported; remove it",
-                )),
-                None => self.exposure_of(&class.metadata),
-            };
-            let accepted = Condition::unless("Accepted", exposure.clone().err());
+            let read = self.read_class(class);
+            if let Ok((
+                _,
+                Settings {
+                    ignored: Some(message),
+                    ..
+                },
+            )) = &read
+            {
+                plan.note("GatewayClass", &class.metadata, "Ignored", message.clone());
+            }
+            let problem = read.map_or_else(Some, |(_, of)| {
+                of.refusal
+                    .map(|text| Problem::new("InvalidParameters", text))
+            });
+            let accepted = Condition::unless("Accepted", problem);
             let conditions = plan.conditions(&class.metadata, &class.status, [accepted]);
             let mut status = json!({"conditions": conditions});
             // CRDs before 1.4 drop the features, so their absence alone must not cause a write.
@@ -58,9 +72,7 @@ impl State {
                 &class.status,
                 status,
             );
-            classes.insert(name, exposure);
         }
-        classes
     }
 
     /// A reference to the chart's IngressClass. With it, Kubernetes deletes the controller's objects when the feature is removed.

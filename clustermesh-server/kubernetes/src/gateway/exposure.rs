@@ -18,6 +18,8 @@ use kube::api::ApiResource;
 use serde_json::json;
 
 use super::api::Infrastructure;
+use super::external;
+use super::ingress::Settings;
 use super::listed::Keys;
 use super::state::{Action, Name, Plan, State, Verb, annotation, digest};
 use super::status::Problem;
@@ -81,25 +83,31 @@ pub struct Ports {
 }
 
 /// A gateway that needs an address.
-pub struct Wish<'a> {
+#[derive(Debug, PartialEq)]
+pub struct Wish {
     /// `Gateway` or `IngressClass`.
     pub owner_kind: &'static str,
     pub service: String,
     pub exposure: Exposure,
     pub ports: BTreeSet<(u16, Protocol)>,
     /// Empty: any.
-    pub addresses: &'a [IpAddr],
-    pub infrastructure: &'a Infrastructure,
+    pub addresses: Vec<IpAddr>,
+    pub infrastructure: Infrastructure,
+    pub settings: Settings,
+    /// The oldest Gateway gets a contested port.
+    pub created: i64,
 }
 
-impl Wish<'_> {
+impl Wish {
     fn numbers(&self) -> BTreeSet<u16> {
         self.ports.iter().map(|(port, _)| *port).collect()
     }
 }
 
-#[derive(Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Exposed {
+    /// Source ranges and rate limits mean little if the nodes' addresses replace the clients'.
+    pub hidden_clients: Option<Problem>,
     /// By the listeners' ports, for both TCP and UDP. One that is missing is not available.
     pub host_ports: BTreeMap<u16, u16>,
     /// IP addresses or DNS names.
@@ -112,10 +120,18 @@ pub struct Exposed {
     pub message: String,
 }
 
-/// Indexes the Services that the controller keeps by their namespace.
+/// Indexes the Services that the controller keeps by their namespace, and those with an ExternalName.
 pub fn service_keys((namespace, _): &Name, service: &Service) -> Keys {
     let is_own = service.labels().contains_key(OWNER_LABEL);
-    (0, Vec::from_iter(is_own.then(|| namespace.clone())))
+    let external = external::name(service).map(|_| external::KEY.to_owned());
+    (
+        0,
+        is_own
+            .then(|| namespace.clone())
+            .into_iter()
+            .chain(external)
+            .collect(),
+    )
 }
 
 /// The node's port for each port of a Service.
@@ -222,8 +238,17 @@ impl State {
         }
     }
 
+    pub fn expose_gateways(&self, plan: &mut Plan) {
+        let mut oldest_first = Vec::from_iter(self.wishes.all());
+        oldest_first.sort_by_key(|(_, wish)| wish.created);
+        for (name, wish) in oldest_first {
+            let exposed = self.expose(plan, wish);
+            plan.exposed.insert(name.clone(), exposed);
+        }
+    }
+
     /// Reserves ports on the nodes, plans the Service, and finds the addresses.
-    pub fn expose(&self, plan: &mut Plan, wish: &Wish<'_>) -> Exposed {
+    pub fn expose(&self, plan: &mut Plan, wish: &Wish) -> Exposed {
         let proxies = self.proxies.all().values().flatten();
         let of_nodes: BTreeSet<&String> = proxies.flat_map(|proxy| &proxy.addresses).collect();
         let mut exposed = Exposed {
@@ -240,7 +265,11 @@ impl State {
         } else {
             self.expose_by_service(plan, wish, &mut exposed);
         }
-        keep_requested(wish.addresses, &mut exposed);
+        if wish.settings.lacks_trust {
+            let message = "its source ranges and limits see the load balancer's address; set proxy-real-ip-cidr in the class's settings";
+            exposed.hidden_clients = Some(Problem::new("ClientAddressHidden", message));
+        }
+        keep_requested(&wish.addresses, &mut exposed);
         if of_nodes.is_empty() {
             let message = "no pod of clustermesh-proxy is ready; check that DaemonSet";
             exposed.problem = Some(Problem::new("NoResources", message));
@@ -249,7 +278,7 @@ impl State {
         exposed
     }
 
-    fn expose_by_service(&self, plan: &mut Plan, wish: &Wish<'_>, exposed: &mut Exposed) {
+    fn expose_by_service(&self, plan: &mut Plan, wish: &Wish, exposed: &mut Exposed) {
         let held = self.services.get(&self.namespace, &wish.service);
         let before = held.map(target_ports).unwrap_or_default();
         for port in &wish.numbers() {
@@ -281,6 +310,22 @@ impl State {
                 "labels": wish.infrastructure.labels, "annotations": wish.infrastructure.annotations},
             "spec": {"type": format!("{:?}", wish.exposure), "selector": {PROXY_LABEL.0: PROXY_LABEL.1}, "ports": Vec::from_iter(ports)}});
         service["metadata"]["labels"][OWNER_LABEL] = wish.owner_kind.into();
+        if let Some(policy) = wish.settings.traffic_policy {
+            service["spec"]["externalTrafficPolicy"] = policy.into();
+        }
+        let policy = wish
+            .settings
+            .traffic_policy
+            .or_else(|| held?.spec.as_ref()?.external_traffic_policy.as_deref());
+        let own = &wish.settings.gateway;
+        let are_nodes_trusted = !own.trusted_proxies.is_empty()
+            && exposed
+                .addresses
+                .iter()
+                .all(|node| node.parse().is_ok_and(|node| own.trusts(node)));
+        let message = "its source ranges and limits may see a node's address instead of the client's; set the Helm value gateway.externalTrafficPolicy=Local, or external-traffic-policy in the class's settings";
+        exposed.hidden_clients = (policy != Some("Local") && !are_nodes_trusted)
+            .then(|| Problem::new("ClientAddressHidden", message));
         if let Some(first) = wish
             .addresses
             .first()

@@ -49,6 +49,8 @@ pub struct Policy {
     kind: String,
     name: Name,
     is_access_control: bool,
+    /// It names no target, and Istio applies it to all its proxies in a namespace. It may be meant only for sidecars, so it closes nothing.
+    is_implied: bool,
     targets: Vec<Target>,
 }
 
@@ -151,7 +153,34 @@ impl Policy {
                 section: None,
             }));
         }
+        let is_unset = |field: &str| {
+            spec.pointer(field).is_none_or(|of| {
+                of.is_null() || *of == serde_json::json!({}) || *of == serde_json::json!([])
+            })
+        };
+        let is_implied = of.group.ends_with("istio.io")
+            && [
+                "/selector/matchLabels",
+                "/workloadSelector/labels",
+                "/targetRef",
+                "/targetRefs",
+            ]
+            .into_iter()
+            .all(is_unset);
+        targets.extend(is_implied.then(|| Target {
+            key: format!(
+                "Gateway/{}/",
+                if name.0 == ISTIO_ROOT {
+                    ""
+                } else {
+                    name.0.as_str()
+                }
+            ),
+            labels: LabelSelector::default(),
+            section: None,
+        }));
         (!targets.is_empty()).then(|| Self {
+            is_implied,
             kind: of.kind.clone(),
             name,
             is_access_control: is_access_control(&of.kind, spec),
@@ -202,7 +231,12 @@ impl State {
                             .matches(|label| labels?.get(label).map(String::as_str))
                 };
                 for found in policy.targets.iter().filter(fits) {
-                    if policy.is_access_control && self.may_attach(policy, kind, &home) {
+                    if policy.is_implied {
+                        let message = format!(
+                            "it is served without {source}, which Istio would apply to a Gateway of its own; replace that policy if it is meant for this one"
+                        );
+                        plan.note(subject.0, subject.1, "NotEnforced", message);
+                    } else if policy.is_access_control && self.may_attach(policy, kind, &home) {
                         guards.push(guard(&source, found.section.clone()));
                     } else if policy.is_access_control {
                         let message = format!(

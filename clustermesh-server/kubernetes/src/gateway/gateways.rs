@@ -1,6 +1,5 @@
 //! Gateways and their ListenerSets.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
@@ -8,8 +7,11 @@ use clustermesh_api::manifest::{
 };
 use serde_json::{Value, json};
 
+use super::CONTROLLER;
 use super::api::{Address, Custom, Gateway, ListenerSet, resource};
 use super::exposure::{Exposed, Exposure, Wish};
+use super::ingress::Settings;
+use super::listed::Keys;
 use super::listeners::{self, Checked, unserved};
 use super::routes::{Parent, Section, listener_key};
 use super::state::{Name, Plan, State, created, hashed};
@@ -23,7 +25,7 @@ const LABEL_BYTES_MAX: usize = 63;
 /// A Gateway of one of our classes.
 struct Ours<'a> {
     object: &'a Custom<Gateway>,
-    exposure: Result<Exposure, Problem>,
+    class: Result<(Exposure, Settings), Problem>,
     /// The ListenerSets that it allows, the oldest first.
     sets: Vec<(&'a Name, &'a Custom<ListenerSet>)>,
     /// Its own listeners, then those of its ListenerSets.
@@ -94,32 +96,33 @@ fn requested(addresses: &[Address]) -> Result<Vec<IpAddr>, Problem> {
         .collect()
 }
 
+/// Indexes a ListenerSet by its Gateway.
+pub fn set_keys((own, _): &Name, set: &Custom<ListenerSet>) -> Keys {
+    let parent = set
+        .spec
+        .gateway(own)
+        .map(|(namespace, name)| format!("{namespace}/{name}"));
+    (created(&set.metadata), Vec::from_iter(parent))
+}
+
 impl State {
-    pub fn plan_gateways(&self, plan: &mut Plan) {
-        let classes = self.plan_classes(plan);
-        let mut ours = BTreeMap::new();
-        for (name, object) in self.gateways.all() {
-            if let Some(exposure) = classes.get(&object.spec.gateway_class_name) {
-                ours.insert(
-                    name.clone(),
-                    self.read_gateway(plan, name, object, exposure.clone()),
-                );
-            }
+    /// Plans a Gateway and its ListenerSets, if its class is ours.
+    pub fn plan_gateway(&self, plan: &mut Plan, name: &Name, object: &Custom<Gateway>) {
+        let class = self.classes.get("", &object.spec.gateway_class_name);
+        let Some(class) = class.filter(|of| of.spec.controller_name == CONTROLLER) else {
+            return;
+        };
+        let mut ours = self.read_gateway(plan, name, object, self.read_class(class));
+        self.add_listener_sets(plan, name, &mut ours);
+        plan.parents.insert(
+            (name.0.clone(), format!("Gateway/{}", name.1)),
+            ours.parent(name, None),
+        );
+        for listener in &mut ours.listeners {
+            let (namespace, key) = listener_key(name, &listener.name);
+            listener.attached = self.attached.get(&namespace, &key).copied().unwrap_or(0);
         }
-        self.add_listener_sets(plan, &mut ours);
-        for (name, gateway) in &mut ours {
-            let key = (name.0.clone(), format!("Gateway/{}", name.1));
-            plan.parents.insert(key, gateway.parent(name, None));
-            for listener in &mut gateway.listeners {
-                let (namespace, key) = listener_key(name, &listener.name);
-                listener.attached = self.attached.get(&namespace, &key).copied().unwrap_or(0);
-            }
-        }
-        let mut oldest_first = Vec::from_iter(ours);
-        oldest_first.sort_by_key(|(_, gateway)| created(&gateway.object.metadata));
-        for (name, gateway) in oldest_first {
-            self.plan_gateway(plan, &name, gateway);
-        }
+        self.plan_listeners(plan, name, ours);
     }
 
     fn read_gateway<'a>(
@@ -127,7 +130,7 @@ impl State {
         plan: &mut Plan,
         (namespace, _): &'a Name,
         object: &'a Custom<Gateway>,
-        mut exposure: Result<Exposure, Problem>,
+        mut class: Result<(Exposure, Settings), Problem>,
     ) -> Ours<'a> {
         let spec = &object.spec;
         for (field, _) in spec.others.iter().filter(|(_, value)| **value != "None") {
@@ -140,7 +143,7 @@ impl State {
         }
         if spec.infrastructure.parameters_ref.is_some() {
             let message = "infrastructure.parametersRef is not supported; remove it";
-            exposure = Err(Problem::new("InvalidParameters", message));
+            class = Err(Problem::new("InvalidParameters", message));
         }
         let client_certificate = spec
             .tls
@@ -158,23 +161,18 @@ impl State {
         listeners::append(&mut listeners, &spec.listeners, namespace, None);
         Ours {
             object,
-            exposure,
+            class,
             sets: Vec::new(),
             listeners,
             client_certificate,
         }
     }
 
-    fn add_listener_sets<'a>(&'a self, plan: &mut Plan, gateways: &mut BTreeMap<Name, Ours<'a>>) {
-        let mut oldest_first = Vec::from_iter(self.listener_sets.all());
-        oldest_first.sort_by_key(|(_, set)| created(&set.metadata));
-        for (name, set) in oldest_first {
-            let Some(parent) = set.spec.gateway(&name.0) else {
-                continue;
-            };
-            let Some(gateway) = gateways.get_mut(&parent) else {
-                continue;
-            };
+    fn add_listener_sets<'a>(&'a self, plan: &mut Plan, parent: &Name, gateway: &mut Ours<'a>) {
+        for (name, set) in self
+            .listener_sets
+            .with_key(&format!("{}/{}", parent.0, parent.1))
+        {
             let allowed = &gateway.object.spec.allowed_listeners.namespaces;
             if self.admits(allowed, "None", &parent.0, &name.0) {
                 gateway.sets.push((name, set));
@@ -197,12 +195,11 @@ impl State {
                 );
             }
             let key = (name.0.clone(), format!("ListenerSet/{}", name.1));
-            plan.parents
-                .insert(key, gateway.parent(&parent, Some(name)));
+            plan.parents.insert(key, gateway.parent(parent, Some(name)));
         }
     }
 
-    fn plan_gateway(&self, plan: &mut Plan, name: &Name, mut ours: Ours<'_>) {
+    fn plan_listeners(&self, plan: &mut Plan, name: &Name, mut ours: Ours<'_>) {
         let Custom {
             metadata,
             spec,
@@ -336,25 +333,45 @@ impl State {
         infrastructure
             .labels
             .insert(GATEWAY_NAME_LABEL.to_owned(), short.to_owned());
+        let (exposure, settings) = ours.class.clone()?;
         let wish = Wish {
             owner_kind: "Gateway",
             service: hashed(
                 &format!("gateway-{namespace}-{name}"),
                 &format!("{namespace}/{name}"),
             ),
-            exposure: ours.exposure.clone()?,
+            exposure,
+            settings: settings.clone(),
+            created: created(&ours.object.metadata),
             ports: accepted
                 .filter_map(|of| Some((of.written.port, of.protocol?.transport())))
                 .collect(),
-            addresses: &requested(&spec.addresses)?,
-            infrastructure: &infrastructure,
+            addresses: requested(&spec.addresses)?,
+            infrastructure: infrastructure.clone(),
         };
-        let exposed = self.expose(plan, &wish);
+        plan.wish = Some(wish);
+        // The planner translates a new wish, and then this Gateway again, before it writes anything.
+        let exposed = self
+            .exposed
+            .get(namespace, name)
+            .cloned()
+            .unwrap_or_default();
         // Only now, so that a refused Gateway keeps its address.
         self.refuse_guarded(plan, ours);
+        if let Some(reason) = settings.refusal {
+            return Err(Problem::new("InvalidParameters", reason));
+        }
+        if settings
+            .defaults
+            .keys()
+            .any(|key| key.ends_with("source-range"))
+        {
+            let message = "the source ranges in its class's settings hold only for Ingresses; give the GatewayClass its own ConfigMap, and annotate the routes";
+            return Err(Problem::new("InvalidParameters", message));
+        }
         let gateway = ProxyGatewaySpec {
             nodes: self.nodes(),
-            settings: Box::default(),
+            settings: settings.gateway,
             load_balancer_ips: exposed.load_balancer_ips.clone(),
             listeners: self.serve_listeners(
                 plan,

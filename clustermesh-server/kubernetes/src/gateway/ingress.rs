@@ -5,10 +5,13 @@ mod annotations;
 mod auth_url;
 mod canary;
 mod class;
+mod host_tls;
 mod options;
 mod passwords;
 mod rules;
+mod settings;
 mod site;
+mod snippet;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,10 +31,12 @@ use super::exposure::{Exposed, Wish};
 use super::state::{Plan, State, annotation, created, hashed};
 use super::status::Problem;
 use super::{CONTROLLER, INGRESS_PREFIX};
+pub use access::route_access;
 pub use class::{Cache, is_alike, keys};
 use class::{Class, class_name};
 pub use passwords::PasswordSecret;
-use rules::Accesses;
+use rules::{Accesses, add_hosts};
+pub use settings::{DEFAULT_CONFIG, Settings};
 use site::Site;
 pub(super) use site::directory;
 
@@ -39,7 +44,7 @@ pub(super) use site::directory;
 #[derive(Debug, PartialEq)]
 pub struct Front {
     is_default: bool,
-    hidden_clients: Option<Problem>,
+    settings: Settings,
     /// Its gateway, or why it has none.
     served: Result<(Reference, Exposed), Problem>,
 }
@@ -59,13 +64,23 @@ impl State {
                 &class.metadata,
                 "ingressclass.kubernetes.io/is-default-class",
             ) == Some("true");
+            let read = self.class_settings(&json!(
+                class
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.parameters.as_ref())
+            ));
+            let settings = read.clone().unwrap_or_default();
             let cache = Cache::default();
             let sites = Class {
                 state: self,
                 cache: &cache,
                 name,
                 is_default,
+                settings: &settings,
             };
+            let is_unused = sites.is_empty();
+            drop(cache);
             let plain = format!("ingress-{name}");
             let service = if check_dns_label(&plain).is_ok() {
                 plain
@@ -73,16 +88,15 @@ impl State {
                 hashed(&plain, name)
             };
             // A load balancer costs money, so it waits for the first Ingress. It keeps its address after the last one.
-            if sites.is_empty() && self.services.get(&self.namespace, &service).is_none() {
+            if is_unused && self.services.get(&self.namespace, &service).is_none() {
                 continue;
             }
-            let hidden_clients = self.check_client_addresses(&service).err();
-            let served = self.plan_class(plan, class, service);
+            let served = read.and_then(|of| self.plan_class(plan, class, &of, service));
             plan.fronts.insert(
                 (String::new(), name.clone()),
                 Front {
                     is_default,
-                    hidden_clients,
+                    settings,
                     served,
                 },
             );
@@ -105,17 +119,26 @@ impl State {
                 cache,
                 name,
                 is_default: front.is_default,
+                settings: &front.settings,
             };
             let (site, mut problems) = (all.site(ingress), Vec::new());
-            problems.extend(
-                front
-                    .hidden_clients
-                    .clone()
-                    .filter(|_| site.guard.needs_addresses()),
-            );
+
             let addresses = match &front.served {
                 Ok((gateway, exposed)) => {
                     problems.extend(exposed.problem.clone());
+                    problems.extend(
+                        exposed
+                            .hidden_clients
+                            .clone()
+                            .filter(|_| site.guard.needs_addresses()),
+                    );
+                    let unknown = site.annotations.unknown.join(", ");
+                    let message = format!(
+                        "as with their own controller, these annotations have no effect: {unknown}"
+                    );
+                    problems.extend(
+                        (!unknown.is_empty()).then(|| Problem::new("UnknownAnnotation", message)),
+                    );
                     let is_served = match site.canary {
                         Some(_) => self.check_canary(&all, &site, &mut problems),
                         None => self.plan_site(plan, &all, &site, gateway, &mut problems),
@@ -160,17 +183,23 @@ impl State {
         &self,
         plan: &mut Plan,
         class: &IngressClass,
+        settings: &Settings,
         service: String,
     ) -> Result<(Reference, Exposed), Problem> {
-        if class
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.parameters.is_some())
-        {
-            return Err(Problem::new(
-                "InvalidParameters",
-                "spec.parameters is not supported; remove it",
-            ));
+        let mut own = settings.gateway.clone();
+        if let Some((namespace, name)) = &settings.certificate {
+            match self.use_secret(plan, INGRESS_PREFIX, namespace, name) {
+                Ok(certificate) => own.default_certificate = Some(certificate),
+                Err(problem) => plan.note(
+                    "IngressClass",
+                    &class.metadata,
+                    problem.reason,
+                    problem.message,
+                ),
+            }
+        }
+        if let Some(message) = settings.ignored.clone() {
+            plan.note("IngressClass", &class.metadata, "Ignored", message);
         }
         let protocols = [ListenerProtocol::Http, ListenerProtocol::Https];
         let wish = Wish {
@@ -178,8 +207,10 @@ impl State {
             service,
             exposure: self.exposure_of(&class.metadata)?,
             ports: BTreeSet::from(protocols.map(|of| (of.default_port(), of.transport()))),
-            addresses: &[],
-            infrastructure: &Infrastructure::default(),
+            addresses: Vec::new(),
+            infrastructure: Infrastructure::default(),
+            settings: settings.clone(),
+            created: 0,
         };
         let exposed = self.expose(plan, &wish);
         let listeners = protocols.into_iter().map(|protocol| {
@@ -199,7 +230,7 @@ impl State {
         };
         let gateway = ProxyGatewaySpec {
             nodes: self.nodes(),
-            settings: Box::default(),
+            settings: own,
             load_balancer_ips: exposed.load_balancer_ips.clone(),
             listeners: listeners.collect::<Option<_>>().ok_or_else(taken)?,
         };
@@ -209,22 +240,6 @@ impl State {
             added.map_err(|error| Problem::new("Invalid", error))?,
             exposed,
         ))
-    }
-
-    /// Source ranges and rate limits mean little if the nodes' addresses replace the clients'.
-    fn check_client_addresses(&self, service: &str) -> Result<(), Problem> {
-        let spec = self
-            .services
-            .get(&self.namespace, service)
-            .and_then(|of| of.spec.as_ref());
-        if spec.is_none_or(|spec| spec.external_traffic_policy.as_deref() == Some("Local")) {
-            return Ok(());
-        }
-        let message = format!(
-            "its source ranges and limits may see a node's address instead of the client's; set externalTrafficPolicy: Local on Service {}/{service}",
-            self.namespace
-        );
-        Err(Problem::new("ClientAddressHidden", message))
     }
 
     /// Returns whether requests can reach one of its backends.
@@ -270,13 +285,14 @@ impl State {
             }],
             order: created(&ingress.metadata),
             single_label_wildcards: true,
-            tls: self.ingress_certificates(plan, site, problems),
+            tls: self.ingress_certificates(plan, class.settings, site, problems),
             hosts: Vec::new(),
             rules: Vec::new(),
         };
         let refusal = match self.ingress_access(plan, class, site, problems) {
             Ok(accesses) => {
                 route.rules = self.ingress_rules(class, site, &accesses, problems);
+                add_hosts(class, site, &mut route);
                 match plan.add(KIND_PROXY_ROUTE, namespace, name.clone(), &route) {
                     Ok(_) => return true,
                     Err(error) => format!("its route is invalid: {error}"),
@@ -289,6 +305,7 @@ impl State {
             format!("its requests get status 403, because {refusal}"),
         ));
         // The refusal must win against an older Ingress with the same path. Only those of its namespace can reach its Services.
+        route.hosts.clear();
         route.order = self.ingresses.oldest(namespace).unwrap_or(route.order) - 1;
         route.rules = self.ingress_rules(class, site, &Accesses::new(), problems);
         let added = plan.add(KIND_PROXY_ROUTE, namespace, name, route);
@@ -299,6 +316,7 @@ impl State {
     fn ingress_certificates(
         &self,
         plan: &mut Plan,
+        settings: &Settings,
         site: &Site<'_>,
         problems: &mut Vec<Problem>,
     ) -> Vec<RouteCertificate> {
@@ -310,6 +328,13 @@ impl State {
             .flat_map(|spec| spec.tls.iter().flatten())
         {
             let secret = entry.secret_name.as_deref().unwrap_or_default();
+            if secret.is_empty() {
+                let is_covered = settings.certificate.is_some()
+                    || matches!(site.host_wish, Some(host_tls::HostWish::Passthrough));
+                let message = "spec.tls names no Secret; add secretName, or default-ssl-certificate to the class's settings";
+                problems.extend((!is_covered).then(|| Problem::new("NoCertificate", message)));
+                continue;
+            }
             let hostnames = entry.hosts.clone().filter(|hosts| !hosts.is_empty());
             let of_rules = || site.hosts().into_iter().map(str::to_owned).collect();
             match self.use_secret(plan, INGRESS_PREFIX, site.namespace, secret) {

@@ -1,7 +1,7 @@
 //! Keeps the plan current. It consists of units, and a unit is translated again only after a change of something that it has read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use std::mem::{discriminant, take};
 use std::rc::Rc;
 
 use super::api::RouteKind;
@@ -15,9 +15,11 @@ use crate::writer::routing::Update;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unit {
-    /// All classes, Gateways and ListenerSets, because they share the nodes' ports. It reads only the numbers of routes.
-    Gateways,
+    /// All classes, and the ports and addresses of all Gateways, because they share the nodes. No route changes it.
+    Classes,
     Ingress(Name),
+    /// With its ListenerSets. It reads only the numbers of its routes.
+    Gateway(Name),
     Route(RouteKind, Name),
     TlsPolicy(Name),
 }
@@ -25,6 +27,7 @@ pub enum Unit {
 impl Unit {
     fn of((kind, name): (&str, Name)) -> Option<Self> {
         match kind {
+            "Gateway" => Some(Self::Gateway(name)),
             "Ingress" => Some(Self::Ingress(name)),
             backend_tls::KIND => Some(Self::TlsPolicy(name)),
             _ => {
@@ -41,18 +44,22 @@ impl Unit {
             ..Plan::default()
         };
         match self {
-            Self::Gateways => {
+            Self::Classes => {
                 plan.is_complete = state.is_complete();
                 plan.ports = state.ports_in_use();
                 state.plan_ingress_classes(&mut plan);
                 if plan.is_complete {
-                    state.plan_gateways(&mut plan);
+                    state.plan_classes(&mut plan);
+                    state.expose_gateways(&mut plan);
                 }
                 state.note_unknown_policies(&mut plan);
                 state.plan_deletions(&mut plan);
             }
             Self::Ingress((namespace, name)) => {
                 state.plan_ingress(&mut plan, cache, state.ingresses.get(namespace, name)?);
+            }
+            Self::Gateway(name) => {
+                state.plan_gateway(&mut plan, name, state.gateways.get(&name.0, &name.1)?)
             }
             Self::Route(kind, (namespace, name)) => {
                 let route = state.routes[*kind as usize].get(namespace, name)?;
@@ -73,6 +80,7 @@ struct Record {
     reads: Vec<Topic>,
     manifests: Vec<Key>,
     notes: Vec<Note>,
+    parents: Vec<Name>,
     attached: BTreeSet<Name>,
     users: Users,
 }
@@ -94,8 +102,8 @@ pub struct Planner {
     owners: BTreeMap<Key, usize>,
     /// Those of routes, Ingresses and policies. They stay until the watch brings their effect.
     actions: BTreeMap<Rc<Unit>, Vec<Action>>,
-    /// The manifests and actions of [`Unit::Gateways`].
-    pub gateways: Plan,
+    /// The plans of classes and Gateways that have actions.
+    gateways: BTreeMap<Rc<Unit>, Plan>,
     pub notes: BTreeSet<Note>,
     is_complete: Option<bool>,
 }
@@ -105,9 +113,19 @@ impl Planner {
         self.actions.values().flatten()
     }
 
+    /// The actions for classes and Gateways, with their manifests.
+    pub fn gateways(&self) -> Plan {
+        let mut all = Plan::default();
+        for plan in self.gateways.values() {
+            all.manifests.extend(plan.manifests.clone());
+            all.actions.extend_from_slice(&plan.actions);
+        }
+        all
+    }
+
     /// Takes the state's changes, and returns whether they need a translation.
     pub fn is_due(&mut self, state: &State) -> bool {
-        let first = Rc::new(Unit::Gateways);
+        let first = Rc::new(Unit::Classes);
         for topic in state.trace.changed_topics.take() {
             let readers = self.readers.range((topic, Rc::clone(&first))..);
             let readers = readers.take_while(|(of, _)| *of == topic);
@@ -127,7 +145,7 @@ impl Planner {
     }
 
     fn can_translate(&self, unit: &Unit) -> bool {
-        self.is_complete == Some(true) || matches!(unit, Unit::Gateways | Unit::Ingress(_))
+        self.is_complete == Some(true) || matches!(unit, Unit::Classes | Unit::Ingress(_))
     }
 
     /// Translates the stale units. `now` is in RFC 3339. `None` if there were none.
@@ -136,12 +154,13 @@ impl Planner {
     pub fn update(&mut self, state: &mut State, now: &str) -> Option<Round> {
         let mut round = Round::default();
         while self.is_due(state) {
-            let has_gateways = self.stale.contains(&Unit::Gateways);
+            // Later kinds of units read the results of earlier ones.
+            let kind = self.stale.first().map(|unit| discriminant(&**unit));
             let due = self
                 .stale
                 .iter()
-                .take_while(|unit| self.can_translate(unit));
-            let due = Vec::from_iter(due.take(if has_gateways { 1 } else { usize::MAX }).cloned());
+                .take_while(|unit| Some(discriminant(&***unit)) == kind);
+            let due = Vec::from_iter(due.cloned());
             let results = translate_all(state, &due, now);
             for (unit, (plan, reads)) in due.into_iter().zip(results) {
                 self.stale.remove(&unit);
@@ -168,6 +187,7 @@ impl Planner {
             reads,
             manifests: plan.manifests.keys().cloned().collect(),
             notes: Vec::from_iter(take(&mut plan.notes)),
+            parents: plan.parents.keys().cloned().collect(),
             attached: take(&mut plan.attached),
             users: take(&mut plan.users),
         };
@@ -200,14 +220,36 @@ impl Planner {
         if exists {
             self.records.insert(Rc::clone(unit), new);
         }
-        if **unit == Unit::Gateways {
+        if **unit == Unit::Classes {
             state.fronts.replace(take(&mut plan.fronts));
             if plan.is_complete {
-                state.parents.replace(take(&mut plan.parents));
+                state.exposed.replace(take(&mut plan.exposed));
             }
-            self.gateways = plan;
-        } else if plan.actions.is_empty() {
+        } else if let Unit::Gateway(name) = &**unit {
+            state.wishes.set(name.clone(), plan.wish.take());
+            for gone in old
+                .parents
+                .into_iter()
+                .filter(|of| !plan.parents.contains_key(of))
+            {
+                // Another Gateway may have the ListenerSet by now.
+                if state
+                    .parents
+                    .get(&gone.0, &gone.1)
+                    .is_some_and(|of| of.gateway == *name)
+                {
+                    state.parents.set(gone, None);
+                }
+            }
+            for (key, parent) in take(&mut plan.parents) {
+                state.parents.set(key, Some(parent));
+            }
+        }
+        if plan.actions.is_empty() {
             self.actions.remove(unit);
+            self.gateways.remove(unit);
+        } else if matches!(**unit, Unit::Classes | Unit::Gateway(_)) {
+            self.gateways.insert(Rc::clone(unit), plan);
         } else {
             self.actions.insert(Rc::clone(unit), plan.actions);
         }

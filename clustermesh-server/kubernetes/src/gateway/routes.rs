@@ -67,6 +67,18 @@ impl State {
         let invalid = Problem::of_all(&translated.invalid);
         let mut refusal = invalid.clone().filter(|_| !translated.has_valid_rule);
         if !attached.is_empty() {
+            let mut checks = translated
+                .rules
+                .iter()
+                .filter_map(|of| of.access.as_deref());
+            if checks.any(|of| of.limits.is_some() || !of.allow.is_empty() || !of.deny.is_empty()) {
+                for problem in attached
+                    .keys()
+                    .filter_map(|of| self.exposed.get(&of.0, &of.1)?.hidden_clients.clone())
+                {
+                    plan.note(kind.name(), metadata, problem.reason, problem.message);
+                }
+            }
             let has_tls = !translated.targets.is_empty();
             let parents = attached.iter().map(|(key, (ours, names))| RouteParent {
                 gateway: reference(&key.0, format!("{}{}", gateways::PREFIX, key.1)),

@@ -14,7 +14,7 @@ use super::api::{
     Route, RouteKind, Rule, SessionPersistence, Term, UrlChange,
 };
 use super::backends::Target;
-use super::ingress::directory;
+use super::ingress::{directory, route_access};
 use super::state::{Plan, State, digest, name_of};
 use super::status::Problem;
 
@@ -41,6 +41,8 @@ struct Translation<'a> {
     kind: RouteKind,
     namespace: String,
     name: String,
+    /// The source ranges and limits of all rules.
+    access: RouteAccess,
     result: Translated,
 }
 
@@ -104,7 +106,13 @@ fn translate_guarded(
     resolve: &Resolve<'_>,
 ) -> Translated {
     let (namespace, name) = name_of(&route.metadata);
+    let access = route_access(kind.name(), &route.metadata).and_then(|access| {
+        let fits = kind.is_http() || access == RouteAccess::default();
+        fits.then_some(access)
+            .ok_or_else(|| "source ranges and limits need an HTTPRoute or GRPCRoute".to_owned())
+    });
     let mut translation = Translation {
+        access: access.clone().unwrap_or_default(),
         resolve,
         kind,
         namespace,
@@ -112,7 +120,12 @@ fn translate_guarded(
         result: Translated::default(),
     };
     for (index, rule) in route.spec.rules.iter().enumerate() {
-        translation.add_rule(&route.spec.hostnames, index, rule, guards.get(&index));
+        translation.add_rule(
+            &route.spec.hostnames,
+            index,
+            rule,
+            guards.get(&index).or(access.as_ref().err()),
+        );
     }
     translation.result
 }
@@ -134,6 +147,7 @@ impl Translation<'_> {
     ) {
         let of_backends = rule.backend_refs.iter().flat_map(|of| &of.filters);
         let is_guarded = guard.is_some()
+            || self.access != RouteAccess::default()
             || rule
                 .filters
                 .iter()
@@ -223,14 +237,16 @@ impl Translation<'_> {
         let (checks, others): (Vec<_>, Vec<_>) =
             rule.filters.iter().partition(|of| of.is_access_check());
         into.set_filters(self.filters(others)?);
-        into.access = match checks[..] {
+        let external = match checks[..] {
             [] => None,
-            [check] => Some(Box::new(RouteAccess {
-                external: Some(self.external_auth(&check.external_auth)?),
-                ..RouteAccess::default()
-            })),
+            [check] => Some(self.external_auth(&check.external_auth)?),
             _ => return Err("a rule takes only one ExternalAuth".to_owned()),
         };
+        let access = RouteAccess {
+            external,
+            ..self.access.clone()
+        };
+        into.access = (access != RouteAccess::default()).then(|| Box::new(access));
         into.backend_timeout_ms = milliseconds(rule.timeouts.backend_request.as_deref())?;
         // The proxy's default must not cut a longer timeout of backends. A gRPC call has its client's deadline.
         let is_unlimited = into.backend_timeout_ms.is_some() || self.kind == RouteKind::Grpc;

@@ -18,11 +18,12 @@ use super::applied::Applied;
 use super::authorities::bundle;
 use super::backends::headless_slice;
 use super::exposure::{Exposure, proxy};
-use super::foreign;
-use super::ingress::PasswordSecret;
+use super::ingress::Settings;
 use super::listed::Listed;
 use super::planner::Planner;
-use super::state::{Action, State, Verb, certificate, name_of};
+use super::secrets::SecretParts;
+use super::state::{Action, State, Verb, name_of};
+use super::{external, foreign};
 use crate::cluster::{CONFLICT, reason};
 use crate::multicluster::api::MANAGER;
 use crate::objects::Seen;
@@ -159,10 +160,15 @@ pub async fn run(
     watches.add([()], None, labels, |state| &mut state.namespaces);
     watches.add([()], None, identity, |state| &mut state.services);
     watches.add_some([()], None, headless_slice, |state| &mut state.slices);
-    watches.add([()], Some(of_tls), certificate, |state| &mut state.secrets);
+    watches.add([()], Some(of_chart.clone()), Settings::read, |state| {
+        &mut state.configs
+    });
+    watches.add_some([()], Some(of_tls), SecretParts::read, |state| {
+        &mut state.secrets
+    });
     let opaque = Some("type=Opaque".to_owned());
-    watches.add_some([()], opaque, PasswordSecret::read, |state| {
-        &mut state.passwords
+    watches.add_some([()], opaque, SecretParts::read, |state| {
+        &mut state.opaque_secrets
     });
     watches.add([()], Some(of_chart), proxy, |state| &mut state.proxies);
     watches.add([()], None, identity, |state| &mut state.ingress_classes);
@@ -184,6 +190,9 @@ pub async fn run(
         .tasks
         .spawn_finite("gateways-events", events::tell(client.clone(), for_events));
     let updates = writer::routing::start(store.clone(), metrics.clone(), &mut watches.tasks);
+    let (names, for_lookups) = watch::channel(BTreeSet::new());
+    let lookups = external::follow(for_lookups, watches.changes.clone());
+    watches.tasks.spawn_finite("gateways-lookups", lookups);
     let mut applied = Applied::start(store, &mut watches.tasks);
     let (mut state, mut planner) = (State::new(namespace, exposure), Planner::default());
     // Objects whose last write has failed. They wait for the next tick, so that they cannot starve the others.
@@ -213,6 +222,9 @@ pub async fn run(
         while let Ok(change) = queue.try_recv() {
             change(&mut state);
         }
+        if state.is_ready() {
+            state.request_names(&names).await;
+        }
         if let Some(round) = planner.update(&mut state, &format!("{:.0}", Timestamp::now())) {
             // If the Lease was lost meanwhile, the thread ends here and writes nothing.
             tokio::task::yield_now().await;
@@ -226,7 +238,7 @@ pub async fn run(
                 notes.send_replace(planner.notes.clone());
             }
         }
-        let of_gateways = applied.hold_back(&state, &planner.gateways);
+        let of_gateways = applied.hold_back(&state, planner.gateways());
         let planned = || of_gateways.iter().chain(planner.actions());
         if !state.refusals.all().is_empty() {
             let objects = BTreeSet::from_iter(planned().map(Action::object));

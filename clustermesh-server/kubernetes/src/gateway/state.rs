@@ -1,17 +1,17 @@
 //! The objects that the controller knows, the plan that follows from them, and the look-ups that both APIs need.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use clustermesh_api::limits::MAX_MANIFEST_BYTES;
+
 use clustermesh_api::manifest::{
-    API_VERSION, KIND_PROXY_CERTIFICATE, Manifest, Metadata, Object, ProxyCertificateSpec,
-    Reference,
+    API_VERSION, KIND_PROXY_CERTIFICATE, Manifest, Metadata, Object, Reference,
 };
 use clustermesh_api::names::check_dns_subdomain;
-use clustermesh_process::tls::certified_key;
-use k8s_openapi::api::core::v1::{Secret, Service};
+
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ApiResource;
@@ -25,11 +25,12 @@ use super::api::{
 use super::authorities::Bundle;
 use super::backend_tls::{self, Ancestor, Users};
 use super::backends::HeadlessSlice;
-use super::exposure::{Exposure, Ports, Proxy, service_keys};
+use super::exposure::{Exposed, Exposure, Ports, Proxy, Wish, service_keys};
 use super::foreign::{Policy, kinds::Reading};
-use super::ingress::{self, Front, PasswordSecret};
+use super::ingress::{self, Front, Settings};
 use super::listed::{Listed, Trace};
 use super::routes::Parent;
+use super::secrets::SecretParts;
 use super::status::Problem;
 use crate::events::Note;
 use crate::labels::Labels;
@@ -40,23 +41,6 @@ use crate::translate::OWNER;
 /// Namespace and name.
 pub type Name = (String, String);
 
-/// A Secret's certificate, or why it cannot be used.
-pub type Certificate = Result<ProxyCertificateSpec, String>;
-
-pub fn certificate(secret: Secret) -> Certificate {
-    let mut data = secret.data.unwrap_or_default();
-    let mut text = |key: &str| {
-        let bytes = data.remove(key).unwrap_or_default().0;
-        let text = String::from_utf8(bytes)
-            .ok()
-            .filter(|text| text.len() < MAX_MANIFEST_BYTES / 4);
-        text.ok_or_else(|| format!("{key} is too long or no PEM"))
-    };
-    let (chain, private_key) = (text("tls.crt")?, text("tls.key")?);
-    certified_key(&chain, &private_key).map_err(|error| error.to_string())?;
-    Ok(ProxyCertificateSpec { chain, private_key })
-}
-
 pub struct State {
     pub trace: Rc<Trace>,
     /// The chart's namespace.
@@ -66,8 +50,13 @@ pub struct State {
     pub namespaces: Listed<Labels>,
     pub services: Listed<Service>,
     pub slices: Listed<HeadlessSlice>,
-    pub secrets: Listed<Certificate>,
-    pub passwords: Listed<PasswordSecret>,
+    /// Those of type `kubernetes.io/tls`.
+    pub secrets: Listed<SecretParts>,
+    pub opaque_secrets: Listed<SecretParts>,
+    /// The ConfigMaps of the chart's namespace.
+    pub configs: Listed<Settings>,
+    /// The addresses of ExternalName Services, by their DNS names.
+    pub resolved: Listed<Vec<IpAddr>>,
     /// The pods of the chart's namespace.
     pub proxies: Listed<Option<Proxy>>,
     pub ingress_classes: Listed<IngressClass>,
@@ -90,6 +79,10 @@ pub struct State {
     pub refusals: Listed<String>,
     /// Our IngressClasses. This list and the following ones are results of translations, which others read.
     pub fronts: Listed<Front>,
+    /// The Gateways that need ports and addresses.
+    pub wishes: Listed<Wish>,
+    /// The ports and addresses that they have got.
+    pub exposed: Listed<Exposed>,
     /// Our Gateways and their ListenerSets, by namespace and `KIND/NAME`.
     pub parents: Listed<Parent>,
     /// The number of routes of each listener, by `listener_key`.
@@ -135,6 +128,8 @@ pub struct Plan {
     pub now: String,
     /// This field and the following ones go into the lists of [`State`] with the same names.
     pub fronts: BTreeMap<Name, Front>,
+    pub wish: Option<Wish>,
+    pub exposed: BTreeMap<Name, Exposed>,
     pub parents: BTreeMap<Name, Parent>,
     pub attached: BTreeSet<Name>,
     pub users: Users,
@@ -267,7 +262,11 @@ impl State {
             services: Listed::new("Service", &trace).indexed(service_keys),
             slices: Listed::new("EndpointSlice", &trace).indexed(HeadlessSlice::keys),
             secrets: Listed::new("Secret", &trace),
-            passwords: Listed::new("passwords", &trace),
+            opaque_secrets: Listed::new("opaque_secrets", &trace),
+            configs: Listed::new("configs", &trace),
+            resolved: Listed::new("resolved", &trace),
+            wishes: Listed::new("wishes", &trace),
+            exposed: Listed::new("exposed", &trace),
             proxies: Listed::new("Pod", &trace),
             ingress_classes: Listed::new("IngressClass", &trace),
             ingresses: Listed::new("Ingress", &trace)
@@ -275,7 +274,7 @@ impl State {
                 .alike(ingress::is_alike),
             classes: Listed::new("GatewayClass", &trace),
             gateways: Listed::new("Gateway", &trace),
-            listener_sets: Listed::new("ListenerSet", &trace),
+            listener_sets: Listed::new("ListenerSet", &trace).indexed(super::gateways::set_keys),
             routes: RouteKind::ALL
                 .map(|kind| Listed::new(kind.name(), &trace).alike(Custom::is_alike)),
             grants: Listed::new("ReferenceGrant", &trace),
@@ -301,7 +300,8 @@ impl State {
             && self.services.is_listed
             && self.slices.is_listed
             && self.secrets.is_listed
-            && self.passwords.is_listed
+            && self.opaque_secrets.is_listed
+            && self.configs.is_listed
             && self.proxies.is_listed
             && self.ingress_classes.is_listed
             && self.ingresses.is_listed
@@ -362,8 +362,11 @@ impl State {
         namespace: &str,
         name: &str,
     ) -> Result<Reference, Problem> {
-        let added = match self.secrets.get(namespace, name) {
-            None => Err("it does not exist, or its type is not kubernetes.io/tls".to_owned()),
+        let added = match self
+            .secret_parts(namespace, name)
+            .and_then(|of| of.certificate.as_ref())
+        {
+            None => Err("it does not exist, or lacks the key tls.crt".to_owned()),
             Some(Err(error)) => Err(error.clone()),
             Some(Ok(spec)) => plan.add(
                 KIND_PROXY_CERTIFICATE,

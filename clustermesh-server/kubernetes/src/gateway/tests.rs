@@ -13,9 +13,10 @@ use serde_json::{Value, from_value, json};
 use super::api::{Custom, RouteKind};
 use super::authorities::bundle;
 use super::backends::headless_slice;
-use super::ingress::PasswordSecret;
+use super::ingress::Settings;
 use super::planner::{Planner, Unit};
-use super::state::{Name, Plan, State, Verb, certificate};
+use super::secrets::SecretParts;
+use super::state::{Name, Plan, State, Verb};
 use super::{CONTROLLER, Exposure, exposure};
 
 const CLUSTER: &str = r#"
@@ -81,7 +82,7 @@ impl Planner {
         }
         plan.actions = self
             .actions()
-            .chain(&self.gateways.actions)
+            .chain(&self.gateways().actions)
             .cloned()
             .collect();
         Some(
@@ -152,14 +153,17 @@ impl Cluster {
             .replace(self.listed("Namespace", |of: Value| {
                 from_value(of["metadata"]["labels"].clone()).unwrap()
             }));
-        let passwords = self.listed("Secret", PasswordSecret::read).into_iter();
-        state.passwords.replace(
-            passwords
+        let secrets = self.listed("Secret", SecretParts::read).into_iter();
+        state.opaque_secrets.replace(
+            secrets
                 .filter_map(|(name, read)| Some((name, read?)))
                 .collect(),
         );
         state.services.replace(self.listed("Service", |of| of));
-        state.secrets.replace(self.listed("Secret", certificate));
+        state.secrets.is_listed = true;
+        state
+            .configs
+            .replace(self.listed("ConfigMap", Settings::read));
         state.proxies.replace(self.listed("Pod", exposure::proxy));
         state
             .ingress_classes
@@ -179,9 +183,12 @@ impl Cluster {
             .tls_policies
             .replace(self.listed("BackendTLSPolicy", Custom::read));
         state.imports.replace(self.listed("ServiceImport", |of| of));
-        state
-            .bundles
-            .replace(self.listed("ConfigMap", |of| bundle(of).unwrap()));
+        let bundles = self.listed("ConfigMap", bundle).into_iter();
+        state.bundles.replace(
+            bundles
+                .filter_map(|(name, read)| Some((name, read?)))
+                .collect(),
+        );
         state
             .slices
             .replace(self.listed("EndpointSlice", |of| headless_slice(of).unwrap()));

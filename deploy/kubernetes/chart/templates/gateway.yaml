@@ -7,6 +7,16 @@ metadata:
 spec:
   controller: clustermesh.io/gateway
 ---
+# The settings of classes without parameters. As JSON, the values need not be strings.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: clustermesh-gateway
+  namespace: {{ .Release.Namespace }}
+data:
+  external-traffic-policy: {{ .Values.gateway.externalTrafficPolicy | quote }}
+  values.json: {{ .Values.gateway.config | toJson | quote }}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -16,7 +26,7 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [list, watch]
-  # Certificate authorities. It keeps only the key ca.crt.
+  # Settings of classes, and certificate authorities. Outside its namespace it keeps only the key ca.crt.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]

@@ -65,7 +65,7 @@ pub enum Reading {
     Unreadable,
 }
 
-fn crds() -> ApiResource {
+pub fn crds() -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(
         "apiextensions.k8s.io",
         "v1",
@@ -73,7 +73,7 @@ fn crds() -> ApiResource {
     ))
 }
 
-fn is_policy(crd: &ObjectMeta) -> bool {
+pub fn is_policy(crd: &ObjectMeta) -> bool {
     let (_, name) = name_of(crd);
     let (plural, group) = name.split_once('.').unwrap_or_default();
     let is_labelled = crd
@@ -199,7 +199,7 @@ fn entry(crd: PartialObjectMeta<DynamicObject>) -> Option<(String, Option<i64>)>
 }
 
 /// The version to watch. The stored one needs no conversion webhook, which may have been uninstalled.
-fn served(crd: &DynamicObject) -> Option<ApiResource> {
+pub fn served(crd: &DynamicObject) -> Option<ApiResource> {
     let spec = &crd.data["spec"];
     let served = list(&spec["versions"])
         .iter()

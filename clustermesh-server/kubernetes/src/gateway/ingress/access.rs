@@ -4,8 +4,9 @@ use clustermesh_api::manifest::{
     BasicAuth, ClientLimits, KIND_PROXY_PASSWORD_FILE, PasswordHash, RateLimit, RouteAccess,
 };
 use ipnetwork::IpNetwork;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::annotations::{Annotations, items};
+use super::annotations::{Annotations, NGINX, items};
 use super::auth_url::AuthUrl;
 use crate::gateway::INGRESS_PREFIX;
 use crate::gateway::state::{Plan, State};
@@ -14,6 +15,37 @@ use crate::gateway::status::Problem;
 /// ingress-nginx's defaults.
 const BURST_MULTIPLIER: u32 = 5;
 const LIMIT_STATUS: u16 = 503;
+
+/// The source ranges and limits of an HTTPRoute or GRPCRoute. Its annotations have the same names in our domain.
+pub fn route_access(kind: &str, route: &ObjectMeta) -> Result<RouteAccess, String> {
+    const OURS: &str = "clustermesh.io/";
+    let renamed = route
+        .annotations
+        .iter()
+        .flatten()
+        .filter_map(|(key, value)| {
+            let name = key
+                .strip_prefix(OURS)
+                .filter(|name| name.starts_with("limit-") || name.contains("source-range"))?;
+            Some((format!("{NGINX}{name}"), value.clone()))
+        });
+    let renamed = renamed.collect();
+    let mut from = Annotations::new(&renamed);
+    let mut access = Guard::read(&mut from, "").access;
+    if let Some(limits) = &mut access.limits {
+        limits.zone = format!("{kind}.{}", route.name.as_deref().unwrap_or_default());
+        limits.status = None;
+    }
+    from.finish();
+    let faults = [from.refused, from.ignored, from.unknown]
+        .concat()
+        .join(", ")
+        .replace(NGINX, OURS);
+    faults
+        .is_empty()
+        .then_some(access)
+        .ok_or_else(|| format!("these annotations are unknown or invalid: {faults}"))
+}
 
 /// The access control that an Ingress asks for.
 pub(super) struct Guard<'a> {
@@ -63,7 +95,7 @@ impl<'a> Guard<'a> {
     }
 }
 
-fn ranges(from: &mut Annotations<'_>, name: &str) -> Option<Vec<IpNetwork>> {
+pub(super) fn ranges(from: &mut Annotations<'_>, name: &str) -> Option<Vec<IpNetwork>> {
     from.parsed(name, "must be addresses or CIDRs, with commas", |text| {
         let ranges: Option<Vec<_>> = items(text).map(|range| range.parse().ok()).collect();
         // An empty list would allow everybody.
@@ -136,7 +168,9 @@ impl State {
             Some(_) => return Err(fault("is in another namespace; copy it")),
             None => wish.name,
         };
-        let secret = self.passwords.get(namespace, name);
+        let secret = self
+            .secret_parts(namespace, name)
+            .and_then(|of| of.passwords.as_ref());
         let secret = secret.ok_or_else(|| {
             fault("is no Secret of type Opaque with an htpasswd file in the key `auth`")
         })?;

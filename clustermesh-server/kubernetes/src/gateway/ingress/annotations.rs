@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::ListenerProtocol;
 
-const NGINX: &str = "nginx.ingress.kubernetes.io/";
+pub(super) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// Annotations below these domains configure an Ingress controller. Others are for Helm, cert-manager and the like.
 const CONTROLLER_DOMAINS: [&str; 11] = [
     "ingress.kubernetes.io",
@@ -70,10 +70,26 @@ const HTTPS_ONLY: [(&str, &str); 8] = [
     ("/force-https", "true"),
     ("/protocols", "https"),
 ];
-/// The proxy streams all bodies, and takes heads of 60 KiB.
-const BUFFERING: [&str; 7] = [
+/// Beginnings of the names that ingress-nginx reads, or has read. It ignores all others, which manifests often have.
+const NGINX_NAMES: &str = "add-base affinity app-root auth- backend- base-url canary client-body-buffer connection- cors- custom- \
+    default-backend disable- enable- fastcgi- force-ssl from-to global-rate http2- influxdb- limit- load-balance lua- mirror- opent \
+    permanent- preserve- proxy-body proxy-bu proxy-connect proxy-cookie proxy-http proxy-max proxy-next proxy-read proxy-redirect \
+    proxy-request proxy-send proxy-ssl relative- rewrite- secure- server- service- session- ssl-ciphers ssl-prefer ssl-redirect \
+    temporal- upstream- use- x-forwarded";
+/// The annotations of F5's NGINX controller that mean the same as one of ingress-nginx.
+const ALIASES: [(&str, &str); 8] = [
+    ("proxy-body-size", "nginx.org/client-max-body-size"),
+    ("proxy-buffer-size", "nginx.org/proxy-buffer-size"),
+    ("proxy-buffering", "nginx.org/proxy-buffering"),
+    ("proxy-buffers-number", "nginx.org/proxy-buffers"),
+    ("proxy-connect-timeout", "nginx.org/proxy-connect-timeout"),
+    ("proxy-read-timeout", "nginx.org/proxy-read-timeout"),
+    ("proxy-send-timeout", "nginx.org/proxy-send-timeout"),
+    ("ssl-redirect", "nginx.org/ssl-redirect"),
+];
+/// They tune nginx's memory. The proxy streams responses, and takes heads of 60 KiB.
+const BUFFERING: [&str; 6] = [
     "proxy-buffering",
-    "proxy-request-buffering",
     "proxy-buffer-size",
     "proxy-buffers-number",
     "proxy-busy-buffers-size",
@@ -88,6 +104,14 @@ fn restricts(key: &str, value: &str) -> bool {
     has(&ACCESS_WORDS) && !has(&HARMLESS_WORDS) && !is_off
 }
 
+/// Whether its own controller ignores it on an Ingress, too.
+fn is_unknown(key: &str) -> bool {
+    key.starts_with("traefik.ingress.kubernetes.io/service.")
+        || key
+            .strip_prefix(NGINX)
+            .is_some_and(|name| !NGINX_NAMES.split(' ').any(|start| name.starts_with(start)))
+}
+
 /// The annotations of Ingress controllers on one Ingress.
 pub(super) struct Annotations<'a> {
     unread: BTreeMap<&'a str, &'a str>,
@@ -97,6 +121,10 @@ pub(super) struct Annotations<'a> {
     pub refused: Vec<String>,
     /// Other annotations without an effect.
     pub ignored: Vec<String>,
+    /// Those that never had an effect.
+    pub unknown: Vec<String>,
+    /// The class's values for missing annotations, by their names.
+    pub defaults: Option<&'a BTreeMap<String, String>>,
 }
 
 impl<'a> Annotations<'a> {
@@ -116,12 +144,26 @@ impl<'a> Annotations<'a> {
             guards,
             refused: Vec::new(),
             ignored: Vec::new(),
+            unknown: Vec::new(),
+            defaults: None,
         }
     }
 
     /// Takes an annotation of ingress-nginx.
     pub fn text(&mut self, name: &str) -> Option<&'a str> {
-        self.unread.remove(format!("{NGINX}{name}").as_str())
+        let alias = ALIASES
+            .iter()
+            .find(|(of, _)| *of == name)
+            .and_then(|(_, alias)| self.unread.remove(*alias));
+        let own = self.unread.remove(format!("{NGINX}{name}").as_str());
+        own.or(alias)
+            .or_else(|| self.defaults?.get(name).map(String::as_str))
+    }
+
+    /// Takes one that has turned out to restrict nothing.
+    pub fn acquit(&mut self, name: &str) {
+        self.text(name);
+        self.guards.remove(format!("{NGINX}{name}").as_str());
     }
 
     /// Takes one, and reports it if `parse` fails. `rule` says what a valid value is.
@@ -171,15 +213,14 @@ impl<'a> Annotations<'a> {
         list.push(format!("{key} ({reason})"));
     }
 
-    /// An annotation that protects all paths of the Ingress's hosts, also those of other Ingresses. None of them can be enforced.
+    /// An annotation that protects all paths of the Ingress's hosts, also those of other Ingresses.
     pub fn host_guard(&self) -> Option<&'a str> {
         let value = |key: &str| self.unread.get(key).copied();
         // The minions of NGINX's own controller inherit the annotations of their master.
         let is_master = value("nginx.org/mergeable-ingress-type") == Some("master");
-        let is_unverified = value(&format!("{NGINX}auth-tls-verify-client")) == Some("off");
+
         self.guards.keys().copied().find(|key| {
-            let is_off = is_unverified && key.contains("auth-tls");
-            (HOST_WORDS.iter().any(|word| key.contains(word)) && !is_off)
+            HOST_WORDS.iter().any(|word| key.contains(word))
                 || (is_master && !key.starts_with(NGINX))
         })
     }
@@ -198,9 +239,10 @@ impl<'a> Annotations<'a> {
             return false;
         };
         self.unread.remove(key);
-        self.ignored.push(format!(
-            "{key} (except that HTTP is redirected to HTTPS, which needs a certificate in spec.tls)"
-        ));
+        if !key.contains("redirect") && !key.contains("force-https") {
+            self.ignored
+                .push(format!("{key} (except that HTTP is redirected to HTTPS)"));
+        }
         true
     }
 
@@ -209,9 +251,12 @@ impl<'a> Annotations<'a> {
         for name in BUFFERING {
             self.text(name);
         }
+        // Every backend may take WebSockets.
+        self.unread.remove("nginx.org/websocket-services");
         for (key, value) in std::mem::take(&mut self.unread) {
             let list = match restricts(key, value) {
                 true => &mut self.refused,
+                false if is_unknown(key) => &mut self.unknown,
                 false => &mut self.ignored,
             };
             list.push(key.to_owned());

@@ -11,6 +11,7 @@ use super::annotations::{Annotations, Url, items};
 use super::class::{Class, Served};
 use super::options::unverified_tls;
 use super::site::Site;
+use super::snippet::Snippet;
 use crate::gateway::state::{State, annotation};
 
 /// On a Service: the namespaces whose `auth-url` may name it, or `*`.
@@ -32,6 +33,7 @@ pub(super) struct AuthUrl<'a> {
     sign_in: Option<String>,
     redirect: Option<&'a str>,
     response_headers: &'a str,
+    snippet: Snippet,
 }
 
 impl<'a> AuthUrl<'a> {
@@ -48,6 +50,11 @@ impl<'a> AuthUrl<'a> {
                 .text("auth-signin")
                 .map(|page| with_return(page, parameter)),
             redirect: from.text("auth-request-redirect"),
+            snippet: Snippet::read(from, "auth-snippet", |of| {
+                of.changes_responses()
+                    .then_some("may only set headers of the request")
+            })
+            .unwrap_or_default(),
             response_headers: from.text("auth-response-headers").unwrap_or_default(),
         })
     }
@@ -96,7 +103,7 @@ impl State {
             [name, namespace, "svc", ..] => {
                 let protocol = url.protocol.unwrap_or_default();
                 let port = i32::from(url.port.unwrap_or(protocol.default_port()));
-                let found = self.backend(namespace, name, |of| of.port == port);
+                let found = self.backend(namespace, name, (Some(port), None));
                 let mut backend = found.map_err(|problem| problem.message)?;
                 if protocol == ListenerProtocol::Https {
                     backend.tls.get_or_insert_with(unverified_tls);
@@ -133,7 +140,18 @@ impl State {
             },
         )];
         let redirect = wish.redirect.map(|url| ("x-auth-request-redirect", url));
-        let headers = HEADERS.into_iter().chain(own).chain(redirect);
+        let changes = &wish.snippet.request;
+        let removed = changes.remove.iter().map(|name| (name.as_str(), ""));
+        let set = changes
+            .set
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()));
+        let headers = HEADERS
+            .into_iter()
+            .chain(own)
+            .chain(redirect)
+            .chain(removed)
+            .chain(set);
         Ok(ExternalAuth {
             backend: backend.to_service().ok_or("its Service is invalid")?,
             method: Some(wish.method.to_ascii_uppercase()),

@@ -5,10 +5,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use clustermesh_api::manifest::RoutePath;
+use clustermesh_api::manifest::{RouteHost, RoutePath};
 use clustermesh_api::pattern::Pattern;
 use k8s_openapi::api::networking::v1::Ingress;
+use kube::ResourceExt as _;
 
+use super::host_tls::agree;
+use super::settings::Settings;
 use super::site::{Path, REGEX, Site, is_escaped, wildcard};
 use crate::gateway::listed::{Keys, Topic};
 use crate::gateway::state::{Name, Plan, State, annotation, created, name_of};
@@ -30,8 +33,10 @@ enum Key<'a> {
     Place(Option<&'a str>, Option<&'a str>),
     Service(&'a str, &'a str),
     Tls(&'a str),
-    /// The whole host has access control that cannot be enforced.
-    Closed(Option<&'a str>),
+    /// The whole host has access control.
+    Protected(Option<&'a str>),
+    /// All its responses get headers.
+    Headers(Option<&'a str>),
 }
 
 impl Key<'_> {
@@ -52,7 +57,7 @@ pub(super) fn class_name(ingress: &Ingress) -> Option<&str> {
 
 /// Indexes an Ingress by its properties, and by its namespace.
 pub fn keys((namespace, _): &Name, ingress: &Ingress) -> Keys {
-    let site = Site::new(ingress);
+    let site = Site::new(ingress, None);
     let mut keys = vec![Key::Member];
     keys.extend(
         site.paths
@@ -61,8 +66,11 @@ pub fn keys((namespace, _): &Name, ingress: &Ingress) -> Keys {
     );
     if site.canary.is_none() {
         keys.extend(site.tls_hosts().into_iter().map(Key::Tls));
+        if site.host_snippet.is_some() {
+            keys.extend(site.servers().into_iter().map(Key::Headers));
+        }
         if site.host_guard.is_some() {
-            keys.extend(site.servers().into_iter().map(Key::Closed));
+            keys.extend(site.servers().into_iter().map(Key::Protected));
         }
         for path in &site.paths {
             keys.extend([
@@ -102,7 +110,7 @@ fn memoised<K: Ord, V: Clone>(memo: &Memo<K, V>, key: K, compute: impl FnOnce() 
 /// Results that several Ingresses need. It borrows the state, so it cannot outlive a change.
 #[derive(Default)]
 pub struct Cache<'a> {
-    sites: Memo<Name, Rc<Site<'a>>>,
+    sites: Memo<(&'a str, Name), Rc<Site<'a>>>,
     /// Why an expression is invalid.
     faults: Memo<String, Option<String>>,
     /// By expression and request.
@@ -116,13 +124,16 @@ pub(super) struct Class<'c, 'a> {
     pub cache: &'c Cache<'a>,
     pub name: &'a str,
     pub is_default: bool,
+    pub settings: &'a Settings,
 }
 
 impl<'a> Class<'_, 'a> {
     pub fn site(&self, ingress: &'a Ingress) -> Rc<Site<'a>> {
-        memoised(&self.cache.sites, name_of(&ingress.metadata), || {
-            Rc::new(Site::new(ingress))
-        })
+        memoised(
+            &self.cache.sites,
+            (self.name, name_of(&ingress.metadata)),
+            || Rc::new(Site::new(ingress, Some(&self.settings.defaults))),
+        )
     }
 
     fn has(&self, key: Key<'_>) -> bool {
@@ -255,20 +266,52 @@ impl<'a> Class<'_, 'a> {
         self.has(Key::Host(Some(host)))
     }
 
+    /// Whether an Ingress, the class, a backend or a load balancer in front is meant to have a certificate for the host.
+    pub fn serves_https(&self, host: &str) -> bool {
+        self.has_tls(host)
+            || self.settings.certificate.is_some()
+            || self.settings.gateway.forwarded_headers
+            || wildcard(host).is_some_and(|all| self.has_tls(&all))
+            || self
+                .protection(Some(host))
+                .is_ok_and(|of| of.is_some_and(|of| of.passthrough.is_some()))
+    }
+
     pub fn has_tls(&self, host: &str) -> bool {
         self.has(Key::Tls(host))
     }
 
-    /// The oldest Ingress that closes the whole host. As in ingress-nginx, its namespace does not matter.
-    pub fn closer_of_host(&self, host: Option<&str>) -> Option<Rc<Site<'a>>> {
-        self.sites(Key::Closed(host)).into_iter().next()
+    /// The handshake of a host, or why the whole host is closed. As in ingress-nginx, namespaces do not matter.
+    pub fn protection(&self, host: Option<&str>) -> Result<Option<RouteHost>, String> {
+        let mut oldest = None;
+        for site in self.sites(Key::Protected(host)) {
+            let closed = |how: &str| {
+                format!(
+                    "Ingress {}/{} protects the whole host by {}{how}",
+                    site.namespace,
+                    site.ingress.name_any(),
+                    site.host_guard.unwrap_or_default()
+                )
+            };
+            let own = self.state.host_tls(&site, host).map_err(|_| closed(""))?;
+            if oldest.as_ref().is_some_and(|oldest| !agree(oldest, &own)) {
+                return Err(closed(", and differs from an older one"));
+            }
+            oldest = oldest.or(Some(own));
+        }
+        Ok(oldest)
+    }
+
+    /// The oldest Ingress with headers for the whole host.
+    pub fn headers_of_host(&self, host: Option<&str>) -> Option<Rc<Site<'a>>> {
+        self.sites(Key::Headers(host)).into_iter().next()
     }
 
     /// Whether anybody can send requests to the backend of this path, with their own URL.
     pub fn is_public(&self, site: &Site<'_>, path: &Path<'_>) -> bool {
         !site.is_guarded()
             && site.options.is_transparent(path.text)
-            && !self.has(Key::Closed(path.host))
+            && !self.has(Key::Protected(path.host))
     }
 
     /// Why the proxy cannot match a path.
@@ -364,7 +407,11 @@ impl<'a> Class<'_, 'a> {
                 .min_by_key(|(rank, _)| Reverse(*rank))
                 .map(|(_, served)| served)
         };
-        of(host).or_else(|| of(Some(wildcard(host?)?.as_str())))
+        of(host).or_else(|| {
+            of(Some(
+                wildcard(host.filter(|host| !self.has_host(host))?)?.as_str(),
+            ))
+        })
     }
 
     /// The same among the paths of all hosts that lead to a Service. One that is not public wins a tie.

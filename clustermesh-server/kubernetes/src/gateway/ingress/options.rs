@@ -24,6 +24,7 @@ pub(super) struct Options<'a> {
     pub redirects_www: bool,
     rewrite_target: Option<&'a str>,
     cookie_path: Option<&'a str>,
+    server_name: Option<&'a str>,
     /// With whether it is in TLS.
     protocol: Option<(BackendProtocol, bool)>,
     /// It has a redirect, valid or not. People use those to hide a part of a backend.
@@ -55,6 +56,17 @@ impl<'a> Options<'a> {
         };
         options.read_timeouts(from);
         options.read_cors(from);
+        options.common.buffer_requests = from
+            .one_of("proxy-request-buffering", &["on", "off"])
+            .map(|of| of == "on");
+        options.common.access_log = from.flag("enable-access-log");
+        if from.one_of("proxy-ssl-server-name", &["on", "off"]) == Some("on") {
+            options.server_name = from.parsed("proxy-ssl-name", "must be a DNS name", |name| {
+                clustermesh_api::names::check_dns_subdomain(name)
+                    .is_ok()
+                    .then_some(name)
+            });
+        }
         options.read_affinity(from);
         options.read_redirect(from, "permanent-redirect", 301);
         options.read_redirect(from, "temporal-redirect", 302);
@@ -91,12 +103,17 @@ impl<'a> Options<'a> {
     }
 
     fn read_timeouts(&mut self, from: &mut Annotations<'_>) {
-        let [read, send] = ["proxy-read-timeout", "proxy-send-timeout"].map(|name| {
+        let [read, send, connect] = [
+            "proxy-read-timeout",
+            "proxy-send-timeout",
+            "proxy-connect-timeout",
+        ]
+        .map(|name| {
             from.parsed(name, "must be a number of seconds", |text| {
                 text.trim_end_matches('s').parse::<u32>().ok()
             })
         });
-        from.one_of("proxy-connect-timeout", &["5"]);
+        self.common.connect_timeout_ms = connect.map(|seconds| u64::from(seconds) * 1000);
         // The proxy has one timeout for sending the request and awaiting the response.
         let seconds = read.unwrap_or(READ_TIMEOUT_SECONDS).max(send.unwrap_or(0));
         self.common.idle_timeout_ms = read.or(send).map(|_| u64::from(seconds) * 1000);
@@ -250,7 +267,11 @@ impl<'a> Options<'a> {
     pub fn backend(&self, mut backend: RouteBackend) -> RouteBackend {
         if let Some((protocol, has_tls)) = self.protocol {
             backend.protocol = protocol;
-            backend.tls = backend.tls.or_else(|| has_tls.then(unverified_tls));
+            let tls = BackendTls {
+                server_name: self.server_name.map(str::to_owned),
+                ..unverified_tls()
+            };
+            backend.tls = backend.tls.or(has_tls.then_some(tls));
         }
         backend
     }

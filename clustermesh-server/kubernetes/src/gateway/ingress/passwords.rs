@@ -1,9 +1,9 @@
-//! The password hashes in a Secret. The controller keeps nothing else of a Secret of type `Opaque`.
+//! The password hashes in a Secret.
 
 use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::{PasswordHash, ProxyPasswordFileSpec};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::ByteString;
 
 /// The usable entries of a Secret, and the number of the others.
 #[derive(Debug, PartialEq)]
@@ -44,8 +44,7 @@ pub struct PasswordSecret {
 
 impl PasswordSecret {
     /// `None` for a Secret of another purpose.
-    pub fn read(secret: Secret) -> Option<Self> {
-        let data = secret.data.unwrap_or_default();
+    pub fn read(data: &BTreeMap<String, ByteString>) -> Option<Self> {
         let file = String::from_utf8_lossy(data.get("auth").map_or(&[][..], |bytes| &bytes.0[..]));
         let lines = file.trim_start_matches('\u{feff}').lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));

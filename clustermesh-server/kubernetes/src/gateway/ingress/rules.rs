@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::manifest::{
-    RouteAccess, RouteBackend, RouteMatch, RoutePath, RouteRedirect, RouteRule,
+    ProxyFeature, ProxyRouteSpec, RouteAccess, RouteBackend, RouteMatch, RoutePath, RouteRedirect,
+    RouteRule,
 };
 use k8s_openapi::api::networking::v1::IngressBackend;
 use kube::ResourceExt as _;
 
+use super::annotations::Annotations;
 use super::class::Class;
 use super::site::{Path, Site};
+use super::snippet::require_variables;
 use crate::gateway::state::{Plan, State};
 use crate::gateway::status::Problem;
 
@@ -30,6 +33,21 @@ impl State {
     ) -> Result<Accesses<'a>, String> {
         if !site.annotations.refused.is_empty() {
             return Err(site.annotations.refused.join(", "));
+        }
+        if let Some(refusal) = &class.settings.refusal {
+            return Err(refusal.clone());
+        }
+        if class.settings.lacks_trust && site.guard.needs_addresses() {
+            return Err(
+                "source ranges and limits need proxy-real-ip-cidr in the class's settings"
+                    .to_owned(),
+            );
+        }
+        if let Some(key) = site.host_guard {
+            for host in site.servers() {
+                self.host_tls(site, host)
+                    .map_err(|error| format!("{key} ({error})"))?;
+            }
         }
         let mut common = site.guard.access.clone();
         if let Some(wish) = &site.guard.basic {
@@ -133,8 +151,12 @@ impl State {
             }
         }
         if site.host_guard.is_some() {
-            // Otherwise a wildcard host would get the paths that no Ingress has.
-            let hosts = Vec::from_iter(site.servers().into_iter().flatten().map(str::to_owned));
+            // Otherwise rules for other hosts would get the paths that no Ingress has.
+            let closed = site
+                .servers()
+                .into_iter()
+                .filter(|host| class.protection(*host).is_err());
+            let hosts = Vec::from_iter(closed.flatten().map(str::to_owned));
             rules.extend((!hosts.is_empty()).then(|| RouteRule {
                 hostnames: hosts,
                 status: Some(403),
@@ -162,6 +184,28 @@ impl State {
             rule.backends = vec![backend];
             return vec![rule];
         }
+        if let Some(service) = self.services.get(site.namespace, path.service()) {
+            let mut of_service = Annotations::new(service.annotations());
+            of_service.finish();
+            let keys = [of_service.refused, of_service.ignored, of_service.unknown]
+                .concat()
+                .join(", ");
+            let message = format!(
+                "these annotations of Service {} have no effect: {keys}",
+                path.service()
+            );
+            problems.extend((!keys.is_empty()).then(|| Problem::new("Ignored", message)));
+        }
+        if let Some(host) = path
+            .host
+            .filter(|host| rule.https_only && !class.serves_https(host))
+        {
+            let message = format!(
+                "{host} is redirected to HTTPS, but has no certificate; add spec.tls, or default-ssl-certificate to the class's settings"
+            );
+            problems.push(Problem::new("NoCertificate", message));
+        }
+        require_variables(&mut rule);
         rule.backends = vec![site.options.backend(backend)];
         let with_canary = class.canary_of(site, path).and_then(|(of, its)| {
             let backend = self.ingress_backend(of.namespace, its.backend).ok()?;
@@ -183,25 +227,45 @@ impl State {
         let service =
             service.ok_or_else(|| Problem::new("InvalidKind", "only Services can be backends"))?;
         let wanted = service.port.clone().unwrap_or_default();
-        self.backend(namespace, &service.name, |port| {
-            wanted.number == Some(port.port) || (wanted.name.is_some() && wanted.name == port.name)
-        })
+        self.backend(
+            namespace,
+            &service.name,
+            (wanted.number, wanted.name.as_deref()),
+        )
+    }
+}
+
+/// Adds the handshakes of the Ingress's hosts, whichever Ingress has asked for them, and binds the rules to them.
+pub(super) fn add_hosts(class: &Class<'_, '_>, site: &Site<'_>, route: &mut ProxyRouteSpec) {
+    let found = site
+        .servers()
+        .into_iter()
+        .filter_map(|host| class.protection(host).ok()?);
+    route.hosts = found.collect();
+    for rule in &mut route.rules {
+        let text = rule.matches.first().map(|of| of.path.text());
+        let is_solver = rule.is_acme_challenge()
+            && site
+                .paths
+                .iter()
+                .filter(|of| of.text == text)
+                .all(Path::is_solver);
+        if !is_solver
+            && route
+                .hosts
+                .iter()
+                .any(|of| rule.hostnames.contains(&of.hostname))
+        {
+            rule.require(ProxyFeature::HostTls);
+        }
     }
 }
 
 /// Says which other Ingress closes a path.
 fn closer(class: &Class<'_, '_>, site: &Site<'_>, path: &Path<'_>) -> Option<String> {
-    match class
-        .closer_of_host(path.host)
-        .filter(|_| !path.is_solver())
-    {
-        Some(of) => Some(format!(
-            "Ingress {}/{} protects the whole host by {}",
-            of.namespace,
-            of.ingress.name_any(),
-            of.host_guard.unwrap_or_default()
-        )),
-        None => Some(format!(
+    match class.protection(path.host) {
+        Err(reason) if !path.is_solver() => Some(reason),
+        _ => Some(format!(
             "Ingress {} closes it",
             class.closer_of(site, path)?.name_any()
         )),
@@ -223,13 +287,21 @@ fn filtered(
     matched: &RouteRule,
     access: &RouteAccess,
 ) -> Result<RouteRule, String> {
-    let rule = RouteRule {
+    let mut rule = RouteRule {
         hostnames: matched.hostnames.clone(),
         matches: matched.matches.clone(),
         https_only: is_https_only(class, site, path.host),
         access: (*access != RouteAccess::default()).then(|| Box::new(access.clone())),
         ..site.options.rule(path.text, path.directory())?
     };
+    let of_host = class.headers_of_host(path.host);
+    for snippet in of_host
+        .iter()
+        .flat_map(|of| &of.host_snippet)
+        .chain(&site.snippet)
+    {
+        snippet.apply(&mut rule);
+    }
     rule.check()
         .map_err(|(field, fault)| format!("{field} {fault}"))?;
     Ok(rule)

@@ -1,14 +1,17 @@
 //! One Ingress, with its annotations and paths read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use clustermesh_api::manifest::HeaderChanges;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend};
 use kube::ResourceExt as _;
 
 use super::access::Guard;
 use super::annotations::Annotations;
 use super::canary::Canary;
+use super::host_tls::HostWish;
 use super::options::Options;
+use super::snippet::Snippet;
 use crate::gateway::state::annotation;
 
 /// Characters by which a path is taken for a regular expression.
@@ -79,15 +82,22 @@ pub(super) struct Site<'a> {
     pub annotations: Annotations<'a>,
     pub options: Options<'a>,
     pub guard: Guard<'a>,
-    /// The annotation that closes its hosts as a whole.
+    /// The annotation that protects its hosts as a whole.
     pub host_guard: Option<&'a str>,
+    pub host_wish: Option<HostWish<'a>>,
+    /// Headers for its own paths.
+    pub snippet: Option<Snippet>,
+    /// Headers for all paths of its hosts.
+    pub host_snippet: Option<Snippet>,
     pub canary: Option<Canary>,
     pub paths: Vec<Path<'a>>,
 }
 
 impl<'a> Site<'a> {
-    pub fn new(ingress: &'a Ingress) -> Self {
+    /// `defaults` are those of its class.
+    pub fn new(ingress: &'a Ingress, defaults: Option<&'a BTreeMap<String, String>>) -> Self {
         let mut annotations = Annotations::new(ingress.annotations());
+        annotations.defaults = defaults;
         let mut options = Options::read(&mut annotations);
         if annotations.take_https_only()
             || annotation(&ingress.metadata, "kubernetes.io/ingress.allow-http") == Some("false")
@@ -96,6 +106,15 @@ impl<'a> Site<'a> {
         }
         let guard = Guard::read(&mut annotations, &ingress.name_any());
         let canary = Canary::read(&mut annotations);
+        let host_wish = HostWish::read(&mut annotations);
+        let authenticates = guard.basic.is_some() || guard.external.is_some();
+        let snippet = Snippet::read(&mut annotations, "configuration-snippet", |of| {
+            (authenticates && of.may_change_credentials())
+                .then_some("may not change the headers that authentication sees")
+        });
+        let host_snippet = Snippet::read(&mut annotations, "server-snippet", |of| {
+            (of.request != HeaderChanges::default()).then_some("may only set headers of responses")
+        });
         let host_guard = annotations.host_guard();
         annotations.finish();
         let mut site = Self {
@@ -106,6 +125,9 @@ impl<'a> Site<'a> {
             guard,
             host_guard,
             canary,
+            host_wish,
+            snippet,
+            host_snippet,
             paths: Vec::new(),
         };
         let Some(spec) = &ingress.spec else {
@@ -140,26 +162,23 @@ impl<'a> Site<'a> {
         site
     }
 
-    /// The hosts of all rules; empty if one of them is for every host.
-    pub fn hosts(&self) -> BTreeSet<&'a str> {
+    fn rule_hosts(&self) -> impl Iterator<Item = Option<&'a str>> + use<'a> {
         let rules = self
             .ingress
             .spec
             .iter()
             .flat_map(|spec| spec.rules.iter().flatten());
-        let hosts = rules.map(|rule| rule.host.as_deref().filter(|host| !host.is_empty()));
-        hosts.collect::<Option<_>>().unwrap_or_default()
+        rules.map(|rule| rule.host.as_deref().filter(|host| !host.is_empty()))
+    }
+
+    /// The hosts of all rules; empty if one of them is for every host.
+    pub fn hosts(&self) -> BTreeSet<&'a str> {
+        self.rule_hosts().collect::<Option<_>>().unwrap_or_default()
     }
 
     /// The hosts of its paths, and of its rules without paths.
     pub fn servers(&self) -> BTreeSet<Option<&'a str>> {
-        let rules = self
-            .ingress
-            .spec
-            .iter()
-            .flat_map(|spec| spec.rules.iter().flatten());
-        let hosts = rules.map(|rule| rule.host.as_deref().filter(|host| !host.is_empty()));
-        hosts
+        self.rule_hosts()
             .chain(self.paths.iter().map(|path| path.host))
             .collect()
     }

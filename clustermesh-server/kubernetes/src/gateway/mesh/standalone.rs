@@ -43,6 +43,8 @@ fn translate(kind: RouteKind, object: &Value) -> Result<Standalone, Vec<String>>
         metadata: ObjectMeta {
             namespace: Some(namespace.to_owned()),
             name: Some(name.to_owned()),
+            annotations: strictly(&object["metadata"]["annotations"])
+                .map_err(|text| vec![format!("metadata.annotations: {text}")])?,
             ..ObjectMeta::default()
         },
         spec: strictly(&object["spec"]).map_err(|text| vec![format!("spec: {text}")])?,

@@ -3,6 +3,7 @@
 mod access;
 mod annotations;
 mod changes;
+mod settings;
 
 use clustermesh_proxy_core::head;
 use clustermesh_proxy_core::route::{Arrival, Decision, Item, Router};
@@ -74,7 +75,8 @@ impl Edge {
             let item = match key.kind {
                 KIND_PROXY_ROUTE => json!({"Route": manifest}),
                 KIND_PROXY_GATEWAY => {
-                    json!({"Gateway": {"namespace": key.namespace, "name": key.name, "listeners": manifest["spec"]["listeners"]}})
+                    json!({"Gateway": {"namespace": key.namespace, "name": key.name, "listeners": manifest["spec"]["listeners"],
+                        "settings": manifest["spec"].get("settings").unwrap_or(&json!({}))}})
                 }
                 _ => continue,
             };

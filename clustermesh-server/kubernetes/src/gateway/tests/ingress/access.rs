@@ -6,7 +6,7 @@ use super::*;
 
 const HASH: &str = "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/";
 
-fn opaque(name: &str, key: &str, text: &str) -> Value {
+pub fn opaque(name: &str, key: &str, text: &str) -> Value {
     let data = json!({key: ByteString(text.into())});
     json!({"apiVersion": "v1", "kind": "Secret", "type": "Opaque", "metadata": {"namespace": "shop", "name": name}, "data": data})
 }
@@ -219,7 +219,7 @@ fn only_the_used_hashes_reach_the_store_however_the_file_was_saved() {
         );
         let rule = edge.rule("site");
         assert_eq!(rule["access"]["basic"]["realm"], "Staff - only");
-        assert!(!format!("{rule} {:?}", edge.cluster.state().passwords).contains(HASH));
+        assert!(!format!("{rule} {:?}", edge.cluster.state().opaque_secrets).contains(HASH));
     }
 }
 
@@ -246,10 +246,7 @@ fn source_ranges_need_the_address_of_the_client() {
     );
     edge.expect_events(&[]);
     edge.cluster.1 = Exposure::NodePort;
-    assert!(
-        notes(&edge.cluster.settle())
-            .contains("externalTrafficPolicy: Local on Service mesh/ingress-clustermesh")
-    );
+    assert!(notes(&edge.cluster.settle()).contains("gateway.externalTrafficPolicy=Local"));
     edge.cluster.find("Service", "ingress-")["spec"]["externalTrafficPolicy"] = json!("Local");
     assert_eq!(
         notes(&edge.cluster.state().plan(String::new()).unwrap()),
@@ -378,7 +375,10 @@ fn access_control_of_a_host_closes_the_paths_of_all_its_ingresses() {
     for (annotations, is_of_host) in [
         ("auth-tls-secret: shop/ca", true),
         ("server-snippet: deny all;", true),
-        ("ssl-passthrough: true", true),
+        (
+            "ssl-passthrough: true\nwhitelist-source-range: 10.0.0.0/8",
+            true,
+        ),
         (
             "traefik.ingress.kubernetes.io/router.tls.options: mtls",
             true,
@@ -459,6 +459,7 @@ fn an_ingress_for_a_secure_entry_point_is_not_served_in_clear_text() {
         let annotation = format!("traefik.ingress.kubernetes.io/router.entrypoints: {names}");
         let edge = Edge::new([ingress("site", &annotation, &["a.example Prefix / web"])]);
         edge.expect(&[("a.example/", expected)]);
-        edge.expect_events(&["router.entrypoints"]);
+        let events = ["router.entrypoints", "has no certificate"];
+        edge.expect_events(&events[..if names == "websecure" { 2 } else { 1 }]);
     }
 }

@@ -52,8 +52,11 @@ impl Running {
         }
         assert_eq!(self.plan.actions, []);
         let names = units.iter().map(|unit| match unit {
-            Unit::Gateways => "gateways",
-            Unit::Ingress(name) | Unit::Route(_, name) | Unit::TlsPolicy(name) => name.1.as_str(),
+            Unit::Classes => "classes",
+            Unit::Gateway(name)
+            | Unit::Ingress(name)
+            | Unit::Route(_, name)
+            | Unit::TlsPolicy(name) => name.1.as_str(),
         });
         Vec::from_iter(names).join(" ")
     }
@@ -63,6 +66,14 @@ fn object(kind: &str, name: &str, spec: &str) -> Value {
     let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
     let spec: Value = serde_saphyr::from_str(&format!("{{{spec}}}")).unwrap();
     json!({"kind": kind, "metadata": {"namespace": namespace, "name": name}, "spec": spec})
+}
+
+fn second_gateway() -> Value {
+    object(
+        "Gateway",
+        "second",
+        "gatewayClassName: clustermesh, listeners: [{name: http, port: 80, protocol: HTTP}]",
+    )
 }
 
 fn service(name: &str, address: &str) -> Value {
@@ -97,7 +108,7 @@ fn a_change_costs_the_same_among_few_and_many_routes() {
             ]
         });
         let refused = ingress("refused", "auth-type: basic", &["b.example Prefix / web"]);
-        let mut running = Running::new(all.chain([refused]));
+        let mut running = Running::new(all.chain([refused, second_gateway()]));
         running.cost();
         assert_eq!(running.cost(), "", "a new listing");
         for (object, exists, expected) in [
@@ -113,7 +124,7 @@ fn a_change_costs_the_same_among_few_and_many_routes() {
             (service("api", "10.96.1.3"), true, "i1 r1"),
             (app("new", "web"), true, "new new"),
             (app("i0", "web"), false, "i0"),
-            (http("new", "web"), true, "new gateways gateways new"),
+            (http("new", "web"), true, "new edge edge new"),
             (
                 ingress("near", "use-regex: true", &["b.example Prefix /x web"]),
                 true,
@@ -135,6 +146,8 @@ fn any_ingress() -> impl Strategy<Value = Value> {
         "from-to-www-redirect: true",
         "auth-type: basic",
         "auth-tls-secret: ca",
+        "ssl-passthrough: true",
+        "server-snippet: add_header a b;",
         "whitelist-source-range: 10.0.0.0/8",
         "auth-url: http://api.shop.svc/a",
         "auth-url: http://www.a.example/a",
@@ -213,6 +226,13 @@ fn others() -> Vec<Value> {
     vec![
         class,
         renewed,
+        second_gateway(),
+        object(
+            "ListenerSet",
+            "set",
+            &format!("parentRef: {{name: second}}, {}", listener(81)),
+        ),
+        settings::config(json!({"whitelist-source-range": "10.0.0.0/8", "use-gzip": "true"})),
         service("api", "10.96.1.1"),
         service("web", "None"),
         json!({"kind": "EndpointSlice", "addressType": "IPv4", "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.1.0.1"]}],
