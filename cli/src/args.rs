@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 
 use crate::alarm::AlarmArgs;
 use crate::bgp::BgpArgs;
+use crate::check::CheckArgs;
 use crate::connectivity::ConnectivityArgs;
 use crate::convert::ConvertArgs;
 use crate::dev_ca::DevCaArgs;
@@ -40,7 +41,8 @@ Exit codes:
   1  failed: no connection, refused by the server, a file that cannot be read,
      or `status --wait` ran out of time or found something that is not in force
   2  wrong usage
-  3  `drill` has found a service or a node that does not fail over";
+  3  `drill` has found a service or a node that does not fail over,
+     or `check` an object that would not be served in full";
 
 /// Operate a mesh of clusters.
 #[derive(Debug, Parser)]
@@ -90,6 +92,14 @@ Examples:
   clustermesh delete workload vm-1
   clustermesh delete node w3")]
     Delete(DeleteArgs),
+    /// Show which Ingresses, routes, policies and address pools would be served in full, differently, or not at all
+    #[command(after_help = "\
+It changes nothing, and needs no installation. Exit status 3 says that an object would not be served in full.
+
+Examples:
+  clustermesh check --context east
+  clustermesh check -f manifests --set external-traffic-policy=Local -o json")]
+    Check(CheckArgs),
     /// Print SMI's TrafficSplits and TrafficTargets as HTTPRoutes and network policies
     #[command(after_help = "\
 Examples:

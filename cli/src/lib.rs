@@ -4,6 +4,7 @@ mod agent;
 mod alarm;
 mod args;
 mod bgp;
+mod check;
 mod cloud;
 mod connect;
 mod connectivity;
@@ -57,8 +58,8 @@ use service::ServiceCommand;
 
 /// The command ran and failed, or what `status --wait` waited for did not come.
 const EXIT_FAILED: u8 = 1;
-/// A drill has found clients that would suffer from the loss of the cluster.
-const EXIT_DRILL_FAILED: u8 = 3;
+/// A drill has found clients that would suffer from the loss of the cluster, or `check` objects that are not served in full.
+const EXIT_FINDINGS: u8 = 3;
 
 /// Runs the program with the arguments of this process.
 #[must_use]
@@ -74,10 +75,12 @@ pub async fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             output::error(&connect::explain(&global, &error));
-            ExitCode::from(match error.is::<drill::DrillFailed>() {
-                true => EXIT_DRILL_FAILED,
-                false => EXIT_FAILED,
-            })
+            ExitCode::from(
+                match error.is::<drill::DrillFailed>() || error.is::<check::NotInFull>() {
+                    true => EXIT_FINDINGS,
+                    false => EXIT_FAILED,
+                },
+            )
         }
     }
 }
@@ -91,6 +94,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         },
         Command::Apply(args) => objects::apply(global, &args).await,
         Command::Delete(args) => objects::delete(global, &args).await,
+        Command::Check(args) => check::run(global, &args).await,
         Command::Convert(args) => convert::run(global, &args),
         Command::Evacuate(args) => evacuate::run(global, &args).await,
         Command::Drill(args) => drill::run(global, &args).await,

@@ -17,6 +17,7 @@ mod listed;
 mod listeners;
 mod mesh;
 mod planner;
+pub(crate) mod preview;
 mod routes;
 mod rules;
 mod run;

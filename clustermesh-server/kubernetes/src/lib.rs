@@ -10,11 +10,12 @@
 //! that declare it. [`chart`] prints what the Helm chart would. [`custom`] has the kinds that only some API servers know.
 //! [`gateway`] translates Ingress and Gateway API. [`fabric`] translates MetalLB's and Cilium's pools and BGP kinds.
 //! [`crds`] generates the definitions of ours. [`events`] tells people what the mesh does not do.
-//! [`cloud`] has a cloud deliver the addresses of pods.
+//! [`cloud`] has a cloud deliver the addresses of pods. [`check`] runs the translations before anything is installed.
 
 pub mod access;
 pub mod certificates;
 pub mod chart;
+pub mod check;
 pub mod cloud;
 pub mod cluster;
 pub mod connect;

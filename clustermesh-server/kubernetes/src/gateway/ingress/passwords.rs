@@ -43,6 +43,11 @@ pub struct PasswordSecret {
 }
 
 impl PasswordSecret {
+    pub fn with_user(user: &str, hash: &str) -> Self {
+        let [file, map] = [(); 2].map(|()| Users::new(std::iter::once((user, hash))));
+        Self { file, map }
+    }
+
     /// `None` for a Secret of another purpose.
     pub fn read(data: &BTreeMap<String, ByteString>) -> Option<Self> {
         let file = String::from_utf8_lossy(data.get("auth").map_or(&[][..], |bytes| &bytes.0[..]));

@@ -1,0 +1,60 @@
+use super::*;
+
+const OBJECTS: &str = "
+- {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: plain, annotations: {nginx.ingress.kubernetes.io/auth-type: basic, nginx.ingress.kubernetes.io/auth-secret: users}},
+   spec: {ingressClassName: nginx, tls: [{secretName: tls}], defaultBackend: {service: {name: web, port: {name: http}}}}}
+- {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: mirror, annotations: {nginx.ingress.kubernetes.io/mirror-target: a}}, spec: {}}
+- {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: broken}, spec: {rules: 7}}
+- {apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: alone}, spec: {parentRefs: [{name: absent, sectionName: https}], rules: [{backendRefs: [{name: web, port: 80}]}]}}
+- {apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: behind}, spec: {parentRefs: [{name: guarded}], rules: [{}]}}
+- {apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: guarded}, spec: {gatewayClassName: envoy, listeners: [{name: a, port: 80, protocol: HTTP}]}}
+- {apiVersion: gateway.envoyproxy.io/v1alpha1, kind: SecurityPolicy, metadata: {name: sso}, spec: {targetRef: {kind: Gateway, name: guarded}}}
+- {apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {namespace: b, name: meshed}, spec: {gatewayClassName: istio, listeners: [{name: a, port: 80, protocol: HTTP}]}}
+- {apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {namespace: b, name: nothing}, spec: {}}
+- {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}
+- {apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {name: odd}, spec: {endpointSelector: {}, ingress: 7}}
+- {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {namespace: lb, name: pool}, spec: {addresses: [192.0.2.0/24], novelty: 1}}
+- {apiVersion: cilium.io/v1alpha1, kind: TracingPolicy, metadata: {name: probe}, spec: {kprobes: 7}}
+- {apiVersion: traefik.io/v1alpha1, kind: IngressRoute, metadata: {name: foreign}}
+- {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {namespace: lb, name: unfit}, spec: {addresses: 7}}
+- {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: around}, spec: {rules: [{http: {paths: [{path: '/(', pathType: ImplementationSpecific, backend: {}}]}}]}}
+- {apiVersion: apps/v1, kind: Deployment, metadata: {name: other}}
+- 7
+";
+
+#[test]
+fn each_object_gets_the_result_of_the_controllers_translation() {
+    for (is_complete, full, refused) in [
+        (
+            false,
+            "alone plain deny",
+            "odd guarded behind unfit around broken foreign probe",
+        ),
+        (
+            true,
+            "deny",
+            "odd guarded alone behind unfit around broken plain foreign probe",
+        ),
+    ] {
+        let input = Input {
+            objects: serde_saphyr::from_str(OBJECTS).unwrap(),
+            is_complete,
+            has_secrets: is_complete,
+            cluster: "east".to_owned(),
+            namespace: "mesh".to_owned(),
+            ..Input::default()
+        };
+        let report = check(input).unwrap();
+        let names = |verdict: Verdict| {
+            let found = report.findings.values().filter(|of| {
+                of.result == verdict && of.reasons.is_empty() == (verdict == Verdict::Full)
+            });
+            Vec::from_iter(found.map(|of| of.name.as_str())).join(" ")
+        };
+        assert_eq!(
+            [Verdict::Full, Verdict::Differently, Verdict::Refused].map(names),
+            [full, "meshed pool mirror", refused],
+            "{report:#?}"
+        );
+    }
+}
