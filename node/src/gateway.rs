@@ -2,6 +2,7 @@
 
 mod entries;
 mod policies;
+mod traffic;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,6 +30,7 @@ pub struct GatewayFeature {
     is_policed: AtomicBool,
     /// As the proxy has last reported them.
     warnings: Arc<Mutex<Vec<String>>>,
+    traffic: Arc<Mutex<traffic::Traffic>>,
 }
 
 #[tonic::async_trait(?Send)]
@@ -37,7 +39,21 @@ impl Lifecycle for GatewayFeature {
         let proxy = setup.node.features.get::<ProxyFeature>()?;
         let warnings = Arc::<Mutex<Vec<String>>>::default();
         let reported = warnings.clone();
+        let traffic = Arc::new(Mutex::new(traffic::Traffic::new(setup.registry)));
+        let counted = traffic.clone();
         proxy.on_event(move |event| {
+            if let Event::Request(of) = event
+                && let Some(routing) = of
+                    .details
+                    .routing
+                    .as_ref()
+                    .filter(|of| !of.gateway.is_empty())
+            {
+                counted
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .count(&routing.route, &of.url, of.status, of.latency_ns);
+            }
             if let Event::GatewayWarnings(new) = event {
                 reported
                     .lock()
@@ -51,6 +67,7 @@ impl Lifecycle for GatewayFeature {
             version: AtomicU64::new(0),
             is_policed: AtomicBool::new(false),
             warnings,
+            traffic,
         })
     }
 }
@@ -109,6 +126,10 @@ impl GatewayFeature {
                 let is_new = last.as_ref().is_none_or(|(known, _, _)| *known != state);
                 if is_new {
                     served = Served::new(name, model.routing_records());
+                    self.traffic
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .set_routes(served.routes());
                 }
                 policies.read(model, is_new);
                 (state, served.backends(model))
