@@ -12,7 +12,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::Resource;
 
 use super::api::{
-    ADDRESS_PREFIX, Condition, ImportStatus, ServiceExport, ServiceImport, address_name,
+    ADDRESS_PREFIX, Condition, ImportStatus, SERVICE_LABEL, ServiceExport, ServiceImport,
+    address_name,
 };
 use super::conditions::{CONFLICT, READY, VALID, condition, ready, stamp};
 use super::import;
@@ -46,6 +47,8 @@ pub struct Records {
     exported: BTreeMap<Name, BTreeMap<String, Exported>>,
     /// Clusters whose services are all copied.
     heard: BTreeSet<String>,
+    /// The services whose records or objects have changed since the last plan. `None` stands for all.
+    changed: Option<BTreeSet<Name>>,
 }
 
 impl Records {
@@ -60,6 +63,9 @@ impl Records {
             }) => {
                 let record = value.and_then(|value| ClusterService::decode(value).ok());
                 let name = (namespace, name);
+                if let Some(changed) = &mut self.changed {
+                    changed.insert(name.clone());
+                }
                 if let Some(exported) = record.as_ref().and_then(Exported::of) {
                     let clusters = self.exported.entry(name).or_default();
                     clusters.insert(cluster, exported);
@@ -75,6 +81,7 @@ impl Records {
                 tree: Tree::Cache,
                 kind: Kind::Services,
             }) => {
+                self.changed = None;
                 if value.is_some() {
                     self.heard.insert(cluster);
                 } else {
@@ -162,6 +169,26 @@ pub fn learn<K: Resource<DynamicType = ()>>(listed: &mut Listed<K>, seen: Seen<K
     }
 }
 
+/// The objects of some services, or of all. The names of a service's slices begin with its own and a dot.
+fn of_services<'a, T>(
+    all: &'a BTreeMap<Name, T>,
+    services: Option<&BTreeSet<Name>>,
+) -> Vec<(&'a Name, &'a T)> {
+    let Some(services) = services else {
+        return all.iter().collect();
+    };
+    let mut found = Vec::new();
+    for name in services {
+        let [first, end] = ['.', '/'].map(|next| (name.0.clone(), format!("{}{next}", name.1)));
+        found.extend(
+            all.get_key_value(name)
+                .into_iter()
+                .chain(all.range(first..end)),
+        );
+    }
+    found
+}
+
 fn name_of(meta: &ObjectMeta) -> Name {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     (text(&meta.namespace), text(&meta.name))
@@ -190,8 +217,52 @@ impl State {
             }
             Seen::All(_) | Seen::Hidden => true,
         };
+        if is_used {
+            self.touch(&seen);
+        }
         learn(&mut self.services, seen);
         is_used
+    }
+
+    /// Marks the services whose plans depend on what a watch has seen.
+    pub fn touch<K: Resource>(&mut self, seen: &Seen<K>) {
+        let (Seen::Changed(object) | Seen::Gone(object)) = seen else {
+            return self.touch_all();
+        };
+        let Some(Records {
+            exported,
+            changed: Some(changed),
+            ..
+        }) = &mut self.records
+        else {
+            return;
+        };
+        let (namespace, name) = name_of(object.meta());
+        if namespace.is_empty() {
+            let from_there = exported
+                .range((name.clone(), String::new())..)
+                .map(|(of, _)| of);
+            return changed.extend(from_there.take_while(|of| of.0 == name).cloned());
+        }
+        let owner = object
+            .meta()
+            .labels
+            .as_ref()
+            .and_then(|all| all.get(SERVICE_LABEL))
+            .cloned();
+        changed.extend(
+            owner
+                .into_iter()
+                .chain([name])
+                .map(|name| (namespace.clone(), name)),
+        );
+    }
+
+    /// Makes the next plan cover all services.
+    pub fn touch_all(&mut self) {
+        if let Some(records) = &mut self.records {
+            records.changed = None;
+        }
     }
 
     /// Takes the API server's refusal of a write. Returns true if it names fields that the next plan will leave out.
@@ -200,17 +271,33 @@ impl State {
         let before = self.undeclared.len();
         self.undeclared
             .extend(NEWER_FIELDS.into_iter().filter(is_named));
-        self.undeclared.len() > before
+        let has_grown = self.undeclared.len() > before;
+        if has_grown {
+            self.touch_all();
+        }
+        has_grown
     }
 
-    /// Returns the actions that are due. An action that has succeeded is not planned again once its object was learned.
+    /// The actions for all services.
+    #[cfg(test)]
     pub fn plan(&mut self, now: &Time) -> Vec<Action> {
+        self.touch_all();
+        self.plan_changed(now)
+    }
+
+    /// Returns the actions for the services that have changed. One that has succeeded is not planned again once its object was learned.
+    pub fn plan_changed(&mut self, now: &Time) -> Vec<Action> {
+        let changed = self
+            .records
+            .as_mut()
+            .and_then(|of| of.changed.replace(BTreeSet::new()));
+        let due = changed.as_ref();
         let Some(known) = self.known() else {
             return Vec::new();
         };
         let mut actions = Vec::new();
         let mut wanted = BTreeSet::new();
-        for (name, clusters) in &known.records.exported {
+        for (name, clusters) in of_services(&known.records.exported, due) {
             let Some(merged) = merge(clusters) else {
                 continue;
             };
@@ -234,14 +321,14 @@ impl State {
             let is_over = is_heard || now_s.saturating_sub(since) >= UNHEARD_GRACE_S;
             is_over.then_some(action)
         };
-        for (name, import) in known.imports {
+        for (name, import) in of_services(known.imports, due) {
             if import.is_ours() && !known.is_exported(name) {
                 let mut clusters = import.status.clusters.iter();
                 let is_heard = clusters.all(|from| known.is_heard(&from.cluster));
                 actions.extend(remove(Action::Remove(name.clone()), is_heard));
             }
         }
-        for (name, slice) in self.slices.iter().flatten() {
+        for (name, slice) in self.slices.iter().flat_map(|all| of_services(all, due)) {
             if !wanted.contains(name) {
                 let labels = slice.metadata.labels.as_ref();
                 let cluster = labels.and_then(|labels| labels.get(SOURCE_CLUSTER_LABEL));
@@ -249,10 +336,13 @@ impl State {
                 actions.extend(remove(Action::RemoveSlice(name.clone()), is_heard));
             }
         }
-        for (name, export) in known.exports {
+        for (name, export) in of_services(known.exports, due) {
             actions.extend(known.conditions(name, export, now));
         }
-        self.unwanted = unwanted;
+        if due.is_none() {
+            self.unwanted.clear();
+        }
+        self.unwanted.extend(unwanted);
         actions
     }
 

@@ -145,7 +145,7 @@ async fn serve(
                     return;
                 }
                 // Somebody may have upgraded the CRDs.
-                state.undeclared.clear();
+                state.undeclared.clear(); state.touch_all();
             }
         }
         sleep(GROUP_PAUSE).await;
@@ -159,6 +159,7 @@ async fn serve(
             && let Ok(slices) = list_slices(client).await
         {
             learn(&mut state.slices, Seen::All(slices));
+            state.touch_all();
             slices_known = Some(Instant::now());
         }
         let mut undeclared = None;
@@ -180,7 +181,7 @@ async fn list_slices(client: &Client) -> Result<Vec<EndpointSlice>, Error> {
 /// Performs the planned actions. Returns the failures, and logs those that are not among `told`.
 async fn act(client: &Client, state: &mut State, told: BTreeSet<String>) -> BTreeSet<String> {
     let mut failed = BTreeSet::new();
-    for action in state.plan(&Time(Timestamp::now())) {
+    for action in state.plan_changed(&Time(Timestamp::now())) {
         let object = action.to_string();
         match in_time(perform(client, action)).await {
             Ok(change) => apply(change, state),
@@ -301,7 +302,10 @@ fn watch<K: Followed>(
     let changes = changes.clone();
     tasks.spawn_finite("exports-queue", async move {
         while let Some(seen) = seen_queue.recv().await {
-            let change: Change = Box::new(move |state| learn(place(state), seen));
+            let change: Change = Box::new(move |state| {
+                state.touch(&seen);
+                learn(place(state), seen);
+            });
             if changes.send(change).await.is_err() {
                 return;
             }
@@ -326,7 +330,10 @@ fn watch_for_both<K: Followed + Watched>(
         while let Some(seen) = seen_queue.recv().await {
             let copy = seen.clone();
             let of_mesh: writer::Change = Box::new(move |objects| objects.see(copy));
-            let change: Change = Box::new(move |state| learn(place(state), seen));
+            let change: Change = Box::new(move |state| {
+                state.touch(&seen);
+                learn(place(state), seen);
+            });
             if objects.send(of_mesh).await.is_err() || changes.send(change).await.is_err() {
                 return;
             }

@@ -393,3 +393,43 @@ fn only_services_of_exports_and_imports_cause_a_plan() {
     }
     assert_eq!(state.services.unwrap().len(), 3, "an export may follow");
 }
+
+#[test]
+fn only_a_service_that_has_changed_is_planned_again() {
+    let (mut state, now) = (east(Vec::new(), Vec::new()), Time(Timestamp::UNIX_EPOCH));
+    learn(&mut state.slices, Seen::All(Vec::new()));
+    record(&mut state, "east", Some(80));
+    settle(&mut state, 0);
+    let address = state
+        .services
+        .as_ref()
+        .unwrap()
+        .values()
+        .next()
+        .cloned()
+        .unwrap();
+    record(&mut state, "east", Some(81));
+    // Nothing is performed, so each plan that covers the service has the same actions.
+    let expected = state.plan_changed(&now);
+    assert!(!expected.is_empty());
+    for (metadata, is_planned) in [
+        (json!({"namespace": "shop", "name": "car"}), false),
+        (json!({"name": "blog"}), false),
+        (json!({"name": "shop"}), true),
+        (json!(address.metadata), true),
+    ] {
+        state.touch(&Seen::<Service>::Changed(
+            from_value(json!({"metadata": metadata})).unwrap(),
+        ));
+        assert_eq!(
+            state.plan_changed(&now) == expected,
+            is_planned,
+            "{metadata}"
+        );
+    }
+    record(&mut state, "east", None);
+    assert!(matches!(
+        state.plan_changed(&now)[..],
+        [Action::Remove(_), Action::RemoveSlice(_)]
+    ));
+}
