@@ -56,7 +56,7 @@ pub async fn run_all(options: &Options, progress: &dyn Fn(&str)) -> Result<Vec<F
             .chain(&services::IDS)
             .chain(&api::IDS)
             .chain(&node_loss::IDS);
-        let is_known = known.any(|id| id == name) || name == routes::ID;
+        let is_known = known.any(|id| id == name) || routes::IDS.iter().any(|id| id == name);
         ensure!(is_known, "no row is named {name}");
     }
     let is_wanted = |id: &str| only.is_empty() || only.iter().any(|name| name == id);
@@ -73,8 +73,12 @@ pub async fn run_all(options: &Options, progress: &dyn Fn(&str)) -> Result<Vec<F
     if api::IDS.into_iter().any(is_wanted) {
         figures.extend(api::run_all(options, progress).await?);
     }
-    if let Some(traefik) = options.traefik.as_ref().filter(|_| is_wanted(routes::ID)) {
-        figures.push(routes::run(options, traefik, progress).await?);
+    if let Some(traefik) = options
+        .traefik
+        .as_ref()
+        .filter(|_| routes::IDS.into_iter().any(is_wanted))
+    {
+        figures.extend(routes::run(options, traefik, progress).await?);
     }
     figures.retain(|figure| is_wanted(&figure.id));
     Ok(figures)

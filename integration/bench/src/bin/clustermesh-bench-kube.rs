@@ -28,11 +28,11 @@ struct Arguments {
     /// Folder of Kubernetes' programs, as integration/kube/build.sh prints it
     #[arg(long)]
     kubernetes: PathBuf,
-    /// Traefik; without it, the row route-applied is left out
+    /// Traefik; without it, the rows route-applied and routes-change are left out
     #[arg(long)]
     traefik: Option<PathBuf>,
     /// HTTPRoutes that exist when a new one is applied
-    #[arg(long, default_value_t = 3_000, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u16).range(1..))]
     routes: u16,
     /// Folder for the results; rows that are not measured now keep their earlier results
     #[arg(long, default_value = "bench-results")]

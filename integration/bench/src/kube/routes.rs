@@ -1,4 +1,5 @@
 //! From `kubectl apply` of an HTTPRoute to its first answer, beside many other routes. Traefik serves the same cluster.
+//! Also the controller's processor time for a changed route.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +15,10 @@ use tokio::time::sleep;
 
 use super::Options;
 
-pub const ID: &str = "route-applied";
+pub const IDS: [&str; 2] = ["route-applied", "routes-change"];
+/// The cost of a change is compared with that among so many routes.
+const FEW: usize = 50;
+const CHANGES_PER_ROUND: u32 = 20;
 /// Name, controller and port of each Gateway. Both listen in the node's network.
 const GATEWAYS: [(&str, &str, u16); 2] = [
     ("ours", "clustermesh.io/gateway", 8001),
@@ -26,7 +30,11 @@ const SERVED_WITHIN: Duration = Duration::from_secs(1_200);
 /// Longer than the two seconds for which Traefik holds a change back after another one.
 const REST: Duration = Duration::from_secs(5);
 
-pub async fn run(options: &Options, traefik: &Path, progress: &dyn Fn(&str)) -> Result<Figure> {
+pub async fn run(
+    options: &Options,
+    traefik: &Path,
+    progress: &dyn Fn(&str),
+) -> Result<[Figure; 2]> {
     let mut scene = Scene::build_one(options.tools()?, 1).await?;
     let measured = measure(&mut scene, options, traefik, progress).await;
     for failure in scene.remove().await {
@@ -40,7 +48,7 @@ async fn measure(
     options: &Options,
     traefik: &Path,
     progress: &dyn Fn(&str),
-) -> Result<Figure> {
+) -> Result<[Figure; 2]> {
     let rows = scene.check(Some("install"), &[], progress).await;
     if let Some(failed) = rows.iter().find(|row| !row.passed) {
         bail!("cannot set the cluster up: {}", failed.measured);
@@ -59,13 +67,18 @@ async fn measure(
     // Both controllers work in the order of names, so they finish with the last one.
     let names = Vec::from_iter((0..options.routes).map(|place| format!("old-{place:05}")));
     let last = names.last().context("no routes")?;
-    for some in names.chunks(ROUTES_AT_ONCE) {
-        apply_routes(cluster, some, &GATEWAYS.map(|(name, ..)| name)).await?;
-    }
     cluster.apply("gateways", &gateways()).await?;
-    // One after the other, or their updates of the statuses would conflict.
-    progress("waiting for our statuses");
-    until_status(cluster, last, GATEWAYS[0].1).await?;
+    let (few, others) = names.split_at(FEW.min(names.len()));
+    let mut costs = Vec::new();
+    // Traefik starts afterwards, or the updates of the statuses would conflict.
+    for part in [few, others] {
+        for some in part.chunks(ROUTES_AT_ONCE) {
+            apply_routes(cluster, some, &GATEWAYS.map(|(name, ..)| name)).await?;
+        }
+        progress("waiting for our statuses");
+        until_status(cluster, part.last().unwrap_or(last), GATEWAYS[0].1).await?;
+        costs.push(change_costs(cluster, node, options).await?);
+    }
     let mut command = command_in(node, None, traefik);
     command
         .env("KUBECONFIG", cluster.kubeconfig())
@@ -111,17 +124,80 @@ async fn measure(
         options.routes
     );
     let named = Named {
-        id: ID,
+        id: IDS[0],
         row: &row,
         unit: "ms",
     };
-    Ok(against(
+    let applied = against(
         named,
         &times[0],
         "Traefik",
         &times[1],
         Target::RatioAtMost(0.1),
-    ))
+    );
+    let row = format!(
+        "the controller's processor time for one changed route of {}",
+        options.routes
+    );
+    let named = Named {
+        id: IDS[1],
+        row: &row,
+        unit: "ms",
+    };
+    Ok([
+        applied,
+        against(
+            named,
+            &costs[1],
+            "one of 50",
+            &costs[0],
+            Target::RatioAtMost(2.0),
+        ),
+    ])
+}
+
+/// For each round, the milliseconds that a new hostname of one route costs the controller.
+async fn change_costs(cluster: &KubeCluster, node: &str, options: &Options) -> Result<Vec<f64>> {
+    apply_routes(cluster, &["changing".to_owned()], &[GATEWAYS[0].0]).await?;
+    let mut costs = Vec::new();
+    for round in 0..options.rounds {
+        sleep(REST).await;
+        let before = controller_millis(node).await?;
+        for change in 0..CHANGES_PER_ROUND {
+            let host = format!("changed-{round}-{change}");
+            let patch = json!({"spec": {"hostnames": [format!("{host}.example")]}});
+            cluster
+                .kubectl(&format!(
+                    "patch httproute/changing --type=merge --patch={patch}"
+                ))
+                .await?;
+            until_served(node, GATEWAYS[0].2, &host).await?;
+        }
+        costs.push((controller_millis(node).await? - before) / f64::from(CHANGES_PER_ROUND));
+    }
+    cluster.kubectl("delete httproute/changing").await?;
+    Ok(costs)
+}
+
+/// The processor time of the controller, which runs in the node's network. The ticks of `stat` would be too coarse.
+async fn controller_millis(node: &str) -> Result<f64> {
+    let listed =
+        host::run_unchecked(tokio::process::Command::new("ip").args(["netns", "pids", node]))
+            .await?;
+    let mut nanos = 0.0;
+    for pid in String::from_utf8_lossy(&listed.stdout).lines() {
+        if !std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
+            .is_ok_and(|line| line.contains("--gateways="))
+        {
+            continue;
+        }
+        for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+            let times = std::fs::read_to_string(thread?.path().join("schedstat"))?;
+            nanos += times.split(' ').next().unwrap_or_default().parse::<f64>()?;
+        }
+    }
+    ensure!(nanos > 0.0, "no controller runs in {node}");
+    Ok(nanos / 1e6)
 }
 
 /// The Gateways, and the backend of all routes.
