@@ -180,6 +180,11 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         routers: of_type(&AddressType::CiliumInternalIP),
         other_addresses: of_own.map_or_else(Vec::new, |own| own.other_addresses.clone()),
         virtual_addresses: of_own.map_or_else(Vec::new, |own| own.virtual_addresses.clone()),
+        node_networks: of_own
+            .iter()
+            .flat_map(|own| &own.node_networks)
+            .map(|cidr| cidr.0)
+            .collect(),
         has_host_firewall: of_own.is_some_and(|own| own.host_firewall),
         health: present([node.ipv4_health_ip, node.ipv6_health_ip]),
         ingress: present([node.ipv4_ingress_ip, node.ipv6_ingress_ip]),

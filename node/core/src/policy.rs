@@ -64,7 +64,7 @@ pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use machine::Machine;
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, Usage, answered};
 pub(crate) use names::{KnownService, names_service};
-pub use nodes::PolicyNode;
+pub use nodes::{IDENTITY_CLAIMED, PolicyNode};
 pub use preview::{ConnectionSide, ObservedConnection, Outcome, Preview};
 pub use quota::Census;
 pub use requests::L7Rules;

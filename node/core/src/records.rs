@@ -58,6 +58,8 @@ pub struct NodeRecord {
     pub other_addresses: Vec<IpAddr>,
     /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.
     pub virtual_addresses: Vec<IpAddr>,
+    /// The networks in which its policies believe the further addresses of other nodes.
+    pub node_networks: Vec<IpNetwork>,
     /// It is of this cluster, and enforces host policies.
     pub has_host_firewall: bool,
     /// Health addresses.

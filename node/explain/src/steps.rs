@@ -317,7 +317,7 @@ impl View<'_> {
         let addresses = gateways.map(|gateway| gateway.addresses.clone());
         let own = self.own.iter().copied();
         let inside = own.chain(self.model.api_servers_beside_kube_proxy());
-        let inside = inside.chain(self.world.policies.firewalled_addresses());
+        let inside = inside.chain(self.world.policies.beside_egress_gateways());
         let inside: Vec<IpNetwork> = inside.map(IpNetwork::from).collect();
         let node = self.model.own_node();
         let records = egress::Records {

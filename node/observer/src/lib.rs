@@ -205,6 +205,7 @@ fn endpoint(
         IDENTITY_HEALTH => Some("reserved:health"),
         IDENTITY_INGRESS => Some("reserved:ingress"),
         IDENTITY_REMOTE_NODE => Some("reserved:remote-node"),
+        clustermesh_node_core::policy::IDENTITY_CLAIMED => Some("reserved:claimed-by-node"),
         _ => None,
     };
     let own = subject.into_iter().flat_map(Subject::labels);

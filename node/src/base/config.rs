@@ -125,6 +125,9 @@ pub struct Config {
     /// Whether policies for nodes (`nodeSelector`) limit what comes to this node itself, and what it sends.
     #[serde(default)]
     pub host_firewall: bool,
+    /// The networks in which policies believe the further addresses of other nodes. Empty: those to which this node is attached.
+    #[serde(default)]
+    pub node_networks: std::collections::BTreeSet<IpNetwork>,
     /// Time between two readiness probes of a port, milliseconds.
     #[serde(default = "default_probe_interval")]
     pub probe_interval_ms: u64,

@@ -105,7 +105,7 @@ impl EgressFeature {
         let mut own = signals.underlay.borrow().addresses.clone();
         own.extend(model.api_servers_beside_kube_proxy());
         if !model.egress_policies().is_empty() {
-            own.extend(model.policies().firewalled_addresses());
+            own.extend(model.policies().beside_egress_gateways());
         }
         let mut inside: Vec<IpNetwork> = own.into_iter().map(IpNetwork::from).collect();
         if let Some(facts) = &*signals.facts.borrow() {

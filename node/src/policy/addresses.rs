@@ -125,6 +125,17 @@ impl PolicyFeature {
         let held = self.addresses();
         hello.other_addresses = texts(&held.lasting);
         hello.virtual_addresses = texts(&held.virtual_ones);
+        let listed = &self.node.config.node_networks;
+        let networks = if listed.is_empty() {
+            &held.networks
+        } else {
+            listed
+        };
+        hello.node_networks = networks
+            .iter()
+            .take(MAX_OTHER_ADDRESSES_PER_NODE)
+            .map(ToString::to_string)
+            .collect();
     }
 
     /// Says that the node has more addresses than it can report.

@@ -310,6 +310,7 @@ impl Model {
             let mut found = PolicyNode::new(self.sources.name(*source), name, record, is_its_own);
             if is_strict {
                 found = found.into_strict(record, *source != OWN, is_its_own);
+                found = found.believed_within(own.map_or(&[], |own| &own.record.node_networks));
             }
             let routers = record.routers.iter().filter(|ip| is_its_own(**ip));
             let mut identities = routers.filter_map(|ip| Some(self.wanted.owner_of(*ip)?.identity));

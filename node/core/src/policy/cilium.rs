@@ -338,6 +338,12 @@ impl PolicyRecords {
             || (other.is_none()
                 && peers.are_gateways()
                 && self.is_gateway_port(attempt.protocol, attempt.port))
+            || (attempt.other == super::IDENTITY_CLAIMED
+                && [IDENTITY_WORLD, IDENTITY_REMOTE_NODE]
+                    .into_iter()
+                    .any(|other| {
+                        self.denies(side, namespace, subject, &Attempt { other, ..*attempt })
+                    }))
             || other.is_some_and(|other| peers.have(other) != Meant::Not)
             || peers
                 .reserved(self.is_enforced_for_node)

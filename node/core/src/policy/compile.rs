@@ -217,7 +217,8 @@ impl PolicyRecords {
         let mut firsts: HashMap<Alike<'_>, usize> = HashMap::new();
         let mut looks = Looks::all();
         let subjects = Subjects::new(&self.subjects);
-        let clusters = tiers::clusters(self.subjects.keys().copied());
+        let mut clusters = tiers::clusters(self.subjects.keys().copied());
+        clusters.extend(self.has_strict_peers.then_some(super::IDENTITY_CLAIMED));
         let mtls = self.mtls(&subjects, own);
         let peer_pods = OnceCell::new();
         for identity in own {
@@ -282,6 +283,8 @@ impl PolicyRecords {
             let own_node = self.own_node_rule(&ranked, is_closed(PolicyType::Egress));
             flags |= own_node.as_ref().map_or(0, |_| POLICED_TO_HOST);
             rules.extend(&own_node);
+            let claimed = self.claimed_rule(&rules);
+            rules.extend(&claimed);
             let ranked = tiers::in_order(&in_tiers, &of_tiers, &rules);
             let for_backends = cluster_ips::for_backends(self, &ranked);
             let (ranked, rules) = cluster_ips::merged(&ranked, &for_backends);

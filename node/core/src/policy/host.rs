@@ -227,6 +227,14 @@ impl PolicyRecords {
         let blocks = side.blocks().filter_map(|block| block.ranges());
         for (whole, holes) in blocks.chain(self.ranges_of_groups(side)) {
             let ip = Ip::of(whole.ip());
+            // A node's report of a further address lifts no denial, and ends no permission for just that address.
+            let is_meant = |address: &IpAddr| {
+                whole.contains(*address)
+                    && !holes.iter().any(|hole| hole.contains(*address))
+                    && (side.is_deny || whole == IpNetwork::from(*address))
+            };
+            let further = self.further_addresses().map(|(address, _)| address);
+            others.push(Rule::new().address_in(end, ip, further.filter(is_meant)));
             // Ranges mean the world, as they do for pods.
             let world = Rule::new().address(end, whole).not_in_set(end, ip, MESH);
             others.push(world.address_not_in(end, ip, holes));

@@ -247,6 +247,9 @@ impl PolicyRecords {
             IDENTITY_HEALTH => "a node's health address".to_owned(),
             IDENTITY_INGRESS => "a gateway (the entity ingress)".to_owned(),
             IDENTITY_REMOTE_NODE => "another node".to_owned(),
+            super::IDENTITY_CLAIMED => {
+                "an address that a node claims outside node_networks".to_owned()
+            }
             _ => match self.subjects.get(&identity) {
                 Some(subject) => subject.text(),
                 None => format!("identity {identity}"),

@@ -12,6 +12,10 @@ use ipnetwork::IpNetwork;
 use super::{PolicyRecords, reaches, value};
 use crate::records::NodeRecord;
 
+/// The identity at an address that is a node's only by that node's word. It may as well be an external host's. So a connection
+/// needs the permissions of both, and the denials of either apply. The number is reserved, and Cilium does not use it.
+pub const IDENTITY_CLAIMED: u32 = 254;
+
 /// A node as rules see it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyNode {
@@ -56,7 +60,7 @@ pub(super) struct HostAddress {
 
 impl HostAddress {
     /// Whether it has a node's identity although the ipcache lacks it.
-    fn is_further(&self) -> bool {
+    pub(super) fn is_further(&self) -> bool {
         self.role == Role::Other && self.identity != IDENTITY_WORLD
     }
 }
@@ -132,6 +136,17 @@ impl PolicyNode {
         }
     }
 
+    /// The same strict host, for a node that believes further addresses only in `networks`.
+    #[must_use]
+    pub fn believed_within(mut self, networks: &[IpNetwork]) -> Self {
+        for address in self.addresses.iter_mut().filter(|of| of.is_further()) {
+            if !networks.iter().any(|network| network.contains(address.ip)) {
+                address.identity = IDENTITY_CLAIMED;
+            }
+        }
+        self
+    }
+
     /// The same host, as the one for which policies are compiled.
     pub(crate) fn into_local(mut self) -> Self {
         for address in self.addresses.iter_mut() {
@@ -201,12 +216,12 @@ impl PolicyNode {
         underlay.map(|of| of.ip)
     }
 
-    /// Addresses from which it sends as a node. `false`: somebody else has this one, too.
+    /// Addresses from which it sends as a node. `false`: somebody else may have this one.
     fn sources(&self) -> impl Iterator<Item = (IpAddr, bool)> + Clone {
         let addresses = self.addresses.iter();
         let sources = addresses
             .filter(|of| matches!(of.role, Role::Underlay | Role::Router) || of.is_further());
-        sources.map(|of| (of.ip, of.is_its_own))
+        sources.map(|of| (of.ip, of.is_its_own && of.identity != IDENTITY_CLAIMED))
     }
 
     /// Whether it has this name.
@@ -312,6 +327,18 @@ impl PolicyRecords {
         addresses
             .filter(|of| of.is_further())
             .map(|of| (of.ip, of.identity))
+    }
+
+    /// The firewalled addresses that pods reach without an egress gateway. A mere claim takes no destination off its gateway.
+    #[must_use]
+    pub fn beside_egress_gateways(&self) -> Vec<IpAddr> {
+        let claimed = self
+            .further_addresses()
+            .filter(|of| of.1 == IDENTITY_CLAIMED);
+        let claimed: BTreeSet<IpAddr> = claimed.map(|(ip, _)| ip).collect();
+        let mut all = self.firewalled_addresses();
+        all.retain(|ip| !claimed.contains(ip));
+        all
     }
 
     /// The identity that the datapath gives a receiver that the ipcache lacks.

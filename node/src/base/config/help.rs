@@ -37,6 +37,7 @@ Settings that may stand above [server], with their defaults:
   policies_for_node = false    # true: the node itself, with the kubelet's probes, and its pods reach each other only as policies allow
   egress_policies_for_node = false    # true: a default deny of egress includes the pod's own node, as in Cilium; probes still pass
   host_firewall = false        # true: enforce host policies, those with a nodeSelector, on this node
+  node_networks = []           # up to 16 networks in which other nodes' further addresses are remote-node; none: this node's networks
   probe_interval_ms = 1000     # interval of health checks of this node's backends
   node_probe_interval_ms = 300 # interval of probes of nodes with backends; dead ones leave services; 0 = never
   path_probe_seconds = 15      # interval of path MTU probes to other nodes; 0 = never

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
@@ -46,6 +47,8 @@ pub struct HostAddresses {
     pub lasting: BTreeSet<IpAddr>,
     /// Those with a prefix of /32 or /128, and those of loopback and dummy devices.
     pub virtual_ones: BTreeSet<IpAddr>,
+    /// The networks to which it is attached.
+    pub networks: BTreeSet<IpNetwork>,
 }
 
 /// Lists them; `None` if the kernel does not say.
@@ -69,6 +72,11 @@ pub fn host_addresses() -> Option<HostAddresses> {
         let is_on = |device: &&str| interface.interface_name.starts_with(*device);
         if !is_virtual && !is_single {
             found.lasting.insert(ip);
+            let network = |mask| {
+                IpNetwork::with_netmask(IpNetwork::with_netmask(ip, mask).ok()?.network(), mask)
+                    .ok()
+            };
+            found.networks.extend(mask.and_then(network));
         } else if !ip.is_loopback() && !SERVICE_DEVICES.iter().any(is_on) {
             found.virtual_ones.insert(ip);
         }

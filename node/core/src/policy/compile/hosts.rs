@@ -6,6 +6,7 @@
 //! | has it in an `except` of a range | none of the host's addresses in that range |
 //! | selects a VM as receiver | its underlay addresses |
 //! | denies egress to the host | all its addresses, of both families |
+//! | is one of Cilium's for a single address, or denies a CIDR | a node's further address there |
 //!
 //! Only addresses that the server has checked, and that nobody else has, lead to a permission.
 
@@ -15,14 +16,14 @@ use std::net::IpAddr;
 use clustermesh_api::manifest::{ClusterPolicyAction, PolicyType};
 use clustermesh_ebpf_abi::{
     BlockKey, BlockValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE,
-    all_of_cluster,
+    IDENTITY_WORLD, all_of_cluster,
 };
 use ipnetwork::IpNetwork;
 
 use super::tiers::{Ranked, Tier};
-use super::{Compiled, RANGES_PER_IDENTITY_MAX, Room, Rule, block_key};
+use super::{Compiled, PortSet, RANGES_PER_IDENTITY_MAX, Room, Rule, block_key};
 use crate::policy::PolicyRecords;
-use crate::policy::nodes::{HostAddress, PolicyNode, Role};
+use crate::policy::nodes::{HostAddress, IDENTITY_CLAIMED, PolicyNode, Role};
 
 /// Further addresses of hosts that the policies of one identity may need.
 pub const HOST_ADDRESSES_PER_IDENTITY_MAX: usize = RANGES_PER_IDENTITY_MAX / 2;
@@ -72,6 +73,13 @@ impl Rule {
             && !(is_egress && holes.any(|hole| hole.contains(address.ip)))
     }
 
+    /// Whether a rule for external addresses keeps its effect at one that a node reports. A report lifts no denial on other nodes.
+    /// And the author of a single address means its holder, such as the node with a VIP of keepalived.
+    fn outlasts_report(&self, node: &PolicyNode, address: &HostAddress, is_deny: bool) -> bool {
+        let counts = |range| (is_deny && !node.is_local()) || range == IpNetwork::from(address.ip);
+        self.is_for_outside && address.is_further() && self.ranges_with(address.ip).any(counts)
+    }
+
     /// Whether it means the receiver at this address by the identity that the host has at another one.
     fn names_receiver(&self, node: &PolicyNode, address: &HostAddress, is_deny: bool) -> bool {
         let names = |identity: u32| self.others.contains(&identity);
@@ -82,7 +90,7 @@ impl Rule {
             Role::Underlay => is_workload,
             Role::Health => is_workload && is_deny,
             Role::Other if node.is_local() => names(IDENTITY_HOST),
-            Role::Other => is_deny && names(IDENTITY_REMOTE_NODE),
+            Role::Other => is_deny && !address.is_further() && names(IDENTITY_REMOTE_NODE),
             Role::Router => false,
         }
     }
@@ -120,7 +128,11 @@ impl PolicyRecords {
                 } else {
                     has_ranges && rule.implies(node, address, is_deny)
                 };
-                if is_implied || (is_egress && rule.names_receiver(node, address, is_deny)) {
+                let is_receiver = || {
+                    rule.names_receiver(node, address, is_deny)
+                        || rule.outlasts_report(node, address, is_deny)
+                };
+                if is_implied || (is_egress && is_receiver()) {
                     implied.insert(address.ip, address.identity);
                 }
             }
@@ -141,6 +153,10 @@ impl PolicyRecords {
             // The host's servers listen at its health address, too.
             rule.others.push(IDENTITY_HEALTH);
         }
+        let denies = |other| is_deny && is_egress && rule.others.contains(&other);
+        if self.has_strict_peers && (denies(IDENTITY_WORLD) || denies(IDENTITY_REMOTE_NODE)) {
+            rule.others.push(IDENTITY_CLAIMED);
+        }
         if !implied.is_empty() {
             rules.push(Rule {
                 is_deny,
@@ -151,6 +167,28 @@ impl PolicyRecords {
         rule.excepted_hosts = excepted;
         rules.insert(0, rule);
         rules
+    }
+
+    /// The rule for [`IDENTITY_CLAIMED`]: the ports that these rules open to both the world and all nodes.
+    pub(super) fn claimed_rule(&self, rules: &[&Rule]) -> Option<Rule> {
+        let open_to = |other: u32| {
+            let allowing = rules.iter().filter(|rule| {
+                rule.direction == PolicyType::Egress
+                    && !rule.is_deny
+                    && rule.others.contains(&other)
+            });
+            allowing.fold(PortSet::default(), |all, rule| {
+                all.union(&PortSet::of(&rule.ports))
+            })
+        };
+        let ports = open_to(IDENTITY_WORLD)
+            .and(&open_to(IDENTITY_REMOTE_NODE))
+            .prefixes();
+        (self.has_strict_peers && !ports.is_empty()).then(|| Rule {
+            others: vec![IDENTITY_CLAIMED],
+            ports,
+            ..Rule::open(PolicyType::Egress)
+        })
     }
 
     /// Denials hold for the pod's own node, too. If these rules have one, this returns a rule that exempts the node from the

@@ -180,3 +180,45 @@ fn a_block_for_external_addresses_opens_no_peer_and_nothing_in_its_exceptions() 
         assert_eq!(!listed.is_empty(), strict.contains("peer"), "{spec}");
     }
 }
+
+#[test]
+fn a_claim_opens_nothing_and_lifts_no_denial() {
+    let entity = |name: &str| json!({"toEntities": [name]});
+    let cidr = |range: &str| json!({"toCIDR": [range]});
+    let all = || vec![entity("all")];
+    // A policy in a tier makes the compiler take its other way.
+    let idle = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+        "egress": [{"action": "Deny", "to": [{"networks": ["233.252.0.0/24"]}]}]});
+    for (allowed, denied, if_believed, if_claimed) in [
+        (vec![entity("remote-node")], None, true, false),
+        (vec![entity("cluster")], None, true, false),
+        (
+            vec![json!({"toNodes": [{"matchLabels": {"kubernetes.io/hostname": "n2"}}]})],
+            None,
+            true,
+            false,
+        ),
+        (vec![entity("world")], None, false, false),
+        (vec![entity("world"), entity("cluster")], None, true, true),
+        (vec![cidr("198.51.1.2/32")], None, true, true),
+        (all(), None, true, true),
+        (all(), Some(entity("world")), true, false),
+        (all(), Some(entity("remote-node")), false, false),
+        (all(), Some(cidr("198.51.0.0/16")), false, false),
+    ] {
+        let spec = json!({"endpointSelector": {}, "egress": allowed, "egressDeny": Vec::from_iter(denied)});
+        for (network, expected) in [("198.51.1.0/24", if_believed), ("192.0.1.0/24", if_claimed)] {
+            let mut mesh = in_mesh(&records("CiliumNetworkPolicy", &spec), true);
+            let other = node(1, 2, true).believed_within(&[network.parse().unwrap()]);
+            mesh.nodes = [node(1, 1, true).into_local(), other].into_iter().collect();
+            for tiers in [
+                Default::default(),
+                records("ClusterNetworkPolicy", &idle).tiers,
+            ] {
+                mesh.tiers = tiers;
+                let is_open = reached(&mesh).split(' ').any(|name| name == "node");
+                assert_eq!(is_open, expected, "{network} {spec}");
+            }
+        }
+    }
+}
