@@ -7,6 +7,7 @@ mod fqdn;
 mod gateways;
 mod hosts;
 mod http;
+mod internet;
 mod mtls;
 mod peer_pods;
 mod ports;
@@ -234,7 +235,14 @@ impl PolicyRecords {
             let policies: Vec<_> = self.selecting(subject).collect();
             for (name, spec) in &policies {
                 rules.entry(*name).or_insert_with(|| {
-                    rules_of(self, &subjects, &peer_pods, &name.namespace, spec)
+                    rules_of(
+                        self,
+                        &subjects,
+                        &peer_pods,
+                        *identity,
+                        &name.namespace,
+                        spec,
+                    )
                 });
             }
             let selecting: Vec<_> = self.selecting_of_cilium(subject).collect();
@@ -408,6 +416,7 @@ fn rules_of(
     records: &PolicyRecords,
     subjects: &Subjects<'_>,
     peer_pods: &OnceCell<BTreeSet<IpNetwork>>,
+    own: u32,
     namespace: &str,
     spec: &NetworkPolicySpec,
 ) -> Vec<Rule> {
@@ -424,9 +433,10 @@ fn rules_of(
             let mut rule = subjects.rule(direction, ports, everybody, &among, meant);
             let blocks = peers.iter().filter_map(|peer| peer.ip_block.as_ref());
             rule.blocks = blocks.filter_map(IpBlock::ranges).collect();
+            rules.extend(records.split_internet(&mut rule, own));
             let mut with_hosts = records.with_hosts(rule, false);
             if let Some(rule) = with_hosts.first_mut().filter(|of| of.has_ranges()) {
-                let of_peers = peer_pods.get_or_init(|| records.peer_pod_ranges());
+                let of_peers = peer_pods.get_or_init(|| records.aggregated_pod_ranges(true));
                 rules.extend(records.without_peer_pods(rule, of_peers));
             }
             rules.extend(with_hosts);

@@ -14,12 +14,12 @@ use crate::policy::{PolicyNode, PolicyRecords};
 /// Shortest prefix to which the pod ranges of peers are aggregated.
 const AGGREGATE_BITS_MIN: u8 = 8;
 
-fn covers(outer: &IpNetwork, inner: &IpNetwork) -> bool {
+pub(super) fn covers(outer: &IpNetwork, inner: &IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.network())
 }
 
 impl PolicyRecords {
-    fn pod_ranges(&self, of_peers: bool) -> impl Iterator<Item = &IpNetwork> {
+    pub(super) fn pod_ranges(&self, of_peers: bool) -> impl Iterator<Item = &IpNetwork> {
         let nodes = self.nodes.iter();
         let nodes = nodes.filter(move |node| node.is_of_peer() == of_peers);
         nodes.flat_map(PolicyNode::pod_ranges)
@@ -31,10 +31,10 @@ impl PolicyRecords {
         self.has_strict_peers && (whole.prefix() == 0 || holes.iter().any(has_own_pods))
     }
 
-    /// Few ranges that have the pods of all peers, and nothing else of the mesh. One for each node would exceed the ranges of an
-    /// identity.
-    pub(super) fn peer_pod_ranges(&self) -> BTreeSet<IpNetwork> {
-        let own: BTreeSet<IpAddr> = self.pod_ranges(false).map(IpNetwork::network).collect();
+    /// Few ranges that have the pods of all peers, or else of this cluster, and nothing else of the mesh. One for each node would
+    /// exceed the ranges of an identity.
+    pub(super) fn aggregated_pod_ranges(&self, of_peers: bool) -> BTreeSet<IpNetwork> {
+        let others: BTreeSet<IpAddr> = self.pod_ranges(!of_peers).map(IpNetwork::network).collect();
         let hosts = self.nodes.iter().flat_map(PolicyNode::network_addresses);
         let hosts: BTreeSet<IpAddr> = hosts.collect();
         let lacks = |range: &IpNetwork, all: &BTreeSet<IpAddr>| {
@@ -46,15 +46,17 @@ impl PolicyRecords {
                 let first = IpNetwork::new(pods.ip(), bits).ok()?.network();
                 IpNetwork::new(first, bits).ok()
             });
-            let found = wider.find(|range| lacks(range, &own) && lacks(range, &hosts));
+            let found = wider.find(|range| lacks(range, &others) && lacks(range, &hosts));
             found.unwrap_or(*pods)
         };
         // Two clusters may take single addresses from one subnet of a VPC.
-        let apart = self.pod_ranges(true).filter(|pods| lacks(pods, &own));
+        let apart = self
+            .pod_ranges(of_peers)
+            .filter(|pods| !of_peers || lacks(pods, &others));
         apart.map(widest).collect()
     }
 
-    /// Cuts [`Self::peer_pod_ranges`] out of the rule's blocks for external addresses. Returns a rule for the external addresses
+    /// Cuts the peers' aggregated ranges out of the rule's blocks for external addresses. Returns a rule for the external addresses
     /// in those ranges.
     pub(super) fn without_peer_pods(
         &self,

@@ -167,7 +167,7 @@ fn a_block_for_external_addresses_opens_no_peer_and_nothing_in_its_exceptions() 
         ),
         ("10.0.0.0/8", "10.1.0.0/16", "lan", "api peer lan"),
         ("10.0.0.0/8", "10.3.0.0/16", "pod peer", "api pod peer"),
-        ("0.0.0.0/0", "10.0.0.0/8", "own node net", "own node net"),
+        ("0.0.0.0/0", "10.0.0.0/8", "net", "own node net"),
         ("::/0", "2001:db8:1::/64", "net6", "peer6 net6"),
         ("10.2.0.0/16", "10.2.0.0/24", "peer", "peer"),
     ] {
@@ -220,5 +220,61 @@ fn a_claim_opens_nothing_and_lifts_no_denial() {
                 assert_eq!(is_open, expected, "{network} {spec}");
             }
         }
+    }
+}
+
+#[test]
+fn a_block_for_the_internet_opens_no_node_and_the_api_server_only_by_its_own_port() {
+    let block = |cidr: &str| json!({"ipBlock": {"cidr": cidr}});
+    let but_nodes = json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": ["192.0.1.0/24"]}});
+    for (to, ports, expected) in [
+        (json!([block("0.0.0.0/0")]), json!([]), "pod lan net"),
+        (
+            json!([block("0.0.0.0/0"), block("::/0")]),
+            json!([]),
+            "pod lan net net6",
+        ),
+        (
+            json!([block("0.0.0.0/0")]),
+            json!([{"port": 1, "endPort": 65535}]),
+            "pod lan net",
+        ),
+        (json!([block("0.0.0.0/0")]), json!([{"port": 6443}]), "api"),
+        (
+            json!([block("0.0.0.0/1"), block("128.0.0.0/1")]),
+            json!([]),
+            "pod lan net",
+        ),
+        (json!([but_nodes]), json!([{"port": 6443}]), ""),
+        (
+            json!([block("::/0"), block("192.0.0.0/16")]),
+            json!([]),
+            "api net6",
+        ),
+    ] {
+        let spec = json!({"policyTypes": ["Egress"], "egress": [{"to": to, "ports": ports}]});
+        let mut mesh = in_mesh(&records("NetworkPolicy", &spec), true);
+        assert_eq!(reached(&mesh), expected, "{spec}");
+
+        let router = IpAddr::from([10, 1, 3, 1]);
+        let record = NodeRecord {
+            routers: vec![router],
+            pod_cidrs: vec!["10.1.3.0/24".parse().unwrap()],
+            ..NodeRecord::default()
+        };
+        let third =
+            PolicyNode::new("east", "n3", &record, |_| true).into_strict(&record, false, |_| true);
+        mesh.nodes = mesh.nodes.iter().cloned().chain([third]).collect();
+        let attempt = Attempt {
+            direction: PolicyType::Egress,
+            own: WEB,
+            other: IDENTITY_REMOTE_NODE,
+            protocol: 6,
+            port: 6443,
+        };
+        assert!(
+            !mesh.judge(&attempt, router, true).unwrap().allows(6443),
+            "{spec}"
+        );
     }
 }
