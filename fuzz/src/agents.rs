@@ -85,7 +85,7 @@ fn take(model: &mut Model, decoder: &Decoder, message: AgentWatchResponse) -> bo
     let record =
         |model: &mut Model, key: &[u8], value: Option<&[u8]>| match decoder.decode(key, value) {
             Ok(change) => model.apply(change),
-            Err(refusal) => model.refused().record(refusal),
+            Err(refusal) => model.set_undecodable(refusal.object.clone().as_bytes(), Some(refusal)),
         };
     match message.message {
         Some(Sent::Start(start)) => {

@@ -23,6 +23,7 @@ mod paths;
 mod places;
 mod pods;
 mod policies;
+mod problems;
 mod refusing;
 mod remote_pods;
 mod routing;
@@ -46,7 +47,7 @@ use crate::progress::{Position, Vector};
 use crate::records::{
     ClusterName, ServiceDeclaration, ServiceName, WorkloadDeclaration, WorkloadName,
 };
-use crate::refused::{Reason, Refusal, Refused};
+use crate::refused::{Item, Reason, Refused};
 use crate::settings::Settings;
 use crate::shared::{Shared, SharedMap};
 use crate::spiffe::{Bundles, Roots};
@@ -212,6 +213,7 @@ impl Model {
         self.wanted = Tables::default();
         self.handled = Vector::default();
         self.absence.begin_listing();
+        self.refused = Refused::default();
         self.enforcement.begin_listing();
         self.listing = true;
     }
@@ -474,15 +476,6 @@ impl Model {
         &mut self.refused
     }
 
-    /// Counts a record that the model cannot take.
-    fn refuse(&mut self, reason: Reason, object: String, detail: String) {
-        self.refused.record(Refusal {
-            reason,
-            object,
-            detail,
-        });
-    }
-
     /// The SPIFFE bundles of this cluster and its peers.
     #[must_use]
     pub fn spiffe_bundles(&self) -> &Bundles {
@@ -547,6 +540,7 @@ impl Model {
             .or_else(|| self.sources.intern(cluster));
         if source.is_none() {
             self.refuse(
+                Item::Cluster(Box::from(&**cluster)),
                 Reason::MapFull,
                 cluster.to_string(),
                 format!("more than {} source clusters", sources::SOURCES_MAX),

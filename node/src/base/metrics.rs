@@ -18,6 +18,8 @@ metrics! {
     pub struct Metrics in "clustermesh_node" {
         /// Records that the agent refused, by `reason`; `duplicate-key` means a WireGuard key that two nodes claim
         refused_records: Counters,
+        /// Objects that are refused, retained or not enforced now, by `reason`; `clustermesh status` names them
+        problems: Gauges,
         /// Map calls that failed, by map
         map_failures: Counters,
         /// Revision that the eBPF maps hold, by source cluster

@@ -11,7 +11,8 @@ use clustermesh_api::address::parse_cidr;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
 use clustermesh_api::v1::{
-    EndpointReadiness, Heartbeat, Hello, ReportApplied, ReportReadiness, SendingReport, Welcome,
+    EndpointReadiness, Heartbeat, Hello, Problem, ReportApplied, ReportReadiness, SendingReport,
+    Welcome,
 };
 use clustermesh_client::{Client, NodeSession};
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
@@ -311,7 +312,9 @@ async fn talk(
                     }
                     continue;
                 }
+                let refusals = claims.refusals();
                 claims.answer(response.message);
+                applied_waits |= claims.refusals() != refusals;
                 node.signals.registered.send_modify(|held| held.clone_from(claims.stored()));
             }
             Ok(()) = hello_inputs.hello_changes.changed() => {
@@ -372,7 +375,7 @@ async fn talk(
             () = tokio::time::sleep_until(next_report), if applied_waits => {
                 applied_waits = false;
                 let applied = applied.borrow_and_update().clone();
-                let report = report(node, applied);
+                let report = report(sessions, &claims, applied);
                 next_report = Instant::now() + report_pause(report.sources.len());
                 sender.send(Request::ReportApplied(report)).await?;
             }
@@ -386,10 +389,15 @@ fn report_pause(clusters: usize) -> Duration {
     REPORT_EVERY.max(REPORT_EVERY_PER_CLUSTER.saturating_mul(clusters))
 }
 
-fn report(node: &Node, applied: Applied) -> ReportApplied {
+fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportApplied {
+    let node = &sessions.node;
     let mut report = ReportApplied {
         sources: applied.source_revisions(),
         refused_records: applied.refused,
+        problems: node
+            .reconciler
+            .read(|now| now.problems())
+            .unwrap_or_default(),
         lagging_features: applied.lagging,
         sending: Some(SendingReport {
             routing: node.config.routing.name().to_owned(),
@@ -401,15 +409,35 @@ fn report(node: &Node, applied: Applied) -> ReportApplied {
     let (v4, v6) = facts.map_or((None, None), |of| (of.pod_cidr_v4, of.pod_cidr_v6));
     let pods = node.pods.borrow().clone();
     for pod in pods.iter() {
-        let reason = match pod.address_outside(v4, v6) {
-            Some(_) => "pod-outside-cidr",
-            None if pod.identity == IDENTITY_ORPHAN => "pod-isolated",
-            None => continue,
+        let (reason, detail) = match (pod.address_outside(v4, v6), claims.refusal(&pod.attachment))
+        {
+            (Some(_), _) => (
+                "pod-outside-cidr",
+                "its address is no longer this node's; restart it",
+            ),
+            _ if pod.identity == IDENTITY_ORPHAN => (
+                "pod-isolated",
+                "the store has lost its Workload; apply that again",
+            ),
+            (None, Some(message)) => ("pod-not-recorded", message),
+            (None, None) => continue,
         };
-        *report.refused_records.entry(reason.to_owned()).or_default() += 1;
+        report.add_problem(Problem::new(
+            reason,
+            format!("pod {}", pod.workload()),
+            detail,
+        ));
     }
     for feature in node.features.all() {
         feature.report(&mut report);
+    }
+    report.problems = Problem::bounded(&report.problems);
+    let gauges = &node.metrics.problems;
+    gauges.clear();
+    for (reason, count) in &report.refused_records {
+        gauges
+            .get_or_create(&label("reason", reason))
+            .set(count.cast_signed());
     }
     report
 }

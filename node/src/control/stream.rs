@@ -1,5 +1,6 @@
 //! The agents' stream. It brings records and watermarks into the model, and resumes where it broke off.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -50,6 +51,8 @@ pub struct Follower {
 
     /// The server has left out addresses of pods in other clusters.
     lacks_remote_pods: bool,
+    /// Keys whose records cannot be decoded.
+    undecodable: HashSet<Vec<u8>>,
     /// Observations for the next round.
     pending: Vec<Observation>,
     heartbeat: Heartbeat,
@@ -68,6 +71,7 @@ impl Follower {
     ) -> anyhow::Result<Self> {
         Ok(Self {
             pending: Vec::new(),
+            undecodable: HashSet::new(),
             cluster: node.config.cluster.as_str().into(),
             held_store: node.files.store_id()?,
             node,
@@ -247,7 +251,8 @@ impl Follower {
                 }
             }
         }
-        trusted || !self.distrusts()
+        let awaits_time = self.node.reconciler.read(|now| now.has_pending_problems()) == Some(true);
+        (trusted || !self.distrusts()) && !awaits_time
     }
 
     /// Returns whether the kernel's entries are from another store than the server's.
@@ -267,8 +272,18 @@ impl Follower {
                 .decode(&kv.key, is_put.then_some(&kv.value[..]))
             {
                 Ok(change) => pending.push(Observation::Record(change)),
-                Err(refusal) => pending.push(Observation::Refused(refusal)),
+                Err(refusal) if is_put => {
+                    self.undecodable.insert(kv.key.to_vec());
+                    pending.push(Observation::Refused(kv.key.to_vec(), Some(refusal)));
+                    return;
+                }
+                Err(_) => {}
             }
+            pending.extend(
+                self.undecodable
+                    .take(&kv.key[..])
+                    .map(|key| Observation::Refused(key, None)),
+            );
         };
         match message.message {
             Some(Message::Start(start)) => {
@@ -304,6 +319,7 @@ impl Follower {
                 }
                 if start.full_listing {
                     self.store_heartbeat = None;
+                    self.undecodable.clear();
                     pending.push(Observation::ListingBegins);
                     pending.push(Observation::LacksRemotePods(start.lacks_remote_pods));
                     self.lacks_remote_pods = start.lacks_remote_pods;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{EgressReport, Hello};
+use clustermesh_api::v1::{EgressReport, Hello, Problem, ReportApplied};
 use clustermesh_egress_gw::{Gateway, STANDBY, TABLE};
 use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
@@ -120,6 +120,18 @@ impl Feature for EgressFeature {
         ports
             .tcp
             .extend(Some(self.config.copies_port).filter(|port| *port != 0));
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        let identities = self.lock().too_large.clone();
+        for identity in identities {
+            let detail = "its egress policies do not fit, so its pods reach no outside network; name fewer destinations";
+            report.add_problem(Problem::new(
+                "policy-too-large",
+                format!("identity {identity}"),
+                detail,
+            ));
+        }
     }
 
     fn hello(&self, hello: &mut Hello) {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::Capability;
-use clustermesh_api::v1::{AgentStatusResponse, Hello, PolicyReport, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, Hello, PolicyReport, Problem, ReportApplied};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
@@ -22,6 +22,56 @@ use crate::netlink;
 const SELECTED: &str = "network policies select this machine, and its kernel refuses the eBPF programs that enforce them: it \
      exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall filter connections and \
      set policy_mode = \"audit\" in the agent's configuration";
+
+impl PolicyFeature {
+    /// The policies that this node does not enforce as the store has them.
+    fn problems(&self) -> Vec<Problem> {
+        let (config, mut found) = (&self.node.config, Vec::new());
+        let mut unenforced =
+            |object: String, detail: &str| found.push(Problem::new("not-enforced", object, detail));
+        let is_reduced = self.node.signals.reduced.borrow().is_some();
+        if is_reduced && self.selects_any() == Some(true) {
+            unenforced("network policies".to_owned(), SELECTED);
+        }
+        if let Some(now) = self
+            .node
+            .reconciler
+            .snapshot()
+            .filter(|now| !now.policies().is_empty())
+        {
+            let mut rules = now
+                .policies()
+                .cilium
+                .values()
+                .flat_map(|rules| rules.iter());
+            if !config.host_firewall && rules.any(|rule| rule.node_selector.is_some()) {
+                for policy in now.policies().for_node(&config.cluster, &config.node) {
+                    unenforced(
+                        policy.to_string(),
+                        "it selects this node; set host_firewall = true",
+                    );
+                }
+            }
+            let lacking = super::lack_of_hosts(&self.lock().lacking_hosts);
+            for fault in lacking.into_iter().chain(self.address_fault()) {
+                unenforced("network policies".to_owned(), &fault);
+            }
+        }
+        let inner = self.lock();
+        for policy in &inner.retained {
+            let detail = "the new store lacks it, and it ends after ten minutes; apply it again";
+            found.push(Problem::new("policy-not-in-store", policy, detail));
+        }
+        for of in &inner.too_large {
+            found.push(Problem::new(
+                "policy-too-large",
+                format!("identity {}", of.identity),
+                super::text(of),
+            ));
+        }
+        found
+    }
+}
 
 #[tonic::async_trait(?Send)]
 impl Lifecycle for PolicyFeature {
@@ -120,11 +170,8 @@ impl Feature for PolicyFeature {
 
     fn report(&self, report: &mut ReportApplied) {
         let config = &self.node.config;
-        let retained = self.lock().retained.len() as u64;
-        if retained > 0 {
-            report
-                .refused_records
-                .insert("policy-not-in-store".to_owned(), retained);
+        for problem in self.problems() {
+            report.add_problem(problem);
         }
         report.policies = Some(PolicyReport {
             for_node: config.policies_for_node,

@@ -105,13 +105,21 @@ async fn services_beyond_the_map_are_named_counted_and_taken_when_there_is_room(
         "{log}"
     );
     assert!(!holds_first_port(&lab, "late").await);
+    let named = "n1: service shop/late (map-full)";
+    a.until_wait_fails(named).await.unwrap();
+    let shown = a
+        .run_cli(&["service", "status", "shop/late"])
+        .await
+        .unwrap();
+    assert!(shown.contains(named), "{shown}");
     assert!(holds_first_port(&lab, "s0").await);
 
     pods_come_and_talk(a).await;
 
     // One service is deleted. The refused one gets its room without being changed.
     a.run_cli(&["delete", "service", "shop/s7"]).await.unwrap();
-    a.wait_converged().await.unwrap();
+    a.run_cli(&["status", "--wait"]).await.unwrap();
+    assert_eq!(refused(a).await, json!({}));
     assert!(holds_first_port(&lab, "late").await);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -15,7 +15,7 @@ use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey};
 
 use super::Model;
 use crate::change::Change;
-use crate::kernel::tables::Key;
+use crate::kernel::tables::{Key, ip};
 use crate::policy::{PolicyRef, Retained, Rules};
 use crate::records::ClusterName;
 use crate::shared::Shared;
@@ -169,8 +169,36 @@ impl Model {
         self.absence.keys.len() + of_frontends.sum::<usize>()
     }
 
+    /// Those entries by their addresses, which is all that the kernel knows of them.
+    pub(super) fn kept_objects(&self) -> impl Iterator<Item = String> {
+        let frontends = self.absence.frontends.iter().filter_map(|(key, missing)| {
+            let service = format!(
+                "service {} port {}",
+                ip(&key.address),
+                u16::from_be_bytes(key.port_be)
+            );
+            if !self.wanted.frontends.contains_key(key) {
+                return Some(service);
+            }
+            Some(format!(
+                "backend {} of {service}",
+                ip(&missing.iter().next()?.address)
+            ))
+        });
+        frontends.chain(self.absence.keys.iter().filter_map(|key| match key {
+            Key::Ipcache(key) => Some(format!("address {}", ip(&key.address))),
+            Key::NodeAddress(address) => Some(format!("node address {}", ip(address))),
+            Key::Node(index) => Some(format!(
+                "node at {}",
+                ip(&self.actual.nodes.get(index)?.endpoint)
+            )),
+            _ => None,
+        }))
+    }
+
     /// Time goes on: own entries that the store still does not name are given up when their grace is over.
     pub fn pass_time(&mut self, now_ms: u64) {
+        self.refused.pass_time(now_ms);
         if self.listing || self.absence.own_until_ms.is_none_or(|until| now_ms < until) {
             return;
         }

@@ -15,7 +15,7 @@ use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
 use crate::records::AddressOwner;
-use crate::refused::Reason;
+use crate::refused::{Item, Reason};
 use crate::shared::{Shared, SharedMap};
 
 /// Entries that are wanted at most: the rest of the map is room for entries that are not removed yet.
@@ -120,16 +120,6 @@ impl Model {
                 .get_or_insert_with((source, host), Vec::new);
             keys.push(key);
         }
-        if let [first, .., _] = self.addresses.claims.of(&key)
-            && first.source != source
-        {
-            let other = self.sources.name(first.source).to_owned();
-            self.refuse(
-                Reason::AddressConflict,
-                format!("address {prefix} of cluster {}", self.sources.name(source)),
-                format!("cluster {other} has it"),
-            );
-        }
         self.resolve_address(key);
         // Own pods have no entry that would change, and only this record shows that the backend is local.
         let address = prefix.ip();
@@ -202,6 +192,19 @@ impl Model {
 
     fn set_address(&mut self, key: IpcacheKey) {
         let address = ip(&key.address);
+        self.refused.withdraw(&Item::Address(key));
+        if let [first, later @ ..] = self.addresses.claims.of(&key)
+            && let Some(rival) = later
+                .iter()
+                .find(|of| of.source != first.source && matches!(of.origin, Origin::Record(_)))
+        {
+            let object = format!(
+                "address {address} of cluster {}",
+                self.sources.name(rival.source)
+            );
+            let detail = format!("cluster {} has it", self.sources.name(first.source));
+            self.refuse(Item::Address(key), Reason::AddressConflict, object, detail);
+        }
         let had_route = self.has_own_route(&key);
         let changed = match self.winner(&key) {
             Some(value)
@@ -210,13 +213,17 @@ impl Model {
                 self.wanted.ipcache.insert(key, value) != Some(value)
             }
             Some(_) => {
-                if self.addresses.waiting.insert(key) {
-                    let most = self.settings.ipcache_wanted_max;
-                    let detail = format!(
-                        "the ipcache takes {most} entries: packets to it are not forwarded until others go"
-                    );
-                    self.refuse(Reason::MapFull, format!("address {address}"), detail);
-                }
+                self.addresses.waiting.insert(key);
+                let most = self.settings.ipcache_wanted_max;
+                let detail = format!(
+                    "the ipcache takes {most} entries: packets to it are not forwarded until others go"
+                );
+                self.refuse(
+                    Item::Address(key),
+                    Reason::MapFull,
+                    format!("address {address}"),
+                    detail,
+                );
                 false
             }
             None => {
@@ -321,6 +328,7 @@ impl Model {
         if let Some((source, identity)) = foreign {
             let cluster = self.sources.name(source);
             self.refuse(
+                Item::Address(*key),
                 Reason::ForeignIdentity,
                 format!("address {} of cluster {cluster}", ip(&key.address)),
                 format!("identity {identity} is not in the cluster's range"),

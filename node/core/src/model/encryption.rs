@@ -12,7 +12,7 @@ use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::kernel::tables;
 use crate::records::{NodeKey, NodeRecord, WireguardKey};
-use crate::refused::Reason;
+use crate::refused::{Item, Reason};
 use crate::shared::{Shared, SharedMap};
 
 /// A peer's state in a WireGuard device of this node.
@@ -369,6 +369,9 @@ impl Model {
             if let Some(holders) = self.nodes.keys.0.get_mut(key) {
                 holders.retain(|holder| *holder != node);
                 disputed.extend(holders.iter().cloned());
+                if holders.len() < 2 {
+                    self.refused.withdraw(&Item::WireguardKey(*key));
+                }
                 if holders.is_empty() {
                     self.nodes.keys.0.remove(key);
                 }
@@ -384,6 +387,7 @@ impl Model {
                     .map(|(source, name)| format!("{}/{name}", self.sources.name(*source)))
                     .collect();
                 self.refuse(
+                    Item::WireguardKey(*key),
                     Reason::DuplicateKey,
                     format!("WireGuard keys of the nodes {}", names.join(" and ")),
                     "they have one key, so that nothing is sent to one of them: remove the file \

@@ -20,7 +20,7 @@ use super::places::Places;
 use super::sources::{OWN, SourceId};
 use crate::kernel::tables;
 use crate::records::{ClusterConfig, ClusterName, NodeRecord, Zone};
-use crate::refused::Reason;
+use crate::refused::{Item, Reason};
 use crate::shared::{Shared, SharedMap};
 pub use underlay::NODE_ADDRESSES_WANTED_MAX;
 use underlay::{AddressClaim, AddressRank};
@@ -201,11 +201,16 @@ impl Model {
         let evacuated_before = self.sources.is_evacuated(source);
         let id_before = self.sources.cluster_id(source);
         let changed = self.sources.set_config(source, config);
+        for source in changed.iter().chain([&source]) {
+            self.refused
+                .withdraw(&Item::Cluster(self.sources.name(*source).into()));
+        }
         if let Some(config) = config
             && source != OWN
             && self.sources.cluster_id(source).is_none()
         {
             self.refuse(
+                Item::Cluster(Box::from(&**name)),
                 Reason::ClusterIdConflict,
                 format!("cluster {name}"),
                 format!("cluster id {} is 0, ours, or another peer's", config.id),
@@ -322,6 +327,7 @@ impl Model {
         let Some(value) = self.node_value(source, &name, &record) else {
             if self.sources.cluster_id(source).is_some() {
                 self.refuse(
+                    Item::Node(source, name.clone()),
                     Reason::NoUnderlayFamily,
                     format!("node {}/{name}", self.sources.name(source)),
                     "no address of a family that this node has on the underlay".to_owned(),
@@ -334,6 +340,7 @@ impl Model {
             Some(index) => self.install_node(source, name, record, index),
             None => {
                 self.refuse(
+                    Item::Node(source, name.clone()),
                     Reason::MapFull,
                     format!("node {}/{name}", self.sources.name(source)),
                     format!("the node map holds {NODES_MAX} nodes: its pods are not reached until others go"),
@@ -351,6 +358,7 @@ impl Model {
         record: Arc<NodeRecord>,
         index: u32,
     ) {
+        self.refused.withdraw(&Item::Node(source, name.clone()));
         let Some(value) = self.node_value(source, &name, &record) else {
             return;
         };
@@ -399,6 +407,7 @@ impl Model {
         let node = self.nodes.by_name.remove(&named)?;
         self.policies.have_nodes_changed = true;
         let Some(index) = node.index else {
+            self.refused.withdraw(&Item::Node(source, name.into()));
             self.nodes.waiting.remove(&named);
             return Some(node.record);
         };

@@ -45,8 +45,8 @@ pub enum Observation {
     ListingEnds,
     /// A record has changed.
     Record(Change),
-    /// A record cannot be decoded.
-    Refused(Refusal),
+    /// Why the record at this key cannot be decoded; `None` if that has ended.
+    Refused(Vec<u8>, Option<Refusal>),
     /// All records of a cluster have been sent, up to this position.
     Progress(ClusterName, Position),
     /// The present time, milliseconds.
@@ -138,7 +138,7 @@ impl Model {
             Observation::NewStore(now_ms) => self.distrust_absence(now_ms),
             Observation::ListingEnds => self.end_listing(),
             Observation::Record(change) => self.apply(change),
-            Observation::Refused(refusal) => self.refused.record(refusal),
+            Observation::Refused(key, refusal) => self.set_undecodable(&key, refusal),
             Observation::Progress(cluster, position) => self.progress(&cluster, position),
             Observation::Time(now_ms) => {
                 self.pass_time(now_ms);

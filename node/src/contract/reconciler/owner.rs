@@ -139,10 +139,7 @@ impl Reconciler {
                 .filter_map(|(topic, is)| is.then_some(topic)),
         );
         send_if_new(&self.trusted, is_trusted);
-        let refused = model.refused().counts();
-        let refused = refused
-            .map(|(reason, count)| (reason.name().to_owned(), count))
-            .collect();
+        let refused = model.problem_counts();
         self.inputs
             .advance(model.applied().clone(), refused, changed);
         if is_synced {

@@ -161,6 +161,16 @@ impl Claims {
         }
     }
 
+    /// Returns why the server refuses to record an endpoint.
+    pub fn refusal(&self, attachment: &Attachment) -> Option<&str> {
+        self.logged.get(&object_of(attachment)).map(String::as_str)
+    }
+
+    /// Returns a number that changes when a refusal begins or ends.
+    pub fn refusals(&self) -> usize {
+        self.logged.len()
+    }
+
     /// Forgets refused claims, so that they are made again.
     pub fn forget_refused(&mut self) {
         for attachment in self.refused.drain() {

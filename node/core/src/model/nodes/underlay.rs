@@ -9,7 +9,7 @@ use crate::model::Model;
 use crate::model::claims::Claim;
 use crate::model::places::Places;
 use crate::model::sources::{OWN, SourceId};
-use crate::refused::Reason;
+use crate::refused::{Item, Reason};
 
 /// Addresses of nodes that are wanted at most: the rest of the map is room for those not removed yet.
 pub const NODE_ADDRESSES_WANTED_MAX: usize = NODES_MAX as usize / 8 * 7;
@@ -111,6 +111,9 @@ impl Model {
         let winner = self.nodes.address_claims.of(&key).first();
         let placed =
             winner.filter(|claim| self.nodes.address_places.has_place(&(claim.rank(), key)));
+        if placed.is_some() || winner.is_none() {
+            self.refused.withdraw(&Item::NodeAddress(key));
+        }
         let changed = match placed {
             Some(claim) => {
                 let value = NodeAddressValue {
@@ -145,6 +148,7 @@ impl Model {
         });
         let owner = owner.unwrap_or_default();
         self.refuse(
+            Item::NodeAddress(key),
             Reason::MapFull,
             format!("node address {}{owner}", tables::ip(&key)),
             format!(

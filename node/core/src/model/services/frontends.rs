@@ -18,7 +18,7 @@ use crate::model::sources::{OWN, Sources};
 use crate::records::{
     BackendEndpoint, Condition, PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServicePort,
 };
-use crate::refused::Reason;
+use crate::refused::{Item, Reason};
 
 impl Model {
     /// Computes the frontends of every service that a change touched.
@@ -32,6 +32,7 @@ impl Model {
     }
 
     fn settle(&mut self, id: ServiceId) {
+        self.refused.withdraw(&Item::Service(id));
         let Some(service) = self.services.list.get_mut(&id) else {
             return;
         };
@@ -175,7 +176,10 @@ impl Model {
                         continue;
                     }
                     let Some(mut choice) = choice_of(endpoint, number, port.protocol) else {
-                        foreign = Some((origin.source, address));
+                        // A pod that has ended may stay in its slice for long.
+                        if endpoint.condition == Condition::Ready {
+                            foreign = Some((origin.source, address));
+                        }
                         continue;
                     };
                     choice.value.frontend_tag = tag;
@@ -187,19 +191,12 @@ impl Model {
                 }
             }
         }
-        if let Some((source, address)) = foreign
-            && !self.listing
-        {
-            let object = format!(
-                "backend {address} of service {} in cluster {}",
-                service.name,
+        if let Some((source, address)) = foreign {
+            let detail = format!(
+                "backend {address} gets no connections: no pod or node of cluster {} has that address",
                 self.sources.name(source)
             );
-            self.refuse(
-                Reason::ForeignBackend,
-                object,
-                "no address record of that cluster names it".to_owned(),
-            );
+            self.refuse_service(id, Reason::ForeignBackend, detail);
         }
         if translates {
             keep_one_family(key, &mut choices);
@@ -253,7 +250,7 @@ impl Model {
         let most = usize::from(BACKENDS_PER_LIST_MAX);
         if list.len() > most {
             let detail = format!("{} backends, {most} are used", list.len());
-            self.refuse(Reason::TooManyBackends, self.service_object(id), detail);
+            self.refuse_service(id, Reason::TooManyBackends, detail);
             list.truncate(most);
         }
         let held = self.wanted.list_of(&key);
@@ -270,7 +267,7 @@ impl Model {
             let detail = format!(
                 "the maps take {FRONTENDS_WANTED_MAX} frontends and {BACKENDS_WANTED_MAX} backends"
             );
-            self.refuse(Reason::MapFull, self.service_object(id), detail);
+            self.refuse_service(id, Reason::MapFull, detail);
             self.services.unplaced.insert(id);
             return held.is_some();
         }
@@ -338,7 +335,11 @@ impl Model {
         self.services.offer_room();
     }
 
-    pub(super) fn service_object(&self, id: ServiceId) -> String {
+    pub(super) fn refuse_service(&mut self, id: ServiceId, reason: Reason, detail: String) {
+        self.refuse(Item::Service(id), reason, self.service_object(id), detail);
+    }
+
+    fn service_object(&self, id: ServiceId) -> String {
         self.services
             .list
             .get(&id)
@@ -353,7 +354,7 @@ impl Model {
             ip(&key.address),
             u16::from_be_bytes(key.port_be)
         );
-        self.refuse(Reason::FrontendConflict, self.service_object(id), detail);
+        self.refuse_service(id, Reason::FrontendConflict, detail);
     }
 }
 

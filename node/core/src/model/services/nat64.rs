@@ -113,7 +113,7 @@ impl Model {
                 "its IPv4 frontend cannot reach {}, which is outside the mesh",
                 ip(&external.address)
             );
-            self.refuse(Reason::ForeignBackend, self.service_object(id), detail);
+            self.refuse_service(id, Reason::ForeignBackend, detail);
         }
         let count = list.len();
         list.retain_mut(|backend| {
@@ -129,7 +129,7 @@ impl Model {
         list.sort_unstable();
         if list.len() < count {
             let detail = format!("a node has aliases for {BACKEND_ALIASES_MAX} IPv6 backends");
-            self.refuse(Reason::MapFull, self.service_object(id), detail);
+            self.refuse_service(id, Reason::MapFull, detail);
             self.services.unplaced.insert(id);
         }
     }

@@ -54,11 +54,12 @@ fn a_service_without_room_is_refused_and_placed_when_another_gives_some_up() {
     assert!(model.plan().is_empty());
     assert_eq!(
         model.refused().counts().collect::<Vec<_>>(),
-        [(Reason::MapFull, 2)]
+        [(Reason::MapFull, 1)]
     );
 
     model.apply(service("large", [172, 20, 0, 1], 0));
     let plan = model.plan();
+    assert!(model.problems().is_empty());
     assert_eq!(
         entries!(plan, Frontends, Upsert).len(),
         2,

@@ -126,3 +126,38 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
     settle(&mut model);
     assert_eq!(backends(&model, "172.20.0.1").len(), all.len() - own.len());
 }
+
+#[test]
+fn only_a_mismatch_that_lasts_is_a_problem_and_it_ends_with_its_cause() {
+    let mut model = listed(two_clusters(), Tables::default());
+    let mut after = |change: Change, now_ms: u64| {
+        model.apply(change);
+        settle(&mut model);
+        model.pass_time(now_ms);
+        let reasons = Vec::from_iter(model.problems().into_iter().map(|of| of.reason));
+        assert!(model.problem_counts().keys().eq(&reasons));
+        (reasons.join(" "), model.refused().take_newest().len())
+    };
+    let gone = |address: &str| Change::Address {
+        cluster: cluster("west"),
+        prefix: address.parse().unwrap(),
+        owner: None,
+        pod: None,
+    };
+    let there = |address| pod("west", address, WEST_ID << 16 | 300, "192.0.2.21");
+    for (change, now_ms, problem, logged) in [
+        (gone("10.2.0.4"), 0, "", 0),
+        (there("10.2.0.4"), 9_000, "", 0),
+        (gone("10.2.0.4"), 20_000, "", 0),
+        (Change::Nothing, 25_000, "foreign-backend", 1),
+        (there("10.2.0.4"), 26_000, "", 0),
+        (there("10.1.1.4"), 27_000, "address-conflict", 1),
+        (gone("10.1.1.4"), 28_000, "", 0),
+    ] {
+        assert_eq!(
+            after(change, now_ms),
+            (problem.to_owned(), logged),
+            "{now_ms}"
+        );
+    }
+}
