@@ -38,6 +38,27 @@ tests:
               summary: "n1 drops 100 packets a second: no-route"
               description: "`clustermesh flows --dropped` names who sends them."
 
+  - interval: 1m
+    input_series:
+      - {series: 'clustermesh_node_map_usage_percent{instance="n1", map="backends"}', values: "100x20"}
+      - {series: 'clustermesh_node_map_usage_percent{instance="n1", map="frontends"}', values: "3x20"}
+      - {series: 'clustermesh_node_problems{instance="n1", reason="map-full"}', values: "2x20"}
+    alert_rule_test:
+      - alertname: ClustermeshMapFillsUp
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, map: backends}
+            exp_annotations:
+              summary: "The eBPF map backends of n1 is 100 % full"
+              description: "docs/reference/limits.md says what fills it, and what is refused then."
+      - alertname: ClustermeshNotInForce
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, reason: map-full}
+            exp_annotations:
+              summary: "Nodes refuse, retain or do not enforce objects: map-full"
+              description: "`clustermesh status` names the nodes and the objects."
+
   # A burst is no reason to wake anybody.
   - interval: 1m
     input_series:

@@ -87,6 +87,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write the eBPF map {{ $labels.map }}"
           description: "The kernel lacks what the map should hold. The log of clustermesh-node names the error."
+      - alert: ClustermeshMapFillsUp
+        expr: clustermesh_node_map_usage_percent > 80
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The eBPF map {{ $labels.map }} of {{ $labels.instance }} is {{ $value }} % full"
+          description: "docs/reference/limits.md says what fills it, and what is refused then."
+      - alert: ClustermeshNotInForce
+        expr: max by (reason) (clustermesh_node_problems) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes refuse, retain or do not enforce objects: {{ $labels.reason }}"
+          description: "`clustermesh status` names the nodes and the objects."
       - alert: ClustermeshPodsCannotStart
         expr: sum by (instance, code) (increase(clustermesh_node_cni_calls_total{command="ADD", code!="0"}[10m])) > 3
         for: 5m

@@ -43,6 +43,8 @@ pub struct LbFeature {
     is_filled: watch::Sender<bool>,
     /// Why underlay devices have not taken the XDP program.
     without_xdp: watch::Sender<Vec<String>>,
+    /// The services for whose external frontends those maps have no room.
+    incomplete: watch::Sender<Vec<String>>,
     metrics: LbMetrics,
 }
 

@@ -281,6 +281,12 @@ pub fn compile(
         );
     }
     sets.sort_by_key(|(length, identity, _)| (*length, *identity));
+    let sets = crate::fair::by_namespace(sets, |(length, identity, _)| {
+        (
+            records.subjects.get(identity).map(Subject::namespace),
+            *length,
+        )
+    });
     for (length, identity, entries) in sets {
         if compiled.entries.len() + length > entries_max {
             compiled.too_large.insert(identity);

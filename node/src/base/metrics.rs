@@ -20,6 +20,8 @@ metrics! {
         refused_records: Counters,
         /// Objects that are refused, retained or not enforced now, by `reason`; `clustermesh status` names them
         problems: Gauges,
+        /// Used part of an eBPF map's capacity, by `map`
+        map_usage_percent: Gauges,
         /// Map calls that failed, by map
         map_failures: Counters,
         /// Revision that the eBPF maps hold, by source cluster
@@ -50,6 +52,18 @@ metrics! {
         reconnects: Counters,
         /// CNI calls, by command and error code (0 = success)
         cni_calls: Counters,
+    }
+}
+
+impl Metrics {
+    /// Takes the name, the used entries and the capacity of some maps.
+    pub fn set_map_usage(&self, maps: &[(&str, usize, usize)]) {
+        for &(map, used, capacity) in maps {
+            let percent = i64::try_from(used * 100 / capacity.max(1)).unwrap_or(i64::MAX);
+            self.map_usage_percent
+                .get_or_create(&label("map", map))
+                .set(percent);
+        }
     }
 }
 

@@ -130,6 +130,11 @@ impl EgressFeature {
 
     fn log_problems(&self, inner: &mut Inner, model: &Snapshot, compiled: &Compiled) {
         let metrics = &self.metrics;
+        self.node.metrics.set_map_usage(&[(
+            "egress",
+            compiled.entries.len(),
+            EGRESS_ENTRIES_WANTED_MAX,
+        )]);
         if inner.too_large != compiled.too_large {
             inner.too_large.clone_from(&compiled.too_large);
             let count = inner.too_large.len();

@@ -101,6 +101,12 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
         if let Some(wanted) = wanted(node, &present) {
             if let Some(ports) = &wanted.health {
                 health.reconcile(ports, &drain).await;
+                node.metrics.set_map_usage(&wanted.outside.usage());
+                let incomplete =
+                    Vec::from_iter(wanted.outside.incomplete.iter().map(ToString::to_string));
+                if lb.incomplete.send_replace(incomplete.clone()) != incomplete {
+                    node.inputs.report_again();
+                }
                 if left_out != wanted.outside.left_out {
                     left_out = wanted.outside.left_out;
                     log_left_out(left_out);
@@ -325,6 +331,7 @@ mod tests {
             liveness: fixture.lb.liveness.clone(),
             is_filled: watch::Sender::default(),
             without_xdp: watch::Sender::default(),
+            incomplete: watch::Sender::default(),
             metrics: fixture.lb.metrics.clone(),
         };
         tokio::spawn(run(Arc::new(lb), input, drain))

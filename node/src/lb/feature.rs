@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
 use clustermesh_ebpf::abi::{CONFIG_BALANCE, CONFIG_DSR};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
@@ -43,6 +43,7 @@ impl Lifecycle for LbFeature {
             liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
             is_filled: watch::Sender::new(!replaces_kube_proxy),
             without_xdp: watch::Sender::default(),
+            incomplete: watch::Sender::default(),
             metrics: LbMetrics::register(setup.registry),
             node,
         })
@@ -89,6 +90,14 @@ impl Feature for LbFeature {
             "this agent opens no ports of the host",
             "set kube_proxy_replacement, or give the capability portMappings to the plugin portmap instead",
         ))
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        let incomplete = self.incomplete.borrow().clone();
+        for name in incomplete {
+            let detail = "its NodePorts, external IPs or source ranges do not fit; remove some in its namespace";
+            report.add_problem(Problem::new("map-full", format!("service {name}"), detail));
+        }
     }
 
     fn status(&self, status: &mut AgentStatusResponse) {

@@ -276,6 +276,11 @@ impl PolicyFeature {
     }
 
     fn report(&self, inner: &mut Inner, compiled: &Compiled) {
+        let (tables, room) = (&compiled.tables, Room::OF_KERNEL);
+        self.node.metrics.set_map_usage(&[
+            ("policies", tables.entries.len(), room.entries_max),
+            ("blocks", tables.blocks.len(), room.blocks_max),
+        ]);
         if inner.lacking_hosts != compiled.lacking_hosts {
             inner.lacking_hosts.clone_from(&compiled.lacking_hosts);
             if let Some(fault) = lack_of_hosts(&inner.lacking_hosts) {

@@ -72,6 +72,8 @@ pub struct Outside {
     pub source_ranges: BTreeSet<SourceRangeKey>,
     /// Frontends and source ranges for which the maps have no capacity.
     pub left_out: usize,
+    /// The services whose external frontends or source ranges are among them.
+    pub incomplete: BTreeSet<ServiceName>,
 }
 
 impl Outside {
@@ -111,21 +113,42 @@ impl Outside {
 }
 
 /// Returns the ports and addresses that services want, where the kernel holds `tables`. Of two services with the same
-/// port or address, the first by name has it.
+/// port or address, the first by name has it. If the maps overflow, the namespace that needs the most comes last.
 #[must_use]
 pub fn outside<'a>(
     services: impl Iterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
     tables: &Tables,
     entrance: &ExternalAddresses,
 ) -> Outside {
-    let mut outside = Outside::default();
     let mut services: Vec<_> = services.collect();
     services.sort_unstable_by_key(|(name, _)| *name);
-    let vips = services.iter().flat_map(|(_, service)| {
-        let addresses = service.addresses.iter();
-        addresses.filter_map(move |vip| Some((*service, *vip, entrance.source_for(*vip)?)))
+    let mut owners = BTreeMap::new();
+    let by_name = in_order(&services, tables, entrance, &mut owners);
+    if by_name.left_out == 0 {
+        return by_name;
+    }
+    let services = crate::fair::by_namespace(services, |&(name, of)| {
+        let frontends = of.ports.len() * (of.addresses.len() + of.external_addresses.len())
+            + of.node_ports.len();
+        (&name.namespace, frontends + of.source_ranges.len())
     });
-    for (service, vip, source) in vips.clone() {
+    in_order(&services, tables, entrance, &mut owners)
+}
+
+/// `owners` keeps the first claimant of each frontend, so that another order gives it to no other service.
+fn in_order<'a>(
+    services: &[(&'a ServiceName, &ServiceDeclaration)],
+    tables: &Tables,
+    entrance: &ExternalAddresses,
+    owners: &mut BTreeMap<FrontendKey, &'a ServiceName>,
+) -> Outside {
+    let mut outside = Outside::default();
+    let vips = services.iter().flat_map(|&(name, service)| {
+        let addresses = service.addresses.iter();
+        addresses.filter_map(move |vip| Some((name, service, *vip, entrance.source_for(*vip)?)))
+    });
+    for (name, service, vip, source) in vips.clone() {
+        let left_out = outside.left_out;
         let restriction = outside.restrict(service, vip, entrance);
         for port in &service.ports {
             let inside = frontend_key(vip, port.port, port.protocol);
@@ -135,7 +158,9 @@ pub fn outside<'a>(
             };
             let frontends = external_frontends(service, port, vip.is_ipv4(), restriction, entrance);
             for (frontend, flags) in &frontends {
-                outside.insert(*frontend, behind, source, *flags);
+                if *owners.entry(*frontend).or_insert(name) == name {
+                    outside.insert(*frontend, behind, source, *flags);
+                }
             }
             if service.affinity_seconds.is_some() {
                 outside.add_table(tables, &inside);
@@ -147,9 +172,12 @@ pub fn outside<'a>(
                 outside.add_table(tables, &local_key(service, vip, port));
             }
         }
+        if outside.left_out > left_out {
+            outside.incomplete.insert(name.clone());
+        }
     }
     // VIPs go last: if the map is full, socket load balancing still serves them.
-    for (service, vip, source) in vips {
+    for (_, service, vip, source) in vips {
         for port in &service.ports {
             let frontend = frontend_key(vip, port.port, port.protocol);
             outside.insert(frontend, frontend, source, OUTSIDE_FOREIGN);

@@ -1,5 +1,6 @@
 //! Services: declarations joined with the backends of every accepted cluster.
 
+mod capacity;
 mod cluster_ips;
 mod drill;
 mod ejected;
@@ -91,7 +92,9 @@ pub(super) struct Services {
     owners: SharedMap<FrontendKey, ServiceId>,
     contested: Shared<HashMap<FrontendKey, BTreeSet<ServiceId>>>,
     next_list: u32,
-    backends_wanted: usize,
+    /// The wanted entries by namespace, and their sum.
+    usage: SharedMap<Box<str>, capacity::Usage>,
+    total: capacity::Usage,
     /// Services that found no room; looked at again when another gives some up.
     unplaced: Shared<BTreeSet<ServiceId>>,
     /// Ranges whose addresses nobody but the mesh serves; `None`: all are such.

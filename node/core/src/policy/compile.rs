@@ -390,6 +390,10 @@ impl PolicyRecords {
             let size = share.entries.len() + share.blocks.len();
             (share.is_cut, size, share.identity)
         });
+        let shares = crate::fair::by_namespace(shares, |share| {
+            let namespace = self.subjects.get(&share.identity).map(Subject::namespace);
+            (namespace, share.entries.len() + share.blocks.len())
+        });
         for share in shares {
             let tables = &mut compiled.tables;
             if share.is_cut

@@ -101,6 +101,7 @@ impl Reconciler {
     /// The snapshot goes first. Otherwise a task could wake for a change, read the state before it, and report it as applied.
     fn publish(&self, model: &mut Model, is_complete: bool, mut changed: Vec<Topic>) {
         self.publish_refusals(model);
+        self.metrics.set_map_usage(&model.map_usage());
         let is_synced = is_complete && model.has_policies_in_force();
         let is_trusted = is_synced && model.is_trusted();
         let snapshot = model.snapshot();

@@ -16,6 +16,15 @@ use crate::records::ServiceDeclaration;
 const WANTED_MAX: usize = SOURCE_RANGES_MAX as usize / 2;
 
 impl Outside {
+    /// Name, used entries and capacity of each map.
+    #[must_use]
+    pub fn usage(&self) -> [(&'static str, usize, usize); 2] {
+        [
+            ("outside", self.frontends.len(), super::EXTERNAL_WANTED_MAX),
+            ("source_ranges", self.source_ranges.len(), WANTED_MAX),
+        ]
+    }
+
     /// Adds the source ranges of a VIP's family. Returns the `OUTSIDE_*` bits for the service's restricted addresses.
     pub(super) fn restrict(
         &mut self,

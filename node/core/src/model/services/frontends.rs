@@ -9,7 +9,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::nat64::{is_foreign, keep_one_family};
-use super::{BACKENDS_WANTED_MAX, Choice, FRONTENDS_WANTED_MAX, Model, Origin, Part, ServiceId};
+use super::{Choice, Model, Origin, Part, ServiceId};
 use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
 use crate::lb::external::external_list;
 use crate::lb::select::{OnDeadNodes, Wish, spread};
@@ -127,6 +127,7 @@ impl Model {
         for key in old {
             if !kept.contains(&key) {
                 self.drop_frontend(id, &key);
+                self.services.offer_room();
             }
         }
         // The name of a headless service leads to its backends.
@@ -253,25 +254,26 @@ impl Model {
             self.refuse_service(id, Reason::TooManyBackends, detail);
             list.truncate(most);
         }
+        let before = self.wanted.list_of(&key).map(|(_, held)| held.len());
+        let held_len = before.unwrap_or(0);
+        if !self.make_room(
+            id,
+            &key,
+            [before.is_none().into(), list.len().saturating_sub(held_len)],
+        ) {
+            if before.is_none() {
+                return false;
+            }
+            // The old list may have pods that are gone.
+            list.truncate(held_len);
+        }
         let held = self.wanted.list_of(&key);
         let held_flags = self.wanted.frontends.get(&key).map(|value| value.flags);
         if held_flags == Some(flags) && held.is_some_and(|(_, held)| held == list) {
             return true;
         }
-        let held_len = held.map_or(0, |(_, held)| held.len());
         let held = held.map(|(list_id, _)| list_id);
-        let backends = self.services.backends_wanted - held_len + list.len();
-        if backends > BACKENDS_WANTED_MAX
-            || (held.is_none() && self.wanted.frontends.len() >= FRONTENDS_WANTED_MAX)
-        {
-            let detail = format!(
-                "the maps take {FRONTENDS_WANTED_MAX} frontends and {BACKENDS_WANTED_MAX} backends"
-            );
-            self.refuse_service(id, Reason::MapFull, detail);
-            self.services.unplaced.insert(id);
-            return held.is_some();
-        }
-        self.services.backends_wanted = backends;
+        self.services.account(id, before, Some(list.len()));
         if list.len() < held_len {
             self.services.offer_room();
         }
@@ -318,9 +320,9 @@ impl Model {
         }
     }
 
-    fn drop_frontend(&mut self, id: ServiceId, key: &FrontendKey) {
+    pub(super) fn drop_frontend(&mut self, id: ServiceId, key: &FrontendKey) {
         if let Some((list_id, list)) = self.wanted.list_of(key) {
-            self.services.backends_wanted -= list.len();
+            self.services.account(id, Some(list.len()), None);
             self.drop_list(list_id);
         }
         self.wanted.frontends.remove(key);
@@ -332,7 +334,6 @@ impl Model {
         for next in self.services.contested.remove(key).into_iter().flatten() {
             self.services.mark(next);
         }
-        self.services.offer_room();
     }
 
     pub(super) fn refuse_service(&mut self, id: ServiceId, reason: Reason, detail: String) {
