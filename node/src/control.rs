@@ -3,6 +3,7 @@
 pub(crate) mod chaining;
 pub(crate) mod cni;
 pub mod command;
+mod record_cache;
 pub(crate) mod relabel;
 pub mod servers;
 pub(crate) mod session;

@@ -40,6 +40,8 @@ metrics! {
         chaining_faults: Gauge,
         /// Addresses of deleted pods that no other Workload gets, because the server's records may still name them
         stale_addresses: Gauge,
+        /// 1 while the records cannot be cached on disk, so that a reboot needs the server
+        record_cache_fault: Gauge,
         /// 1 while programs and maps of an earlier layout are in use
         takeover_pending: Gauge,
         /// Time of one round of map calls

@@ -19,6 +19,7 @@ use futures_util::FutureExt as _;
 use tracing::{info, warn};
 
 use super::RECONNECT;
+use super::record_cache::{self, RecordCache};
 use crate::base::metrics::label;
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
@@ -29,6 +30,8 @@ use crate::contract::reconciler::RETRY_AFTER;
 const MESSAGES_PER_ROUND_MAX: usize = 256;
 /// Time limit for the server's first message.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// The same after a reboot, while pods wait for the cached records.
+const ANSWER_WAIT_AT_BOOT: Duration = Duration::from_secs(2);
 /// Interval at which a quiet stream shows that it is alive.
 const BEAT_EVERY: Duration = Duration::from_secs(5);
 
@@ -53,6 +56,9 @@ pub struct Follower {
     lacks_remote_pods: bool,
     /// Keys whose records cannot be decoded.
     undecodable: HashSet<Vec<u8>>,
+    cache: RecordCache,
+    /// True during the first attempt after a reboot. After a mere restart, the kernel and the proxy have more than the cache.
+    may_replay: bool,
     /// Observations for the next round.
     pending: Vec<Observation>,
     heartbeat: Heartbeat,
@@ -71,6 +77,8 @@ impl Follower {
     ) -> anyhow::Result<Self> {
         Ok(Self {
             pending: Vec::new(),
+            cache: RecordCache::start(node.files.dir(), node.metrics.record_cache_fault.clone())?,
+            may_replay: !over_entries && record_cache::exists(node.files.dir()),
             undecodable: HashSet::new(),
             cluster: node.config.cluster.as_str().into(),
             held_store: node.files.store_id()?,
@@ -113,6 +121,12 @@ impl Follower {
                     "record stream broken, connecting again"
                 );
             }
+            if std::mem::take(&mut self.may_replay)
+                && self.listing
+                && let Err(error) = self.replay()
+            {
+                warn!(%error, "cannot use the cached records; waiting for the server");
+            }
             if self.listing {
                 // After a listing that broke off, nothing is known about the records that were not sent. So it starts
                 // again.
@@ -149,7 +163,12 @@ impl Follower {
             heartbeat: self.store_heartbeat.clone(),
             ledger: None,
         });
-        let mut stream = tokio::time::timeout(ANSWER_WAIT, watch)
+        let wait = if self.may_replay {
+            ANSWER_WAIT_AT_BOOT
+        } else {
+            ANSWER_WAIT
+        };
+        let mut stream = tokio::time::timeout(wait, watch)
             .await
             .context("the server does not answer the request for records")??;
         let mut beats = ticks::every(BEAT_EVERY);
@@ -157,6 +176,10 @@ impl Follower {
         let mut trusted = self.node.reconciler.trusted.subscribe();
         let mut policies = self.node.inputs.subscribe(&[Topic::Policies]);
         loop {
+            if !self.listing && self.cache.needs_listing() {
+                self.store_id = 0;
+                return Ok(());
+            }
             if self.has_to_list_again() {
                 return Ok(());
             }
@@ -221,6 +244,7 @@ impl Follower {
 
     /// Has the pending observations applied. Returns false if another round is needed without a new message.
     fn round(&mut self) -> bool {
+        self.may_replay = false;
         self.pending.push(Observation::Time(self.clock.now_ms()));
         self.send();
         let kept = self
@@ -240,7 +264,7 @@ impl Follower {
                 ABSENCE_GRACE_MS / 1000
             );
         }
-        if trusted && self.held_store != Some(self.store_id) {
+        if trusted && self.store_id != 0 && self.held_store != Some(self.store_id) {
             match self.node.files.store_store_id(self.store_id) {
                 Ok(()) => {
                     self.held_store = Some(self.store_id);
@@ -260,7 +284,30 @@ impl Follower {
         self.over_entries && self.held_store != Some(self.store_id)
     }
 
+    /// Fills the empty maps from the cache. The node is then like one that has lost its server while it ran.
+    fn replay(&mut self) -> anyhow::Result<()> {
+        let messages =
+            tokio::task::block_in_place(|| record_cache::listing(self.node.files.dir()))?;
+        warn!("no server answers; using the records of the last run until one does");
+        // The policies of these records are retained if the server comes back with a new store.
+        self.over_entries = true;
+        for message in messages {
+            self.heartbeat.beat();
+            self.apply(AgentWatchResponse {
+                message: Some(message),
+            })?;
+        }
+        // The cache lacks secrets, so the stream cannot resume.
+        self.store_id = 0;
+        Ok(())
+    }
+
     fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
+        self.cache.note(&message);
+        self.apply(message)
+    }
+
+    fn apply(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
         let now_ms = self.clock.now_ms();
         let pending = &mut self.pending;
         let mut take = |kv: &KeyValue, is_put: bool| {

@@ -53,6 +53,8 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
         Err(Error::BpffsNotMounted { .. }) if config.machine.is_some() => {}
         uninstalled => uninstalled?,
     }
+    // The next installation may come much later.
+    super::record_cache::remove(&config.state_dir).context("remove the cached records")?;
     host::remove(&handle).await?;
     host::remove_tunnel_address(&handle, config).await?;
     host::remove_tunnel_guard().await?;
