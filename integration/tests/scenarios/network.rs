@@ -1,5 +1,6 @@
 //! Pods, nodes, services, DNS, flows and peers.
 
+mod alone;
 mod black_hole;
 mod chaining;
 mod cilium;

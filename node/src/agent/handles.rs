@@ -51,7 +51,7 @@ pub(super) struct Handles {
 impl Handles {
     /// Takes over the programs, maps and state files of an earlier run, or creates them. Then opens the features.
     pub(super) async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
-        let files = Arc::new(StateFiles::open(&config.state_dir)?);
+        let files = Arc::new(StateFiles::open(&config.state_dir)?.with_spare_in(&config.run_dir));
         if files
             .facts()?
             .is_some_and(|facts| facts.is_chained != config.chaining.enabled)

@@ -12,15 +12,17 @@ use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::policy::Subject;
 use clustermesh_node_core::records::WorkloadName;
+use clustermesh_process::files::{PRIVATE, write_unsynced};
 use ipnetwork::IpNetwork;
 use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tracing::warn;
 
 /// The server's facts about this node.
 const NODE_FILE: &str = "node.json";
 /// Endpoints and allocations.
-const ENDPOINTS_FILE: &str = "endpoints.json";
+pub const ENDPOINTS_FILE: &str = "endpoints.json";
 /// Workloads, as ADD needs them.
 const WORKLOADS_FILE: &str = "workloads.json";
 /// Identities of the cluster's pods, as ADD needs them for new ones.
@@ -155,6 +157,8 @@ pub struct StoredIdentity {
 #[derive(Debug)]
 pub struct StateFiles {
     dir: PathBuf,
+    /// A second copy of the endpoints.
+    spare: Option<PathBuf>,
     writer: writer::Writer,
     _lock: Flock<File>,
 }
@@ -174,8 +178,7 @@ pub enum StateError {
     )]
     Locked(PathBuf),
     #[error(
-        "cannot read {path} ({source}): move it away and start again. The agent then learns its contents anew and \
-         attaches the endpoints again"
+        "cannot read {path} ({source}): move it away and start again while a server is reachable. The agent then learns its contents anew"
     )]
     Damaged {
         path: PathBuf,
@@ -212,9 +215,17 @@ impl StateFiles {
             .map_err(|_| StateError::Locked(dir.to_owned()))?;
         Ok(Self {
             dir: dir.to_owned(),
+            spare: None,
             writer: writer::Writer::start().map_err(io_error("start the writer of", dir))?,
             _lock: lock,
         })
+    }
+
+    /// Keeps a second copy of the endpoints, which no server could restore. `run_dir` is in memory, and lives as long as the pods do.
+    #[must_use]
+    pub fn with_spare_in(mut self, run_dir: &Path) -> Self {
+        self.spare = Some(run_dir.join(ENDPOINTS_FILE));
+        self
     }
 
     /// Returns the path of the directory.
@@ -224,7 +235,7 @@ impl StateFiles {
 
     /// Returns the server's last facts about this node.
     pub fn facts(&self) -> Result<Option<NodeFacts>, StateError> {
-        self.read(NODE_FILE)
+        read_intact(&self.dir.join(NODE_FILE))
     }
 
     /// Stores the server's facts about this node.
@@ -234,17 +245,27 @@ impl StateFiles {
 
     /// Returns endpoints and allocations.
     pub fn endpoints(&self) -> Result<StoredEndpoints, StateError> {
-        self.read_or_default(ENDPOINTS_FILE)
+        let found = match (read_intact(&self.dir.join(ENDPOINTS_FILE))?, &self.spare) {
+            (None, Some(spare)) => read_intact(spare)?,
+            (found, _) => found,
+        };
+        Ok(found.unwrap_or_default())
     }
 
     /// Stores endpoints and allocations.
     pub fn store_endpoints(&self, endpoints: &StoredEndpoints) -> Result<(), StateError> {
+        if let Some(spare) = &self.spare {
+            let bytes = serde_json::to_vec(endpoints).map_err(io::Error::from);
+            if let Err(error) = bytes.and_then(|bytes| write_unsynced(spare, &bytes, PRIVATE)) {
+                warn!(%error, path = %spare.display(), "cannot write the second copy of the endpoints; the next change retries");
+            }
+        }
         self.write(ENDPOINTS_FILE, endpoints)
     }
 
     /// Returns the workloads that were last known.
     pub fn workloads(&self) -> Result<Vec<StoredWorkload>, StateError> {
-        self.read_or_default(WORKLOADS_FILE)
+        Ok(read_intact(&self.dir.join(WORKLOADS_FILE))?.unwrap_or_default())
     }
 
     /// Stores the known workloads.
@@ -254,7 +275,7 @@ impl StateFiles {
 
     /// Identities that were known last.
     pub fn identities(&self) -> Result<Vec<StoredIdentity>, StateError> {
-        self.read_or_default(IDENTITIES_FILE)
+        Ok(read_intact(&self.dir.join(IDENTITIES_FILE))?.unwrap_or_default())
     }
 
     /// Stores the known identities.
@@ -264,7 +285,7 @@ impl StateFiles {
 
     /// The store from which the kernel's entries came.
     pub fn store_id(&self) -> Result<Option<u64>, StateError> {
-        self.read(STORE_FILE)
+        read_intact(&self.dir.join(STORE_FILE))
     }
 
     /// Stores the id of the store that the kernel's entries are from.
@@ -305,6 +326,17 @@ impl StateFiles {
     /// Waits until each earlier [`Self::write_behind`] is durable or has failed.
     pub(crate) fn flush(&self) {
         self.writer.flush();
+    }
+}
+
+/// Takes a damaged file for a missing one. That suits only files whose absence allows no traffic.
+fn read_intact<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateError> {
+    match read(path) {
+        Err(StateError::Damaged { source, .. }) => {
+            warn!(error = %source, path = %path.display(), "a state file is damaged; rebuilding it");
+            Ok(None)
+        }
+        read => read,
     }
 }
 
@@ -367,9 +399,12 @@ mod tests {
     #[test]
     fn a_damaged_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("endpoints.json"), "{").unwrap();
+        fs::write(dir.path().join("policies.json"), "{").unwrap();
         let files = StateFiles::open(dir.path()).unwrap();
-        let error = files.endpoints().unwrap_err().to_string();
-        assert!(error.contains("endpoints.json"), "{error}");
+        let error = files
+            .read::<Vec<u8>>("policies.json")
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("policies.json"), "{error}");
     }
 }

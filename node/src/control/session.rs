@@ -428,6 +428,9 @@ fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportAppli
             detail,
         ));
     }
+    for problem in sessions.endpoints.lost() {
+        report.add_problem(problem);
+    }
     for feature in node.features.all() {
         feature.report(&mut report);
     }

@@ -24,7 +24,7 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
     if !lacks_programs {
         privileges::require()?;
     }
-    let files = StateFiles::open(&config.state_dir)?;
+    let files = StateFiles::open(&config.state_dir)?.with_spare_in(&config.run_dir);
     let handle = netlink::connect()?;
     let target = Uninstall {
         config,
@@ -84,7 +84,7 @@ async fn silence_pods(handle: &Handle, endpoints: &[StoredEndpoint]) -> anyhow::
 /// An agent runs, or the kernel or the file system refused something.
 pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> {
     uninstall(config, features).await?;
-    let files = StateFiles::open(&config.state_dir)?;
+    let files = StateFiles::open(&config.state_dir)?.with_spare_in(&config.run_dir);
     let handle = netlink::connect()?;
     let pods = files.endpoints()?.endpoints;
     for endpoint in pods.iter().filter(|endpoint| !endpoint.is_chained) {
@@ -95,6 +95,7 @@ pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> 
         config.instance_file(),
         config.last_session_file(),
         config.queue_dir(),
+        config.run_dir.join(state::ENDPOINTS_FILE),
     ];
     paths.extend(state::FILES.map(|name| config.state_dir.join(name)));
     paths.extend(features.iter().flat_map(|of| (of.paths)(config)));

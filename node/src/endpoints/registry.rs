@@ -1,6 +1,7 @@
 //! All endpoints of the node. Each is stored, entered in the kernel maps, and has its programs attached.
 
 mod chained;
+mod lost;
 mod sidecar;
 mod stale;
 
@@ -101,6 +102,8 @@ pub struct Endpoints {
     flushing: tokio::sync::Mutex<()>,
     /// List for other tasks, replaced after each change.
     shown: watch::Sender<Arc<Vec<StoredEndpoint>>>,
+    /// Interfaces of pods that the state files lacked at the start.
+    lost: watch::Sender<Vec<String>>,
 }
 
 impl Endpoints {
@@ -123,6 +126,7 @@ impl Endpoints {
             stored: tokio::sync::Mutex::new(stored),
             flushing: tokio::sync::Mutex::default(),
             shown,
+            lost: watch::Sender::default(),
         })
     }
 
@@ -196,6 +200,7 @@ impl Endpoints {
             // The next start removes the same endpoints again.
             warn!(%error, "cannot store the changed endpoints; the next start removes the same ones again");
         }
+        self.silence_lost(&next.endpoints).await?;
         self.fill_maps(&next, pair, facts)?;
         self.commit(&mut stored, next);
         Ok(())

@@ -28,6 +28,13 @@ pub fn interface_name(attachment: &Attachment) -> String {
     format!("cm{:012x}", hash & 0xffff_ffff_ffff)
 }
 
+/// Returns whether a name has the form of an [`interface_name`].
+#[must_use]
+pub fn is_interface_name(name: &str) -> bool {
+    name.strip_prefix("cm")
+        .is_some_and(|digits| digits.len() == 12 && digits.bytes().all(|of| of.is_ascii_hexdigit()))
+}
+
 /// Returns the path of the file in which the plugin leaves the DEL of an attachment.
 #[must_use]
 pub fn queued_del_file(queue: &Path, attachment: &Attachment) -> PathBuf {
