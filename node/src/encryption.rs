@@ -14,6 +14,7 @@ mod change;
 mod datapath;
 mod devices;
 mod feature;
+mod further_addresses;
 mod handshakes;
 mod keys;
 mod left_over;

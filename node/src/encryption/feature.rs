@@ -18,7 +18,7 @@ use super::metrics::{DeviceMetrics, FaultMetrics};
 use super::relay::{self, RelayMetrics};
 use super::signals::DeviceSignals;
 use super::strict_mode::{self, MESH_FILE, MeshGuard};
-use super::{EncryptionFeature, left_over, task, verify};
+use super::{EncryptionFeature, further_addresses, left_over, task, verify};
 use crate::base::config::Config;
 use crate::base::config::encryption::Switch;
 use crate::contract::feature::{Admission, Feature, Ports};
@@ -107,7 +107,8 @@ impl Lifecycle for EncryptionFeature {
     }
 
     async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
-        remove_devices(host.netlink).await
+        remove_devices(host.netlink).await?;
+        Ok(netlink::delete_table(further_addresses::TABLE).await?)
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
@@ -130,6 +131,7 @@ impl Feature for EncryptionFeature {
             let removal = left_over::remove(Arc::clone(&self), netlink::connect()?, drain.clone());
             drain.spawn_finite("wireguard-cleanup", removal);
         }
+        further_addresses::start(node, drain);
         if let Some(guard) = self.guard.clone() {
             let input = node.inputs.track("strict-mode", &[Topic::Mesh]);
             drain.spawn("strict-mode", strict_mode::run(guard, input, drain.clone()));

@@ -20,11 +20,14 @@ const TARGETS: [&str; 3] = [
 const ADDRESSES: &str = "address add 172.30.1.201/24 dev eth0\naddress add 172.30.1.202/32 dev lo\n\
     address add fd30:1::201/64 dev eth0 nodad preferred_lft 0\n";
 
-async fn start(config: LabConfig) -> (Lab, Process) {
+async fn start(config: LabConfig, encryption: Option<&str>) -> (Lab, Process) {
     let mut lab = Lab::build(config).await.unwrap();
     for index in 0..2 {
         let settings = "host_firewall = true\negress_policies_for_node = true";
         let node = lab.cluster_mut(0).node_mut(index);
+        if let Some(settings) = encryption {
+            node.set_encryption(settings);
+        }
         node.edit_config(|text| format!("{settings}\n{text}"));
     }
     let netns = lab.cluster(0).node(1).netns();
@@ -53,7 +56,7 @@ async fn ask(lab: &Lab, arguments: &[&str]) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn world_opens_no_address_of_a_node_unless_the_cluster_keeps_the_old_default() {
-    let (mut lab, _server) = start(LabConfig::one_cluster(2).unwrap()).await;
+    let (mut lab, _server) = start(LabConfig::one_cluster(2).unwrap(), None).await;
     let mut pods = Vec::new();
     for (index, name) in ["far", "near"].into_iter().enumerate() {
         let cluster = lab.cluster(0);
@@ -107,7 +110,7 @@ async fn world_opens_no_address_of_a_node_unless_the_cluster_keeps_the_old_defau
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_pod_passes_a_host_firewall_as_its_node() {
-    let (lab, _server) = start(LabConfig::two_by_two().unwrap()).await;
+    let (lab, _server) = start(LabConfig::two_by_two().unwrap(), None).await;
     let drops = Drops::of(&lab);
     let mut pods = Vec::new();
     for (index, name) in [(0, "monitor"), (0, "guest"), (1, "stranger")] {
@@ -146,6 +149,43 @@ async fn no_pod_passes_a_host_firewall_as_its_node() {
         }
         let answer = ask(&lab, &["explain", "shop/guest", to]).await;
         assert_eq!(answer["verdict"], "unknown", "{answer:#}");
+    }
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strict_encryption_lets_no_pod_reach_a_further_address_in_clear() {
+    let (lab, _server) = start(
+        LabConfig::one_cluster(2).unwrap(),
+        Some("mode = \"all\"\nstrict = true"),
+    )
+    .await;
+    let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
+    cluster.apply(&workload("web", "web")).await.unwrap();
+    let pod = node.add_pod(NAMESPACE, "web").await.unwrap();
+    let rules = async || {
+        let mut nft = node.command(Path::new("nft"));
+        let listed = run_unchecked(nft.args(["list", "table", "inet", "clustermesh_strict"])).await;
+        String::from_utf8(listed.unwrap().stdout).unwrap()
+    };
+    until("the table", || async {
+        Ok(rules().await.contains("drop").then_some(()))
+    })
+    .await
+    .unwrap();
+    for to in TARGETS {
+        Drops::of(&lab)
+            .check(node.traffic_command(), to, true)
+            .await
+            .unwrap();
+        let before = rules().await;
+        until("strict mode drops the connection", || async {
+            let probe = ["probe", "--to", to, "--attempts", "1"];
+            assert_eq!(pod.traffic(&probe).await?["ok"], 0, "{to}");
+            Ok((rules().await != before).then_some(()))
+        })
+        .await
+        .unwrap();
     }
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

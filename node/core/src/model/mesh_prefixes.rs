@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
+use clustermesh_nftables::{
+    Chain, Direction, End, Hook, Ip, Protocol, Rule, Table, TableId, priority,
+};
 use ipnetwork::IpNetwork;
 
 use super::Model;
@@ -55,5 +58,63 @@ impl Model {
         let peers = self.configured_peers.as_ref();
         let is_dropped = peers.is_some_and(|peers| !peers.contains(cluster));
         !self.listing && (self.sources.is_synced(cluster) || is_dropped)
+    }
+
+    /// The table by which strict mode keeps pods from the further addresses of this cluster's other nodes; `None` if it needs none.
+    ///
+    /// WireGuard does not carry those packets, because a node's word must not draw traffic to it. The API server stays open: it has
+    /// TLS, and no cluster runs without it.
+    #[must_use]
+    pub fn plaintext_guard(&self, id: TableId) -> Option<Table> {
+        let own = &self
+            .nodes
+            .get(OWN, &self.settings.node)
+            .filter(|_| self.policies().has_strict_peers)?
+            .record;
+        let others = self
+            .nodes
+            .by_name
+            .iter()
+            .filter(|((source, name), _)| *source == OWN && *name != self.settings.node);
+        let further = others.flat_map(|(_, of)| {
+            of.record
+                .other_addresses
+                .iter()
+                .chain(&of.record.virtual_addresses)
+        });
+        let believed = further.filter(|ip| own.node_networks.iter().any(|of| of.contains(**ip)));
+        let believed = BTreeSet::from_iter(believed.copied());
+        if believed.is_empty() {
+            return None;
+        }
+        let mut rules = Vec::new();
+        for server in self
+            .services
+            .known_ports(|_, _| false)
+            .iter()
+            .flat_map(|of| &of.backends)
+        {
+            let rule = Rule::new().ports(&[Protocol::Tcp], End::Destination, &[server.port()]);
+            // A VIP in front of it has the same port. Other servers have that of HTTPS, too.
+            rules.push(match server.port() {
+                443 => rule.address(End::Destination, server.ip()).accept(),
+                _ => rule.accept(),
+            });
+        }
+        for pods in &own.pod_cidrs {
+            let from = Rule::new().address(End::Source, *pods);
+            let to = from.address_in(
+                End::Destination,
+                Ip::of(pods.ip()),
+                believed.iter().copied(),
+            );
+            rules.push(to.ct_direction(Direction::Original).counter().drop());
+        }
+        let chain = Chain::filter("forwarded", Hook::Forward, priority::FILTER);
+        Some(Table {
+            id,
+            sets: Vec::new(),
+            chains: vec![chain.with(rules)],
+        })
     }
 }
