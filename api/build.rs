@@ -39,8 +39,8 @@ const RUNTIME_PROTOS: [&str; 3] = [
 /// The collector that agents send flows and spans to.
 const COLLECTOR_PROTOS: [&str; 2] = ["otlp/logs.proto", "otlp/traces.proto"];
 
-/// The SPIFFE Workload API. It has no package, so its messages and its service are generated together.
-const SPIFFE_PROTO: &str = "spiffe/workload.proto";
+/// The SPIFFE Workload API and Envoy's SDS. The first has no package, so messages and services are generated together.
+const SPIFFE_PROTOS: [&str; 2] = ["spiffe/workload.proto", "spiffe/sds.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
@@ -77,7 +77,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .bytes(".")
             .btree_map(".")
             .out_dir(&spiffe)
-            .compile_fds(protox::compile([SPIFFE_PROTO], ["proto"])?)?;
+            .compile_fds(protox::compile(SPIFFE_PROTOS, ["proto"])?)?;
 
         let services = out.join("services");
         fs::create_dir_all(&services)?;

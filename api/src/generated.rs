@@ -158,6 +158,14 @@ pub mod process_events {
 #[cfg(feature = "grpc")]
 pub mod spiffe {
     include!(concat!(env!("OUT_DIR"), "/spiffe/_.rs"));
+
+    /// Envoy's Secret Discovery Service, on the same socket.
+    pub mod sds {
+        include!(concat!(
+            env!("OUT_DIR"),
+            "/spiffe/envoy.service.secret.v3.rs"
+        ));
+    }
 }
 
 /// Logs and spans as OpenTelemetry's collectors take them.

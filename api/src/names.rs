@@ -11,10 +11,10 @@ pub const PODS_SOCKET: &str = "pods.sock";
 /// Annotation of a Workload with the UID of its pod, which tells it from other pods that had the same name.
 pub const POD_UID_ANNOTATION: &str = "clustermesh.io/pod-uid";
 
-/// Returns the SPIFFE ID of a cluster's trust domain, which has the cluster's name.
+/// Returns the SPIFFE ID of a trust domain.
 #[must_use]
-pub fn trust_domain_id(cluster: &str) -> String {
-    format!("spiffe://{cluster}")
+pub fn trust_domain_id(domain: &str) -> String {
+    format!("spiffe://{domain}")
 }
 
 /// A name that breaks its rule.

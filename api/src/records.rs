@@ -34,5 +34,5 @@ pub use node::{
 };
 pub use own::{PortReadiness, Readiness, Session, SessionState};
 pub use service::{BackendZone, ClusterService, PortMap, ServicePortNumber, ZoneName};
-pub use spiffe::{JwtKey, Published, SpiffeRoot, SpiffeTrust, check_audiences};
+pub use spiffe::{JwtKey, Published, SpiffeRoot, SpiffeTrust, TrustDomains, check_audiences};
 pub use timestamp::Timestamp;

@@ -75,7 +75,7 @@ pub async fn run(global: &GlobalArgs, args: &SpiffeArgs) -> Result<()> {
     let keys = keys(cluster, &own, &peers, unix_ms().cast_signed());
     if global.output == Output::Json {
         return output::json(
-            &json!({"trustDomain": cluster, "jwtIssuer": own.jwt_issuer, "keys": keys}),
+            &json!({"trustDomain": own.domains.of(cluster), "jwtIssuer": own.jwt_issuer, "keys": keys}),
         );
     }
     let mut table = Table::new(&["KIND", "ID", "PUBLISHED", "KEPT UNTIL", "STATE"]);

@@ -13,7 +13,7 @@ use clustermesh_api::v1::svids_server::{Svids, SvidsServer};
 use clustermesh_api::v1::{SignJwtRequest, SignJwtResponse, SignSvidRequest, SignSvidResponse};
 use clustermesh_ca::{CaError, Request as SigningRequest};
 use clustermesh_mesh::spiffe::rotation::{self, NoSigner};
-use clustermesh_mesh::spiffe::{Asked, SigningRate, SvidRefused, identify};
+use clustermesh_mesh::spiffe::{Asked, SigningRate, SvidRefused, dns_name, identify};
 use clustermesh_process::Stopwatch;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -102,9 +102,11 @@ impl SvidService {
         let cluster = &self.issuer.cluster;
         let (id, trust) = self.store.read(|state| {
             let reader = StateReader(state);
+            // Nodes follow the stored domain, also while the replicas' settings differ.
+            let trust = rotation::trust(&reader, cluster);
             (
-                identify(&reader, cluster, node, asked),
-                rotation::trust(&reader, cluster),
+                identify(&reader, trust.domains.of(cluster), node, asked),
+                trust,
             )
         });
         let id = id.map_err(|refused| {
@@ -133,7 +135,12 @@ impl SvidService {
         let now = SystemTime::now();
         let (ca, max_ms) = self.issuer.ca(&trust, now).map_err(no_signer)?;
         let (life_seconds, life) = life(self.issuer.section.svid_life_seconds, max_ms);
-        let chain = ca.secret.sign(&key, &id, now, life).map_err(internal)?;
+        let templates = self.issuer.section.dns_names.iter();
+        let hosts = Vec::from_iter(templates.filter_map(|template| dns_name(template, &id)));
+        let chain = ca
+            .secret
+            .sign(&key, &id, &hosts, now, life)
+            .map_err(internal)?;
         Ok(SignSvidResponse {
             spiffe_id: id,
             certificate: chain.into(),

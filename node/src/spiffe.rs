@@ -8,6 +8,7 @@ mod config;
 mod feature;
 mod jwt;
 mod metrics;
+mod sds;
 mod socket;
 mod svids;
 mod sys;

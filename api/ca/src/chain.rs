@@ -170,7 +170,7 @@ impl WorkloadAuthority {
     fn check_name(&self, signing: &X509Certificate<'_>) -> Result<(), ChainError> {
         let key = KeyPair::generate().map_err(CaError::Sign)?;
         let id = trust_domain_id(&self.cluster);
-        let trial = self.certify(&key, &id, SystemTime::UNIX_EPOCH + DAY, DAY)?;
+        let trial = self.certify(&key, &id, &[], SystemTime::UNIX_EPOCH + DAY, DAY)?;
         let is_same = parse_x509_certificate(&trial)
             .is_ok_and(|(_, trial)| trial.issuer().as_raw() == signing.subject().as_raw());
         let fault = "has a subject that repeats an attribute, such as OU or DC; issue it with a simpler one";
@@ -187,20 +187,25 @@ impl WorkloadAuthority {
         &self,
         request: &Request,
         id: &str,
+        hosts: &[String],
         now: SystemTime,
         life: Duration,
     ) -> Result<Vec<u8>, CaError> {
-        self.certify(&request.0, id, now, life)
+        self.certify(&request.0, id, hosts, now, life)
     }
 
     fn certify(
         &self,
         key: &impl PublicKeyData,
         id: &str,
+        hosts: &[String],
         now: SystemTime,
         life: Duration,
     ) -> Result<Vec<u8>, CaError> {
-        let subject = Subject::new(Profile::Workload, &self.cluster, id);
+        let subject = Subject {
+            hosts,
+            ..Subject::new(Profile::Workload, &self.cluster, id)
+        };
         let leaf = self.authority.certify(key, subject, now, life)?;
         Ok([&leaf.der()[..], &self.intermediates].concat())
     }
@@ -263,7 +268,7 @@ mod tests {
         );
         let key = KeyPair::generate().unwrap();
         let chain = loaded
-            .certify(&key, "spiffe://c1/web", loaded.valid.start, DAY)
+            .certify(&key, "spiffe://c1/web", &[], loaded.valid.start, DAY)
             .unwrap();
         let (rest, leaf) = parse_x509_certificate(&chain).unwrap();
         assert_eq!(rest, [der(&own), der(&middle)].concat());

@@ -7,6 +7,8 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePu
 
 use crate::CaError;
 
+/// RFC 5280, `ub-common-name`.
+const COMMON_NAME_BYTES_MAX: usize = 64;
 /// The object identifier of `title` in a subject.
 const TITLE: [u64; 4] = [2, 5, 4, 12];
 
@@ -27,12 +29,12 @@ pub enum Profile {
     Observer,
     /// A person or tool that may read status, records and flows.
     Reader,
-    /// A pod or VM: an X.509 SVID, whose name is the SPIFFE ID. It has no subject, so it gives no role towards a server.
+    /// A pod or VM: an X.509 SVID, whose name is the SPIFFE ID. It has no organisation, so it gives no role towards a server.
     Workload,
 }
 
 impl Profile {
-    /// The subject's O; `None` if there is no subject.
+    /// The subject's O; `None` for a workload.
     #[must_use]
     pub const fn organisation(self) -> Option<Organisation> {
         Some(match self {
@@ -121,6 +123,16 @@ impl<'a> Subject<'a> {
             let id = id.map_err(|error| CaError::Hosts(self.name.to_owned(), error))?;
             params.subject_alt_names.push(SanType::URI(id));
             params.is_ca = IsCa::ExplicitNoCa;
+            // Some servers know a client only by its subject.
+            if let Some(host) = self
+                .hosts
+                .first()
+                .filter(|host| host.len() <= COMMON_NAME_BYTES_MAX)
+            {
+                params
+                    .distinguished_name
+                    .push(DnType::CommonName, host.as_str());
+            }
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

@@ -25,6 +25,21 @@ pub struct SpiffeTrust {
     /// For each peer that waits to use a new key: this cluster has all keys that the peer has published until then.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub confirms: BTreeMap<String, i64>,
+    /// As this cluster's operator has named them. Nodes follow only their own cluster's, so no peer chooses its domain here.
+    #[serde(skip_serializing_if = "is_default")]
+    pub domains: TrustDomains,
+}
+
+/// The trust domains that differ from their clusters' names, by cluster. Each has a dot, which no cluster's name has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrustDomains(pub BTreeMap<String, String>);
+
+impl TrustDomains {
+    /// Returns the trust domain of a cluster.
+    #[must_use]
+    pub fn of<'a>(&'a self, cluster: &'a str) -> &'a str {
+        self.0.get(cluster).map_or(cluster, String::as_str)
+    }
 }
 
 impl SpiffeTrust {

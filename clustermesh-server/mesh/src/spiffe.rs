@@ -1,6 +1,6 @@
 //! Workload identity: the SPIFFE ID that a node may request, and the keys that a cluster may publish.
 //!
-//! A trust domain has the name of its cluster. No record names a domain, so no peer can claim another's.
+//! A trust domain has the name of its cluster, or the one that our operator gives it. So no peer can claim another's.
 
 pub mod rotation;
 
@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clustermesh_api::limits::{MAX_SPIFFE_ROOT_BYTES, MAX_SPIFFE_ROOTS, MAX_SVIDS_PER_MINUTE};
-use clustermesh_api::names::{POD_UID_ANNOTATION, trust_domain_id};
+use clustermesh_api::names::{POD_UID_ANNOTATION, check_dns_subdomain, trust_domain_id};
 use clustermesh_api::records::{JwtKey, SpiffeRoot};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::num_bigint::BigUint;
@@ -77,7 +77,7 @@ impl SvidRefused {
 /// The node gets no SVID for this Workload.
 pub fn identify(
     reader: &dyn Reader,
-    cluster: &str,
+    domain: &str,
     node: &str,
     asked: Asked<'_>,
 ) -> Result<String, SvidRefused> {
@@ -100,8 +100,27 @@ pub fn identify(
     if !asked.pod_uid.is_empty() && uid.is_some_and(|uid| uid != asked.pod_uid) {
         return Err(SvidRefused::OtherPod);
     }
-    let (domain, namespace) = (trust_domain_id(cluster), &metadata.namespace);
+    let (domain, namespace) = (trust_domain_id(domain), &metadata.namespace);
     Ok(format!("{domain}/ns/{namespace}/sa/{account}"))
+}
+
+/// Returns the DNS name that an operator's template gives to an ID of [`identify`].
+///
+/// A template needs `{namespace}`, and each placeholder is one whole label. So no tenant gets the name of another.
+#[must_use]
+pub fn dns_name(template: &str, id: &str) -> Option<String> {
+    let (namespace, account) = id
+        .rsplit_once("/sa/")
+        .and_then(|(start, account)| Some((start.rsplit('/').next()?, account)))?;
+    let labels = template.split('.').map(|label| match label {
+        "{namespace}" => Some(namespace),
+        "{service_account}" => Some(account).filter(|name| !name.contains('.')),
+        fixed => Some(fixed),
+    });
+    let name = labels.collect::<Option<Vec<_>>>()?.join(".");
+    // With a placeholder at the end, a namespace `com` would own that domain.
+    let is_bounded = template.contains("{namespace}") && !template.ends_with('}');
+    (is_bounded && check_dns_subdomain(&name).is_ok()).then_some(name)
 }
 
 /// Why keys are no bundle.
@@ -128,12 +147,12 @@ pub enum BundleError {
     JwtKey,
 }
 
-/// Checks the keys that `cluster` publishes.
+/// Checks the keys of a trust domain.
 ///
 /// # Errors
 /// The first broken rule.
 pub fn check_bundle<'a>(
-    cluster: &str,
+    domain: &str,
     roots: impl ExactSizeIterator<Item = &'a SpiffeRoot>,
     mut jwt_keys: impl ExactSizeIterator<Item = &'a JwtKey>,
 ) -> Result<(), BundleError> {
@@ -141,7 +160,7 @@ pub fn check_bundle<'a>(
         return Err(BundleError::TooLarge);
     }
     for root in roots {
-        check_root(cluster, &root.der())?;
+        check_root(domain, &root.der())?;
     }
     let are_valid = jwt_keys.all(|key| is_valid(key) == Some(true));
     are_valid.then_some(()).ok_or(BundleError::JwtKey)
@@ -177,7 +196,7 @@ fn is_on_p256(x: &[u8], y: &[u8]) -> Option<bool> {
     Some(is_reduced && (y.pow(2) + &x * 3_u32) % &prime == (x.pow(3) + b) % &prime)
 }
 
-fn check_root(cluster: &str, der: &[u8]) -> Result<(), BundleError> {
+fn check_root(domain: &str, der: &[u8]) -> Result<(), BundleError> {
     if der.len() > MAX_SPIFFE_ROOT_BYTES {
         return Err(BundleError::TooLarge);
     }
@@ -197,7 +216,7 @@ fn check_root(cluster: &str, der: &[u8]) -> Result<(), BundleError> {
     for name in names.iter().flat_map(|names| &names.value.general_names) {
         if let GeneralName::URI(uri) = name
             && uri.starts_with("spiffe:")
-            && *uri != trust_domain_id(cluster)
+            && *uri != trust_domain_id(domain)
         {
             return Err(BundleError::OtherDomain((*uri).to_owned()));
         }

@@ -1,8 +1,12 @@
 //! `[spiffe]`: the keys of the cluster's trust domain.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use clustermesh_api::names::check_dns_subdomain;
+use clustermesh_api::records::TrustDomains;
+use clustermesh_mesh::spiffe::dns_name;
 use http::Uri;
 use serde::Deserialize;
 
@@ -13,6 +17,7 @@ const SVID_LIFE_SECONDS: RangeInclusive<u32> = 10..=7 * 24 * 3600;
 /// Clouds refuse tokens that last longer than a day.
 const JWT_LIFE_SECONDS: RangeInclusive<u32> = 10..=24 * 3600;
 const PUBLISH_SECONDS: RangeInclusive<u32> = 1..=24 * 3600;
+const DNS_NAMES_MAX: usize = 8;
 const ISSUER_BYTES_MAX: usize = 256;
 
 /// `[spiffe]`. With it, all agents of the cluster serve the Workload API.
@@ -25,6 +30,14 @@ pub struct SpiffeSection {
     pub ca_key: PathBuf,
     /// PEM file that continues `ca_cert`, for tools that write the root into a file of its own.
     pub ca_roots: Option<PathBuf>,
+    /// The trust domain; the cluster's name without it.
+    pub trust_domain: Option<String>,
+    /// The trust domains of the peers that have set one, by cluster.
+    #[serde(default)]
+    pub peer_trust_domains: BTreeMap<String, String>,
+    /// Templates for the DNS names in X.509 SVIDs. The first name is also the subject.
+    #[serde(default)]
+    pub dns_names: Vec<String>,
     /// Life of an X.509 SVID; agents renew it at half time.
     #[serde(default = "default_svid_life_seconds")]
     pub svid_life_seconds: u32,
@@ -64,6 +77,53 @@ fn is_issuer(text: &str) -> bool {
 }
 
 impl SpiffeSection {
+    /// Returns the trust domains of the cluster and its peers.
+    #[must_use]
+    pub fn domains(&self, cluster: &str) -> TrustDomains {
+        let mut all = self.peer_trust_domains.clone();
+        all.remove(cluster);
+        all.extend(
+            self.trust_domain
+                .clone()
+                .map(|own| (cluster.to_owned(), own)),
+        );
+        TrustDomains(all)
+    }
+
+    fn check_names(&self) -> Result<(), (String, String)> {
+        let own = self
+            .trust_domain
+            .iter()
+            .map(|of| ("spiffe.trust_domain", of));
+        let of_peers = self
+            .peer_trust_domains
+            .values()
+            .map(|of| ("spiffe.peer_trust_domains", of));
+        let mut seen = BTreeSet::new();
+        for (key, domain) in own.chain(of_peers) {
+            if !domain.contains('.') || check_dns_subdomain(domain).is_err() {
+                return Err(fault(
+                    key,
+                    format!("{domain:?} must be a DNS name with a dot, such as example.org"),
+                ));
+            }
+            if !seen.insert(domain) {
+                return Err(fault(
+                    key,
+                    format!(
+                        "two clusters with {domain} could impersonate each other; give each its own"
+                    ),
+                ));
+            }
+        }
+        let is_valid = |template: &String| dns_name(template, "spiffe://a/ns/b/sa/c").is_some();
+        if self.dns_names.len() > DNS_NAMES_MAX || !self.dns_names.iter().all(is_valid) {
+            let reason = "it takes up to 8 names such as {service_account}.{namespace}.svc; each needs the label {namespace} and a fixed last label";
+            return Err(fault("spiffe.dns_names", reason));
+        }
+        Ok(())
+    }
+
     pub(super) fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let optional = self.ca_roots.iter_mut().chain(&mut self.jwt_key);
         optional.chain([&mut self.ca_cert, &mut self.ca_key])
@@ -74,6 +134,7 @@ impl SpiffeSection {
             let reason = "a server without [cluster] has no workloads; add [cluster]";
             return Err(fault("spiffe", reason));
         }
+        self.check_names()?;
         for (key, seconds, range) in [
             (
                 "spiffe.svid_life_seconds",
@@ -136,5 +197,16 @@ mod tests {
                 .contains("jwt_key")
         );
         assert!(check("publish_seconds = 0").is_err());
+        assert_eq!(
+            check("trust_domain = 'a.org'\npeer_trust_domains.b = 'b.org'"),
+            Ok(())
+        );
+        for wrong in [
+            "trust_domain = 'west'",
+            "trust_domain = 'a.org'\npeer_trust_domains.b = 'a.org'",
+            "dns_names = ['a.org']",
+        ] {
+            assert!(check(wrong).is_err(), "{wrong}");
+        }
     }
 }

@@ -64,7 +64,8 @@ pub(super) fn ca(
     }
     check_apart(config, section, &ca)?;
     let keys: Vec<_> = ca.roots.iter().map(|der| SpiffeRoot::new(der)).collect();
-    check_bundle(cluster, keys.iter(), [].iter()).map_err(|error| at(&section.ca_cert, error))?;
+    check_bundle(section.domains(cluster).of(cluster), keys.iter(), [].iter())
+        .map_err(|error| at(&section.ca_cert, error))?;
     Ok(Signer {
         expires_ms: unix_seconds(ca.valid.end).saturating_mul(1_000),
         secret: ca,

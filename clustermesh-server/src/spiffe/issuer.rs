@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use clustermesh_api::records::{JwtKey, SpiffeRoot, SpiffeTrust};
+use clustermesh_api::records::{JwtKey, SpiffeRoot, SpiffeTrust, TrustDomains};
 use clustermesh_ca::{JwtSigner, WorkloadAuthority};
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::spiffe::rotation::{self, Holdings, NoSigner, Signer, Signers};
@@ -139,6 +139,12 @@ impl Issuer {
             life_ms: i64::from(section.svid_life_seconds.max(jwt_seconds)) * 1_000,
             publish_ms: self.publish_ms(),
         }
+    }
+
+    /// Returns the trust domains of the cluster and its peers.
+    #[must_use]
+    pub fn domains(&self) -> TrustDomains {
+        self.section.domains(&self.cluster)
     }
 
     /// Returns the claim `iss` of JWT SVIDs.

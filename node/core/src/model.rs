@@ -32,8 +32,10 @@ mod sources;
 mod srv6;
 mod tracing;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
+
+use clustermesh_api::records::TrustDomains;
 
 use crate::change::Change;
 use crate::health::reachability::DeadNodes;
@@ -84,6 +86,8 @@ pub struct Model {
     sources: Shared<Sources>,
     spiffe_bundles: Shared<Bundles>,
     jwt_bundles: Shared<Bundles>,
+    /// As each cluster has configured them.
+    trust_domains: Shared<BTreeMap<String, TrustDomains>>,
     nodes: Nodes,
     addresses: Addresses,
     pods: Pods,
@@ -144,6 +148,7 @@ impl Model {
             sources: Shared::new(Sources::new(settings.cluster.clone(), settings.cluster_id)),
             spiffe_bundles: Shared::default(),
             jwt_bundles: Shared::default(),
+            trust_domains: Shared::default(),
             nodes: Nodes::default(),
             addresses: Addresses::default(),
             pods: Pods::default(),
@@ -197,6 +202,7 @@ impl Model {
         ));
         self.spiffe_bundles.clear();
         self.jwt_bundles.clear();
+        self.trust_domains.clear();
         self.nodes.begin_listing();
         self.addresses = Addresses::default();
         self.pods = Pods::default();
@@ -488,7 +494,32 @@ impl Model {
         &self.jwt_bundles
     }
 
+    /// The trust domains as this cluster's operator has named them.
+    #[must_use]
+    pub fn trust_domains(&self) -> TrustDomains {
+        self.trust_domains
+            .get(&*self.settings.cluster)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// The peers that sign for another trust domain than this cluster expects, each with that domain.
+    pub fn unexpected_trust_domains(&self) -> impl Iterator<Item = (&str, &str)> {
+        let own = self.trust_domains.get(&*self.settings.cluster);
+        let claimed = self
+            .trust_domains
+            .iter()
+            .map(|(peer, all)| (peer.as_str(), all.of(peer)));
+        claimed.filter(move |(peer, domain)| own.is_some_and(|own| own.of(peer) != *domain))
+    }
+
     fn set_spiffe_roots(&mut self, cluster: &str, roots: Option<Roots>) {
+        match &roots {
+            Some(roots) => self
+                .trust_domains
+                .insert(cluster.to_owned(), roots.domains.clone()),
+            None => self.trust_domains.remove(cluster),
+        };
         let (x509, jwt) = roots.map_or((None, None), |roots| (Some(roots.x509), roots.jwt));
         for (bundles, keys) in [
             (&mut self.spiffe_bundles, x509),

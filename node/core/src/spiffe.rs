@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clustermesh_api::records::SpiffeTrust;
+use clustermesh_api::records::{SpiffeTrust, TrustDomains};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Pause after a first failure. It doubles with each further one.
@@ -45,8 +45,17 @@ impl<'de> Deserialize<'de> for Der {
     }
 }
 
-/// Concatenated roots by trust domain, which is the name of the cluster that has published them.
+/// Concatenated roots by cluster in the model, and by trust domain in the [`Cache`].
 pub type Bundles = BTreeMap<String, Der>;
+
+/// Files each cluster's keys under its trust domain.
+#[must_use]
+pub fn by_domain(bundles: &Bundles, domains: &TrustDomains) -> Bundles {
+    bundles
+        .iter()
+        .map(|(cluster, keys)| (domains.of(cluster).to_owned(), keys.clone()))
+        .collect()
+}
 
 /// The public keys of one trust domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +64,8 @@ pub struct Roots {
     pub x509: Der,
     /// A JWKS document, if the domain issues JWT SVIDs.
     pub jwt: Option<Der>,
+    /// As that cluster has configured them.
+    pub domains: TrustDomains,
 }
 
 impl Roots {
@@ -64,6 +75,7 @@ impl Roots {
         let keys: Vec<_> = trust.jwt_keys.iter().map(|jwt| &jwt.key).collect();
         let document = || serde_json::json!({ "keys": keys }).to_string().into_bytes();
         Self {
+            domains: trust.domains.clone(),
             x509: Der(trust.roots.iter().flat_map(|root| root.key.der()).collect()),
             jwt: (!keys.is_empty()).then(|| Der(document().into())),
         }
@@ -160,7 +172,10 @@ impl Entry {
 /// The bundles, and an entry for each holder.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cache {
-    domain: String,
+    #[serde(rename = "domain")]
+    cluster: String,
+    #[serde(default)]
+    domains: TrustDomains,
     bundles: Bundles,
     #[serde(default)]
     jwt_bundles: Bundles,
@@ -172,12 +187,12 @@ pub struct Cache {
 impl Cache {
     /// Continues with the cache of an earlier run, unless the cluster had another name then.
     #[must_use]
-    pub fn restore(domain: &str, stored: Self) -> Self {
-        if stored.domain == domain {
+    pub fn restore(cluster: &str, stored: Self) -> Self {
+        if stored.cluster == cluster {
             return stored;
         }
         Self {
-            domain: domain.to_owned(),
+            cluster: cluster.to_owned(),
             ..Self::default()
         }
     }
@@ -185,7 +200,25 @@ impl Cache {
     /// Returns the own trust domain.
     #[must_use]
     pub fn domain(&self) -> &str {
-        &self.domain
+        self.domains.of(&self.cluster)
+    }
+
+    /// Takes the trust domains, before the bundles that are filed under them. Returns whether anything changed.
+    pub fn set_domains(&mut self, domains: TrustDomains) -> bool {
+        let is_new = std::mem::replace(&mut self.domains, domains) != self.domains;
+        self.note(is_new)
+    }
+
+    /// Returns the ID in the SVIDs of a workload that policies know as `spiffe://CLUSTER/PATH`.
+    #[must_use]
+    pub fn issued_id(&self, id: &str) -> String {
+        match id
+            .strip_prefix("spiffe://")
+            .and_then(|rest| rest.split_once('/'))
+        {
+            Some((cluster, path)) => format!("spiffe://{}/{path}", self.domains.of(cluster)),
+            None => id.to_owned(),
+        }
     }
 
     /// Returns the bundles. There are none while the own cluster publishes none.
@@ -208,9 +241,9 @@ impl Cache {
 
     /// Takes the published bundles. The loss of an own root renews all SVIDs. Returns whether anything changed.
     pub fn set_bundles(&mut self, mut bundles: Bundles) -> bool {
-        let own = bundles.get(&self.domain);
+        let own = bundles.get(self.domain());
         // A new root is appended. It does not sign yet, and peers may lack it.
-        let both = own.zip(self.bundles.get(&self.domain));
+        let both = own.zip(self.bundles.get(self.domain()));
         if !both.is_some_and(|(own, before)| own.0.starts_with(&before.0)) {
             self.entries.values_mut().for_each(Entry::invalidate);
         }

@@ -118,7 +118,7 @@ impl MtlsFeature {
             put(key, mtls::Item::Bundle { domain, roots });
         }
         for (&identity, id) in members.spiffe_ids.iter() {
-            let id = id.clone();
+            let id = cache.issued_id(id);
             put(
                 format!("member/{identity}"),
                 mtls::Item::Member { identity, id },

@@ -30,8 +30,8 @@ const SECURITY_HEADER: &str = "workload.spiffe.io";
 /// Time that a new pod's call waits for its first SVID.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
 
-type Updates<T> = BoxStream<'static, Result<T, Status>>;
-type Answer<T> = Result<Response<T>, Status>;
+pub(super) type Updates<T> = BoxStream<'static, Result<T, Status>>;
+pub(super) type Answer<T> = Result<Response<T>, Status>;
 
 pub(super) struct Api {
     pub caller: Caller,
@@ -60,6 +60,11 @@ impl Api {
             let text = format!("the request lacks the header {SECURITY_HEADER}: true");
             return Err(self.refuse("header", Status::invalid_argument(text)));
         }
+        self.identify()
+    }
+
+    /// The same without the header, which Envoy does not send.
+    pub(super) fn identify(&self) -> Result<(Holder, Permit), Status> {
         let holder = self.caller.clone().map_err(|unattested| {
             self.refuse(
                 unattested.reason(),
@@ -77,7 +82,7 @@ impl Api {
     }
 
     /// Returns what `read` returns, and a receiver of later changes. A new pod's call waits for its SVID.
-    async fn first<T>(
+    pub(super) async fn first<T>(
         &self,
         holder: &Holder,
         read: fn(&Cache, &Holder) -> Result<T, Missing>,
@@ -118,7 +123,7 @@ impl Api {
     }
 }
 
-fn status(missing: &Missing) -> Status {
+pub(super) fn status(missing: &Missing) -> Status {
     match missing {
         Missing::Gone | Missing::Denied(_) => Status::permission_denied(missing.to_string()),
         Missing::Waiting | Missing::Failed(_) => Status::unavailable(missing.to_string()),
@@ -170,7 +175,7 @@ fn jwt_bundle_update(cache: &Cache, holder: &Holder) -> Result<JwtBundleUpdate, 
     Ok(JwtBundleUpdate { bundles })
 }
 
-fn own_id(cache: &Cache, holder: &Holder) -> Result<String, Missing> {
+pub(super) fn own_id(cache: &Cache, holder: &Holder) -> Result<String, Missing> {
     Ok(cache.svid(holder)?.id.clone())
 }
 

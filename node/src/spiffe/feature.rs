@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_api::limits::MAX_DNS_SUBDOMAIN_BYTES;
+use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
 use clustermesh_client::Client;
 use clustermesh_node_core::spiffe::Cache;
 use clustermesh_process::Drain;
@@ -92,6 +93,23 @@ impl Feature for SpiffeFeature {
             socket::run(node.clone(), cache.subscribe(), jwts, metrics.clone()),
         );
         Ok(())
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        let Some(snapshot) = self.node.reconciler.snapshot() else {
+            return;
+        };
+        for (peer, domain) in snapshot.unexpected_trust_domains() {
+            let domain = &domain[..domain.floor_char_boundary(MAX_DNS_SUBDOMAIN_BYTES)];
+            let detail = format!(
+                "its SVIDs are refused, because it signs for {domain:?}; correct spiffe.peer_trust_domains on this cluster's servers"
+            );
+            report.problems.push(Problem::new(
+                "trust-domain",
+                format!("cluster {peer}"),
+                detail,
+            ));
+        }
     }
 
     fn status(&self, status: &mut AgentStatusResponse) {

@@ -8,7 +8,7 @@ use clustermesh_client::Client;
 use clustermesh_node_core::spiffe::jwt::{
     Jwt, NAMESPACE_REQUESTS_PER_MINUTE_MAX, REQUESTS_PER_MINUTE_MAX, Tokens,
 };
-use clustermesh_node_core::spiffe::{Bundles, Cache, Holder};
+use clustermesh_node_core::spiffe::{Bundles, Cache, Holder, by_domain};
 use clustermesh_process::clock::unix_ms;
 use prost_types::value::Kind;
 use prost_types::{ListValue, Struct};
@@ -31,7 +31,7 @@ pub(super) async fn follow(node: Node, cache: watch::Sender<Cache>, mut input: I
         let pass = input.begin();
         let bundles = node.reconciler.read(|model| {
             if model.spiffe_bundles().contains_key(&*node.config.cluster) {
-                model.jwt_bundles().clone()
+                by_domain(model.jwt_bundles(), &model.trust_domains())
             } else {
                 Bundles::new()
             }

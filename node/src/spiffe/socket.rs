@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clustermesh_api::spiffe::sds::secret_discovery_service_server::SecretDiscoveryServiceServer;
 use clustermesh_api::spiffe::spiffe_workload_api_server::SpiffeWorkloadApiServer;
 use clustermesh_node_core::spiffe::Cache;
 use clustermesh_node_core::spiffe::authority::AuthorityFix;
@@ -22,6 +23,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::OwnedReadHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
+use tonic::service::Routes;
 use tracing::{debug, info, warn};
 
 use super::api::Api;
@@ -39,6 +41,8 @@ const OPEN_OF_ONE_MAX: usize = 128;
 const STREAMS_PER_CONNECTION_MAX: u32 = 16;
 /// Requests are empty, except those about JWTs.
 const REQUEST_BYTES_MAX: u32 = 65_535;
+/// Envoy lists all its extensions in a request.
+const SDS_REQUEST_BYTES_MAX: usize = 128 << 10;
 /// A connection is attested once. A refused one is closed after this time, so that a retrying client is attested again.
 const REFUSED_LIFE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -147,15 +151,18 @@ impl Server {
             return;
         };
         let is_refused = caller.is_err();
-        let api = SpiffeWorkloadApiServer::new(Api {
+        let api = Arc::new(Api {
             caller,
             cache: self.cache.clone(),
             jwts: self.jwts.clone(),
             streams: self.streams.clone(),
             metrics: self.metrics.clone(),
         });
-        let api =
-            TowerToHyperService::new(api.max_decoding_message_size(REQUEST_BYTES_MAX as usize));
+        let sds = SecretDiscoveryServiceServer::from_arc(Arc::clone(&api))
+            .max_decoding_message_size(SDS_REQUEST_BYTES_MAX);
+        let api = SpiffeWorkloadApiServer::from_arc(api)
+            .max_decoding_message_size(REQUEST_BYTES_MAX as usize);
+        let api = TowerToHyperService::new(Routes::new(api).add_service(sds));
         let (reader, writer) = stream.into_split();
         let io = tokio::io::join(FixedReader(reader, AuthorityFix::default()), writer);
         let mut builder = auto::Builder::new(TokioExecutor::new()).http2_only();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clustermesh_api::v1::SignSvidRequest;
 use clustermesh_client::{Client, SvidKey};
-use clustermesh_node_core::spiffe::{Cache, Der, Holder, Missing, Svid};
+use clustermesh_node_core::spiffe::{Cache, Der, Holder, Missing, Svid, by_domain};
 use clustermesh_process::LastFault;
 use clustermesh_process::clock::unix_ms;
 use tokio::sync::watch;
@@ -26,11 +26,16 @@ pub(super) async fn follow(node: Node, cache: watch::Sender<Cache>, mut input: I
     let mut pods = node.pods.clone();
     loop {
         let pass = input.begin();
-        let bundles = node.reconciler.read(|model| model.spiffe_bundles().clone());
+        let bundles = node.reconciler.read(|model| {
+            let domains = model.trust_domains();
+            (by_domain(model.spiffe_bundles(), &domains), domains)
+        });
         let is_listed = bundles.is_some();
         let present = pods.borrow_and_update().clone();
         cache.send_if_modified(|cache| {
-            let has_new_bundles = bundles.is_some_and(|bundles| cache.set_bundles(bundles));
+            let has_new_bundles = bundles.is_some_and(|(bundles, domains)| {
+                cache.set_domains(domains) | cache.set_bundles(bundles)
+            });
             cache.set_holders(present.iter().map(|pod| (holder(pod), pod.identity)))
                 || has_new_bundles
         });

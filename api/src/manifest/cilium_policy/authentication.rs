@@ -78,6 +78,21 @@ impl CiliumRule {
         selectors.any(|selector| selector.has_key(SPIFFE_ID_LABEL))
     }
 
+    /// Returns whether an ID has a trust domain that is no cluster's name. It would select nobody.
+    pub(crate) fn names_custom_trust_domain(&self) -> bool {
+        let sides = self.sides();
+        let selectors = sides.iter().filter_map(|side| side.endpoints).flatten();
+        let terms = selectors.flat_map(|of| &of.match_expressions);
+        let mut ids = terms
+            .filter(|term| cilium_label_key(&term.key) == SPIFFE_ID_LABEL)
+            .flat_map(|term| &term.values);
+        ids.any(|id| {
+            id.split('/')
+                .nth(2)
+                .is_some_and(|domain| domain.contains('.'))
+        })
+    }
+
     /// Replaces SPIFFE IDs by the labels that they stand for. Only a certificate proves an ID, so a rule that allows one requires mTLS.
     pub(super) fn lower_spiffe_ids(&mut self) {
         let allowed = self.ingress.iter_mut();
@@ -200,6 +215,7 @@ mod tests {
         for rule in [
             named("In", "web"),
             named("In", "spiffe://west/web"),
+            named("In", "spiffe://example.org/ns/shop/sa/web"),
             named("NotIn", "spiffe://west/ns/shop/sa/web"),
             json!({"fromEndpoints": [{"matchLabels": {SPIFFE_ID_LABEL: "web"}}]}),
         ] {

@@ -289,7 +289,12 @@ fn rewriting(
 fn refused_bundle(peer: &str, config: &ClusterConfig) -> Option<BundleError> {
     let trust = &config.extension.as_ref()?.spiffe;
     let roots = trust.roots.iter().map(|root| &root.key);
-    check_bundle(peer, roots, trust.jwt_keys.iter().map(|jwt| &jwt.key)).err()
+    check_bundle(
+        trust.domains.of(peer),
+        roots,
+        trust.jwt_keys.iter().map(|jwt| &jwt.key),
+    )
+    .err()
 }
 
 /// The peer's configuration as our agents read it: the data is in the cache, with canaries. Evacuation orders of the

@@ -211,3 +211,21 @@ proptest! {
         prop_assert!(rate.admit("busy", now_ms + MINUTE_MS));
     }
 }
+
+#[test]
+fn a_dns_name_stays_within_its_namespace() {
+    let name = |template: &str, account: &str| {
+        super::dns_name(template, &format!("spiffe://c1/ns/sa/sa/{account}"))
+    };
+    let usual = "{service_account}.{namespace}.svc";
+    assert_eq!(name(usual, "web").unwrap(), "web.sa.svc");
+    assert_eq!(name(usual, "db-0.db"), None);
+    for template in [
+        "{service_account}.svc",
+        "{service_account}-{namespace}.svc",
+        "{pod}.{namespace}.svc",
+        "a.{namespace}",
+    ] {
+        assert_eq!(name(template, "web"), None, "{template}");
+    }
+}

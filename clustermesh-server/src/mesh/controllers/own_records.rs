@@ -52,7 +52,7 @@ pub async fn write(
     };
     config.set_overlaps(settings.overlapping_peers.clone());
     config.set_policy_default_local_cluster(settings.policy_default_local_cluster);
-    let spiffe = spiffe.map(|issuer| (issuer.holdings(), issuer.jwt_issuer()));
+    let spiffe = spiffe.map(|issuer| (issuer.holdings(), issuer.jwt_issuer(), issuer.domains()));
     let key = RecordKey::ClusterConfig {
         cluster: settings.name.clone(),
     };
@@ -67,9 +67,10 @@ pub async fn write(
         });
         config.set_new_defaults(NewDefaults::resolve(stored, &defaults));
         config.set_addressing(aliases::published(draft, &settings));
-        if let Some((held, jwt_issuer)) = &spiffe {
+        if let Some((held, jwt_issuer, domains)) = &spiffe {
             let mut trust = rotation::advanced(draft, &settings.name, held, now);
             trust.jwt_issuer.clone_from(jwt_issuer);
+            trust.domains.clone_from(domains);
             config.set_spiffe(trust);
         }
         contradictions::accept(draft, &settings);

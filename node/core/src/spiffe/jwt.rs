@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_jwt::{JwtError, KeySet, Token, time};
 use serde_json::Value;
 
@@ -82,7 +82,7 @@ fn domain_of(id: &str) -> Option<&str> {
     let (domain, path) = id.strip_prefix("spiffe://")?.split_once('/')?;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let is_segment = |text: &str| !["", ".", ".."].contains(&text) && text.bytes().all(is_allowed);
-    (check_cluster_name(domain).is_ok() && path.split('/').all(is_segment)).then_some(domain)
+    (check_dns_subdomain(domain).is_ok() && path.split('/').all(is_segment)).then_some(domain)
 }
 
 /// Returns the SPIFFE ID and the claims of a token. Only the keys of that ID's own trust domain can vouch for it.
@@ -165,7 +165,7 @@ pub struct Tokens {
 impl Tokens {
     /// Forgets the tokens of workloads without an X.509 SVID, those of a former account, and those of a withdrawn key.
     pub fn prune(&mut self, cache: &Cache) {
-        let document = cache.jwt_bundles.get(&cache.domain);
+        let document = cache.jwt_bundles.get(cache.domain());
         let is_same = std::mem::replace(&mut self.keys, document.cloned()) == self.keys;
         let keys = document
             .filter(|_| !is_same)

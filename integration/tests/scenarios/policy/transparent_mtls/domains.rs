@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use clustermesh_integration::lab::Lab;
+use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::proxy::curl;
@@ -10,7 +11,7 @@ use clustermesh_integration::scenario::http::{PORT, url};
 use clustermesh_integration::scenario::mtls::{
     add_pod, authority, issue_svids, lab_with_flows, until_flow,
 };
-use clustermesh_integration::scenario::spiffe::{id, lab_config};
+use clustermesh_integration::scenario::spiffe::{Workload, id, lab_config};
 use clustermesh_integration::scenario::{NAMESPACE, until, until_after};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -150,4 +151,54 @@ async fn pods_and_a_vm_of_two_clusters_keep_talking_while_svids_and_roots_change
         "{faults}"
     );
     vm.kill().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peers_trust_domain_counts_once_the_operator_has_named_it() -> anyhow::Result<()> {
+    let mut lab = lab_with_flows(lab_config()?).await?;
+    lab.start().await?;
+    let of_a = "trust_domain = 'example.org'\ndns_names = ['{service_account}.{namespace}.svc']\n";
+    issue_svids(lab.cluster_mut(0), of_a).await?;
+    issue_svids(lab.cluster_mut(1), "# peers\n").await?;
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    let _proxies = tokio::try_join!(a.node(0).start_proxy(), b.node(0).start_proxy())?;
+    let web = add_pod(a, 0, "web", "web", "strict").await?;
+    let api = add_pod(b, 0, "api", "api", "strict").await?;
+    let _server = api.start("http", &["http", "--port", "8000"]).await?;
+    until("`status` names the setting", || async {
+        Ok(b.run_cli(&["status"])
+            .await?
+            .contains("peer_trust_domains")
+            .then_some(()))
+    })
+    .await?;
+    let order = url(&api, false, "/")?;
+    assert!(web.curl(&["--max-time", "5", &order]).await.is_err());
+
+    b.edit_server_config(|text| text.replace("# peers", "peer_trust_domains.a = 'example.org'"))?;
+    lab.cluster_mut(1).stop_server(Signal::SIGTERM).await?;
+    lab.cluster_mut(1).restart_server().await?;
+    until("the tunnel opens", || async {
+        web.curl(&["--max-time", "5", &order]).await.map(Some)
+    })
+    .await?;
+    let a = lab.cluster(0);
+    until_flow(
+        a,
+        &[&format!(
+            "mTLS {} -> {}",
+            id("example.org", "web"),
+            id("b", "api")
+        )],
+    )
+    .await?;
+    let (_, files) = Workload::Pod(a.node(0), &web).fetch().await?;
+    for (host, is_valid) in [("web.shop.svc", true), ("api.shop.svc", false)] {
+        let line = format!(
+            "cd {} && openssl verify -x509_strict -verify_hostname {host} -CAfile example.org.pem svid.pem",
+            files.path().display()
+        );
+        assert_eq!(sh("sh", &["-c", &line]).await.is_ok(), is_valid, "{host}");
+    }
+    Ok(())
 }
