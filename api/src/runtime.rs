@@ -67,6 +67,9 @@ pub struct Pod {
     /// It is the VM itself, with all its cgroups.
     #[serde(default)]
     pub is_machine: bool,
+    /// The value of [`DETAILS_ANNOTATION`]; empty without one.
+    #[serde(default)]
+    pub details: String,
 }
 
 /// The state of `clustermesh-runtime`, which it sends after each change.

@@ -254,9 +254,11 @@ async fn lead(
         // The writer goes on comparing, because a restored snapshot may bring them back.
         tasks.spawn_finite("routing-off", async move { updates.closed().await });
     }
+    let has_runtime = args.tracing_policies;
     let (lacks_proxy, own) = (!args.proxy, args.cluster.clone());
     let _ = changes.try_send(Box::new(move |objects| {
         objects.lacks_proxy = lacks_proxy;
+        objects.has_runtime = has_runtime;
         objects.cluster = own;
     }));
     let settings = args.fabric.clone();

@@ -112,6 +112,8 @@ pub struct Objects {
     served: Served,
     /// No node runs the proxy that HTTP rules need. It is set before the first policy is seen.
     pub lacks_proxy: bool,
+    /// Nodes have runtime security, set likewise.
+    pub has_runtime: bool,
     /// Name of the cluster, set likewise.
     pub cluster: String,
     nodes: BTreeSet<Name>,

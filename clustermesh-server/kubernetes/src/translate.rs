@@ -3,6 +3,7 @@
 mod alone;
 mod cluster_policy;
 mod custom;
+pub mod details;
 mod egress;
 pub mod endpoints;
 pub mod load_balancer;

@@ -377,4 +377,6 @@ pub struct WorkloadDeclaration {
     pub is_of_kubernetes: bool,
     /// Its sockets are not balanced, so that a proxy in the pod sees their VIPs.
     pub has_sidecar: bool,
+    /// Its owner and containers as JSON, for process events.
+    pub details: String,
 }

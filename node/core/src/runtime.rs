@@ -66,6 +66,9 @@ impl Items {
             let before = pods.get(&key).or_else(|| self.pods.get(&key));
             let labels = declared.map(|workload| &workload.labels);
             let labels = labels.or(before.map(|before| &before.labels)).cloned();
+            let details = declared
+                .map(|workload| &workload.details)
+                .or(before.map(|before| &before.details));
             let pod = Pod {
                 namespace: pod.workload.namespace.into(),
                 name: pod.workload.name.into(),
@@ -73,6 +76,7 @@ impl Items {
                 sandbox: pod.sandbox.to_owned(),
                 labels: labels.unwrap_or_default(),
                 is_machine: pod.is_machine,
+                details: details.cloned().unwrap_or_default(),
             };
             pods.insert(key, pod);
         }

@@ -110,6 +110,7 @@ mod tests {
                 identity: Some(70_000),
                 is_of_kubernetes: false,
                 has_sidecar: false,
+                details: String::new(),
             })),
         }
     }

@@ -9,6 +9,7 @@ use clustermesh_api::runtime::event_export_client::EventExportClient;
 use clustermesh_api::runtime::{API_SOCKET, Batch, ReadBatchRequest};
 use clustermesh_client::local;
 use clustermesh_process::{LastFault, files};
+use clustermesh_runtime_core::filter::Filters;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 use tracing::warn;
@@ -24,6 +25,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub enum Sink {
     File,
     Otlp,
+    Stdout,
 }
 
 impl Sink {
@@ -31,6 +33,7 @@ impl Sink {
     pub(super) fn place(self, config: &Config) -> PathBuf {
         config.run_dir.join(match self {
             Self::File => "runtime-export-file",
+            Self::Stdout => "runtime-export-stdout",
             Self::Otlp => "runtime-export-otlp",
         })
     }
@@ -38,6 +41,7 @@ impl Sink {
 
 pub struct Batches {
     socket: PathBuf,
+    filters: Filters,
     client: Option<EventExportClient<Channel>>,
     /// Number of the first event that has not been delivered.
     from: Option<u64>,
@@ -53,6 +57,7 @@ impl Batches {
         let (settings, place) = (config.section::<Runtime>(), sink.place(config));
         let is_set = match sink {
             Sink::File => !settings.export_file.as_os_str().is_empty(),
+            Sink::Stdout => settings.export_stdout,
             Sink::Otlp => !settings.otlp.is_empty(),
         };
         if !settings.enabled || !is_set {
@@ -62,6 +67,8 @@ impl Batches {
         Some(Self {
             socket: config.run_dir.join(API_SOCKET),
             client: None,
+            // The check of the configuration has compiled them before.
+            filters: settings.export_filters().ok()?,
             from: fs::read_to_string(&place)
                 .ok()
                 .and_then(|text| text.parse().ok()),
@@ -115,6 +122,10 @@ impl Batches {
             }
         };
         let request = ReadBatchRequest { from: self.from };
-        Ok(client.read_batch(request).await?.into_inner())
+        let mut batch = client.read_batch(request).await?.into_inner();
+        batch
+            .events
+            .retain(|event| self.filters.apply(event).is_some());
+        Ok(batch)
     }
 }

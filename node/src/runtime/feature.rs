@@ -27,7 +27,7 @@ use super::relay::Relay;
 use super::{RuntimeClient, Sink};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
-use crate::base::metrics::{Counters, label, metrics};
+use crate::base::metrics::{Counters, label, labels, metrics};
 use crate::base::root_socket::listen_for_root;
 use crate::contract::feature::{Admission, Feature, Round};
 use crate::contract::inputs::{Input, Topic};
@@ -48,8 +48,11 @@ metrics! {
     pub struct RuntimeMetrics in "clustermesh_node" {
         /// Process events, by `outcome`: `reported`, `killed`, `kill-failed`. Losses in the kernel: `lost` (the ring buffer was full),
         /// `untracked` (the map of processes was full), `skipped` (an eBPF program did not run). Later losses: `missed` (a client
-        /// was too slow), `unreadable` (its policy changed while `clustermesh-runtime` was down)
+        /// was too slow), `unreadable` (its policy changed while `clustermesh-runtime` was down). `request-failed`: of `GetUrl` or `DnsLookup`
         runtime_events: Counters,
+        /// Matches of TracingPolicies, by `policy`, the pod's `namespace`, and `action`: `post`, `sigkill`, `signal`, `override`, or
+        /// `monitor` for one that monitor mode has suppressed. Beyond 1,024 series, policy and namespace are empty
+        runtime_policy_events: Counters,
         /// 1 while pods are not traced, or lack TracingPolicies that select them; see `clustermesh status`
         runtime_fault: Gauge,
     }
@@ -123,6 +126,7 @@ impl Lifecycle for RuntimeFeature {
             config.run_dir.join(NEXT_EVENT_FILE),
             Sink::File.place(config),
             Sink::Otlp.place(config),
+            Sink::Stdout.place(config),
         ]
     }
 }
@@ -177,7 +181,7 @@ impl Feature for RuntimeFeature {
         true
     }
 
-    /// A pod that an enforcing policy selects starts only after the kernel has that policy. All other pods start anyway.
+    /// A pod that an enforcing policy selects starts only after the kernel has that policy, or `failure_policy` lets it.
     async fn admit<'a>(&'a self, admission: &mut Admission<'a>) -> Result<(), CniError> {
         if !self.is_enabled {
             return Ok(());
@@ -189,9 +193,20 @@ impl Feature for RuntimeFeature {
             sandbox: admission.container_id.clone(),
             labels: admission.labels.clone(),
             is_machine: false,
+            details: self
+                .node
+                .reconciler
+                .read(|of| Some(of.workload(&admission.workload)?.details.clone()))
+                .flatten()
+                .unwrap_or_default(),
         };
         let key = pod_key(&pod.sandbox);
         let enforcing = self.next_items().enforcing(&pod).map(str::to_owned);
+        let is_held_back = self
+            .node
+            .config
+            .section::<Runtime>()
+            .holds_back(&pod.namespace);
         lock(&self.admitted).insert(key.clone(), pod);
         admission.held.push(Box::new(Admitted(self, key.clone())));
         self.admitted_changed.notify_one();
@@ -205,7 +220,7 @@ impl Feature for RuntimeFeature {
         };
         let fault = timeout(ADMISSION_WAIT, reported).await.ok().flatten();
         match (enforcing, fault.unwrap_or(Some(NOT_RUNNING.to_owned()))) {
-            (Some(policy), Some(fault)) => Err(CniError::new(
+            (Some(policy), Some(fault)) if is_held_back => Err(CniError::new(
                 code::TRY_AGAIN_LATER,
                 format!("the pod's TracingPolicy {policy} cannot be put in force"),
                 fault,
@@ -314,7 +329,29 @@ impl RuntimeFeature {
         before.next(model, attached, admitted)
     }
 
+    fn count_matches(&self, report: &Report) {
+        let counters = &self.metrics.runtime_policy_events;
+        let named = |[policy, namespace, action]: &[String; 3]| {
+            labels(&[
+                ("policy", policy.as_str()),
+                ("namespace", namespace.as_str()),
+                ("action", action.as_str()),
+            ])
+        };
+        let mut before = BTreeMap::from_iter(self.report.borrow().matches.clone());
+        for (series, count) in &report.matches {
+            let added = count.checked_sub(before.remove(series).unwrap_or(0));
+            counters
+                .get_or_create(&named(series))
+                .inc_by(added.unwrap_or(*count));
+        }
+        for series in before.keys() {
+            counters.remove(&named(series));
+        }
+    }
+
     fn take_report(&self, report: Report) {
+        self.count_matches(&report);
         for (outcome, count) in &report.counters {
             // The kernel's counters start again when its maps are created again.
             let before = self.report.borrow().counters.get(outcome).copied();

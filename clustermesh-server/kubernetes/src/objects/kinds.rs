@@ -49,7 +49,14 @@ impl Watched for Pod {
         }
         objects.fabric.see_pod(&name, Some(&self));
         let optional = self.metadata.labels.as_ref().map(crate::labels::optional);
-        let workload = translate::workload(self);
+        let details = objects
+            .has_runtime
+            .then(|| translate::details::annotation(&self))
+            .flatten();
+        let mut workload = translate::workload(self);
+        if let Some(workload) = &mut workload {
+            workload.metadata.annotations.extend(details);
+        }
         objects.set_optional_labels(&name, optional.filter(|_| workload.is_some()));
         if workload.as_ref() != objects.pods.get(&name) {
             objects.touch(KIND_WORKLOAD, &name);

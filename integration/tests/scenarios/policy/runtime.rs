@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use anyhow::Result;
+use clustermesh_api::runtime::{DETAILS_ANNOTATION, command_digest};
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, run, run_unchecked, sh};
+use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::scenario::runtime::{
@@ -194,6 +196,116 @@ async fn status_names_pods_whose_containers_lie_outside_their_cgroups() -> Resul
         })
         .await?;
     }
+    Ok(())
+}
+
+/// Creates the bundle and the cgroup of a container. Returns the beginning of a line that runs in it.
+fn container(node: &Node, pod: &Pod, name: &str, digit: &str) -> Result<String> {
+    let id = digit.repeat(64);
+    let bundle = node
+        .folder()
+        .join("containerd/io.containerd.runtime.v2.task/k8s.io")
+        .join(&id);
+    std::fs::create_dir_all(&bundle)?;
+    let annotations =
+        json!({"io.kubernetes.cri.container-name": name, "io.kubernetes.cri.image-name": "web:1"});
+    std::fs::write(
+        bundle.join("config.json"),
+        json!({"annotations": annotations}).to_string(),
+    )?;
+    let cgroup = pod.cgroup().join(id);
+    std::fs::create_dir(&cgroup)?;
+    Ok(format!("echo $$ >{}/cgroup.procs;", cgroup.display()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_selects_containers_and_its_failure_spares_the_chosen_pods() -> Result<()> {
+    let (mut lab, runtime, web, _) = traced().await?;
+    let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
+    let bad = copy_of(node, "touch", "bad").await?;
+    let (app, side) = (
+        container(node, &web, "app", "a")?,
+        container(node, &web, "side", "b")?,
+    );
+    for name in ["side", "app"] {
+        let mut spec = forbidding(&[&bad]);
+        spec["containerSelector"] = json!({"matchLabels": {"name": name}});
+        enforce(cluster, spec).await?;
+        assert_eq!(runs(&web, &format!("{app} {bad}")).await?, name != "app");
+        assert_eq!(runs(&web, &format!("{side} {bad}")).await?, name != "side");
+    }
+    let series =
+        r#"runtime_policy_events_total{policy="guard",namespace="shop",action="sigkill"} 2"#;
+    until(series, || async {
+        Ok(node.metrics().await?.contains(series).then_some(()))
+    })
+    .await?;
+    let new = container(node, &web, "new", "c")?;
+    // A query reads the kernel's announcement first.
+    events(cluster, &[]).await?;
+    assert!(runs(&web, &format!("{new} {bad}")).await?);
+    runtime.stop(Signal::SIGKILL).await?;
+    let unknown = container(node, &web, "unknown", "d")?;
+    assert!(
+        runs(&web, &format!("{new} {bad}")).await?
+            && !runs(&web, &format!("{unknown} {bad}")).await?
+    );
+    let _runtime = node.start_runtime().await?;
+
+    let refused = json!({"apiVersion": "cilium.io/v1alpha1", "kind": "TracingPolicy", "metadata": {"name": "gone"},
+        "spec": {"kprobes": [{"call": "vfs_no_such_call", "selectors": [{"matchActions": [{"action": "Sigkill"}]}]}]}});
+    cluster.apply(&refused.to_string()).await?;
+    cluster
+        .apply(&workload("dns", "dns").replace(NAMESPACE, "kube-system"))
+        .await?;
+    let probe = command_digest([&b"true"[..], b"probe"].into_iter());
+    let details = json!({"owner": ["Deployment", "front"], "containers": {"app": {"imageId": "web@1", "probes": [probe]}}});
+    let described = json!({"apiVersion": "clustermesh.io/v1", "kind": "Workload", "spec": {}, "metadata": {"namespace": NAMESPACE,
+        "name": "web", "labels": {"app": "web"}, "annotations": {DETAILS_ANNOTATION: details.to_string()}}});
+    cluster.apply(&described.to_string()).await?;
+    cluster.wait_converged().await?;
+    let _dns = node.add_pod("kube-system", "dns").await?;
+    let mut late = node.prepare_pod(NAMESPACE, "late").await?;
+    late.call_cni("ADD", json!({})).await?.unwrap_err();
+
+    let node = lab.cluster_mut(0).node_mut(0);
+    let settings = "runtime.failure_policy = 'ignore'\nruntime.export_stdout = true\nruntime.export_deny_list = '{\"health_check\":true}'";
+    node.edit_config(|text| format!("{settings}\n{text}"));
+    node.stop_agent(Signal::SIGTERM).await?;
+    node.start_agent().await?;
+    late.attach().await?;
+    let log = node.folder().join("agent.log");
+    let exported = until("an exec on standard output", || async {
+        for argument in ["probe", "other", "probe", "last"] {
+            sh(
+                "sh",
+                &["-c", &format!("{app} exec /usr/bin/true {argument}")],
+            )
+            .await?;
+        }
+        let text = std::fs::read_to_string(&log)?;
+        let lines = text
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let execs = Vec::from_iter(lines.map(|of| of["process_exec"]["process"].clone()));
+        let find = |argument: &str| execs.iter().find(|of| of["arguments"] == argument);
+        assert_eq!(find("probe"), None);
+        Ok(find("other").and(find("last")).cloned())
+    })
+    .await?;
+    let (pod, container) = (&exported["pod"], &exported["pod"]["container"]);
+    assert_eq!(
+        [
+            &pod["workload_kind"],
+            &pod["workload"],
+            &container["image"]["id"]
+        ],
+        ["Deployment", "front", "web@1"]
+    );
+    assert!(
+        container["pid"].is_u64() && container["start_time"].is_string(),
+        "{container}"
+    );
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clustermesh_api::bgp::Password;
+use clustermesh_api::runtime::DETAILS_ANNOTATION;
 use clustermesh_api::{
     Record, RecordKey, Tree,
     address::AddressOrPrefix,
@@ -138,6 +139,13 @@ impl Decoder {
                             .annotations
                             .contains_key(POD_UID_ANNOTATION),
                         has_sidecar: stored.object.has_sidecar(),
+                        details: stored
+                            .object
+                            .metadata
+                            .annotations
+                            .get(DETAILS_ANNOTATION)
+                            .cloned()
+                            .unwrap_or_default(),
                         labels: stored.object.metadata.labels,
                         identity: Some(stored.status.identity).filter(|identity| *identity != 0),
                     })),

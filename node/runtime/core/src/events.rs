@@ -98,7 +98,9 @@ impl Names {
             workload_kind: if pod.is_machine { KIND_VM } else { "Pod" }.to_owned(),
             container: None,
         };
-        if self.pods.get(&cgroup) != Some(&named) {
+        let details: PodDetails = serde_json::from_str(&pod.details).unwrap_or_default();
+        if self.pods.get(&cgroup) != Some(&named) || self.details.get(&cgroup) != Some(&details) {
+            self.details.insert(cgroup, details);
             self.pods.insert(cgroup, named);
             self.places = Recent::default();
         }

@@ -1,6 +1,6 @@
 //! Exports the events of runtime security in the same ways as flows.
 
-use std::io;
+use std::io::{self, Write as _};
 
 use anyhow::{Context as _, ensure};
 use clustermesh_api::runtime::Batch;
@@ -33,7 +33,13 @@ pub fn export_process_events(feature: &FlowsFeature, drain: &Drain) -> anyhow::R
         );
         drain.spawn(
             "runtime-export",
-            write_all(source, export, sent.clone(), drain.clone()),
+            write_all(source, Some(export), sent.clone(), drain.clone()),
+        );
+    }
+    if let Some(source) = Batches::open(config, Sink::Stdout) {
+        drain.spawn(
+            "runtime-stdout",
+            write_all(source, None, sent.clone(), drain.clone()),
         );
     }
     if let Some(source) = Batches::open(config, Sink::Otlp) {
@@ -51,10 +57,10 @@ pub fn export_process_events(feature: &FlowsFeature, drain: &Drain) -> anyhow::R
     Ok(())
 }
 
-/// The drain does not interrupt a write, so the next run repeats no line.
+/// The drain does not interrupt a write, so the next run repeats no line. Without `export` it writes to standard output.
 async fn write_all(
     mut source: Batches,
-    export: Export,
+    export: Option<Export>,
     sent: Counters,
     ending: Drain,
 ) -> io::Result<()> {
@@ -73,9 +79,11 @@ async fn write_all(
         let to = export.clone();
         // Disks may be slow, so a separate thread writes.
         let (written, batch) =
-            tokio::task::spawn_blocking(move || (write(&to, &batch), batch)).await?;
+            tokio::task::spawn_blocking(move || (write(to.as_ref(), &batch), batch)).await?;
         has_failed = written.is_err();
-        let path = export.path.display();
+        let path = export
+            .as_ref()
+            .map_or("standard output".into(), |of| of.path.to_string_lossy());
         if let Err(error) = written {
             if fault.raise(&error) {
                 warn!(%error, %path, "process events are not written, trying again");
@@ -92,15 +100,16 @@ async fn write_all(
     }
 }
 
-fn write(export: &Export, batch: &Batch) -> io::Result<()> {
-    let mut lines = Lines::open(export)?;
-    for line in batch
+fn write(export: Option<&Export>, batch: &Batch) -> io::Result<()> {
+    let mut all = batch
         .events
         .iter()
-        .filter_map(|event| event.decoded().to_json().ok())
-    {
-        lines.add(&line)?;
-    }
+        .filter_map(|event| event.decoded().to_json().ok());
+    let Some(export) = export else {
+        return all.try_for_each(|line| io::stdout().write_all((line + "\n").as_bytes()));
+    };
+    let mut lines = Lines::open(export)?;
+    all.try_for_each(|line| lines.add(&line))?;
     lines.flush()
 }
 

@@ -119,6 +119,7 @@ mod tests {
             identity: Some(70_000),
             is_of_kubernetes: namespace == "pods",
             has_sidecar: false,
+            details: String::new(),
         };
         let endpoint = LocalEndpoint {
             workload: &workload,
