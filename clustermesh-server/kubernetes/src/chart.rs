@@ -21,6 +21,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/config.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/gateway.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/spiffe-csi.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/entry-point.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/dns.yaml"),
@@ -484,6 +485,24 @@ mod tests {
         assert!(text.contains(r#"resourceNames: ["theirs", clustermesh-spiffe-jwt]"#));
         assert!(text.contains("- --spiffe-jwt-issuer=https://id.example.net/east\n"));
         assert_eq!(text.matches("- --spiffe-ca-secret=theirs\n").count(), 2);
+    }
+
+    #[test]
+    fn the_spiffe_csi_driver_mounts_the_agents_directory() {
+        let values = [
+            "spiffe.csiDriverImage=a",
+            "spiffe.kubeletDir=/k",
+            "spiffe.csiRegistrarImage=b",
+        ];
+        assert!(set(&values[..2]).is_err());
+        let text = set(&values).unwrap();
+        let driver = text
+            .split("\n---\n")
+            .find(|of| of.contains("clustermesh-spiffe-csi"));
+        let driver: Value = serde_saphyr::from_str(driver.unwrap()).unwrap();
+        let volumes = &driver["spec"]["template"]["spec"]["volumes"];
+        assert_eq!(volumes[0]["hostPath"]["path"], "/run/clustermesh/spiffe");
+        assert_eq!(volumes[2]["hostPath"]["path"], "/k/pods");
     }
 
     #[test]

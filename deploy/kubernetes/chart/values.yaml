@@ -300,6 +300,12 @@ spiffe:
   caSecret: ""
   # The claim iss of JWT SVIDs: the https URL at which you publish the OIDC documents. See docs/guides/spiffe-jwt.md.
   jwtIssuer: ""
+  # The image of the SPIFFE CSI driver, by which pods mount the Workload API without a hostPath. Empty: no driver runs.
+  csiDriverImage: ""
+  # The image of Kubernetes' csi-node-driver-registrar, which that driver needs.
+  csiRegistrarImage: ""
+  # kubelet's root directory, for that driver.
+  kubeletDir: /var/lib/kubelet
 
 runtime:
   # A privileged pod on each node reports the processes of pods and enforces TracingPolicies. This also installs the CRDs of
@@ -311,6 +317,14 @@ runtime:
   share: none
   # Each node writes its events as lines of JSON to /var/lib/clustermesh/node/events.json.
   exportFile: false
+  # Each agent also writes them to its standard output.
+  exportStdout: false
+  # Tetragon's filters, one JSON object on each line. Exports have only events that match one of them. Empty: all.
+  exportAllowList: ""
+  # Exports lack the events that match one of these.
+  exportDenyList: ""
+  # If a node cannot put a new pod's enforcing policy in force: fail (the pod waits) or ignore. kube-system never waits.
+  failurePolicy: fail
   # An OpenTelemetry collector that gets all events as logs: http://HOST:PORT.
   otlp: ""
   resources: {requests: {cpu: 10m, memory: 64Mi}}

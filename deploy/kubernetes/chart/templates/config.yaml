@@ -77,6 +77,18 @@ data:
     {{- if .Values.runtime.exportFile }}
     runtime.export_file = "/var/lib/clustermesh/node/events.json"
     {{- end }}
+    {{- if .Values.runtime.exportStdout }}
+    runtime.export_stdout = true
+    {{- end }}
+    {{- if .Values.runtime.exportAllowList }}
+    runtime.export_allow_list = {{ .Values.runtime.exportAllowList | toJson }}
+    {{- end }}
+    {{- if .Values.runtime.exportDenyList }}
+    runtime.export_deny_list = {{ .Values.runtime.exportDenyList | toJson }}
+    {{- end }}
+    {{- if eq (toString .Values.runtime.failurePolicy) "ignore" }}
+    runtime.failure_policy = "ignore"
+    {{- end }}
     {{- if .Values.runtime.otlp }}
     runtime.otlp = {{ .Values.runtime.otlp | quote }}
     {{- end }}

@@ -52,3 +52,8 @@
 {{- fail "entryPoint.loadBalancerSourceRanges needs entryPoint.type=LoadBalancer. Use a firewall otherwise" }}
 {{- end }}
 {{- end }}
+{{- if .Values.spiffe.csiDriverImage }}
+{{- if not .Values.spiffe.csiRegistrarImage }}
+{{- fail "spiffe.csiDriverImage needs spiffe.csiRegistrarImage" }}
+{{- end }}
+{{- end }}

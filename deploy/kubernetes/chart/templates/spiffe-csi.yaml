@@ -1,0 +1,64 @@
+{{- if .Values.spiffe.csiDriverImage }}
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.spiffe.io
+spec: {volumeLifecycleModes: [Ephemeral], podInfoOnMount: true, attachRequired: false, fsGroupPolicy: None}
+---
+# It bind-mounts the Workload API's directory into pods, which then need no hostPath.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-spiffe-csi
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: clustermesh-spiffe-csi
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-spiffe-csi
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-spiffe-csi
+      annotations: {{ .Values.podAnnotations | toJson }}
+    spec:
+      automountServiceAccountToken: false
+      # It uses no network, and so needs no pod address.
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
+      containers:
+        - name: driver
+          image: {{ .Values.spiffe.csiDriverImage | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          args: [-workload-api-socket-dir=/workload-api, -csi-socket-path=/plugin/csi.sock]
+          env:
+            - {name: MY_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName} } }
+          securityContext: {privileged: true, readOnlyRootFilesystem: true}
+          resources: {requests: {cpu: 1m, memory: 16Mi} }
+          volumeMounts:
+            - {name: workload-api, mountPath: /workload-api}
+            - {name: plugin, mountPath: /plugin}
+            - {name: pods, mountPath: "{{ .Values.spiffe.kubeletDir }}/pods", mountPropagation: Bidirectional}
+        - name: registrar
+          image: {{ .Values.spiffe.csiRegistrarImage | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          args: [--csi-address=/plugin/csi.sock, "--kubelet-registration-path={{ .Values.spiffe.kubeletDir }}/plugins/csi.spiffe.io/csi.sock"]
+          resources: {requests: {cpu: 1m, memory: 16Mi} }
+          volumeMounts:
+            - {name: plugin, mountPath: /plugin}
+            - {name: registration, mountPath: /registration}
+      volumes:
+        - name: workload-api
+          hostPath: {path: /run/clustermesh/spiffe, type: DirectoryOrCreate}
+        - name: plugin
+          hostPath: {path: "{{ .Values.spiffe.kubeletDir }}/plugins/csi.spiffe.io", type: DirectoryOrCreate}
+        - name: pods
+          hostPath: {path: "{{ .Values.spiffe.kubeletDir }}/pods", type: Directory}
+        - name: registration
+          hostPath: {path: "{{ .Values.spiffe.kubeletDir }}/plugins_registry", type: Directory}
+{{- end }}
